@@ -1,0 +1,51 @@
+"""Text files as people save them: with or without a byte order mark, in UTF-16, with any ends of lines."""
+
+from __future__ import annotations
+
+import codecs
+from collections.abc import Iterator
+from functools import partial
+from io import TextIOWrapper
+from pathlib import Path
+
+__all__ = ["open_text", "read_lines"]
+
+MAX_LINE = 2**24
+"""Characters of a line; a file without ends of lines must not fill the memory."""
+# UTF-32 comes first: its mark begins with that of UTF-16.
+MARKS = {"utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)}
+
+
+def open_text(path: Path) -> TextIOWrapper:
+    """Open a text file in UTF-8, or in the encoding that its byte order mark names, whatever the locale.
+
+    Bytes that are no UTF-8 stay what they are in Python's names of files, so a comment in Latin-1 does no harm.
+
+    Raises:
+        OSError: the file cannot be opened.
+    """
+    file = path.open("rb")
+    start = file.peek(4)
+    encoding = next((name for name, marks in MARKS.items() if start.startswith(marks)), "utf-8-sig")
+    return TextIOWrapper(file, encoding, errors="surrogateescape")
+
+
+def read_lines(path: Path, max_line: int = MAX_LINE) -> Iterator[tuple[int, str]]:
+    """Yield the number of each line, from 1, and its text without the end of the line.
+
+    Raises:
+        ValueError: the file cannot be read, is no text, or has a line of more than `max_line` characters.
+    """
+    try:
+        with open_text(path) as file:
+            for number, line in enumerate(iter(partial(file.readline, max_line + 1), ""), start=1):
+                line = line.removesuffix("\n")
+                if "\0" in line:
+                    raise ValueError(f"{path}, line {number} is no text: save the file as UTF-8")
+                if len(line) > max_line:
+                    raise ValueError(f"{path}, line {number} is longer than the limit of {max_line:,} characters")
+                yield number, line
+    except OSError as error:
+        raise ValueError(f"{path} cannot be read: {error.strerror}") from error
+    except UnicodeError as error:
+        raise ValueError(f"{path} is no text ({error}): save the file as UTF-8") from error

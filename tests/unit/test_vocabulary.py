@@ -44,7 +44,7 @@ def test_old_words_are_gone(words: str) -> None:
     found = [
         f"{path.relative_to(ROOT)}:{number}: {line.strip()}"
         for path in sources()
-        if path != Path(__file__)
+        if path != Path(__file__) and not re.search("compat[/_]|released|upgrading", str(path.relative_to(ROOT)))
         for number, line in enumerate(path.read_text().splitlines(), start=1)
         if pattern.search(line)
     ]

@@ -7,6 +7,7 @@ from typing import Any
 from torch import Tensor
 
 from hvd_gossip.algorithms.base import State
+from hvd_gossip.compat.states import upgrade_fields
 
 __all__ = ["pack_state", "unpack_state"]
 
@@ -38,6 +39,7 @@ def unpack_state(template: State, packed: Any) -> State:
             )
         return template.copy_(packed)
     if hasattr(template, "_asdict"):
+        packed = upgrade_fields(packed, template._fields)
         if not isinstance(packed, dict) or set(packed) != set(template._fields):
             entries = sorted(packed) if isinstance(packed, dict) else packed
             raise ValueError(f"got an algorithm's state with {entries}, expected {sorted(template._fields)}")

@@ -10,6 +10,7 @@ from hvd_gossip.algorithms.algorithm_state import pack_state, unpack_state
 from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer, State
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.solo import Solo
+from hvd_gossip.compat.states import upgrade_counters
 from hvd_gossip.graphs import Schedule, Topology, schedule
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.traffic import Traffic
@@ -123,6 +124,7 @@ class Runner(ABC):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken."""
+        state = upgrade_counters(state)
         self.step_count, self.epoch = int(state.get("step_count", 0)), int(state.get("epoch", 0))
         self.reset_state(state.get("algorithm"))
 

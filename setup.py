@@ -1,6 +1,13 @@
-"""The C extensions of hvd_gossip, which are optional; pyproject.toml has everything else."""
+"""The version of hvd_gossip and its C extensions, which are optional; pyproject.toml has everything else."""
+
+import runpy
+from pathlib import Path
 
 from setuptools import Extension, setup
+from setuptools.command.build_py import build_py
+from setuptools.command.sdist import sdist
+
+VERSION = runpy.run_path("hvd_gossip/utils/version.py")
 
 # Averages by one pass over memory; without a compiler PyTorch's own functions do it, in several.
 MEAN = Extension(
@@ -25,4 +32,36 @@ FATAL_ERRORS = Extension(
     "hvd_gossip.comm.runtime._fatal_errors", ["hvd_gossip/comm/runtime/fatal_errors.c"], optional=True
 )
 
-setup(ext_modules=[MEAN, FLAGS, PAIRWISE, FATAL_ERRORS])
+
+def write_commit(folder: str) -> None:
+    """Tell a copy of the package which commit it is."""
+    commit, path = VERSION["commit"](), Path(folder, VERSION["COMMIT_FILE"])
+    # The copy may be a hard link to the file of the checkout.
+    path.unlink(missing_ok=True)
+    path.write_text(f"{commit}\n")
+
+
+class BuildWithCommit(build_py):
+    """The files of a wheel."""
+
+    def run(self) -> None:
+        # setuptools would keep the files of an earlier build if an archive gave the sources older dates.
+        self.force = True
+        super().run()
+        if not self.editable_mode:
+            write_commit(self.build_lib)
+
+
+class SourcesWithCommit(sdist):
+    """The files of a source distribution."""
+
+    def make_release_tree(self, base_dir: str, files: list[str]) -> None:
+        super().make_release_tree(base_dir, files)
+        write_commit(base_dir)
+
+
+setup(
+    version=VERSION["version"](),
+    ext_modules=[MEAN, FLAGS, PAIRWISE, FATAL_ERRORS],
+    cmdclass={"build_py": BuildWithCommit, "sdist": SourcesWithCommit},
+)

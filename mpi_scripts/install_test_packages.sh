@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# Install the Debian packages that some tests need: for a Slurm cluster, for several hosts on one, and for containers.
+# Install the Debian packages that some tests need: for a Slurm cluster, several hosts on one, containers and real data.
 #
 #   bash mpi_scripts/install_test_packages.sh
 #
 # It needs root and apt-get, starts no service, and ends within three minutes. It never fails: tests that lack a package
 # are skipped with their reason.
 set -uo pipefail
-packages=(slurmctld slurmd slurm-client munge libpmix-dev iproute2 openssh-server bubblewrap debootstrap shellcheck)
+packages=(slurmctld slurmd slurm-client munge libpmix-dev iproute2 openssh-server bubblewrap debootstrap shellcheck
+  dataset-fashion-mnist)
 policy=/usr/sbin/policy-rc.d
 say() { printf '[packages] %s\n' "$*"; }
 

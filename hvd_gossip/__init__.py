@@ -4,16 +4,22 @@ Importing this package starts no MPI, no Horovod and no CUDA: `hvd_gossip.torch`
 `hvd_gossip.graphs` is pure mathematics.
 """
 
+from importlib import import_module
 from typing import Any
 
+from hvd_gossip.compat.aliases import keep_old_names
+
 __all__ = ["GRAPHS", "__version__"]
-__version__ = "0.1.0"
 
 
 def __getattr__(name: str) -> Any:
-    # The table of graphs brings numpy, for which the help of the command line must not wait.
-    if name != "GRAPHS":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from hvd_gossip.graphs import GRAPHS
+    # The version may ask git, and graphs bring numpy: an import of the package must wait for neither.
+    if name == "__version__":
+        return import_module("hvd_gossip.utils.version").version()
+    if name in ("GRAPHS", "graphs"):
+        graphs = import_module("hvd_gossip.graphs")
+        return graphs.GRAPHS if name == "GRAPHS" else graphs
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
-    return GRAPHS
+
+keep_old_names(__name__)

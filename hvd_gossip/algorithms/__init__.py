@@ -6,6 +6,7 @@ from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer
 from hvd_gossip.algorithms.registry import ALGORITHMS, algorithm
 from hvd_gossip.algorithms.requirements import Capabilities, Requirements
 from hvd_gossip.algorithms.solo import Solo
+from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.mixing.base import Buffers, Mixer
 
 __all__ = [
@@ -19,3 +20,5 @@ __all__ = [
     "Solo",
     "algorithm",
 ]
+
+keep_old_names(__name__)

@@ -25,6 +25,7 @@ from hvd_gossip.algorithms.push_diging import PushDIGing
 from hvd_gossip.algorithms.push_sum import PushSum
 from hvd_gossip.algorithms.quasi_global import QuasiGlobal
 from hvd_gossip.algorithms.solo import Solo
+from hvd_gossip.compat.aliases import TableWithOldKeys
 from hvd_gossip.utils import spec_string
 
 __all__ = ["ALGORITHMS", "algorithm"]
@@ -79,6 +80,7 @@ ALGORITHMS: dict[str, Callable[..., Algorithm]] = {
     "quasi_global": QuasiGlobal,
     "solo": Solo,
 }
+ALGORITHMS = TableWithOldKeys(ALGORITHMS)
 
 
 def algorithm(name: str | Algorithm) -> Algorithm:

@@ -26,6 +26,7 @@ class Runner(ABC):
         mixer: averages the replicas.
 
     Attributes:
+        requested_algorithm: the algorithm given.
         algorithm: what is run.
         mixer: the mixer given.
         step_count: steps taken so far.
@@ -34,6 +35,7 @@ class Runner(ABC):
     """
 
     def __init__(self, algorithm: Algorithm, mixer: Mixer) -> None:
+        self.requested_algorithm = algorithm
         self.algorithm = algorithm if mixer.size > 1 else Solo()
         self.mixer = mixer
         self.step_count = self.epoch = 0

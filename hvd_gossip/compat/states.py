@@ -33,6 +33,6 @@ def upgrade_fields(packed: Any, fields: Collection[str]) -> Any:
     if isinstance(packed, dict):
         for names in FIELDS.values():
             renamed = {names.get(key, key): value for key, value in packed.items()}
-            if sorted(renamed) == sorted(fields):
+            if renamed.keys() == set(fields):
                 return renamed
     return packed

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Mapping, Sequence
+from itertools import combinations
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,7 +14,16 @@ import scipy.stats
 
 from hvd_gossip.dbench.statistics import CONFIDENCE, Interval, holm
 
-__all__ = ["POWER", "Difference", "MeanTest", "differences", "visible_difference", "welch"]
+__all__ = [
+    "POWER",
+    "Difference",
+    "GroupDifference",
+    "MeanTest",
+    "differences",
+    "group_differences",
+    "visible_difference",
+    "welch",
+]
 
 POWER = 0.8
 """Probability with which a difference that counts as visible is found."""
@@ -58,6 +68,16 @@ class Difference(NamedTuple):
     reason: str
 
 
+class GroupDifference(NamedTuple):
+    """The mean of the group `one` minus that of `other`; p is corrected for the number of comparisons."""
+
+    one: str
+    other: str
+    difference: Interval
+    p: float
+    significant: bool
+
+
 def differences(pairs: Sequence[tuple[Seeds, Seeds]], confidence: float = CONFIDENCE) -> list[Difference]:
     """Compare pairs of groups of runs by tests over seeds, with Holm's correction for the number of pairs.
 
@@ -92,6 +112,27 @@ def differences(pairs: Sequence[tuple[Seeds, Seeds]], confidence: float = CONFID
         )
         for (test, reason), p in zip(tests, corrected, strict=True)
     ]
+
+
+def group_differences(groups: Mapping[str, Sequence[float]], confidence: float = CONFIDENCE) -> list[GroupDifference]:
+    """Compare all groups that have at least two values by Welch's test, with Holm's correction.
+
+    It needs no seeds. Unlike `differences`, it takes a difference between groups without any spread as certain.
+
+    Example:
+        >>> group_differences({"ring": [1.0, 1.1, 0.9], "complete": [2.0, 2.1, 1.9]})[0].significant
+        True
+    """
+    found, chances = [], []
+    for one, other in combinations([name for name in groups if len(groups[name]) > 1], 2):
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", RuntimeWarning)  # of groups without spread
+            result = scipy.stats.ttest_ind(groups[one], groups[other], equal_var=False)
+            low, high = map(float, result.confidence_interval(confidence))
+        estimate = float(np.mean(groups[one]) - np.mean(groups[other]))
+        found.append((one, other, Interval(estimate, low, high)))
+        chances.append(float(estimate == 0 if math.isnan(result.pvalue) else result.pvalue))
+    return [GroupDifference(*pair, p, p < 1 - confidence) for pair, p in zip(found, holm(chances), strict=True)]
 
 
 def choose_test(first: Seeds, second: Seeds, confidence: float) -> tuple[MeanTest, str]:

@@ -9,6 +9,8 @@ from typing import NamedTuple
 import numpy as np
 import scipy.stats
 
+from hvd_gossip.compat.aliases import keep_old_names
+
 __all__ = ["CONFIDENCE", "Interval", "correlation", "holm", "mean", "tau"]
 
 CONFIDENCE = 0.95
@@ -145,3 +147,6 @@ def as_vector(values: Sequence[float]) -> np.ndarray:
     if v.ndim != 1 or not len(v):
         raise ValueError(f"got values of shape {v.shape}: expected at least one, in a row")
     return v
+
+
+keep_old_names(__name__)

@@ -156,3 +156,9 @@ class DelegatingMixer:
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         self._mixer.allreduce_mean(buffers)
+
+    def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
+        return require_neighborhood(self._mixer).mix_compressed(buffers, compressor, seed)
+
+    def self_weight(self) -> float | Tensor:
+        return require_neighborhood(self._mixer).self_weight()

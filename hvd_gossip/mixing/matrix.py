@@ -12,6 +12,7 @@ import scipy.sparse as sp
 import torch
 from torch import Tensor
 
+from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.mixing.base import Buffers, Compressor
 from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to, sent_dtype
@@ -52,7 +53,7 @@ class MatrixMixer:
     def __init__(self, schedule: Schedule, compression: torch.dtype | None = None) -> None:
         self.schedule = schedule
         self.size = schedule.n
-        self._compression = compression
+        self._compression = getattr(compression, "dtype", compression)  # of hvd.Compression
         self.traffic = Traffic()
         self.sent, self._messages = np.zeros(self.size, np.int64), np.zeros(self.size, np.int64)
         self._neighbors = 0
@@ -227,3 +228,6 @@ def coordinate_matrix(topology: Topology) -> Tensor:
     indices = torch.from_numpy(np.stack(matrix.coords).astype(np.int64))
     weights = torch.from_numpy(matrix.data)
     return torch.sparse_coo_tensor(indices, weights, matrix.shape, check_invariants=True, is_coalesced=True)
+
+
+keep_old_names(__name__)

@@ -82,6 +82,7 @@ class Simulator(Runner):
     ) -> None:
         spec_string.check_choice("randomness", randomness, RANDOMNESS)
         chunk = choose_chunk(chunk, randomness, model)
+        compression = getattr(compression, "dtype", compression)  # of hvd.Compression
         method = build_algorithm(algorithm)
         self.stack = Stack(model, n)
         super().__init__(method, build_mixer(method, graph, compression, equal_groups(n, group_size)))

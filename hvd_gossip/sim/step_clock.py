@@ -16,7 +16,7 @@ from hvd_gossip.graphs import Topology
 from hvd_gossip.graphs.analysis.allreduce_cost import ring_allreduce_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.machine import Machine
 from hvd_gossip.graphs.analysis.schedule_cost import group_cost
-from hvd_gossip.mixing.base import Buffers, Compressor, DelegatingMixer, Mixer, require_neighborhood
+from hvd_gossip.mixing.base import Buffers, Compressor, DelegatingMixer, Mixer
 from hvd_gossip.mixing.dtypes import sent_dtype
 from hvd_gossip.mixing.grouped import GroupedMixer
 from hvd_gossip.mixing.matrix import MatrixMixer, real_numbers
@@ -164,13 +164,9 @@ class ClockedMixer(DelegatingMixer):
 
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
         """As `NeighborhoodMixer`."""
-        result = require_neighborhood(self._mixer).mix_compressed(buffers, compressor, seed)
+        result = super().mix_compressed(buffers, compressor, seed)
         self._tell(sum(compressor.nbytes(x[0].numel(), x.dtype) for x in buffers))
         return result
-
-    def self_weight(self) -> float | Tensor:
-        """As `NeighborhoodMixer`."""
-        return require_neighborhood(self._mixer).self_weight()
 
     def _tell(self, nbytes: int) -> None:
         """Tell the clock that every replica has sent so many bytes to each of its neighbors."""

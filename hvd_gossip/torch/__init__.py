@@ -11,6 +11,7 @@ from __future__ import annotations
 from hvd_gossip.comm.collectives.operation import HorovodInternalError
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set
 from hvd_gossip.comm.collectives.process_set_table import add_process_set, remove_process_set
+from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.torch import elastic
 from hvd_gossip.torch.averaging import averaged, consensus_distance
 from hvd_gossip.torch.basics import (
@@ -202,3 +203,5 @@ __all__ = [
     "stop_timeline",
     "synchronize",
 ]
+
+keep_old_names(__name__)

@@ -56,7 +56,7 @@ def DistributedOptimizer(
     num_groups: int = 0,
     groups: Any = None,
     sparse_as_dense: bool = False,
-    process_set: ProcessSet = global_process_set,
+    process_set: ProcessSet | None = global_process_set,
     *,
     graph: str | Topology | Schedule | None = None,
     algorithm: str | Algorithm = "dpsgd",
@@ -117,6 +117,7 @@ def DistributedOptimizer(
     Sources: Lian et al., Can Decentralized Algorithms Outperform Centralized Algorithms? (2017), arXiv:1705.09056;
     Sergeev and Del Balso, Horovod: fast and easy distributed deep learning in TensorFlow (2018), arXiv:1802.05799.
     """
+    process_set = global_process_set if process_set is None else process_set
     ranks = world_of(process_set)
     if process_set is not global_process_set:
         # Horovod itself would have to know the set too.

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import torch
 
+from hvd_gossip.utils.cores import usable_cores
+
 __all__ = ["choose", "describe", "identify", "share_cores"]
 
 GPU_DRIVER = Path("/proc/driver/nvidia/version")
@@ -65,11 +67,13 @@ def describe(device: torch.device, ranks: int) -> str:
     if device.type == "cuda":
         return f"{device} ({torch.cuda.get_device_name(device)})" + f", shared by {ranks} ranks" * (ranks > 1)
     reason = ", since PyTorch sees no GPU: see hvd-gossip doctor" if GPU_DRIVER.exists() else ""
-    cores = len(os.sched_getaffinity(0))
+    cores = usable_cores()
     return f"cpu with {cores} cores" + f", shared by {ranks} ranks" * (ranks > 1) + reason
 
 
 def share_cores(local_size: int) -> None:
-    """Divide the cores among the ranks of a node, unless OMP_NUM_THREADS is set."""
-    if local_size > 1 and "OMP_NUM_THREADS" not in os.environ:
-        torch.set_num_threads(max(1, len(os.sched_getaffinity(0)) // local_size))
+    """Divide the usable cores among the ranks of a node, unless OMP_NUM_THREADS is set."""
+    threads = max(1, usable_cores() // local_size)
+    # PyTorch's own choice for one process leaves out hyperthreads, but knows no cgroups.
+    if "OMP_NUM_THREADS" not in os.environ and (local_size > 1 or threads < torch.get_num_threads()):
+        torch.set_num_threads(threads)

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from hvd_gossip.train.device import choose, describe, device_index, share_cores
+from hvd_gossip.utils import cores
 
 
 @pytest.fixture
@@ -76,6 +77,8 @@ def threads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     told: list[int] = []
     monkeypatch.setattr(torch, "set_num_threads", told.append)
     monkeypatch.setattr(os, "sched_getaffinity", lambda process: set(range(8)))
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 8)
+    monkeypatch.setattr(cores, "cgroups", list)
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     return told
 
@@ -84,6 +87,13 @@ def threads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 def test_cores_are_divided_among_the_ranks_of_a_node(threads: list[int], local_size: int, expected: list[int]) -> None:
     share_cores(local_size)
     assert threads == expected
+
+
+def test_a_quota_limits_the_threads(threads: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cores, "within_quota", lambda count: 4)
+    share_cores(1)
+    share_cores(2)
+    assert threads == [4, 2]
 
 
 def test_omp_num_threads_settles_it(threads: list[int], monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,46 @@
+"""The cores that this process may use: containers and batch systems often limit its time instead of binding it."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+__all__ = ["usable_cores", "within_quota"]
+
+MEMBERSHIP = Path("/proc/self/cgroup")
+CGROUPS = Path("/sys/fs/cgroup")
+QUOTA_FILES = (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us"))
+"""Where cgroups of version 2 and of version 1 tell the time that they get in a period, and the period."""
+
+
+def usable_cores() -> int:
+    """Return the number of cores that this process can keep busy."""
+    return within_quota(len(os.sched_getaffinity(0)))
+
+
+def within_quota(cores: int) -> int:
+    """Return so many cores, or the whole ones that the cgroups of this process allow; at least one."""
+    return max(1, int(min([cores, *map(quota, cgroups())])))
+
+
+def cgroups() -> Iterator[Path]:
+    """Yield the cgroups of this process and all above them, of which a container may see only the top."""
+    with contextlib.suppress(OSError):
+        for line in os.fsdecode(MEMBERSHIP.read_bytes()).splitlines():
+            _, controllers, name = line.split(":", 2)
+            if not controllers or "cpu" in controllers.split(","):
+                top, own = CGROUPS / "cpu" if controllers else CGROUPS, Path(name.lstrip("/"))
+                yield from (top / folder for folder in (own, *own.parents))
+
+
+def quota(cgroup: Path) -> float:
+    """Return the limit of a cgroup in cores, `math.inf` for none."""
+    for names in QUOTA_FILES:
+        with contextlib.suppress(OSError, ValueError):
+            allowed, period = (int(word) for name in names for word in (cgroup / name).read_text().split())
+            if allowed > 0:
+                return allowed / period
+    return math.inf

@@ -54,12 +54,12 @@ def launch(arguments: Any) -> None:
         arguments.n, arguments.ranks_per_node, arguments.cores_per_rank, arguments.gpus_per_rank, arguments.hostfile
     )
     program = restarts.make_elastic(arguments.program) if arguments.max_restarts else arguments.program
+    name, *_ = launching.command_line(program, ranks, os.environ, arguments.launcher)
+    ranks = launching.with_hostfile(ranks, os.environ, name)
     words = launching.command_line(program, ranks, os.environ, arguments.launcher)
     if arguments.dry_run:
         print(shlex.join(words))
         return
-    if arguments.hostfile and not Path(arguments.hostfile).is_file():
-        raise ValueError(f"got hostfile = {arguments.hostfile}: expected a file with one host on each line")
     first = next(word for word in program if word != "--")
     if not arguments.max_restarts:
         launching.start(words, first)
@@ -69,8 +69,9 @@ def launch(arguments: Any) -> None:
 
 def simulate(arguments: Any) -> None:
     """Train n replicas in this process."""
-    from hvd_gossip.train import run
+    from hvd_gossip.train import device, run
 
+    device.share_cores(1)
     print_run_folder(run.simulate(to_dataclass(TrainConfig, arguments)))
 
 

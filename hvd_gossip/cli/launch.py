@@ -8,11 +8,14 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import warnings
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NoReturn
 
 from hvd_gossip.cli import remote
+from hvd_gossip.cli.hosts import batch_hostfile, prepare_hostfile
+from hvd_gossip.cli.mpirun import mpi_family, mpirun_version
 from hvd_gossip.comm.runtime.launcher import forwarded
 
 __all__ = [
@@ -24,6 +27,7 @@ __all__ = [
     "command_line",
     "hostfile",
     "start",
+    "with_hostfile",
 ]
 
 KEEP_REPLACEMENTS = ("--prtemca", "state_base_recoverable", "1")
@@ -156,7 +160,16 @@ def flux(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
         raise ValueError("flux run needs the number of ranks: give -n")
     nodes = -(-ranks.n // ranks.per_node) if ranks.per_node else None
     options = {"nodes": nodes, "ntasks": ranks.n, "cores-per-task": ranks.cores, "gpus-per-task": ranks.gpus}
-    return ["flux", "run", *flags(options)]
+    return ["flux", "run", *flags(options), *(["-o", "pmi=pmix"] if needs_pmix(environment) else [])]
+
+
+def needs_pmix(environment: Mapping[str, str]) -> bool:
+    """Return whether the MPI may be Open MPI 5 or newer, as in our containers, which knows no other PMI than PMIx."""
+    version = mpirun_version(environment)
+    if mpi_family(version) is None:
+        # Cray's MPICH has no mpirun.
+        return "CRAY_MPICH_DIR" not in environment
+    return mpi_family(version) == "Open MPI" and not re.search(r"\(Open MPI\) [1-4]\.", version)
 
 
 def mpirun(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
@@ -178,7 +191,20 @@ def mpirun(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
 
 def hostfile(ranks: Ranks, environment: Mapping[str, str]) -> str | None:
     """Return the file with the hosts for mpirun, or None where it needs none."""
-    return ranks.hostfile or environment.get("PBS_NODEFILE") or environment.get("LSB_DJOB_HOSTFILE")
+    return ranks.hostfile or batch_hostfile(environment)
+
+
+def with_hostfile(ranks: Ranks, environment: Mapping[str, str], launcher: str) -> Ranks:
+    """Return the ranks with a host file that mpirun reads as it is meant.
+
+    Raises:
+        ValueError: the host file is none.
+    """
+    if launcher == "mpirun" and (path := hostfile(ranks, environment)):
+        return replace(ranks, hostfile=prepare_hostfile(path, environment))
+    if ranks.hostfile:
+        warnings.warn(f"{launcher} does not read --hostfile: add --launcher mpirun to use it", stacklevel=1)
+    return ranks
 
 
 def flags(options: Mapping[str, object]) -> list[str]:

@@ -13,7 +13,9 @@ from functools import partial
 from pathlib import Path
 from types import FrameType
 
+from hvd_gossip.cli.hosts import read_hosts
 from hvd_gossip.cli.launch import Ranks, command_line, goes_on, hostfile
+from hvd_gossip.compat.spellings import read_variable
 from hvd_gossip.train.interruptions import DIVERGED_STATUS, EXIT_STATUS
 
 __all__ = ["list_hosts", "make_elastic", "run_with_restarts"]
@@ -80,7 +82,8 @@ def run_with_restarts(
     if hosts and not count:
         raise ValueError("max_restarts needs the number of ranks: give -n")
     # A job that waits for a rank on a host that hangs would never start again.
-    os.environ.setdefault("HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS", STALL_SHUTDOWN_SECONDS)
+    variable = "HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS"
+    os.environ[variable] = read_variable(variable, STALL_SHUTDOWN_SECONDS)
     supervisor = Supervisor()
     for number in range(1, limit + 2):
         status = supervisor.run(command(program, ranks))
@@ -123,11 +126,7 @@ def list_hosts(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
         ValueError: the host file cannot be read.
     """
     if path := hostfile(ranks, environment):
-        try:
-            lines = [line.split("#")[0].split() for line in Path(path).read_text().splitlines()]
-        except OSError as error:
-            raise ValueError(f"the host file cannot be read: {error}") from error
-        return list(dict.fromkeys(words[0] for words in lines if words))
+        return list(dict.fromkeys(host.name for host in read_hosts(Path(path))))
     if nodes := environment.get("SLURM_JOB_NODELIST"):
         words = ["scontrol", "show", "hostnames", nodes]
         return subprocess.run(words, capture_output=True, text=True, check=True).stdout.split()

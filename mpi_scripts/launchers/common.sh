@@ -35,11 +35,29 @@ forward_variables() {
   done
 }
 
+# Give mpirun the hosts of its file as they are meant.
+prepare_hosts() {
+  local index file python=${HVD_GOSSIP_VENV:-$checkout/.venv}/bin/python
+  for index in "${!launcher[@]}"; do
+    file=${launcher[index + 1]:-}
+    [ "${launcher[index]}" = --hostfile ] && [ -f "$file" ] || continue
+    if [ -x "$python" ]; then
+      launcher[index + 1]=$("$python" -m hvd_gossip.cli.hosts "$file") || exit 2
+    elif [ "$file" = "${PBS_NODEFILE:-${LSB_DJOB_HOSTFILE:-}}" ]; then
+      # With a container the host has no Python of ours. Open MPI would fill all cores of a host that stands once.
+      launcher[index]=--host
+      launcher[index + 1]=$(awk 'NF && !slots[$1]++ { names[++n] = $1 }
+        END { for (i = 1; i <= n; i++) printf "%s%s:%d", (i > 1 ? "," : ""), names[i], slots[names[i]] }' "$file")
+    fi
+  done
+}
+
 # start_ranks [PROGRAM…]: start the launcher, pass on the signals that this script receives, and return its status.
 start_ranks() {
   [ $# -gt 0 ] || set -- "${program[@]}"
   set -- "${container[@]}" "$@"
   local pid name
+  [ "${launcher[0]}" != mpirun ] || prepare_hosts
   echo "$(date '+%F %T') ${launcher[*]} $*"
   [ "${launcher[0]}" != mpirun ] || forward_variables
   "${launcher[@]}" "$@" &

@@ -14,7 +14,7 @@ checkout=${PBS_O_WORKDIR:-$PWD}
 modules=()                # for example (openmpi/5.0 cuda)
 container=()              # for example (apptainer exec --nv hvd_gossip.sif)
 nodes=${PBS_NODEFILE:?start this script by qsub}
-launcher=(mpirun --hostfile "$nodes" -n "$(wc -l <"$nodes")")
+launcher=(mpirun --hostfile "$nodes" -n "$(grep -c . "$nodes")")
 program=(hvd-gossip train --graph ring)
 # Open MPI starts its daemons by ssh. Where the site forbids that, PBS can start them:
 # export PRTE_MCA_plm_ssh_agent=pbs_tmrsh

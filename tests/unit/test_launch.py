@@ -82,12 +82,21 @@ FLUX = {"FLUX_URI": "local:///run/flux/local", "SLURM_JOB_ID": "1"}
             "mpirun --hostfile /var/spool/pbs/aux/7.server -n 8 env OMP_NUM_THREADS=2 "
             "HVD_GOSSIP_STALL_CHECK_TIME_SECONDS=9",
         ),
-        (FLUX, Ranks(9, 4, 2, 1), "flux run --nodes=3 --ntasks=9 --cores-per-task=2 --gpus-per-task=1"),
     ],
 )
 def test_each_batch_system_has_its_command(environment: dict[str, str], ranks: Ranks, expected: str) -> None:
     found = command_line(["train", "--graph", "ring"], ranks, environment)
     assert shlex.join(found) == f"{expected} hvd-gossip train --graph ring"
+
+
+@pytest.mark.parametrize(
+    ("version", "pmi"),
+    [("(Open MPI) 5.0.11", "-o pmi=pmix "), ("no mpirun", "-o pmi=pmix "), ("(Open MPI) 4.1.4", ""), ("HYDRA", "")],
+)
+def test_flux_speaks_pmix_to_open_mpi_5(monkeypatch: pytest.MonkeyPatch, version: str, pmi: str) -> None:
+    monkeypatch.setattr("hvd_gossip.cli.launch.mpirun_version", lambda environment: version)
+    found = shlex.join(command_line(["train"], Ranks(9, 4, 2, 1), FLUX))
+    assert found == f"flux run --nodes=3 --ntasks=9 --cores-per-task=2 --gpus-per-task=1 {pmi}hvd-gossip train"
 
 
 @pytest.mark.parametrize("option", [["--on_failure", "continue"], ["--on_failure=continue"]])
@@ -231,7 +240,7 @@ def test_ranks_start_again_unless_the_user_or_a_signal_ended_them(
         ("slurm_srun", "srun --mpi=pmix --cpus-per-task=5"),
         ("slurm_mpirun", "mpirun -n 6 env …"),
         ("lsf_jsrun", "jsrun --nrs 12 --rs_per_host 6 --tasks_per_rs 1 --gpu_per_rs 1 --cpu_per_rs 7 --bind packed:7"),
-        ("pbs", "mpirun --hostfile … -n 3 env …"),
+        ("pbs", "mpirun --host node1:2,node2:1 -n 3 env …"),
         ("flux", "flux run --nodes=2 --ntasks=8 -o pmi=pmix"),
         ("mpirun", "mpirun --hostfile hosts -n 8 env …"),
         ("horovodrun", "horovodrun --mpi … -np 4 -H localhost:4"),

@@ -1,0 +1,46 @@
+"""Which MPI the `mpirun` on the PATH belongs to."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Mapping
+
+__all__ = ["mpi_family", "mpirun_version"]
+
+MPI_FAMILIES = {
+    "open mpi": "Open MPI",
+    "openmpi": "Open MPI",
+    "open-mpi": "Open MPI",
+    "prrte": "Open MPI",
+    "mpich": "MPICH",
+    "hydra": "MPICH",
+    "intel(r) mpi": "MPICH",
+}
+"""Parts of version texts, and the MPI whose launcher and library they belong to."""
+
+
+def mpi_family(text: str) -> str | None:
+    """Return the MPI that a version text belongs to, or None if it is unknown.
+
+    Example:
+        >>> mpi_family("HYDRA build details:")
+        'MPICH'
+    """
+    return next((name for key, name in MPI_FAMILIES.items() if key in text.lower()), None)
+
+
+def mpirun_version(environment: Mapping[str, str] = os.environ) -> str:
+    """Return the path of the `mpirun` on the PATH, and the version that it prints."""
+    path = shutil.which("mpirun", path=environment.get("PATH"))
+    if path is None:
+        return "no mpirun on the PATH"
+    try:
+        result = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=30, check=False)
+    except (OSError, subprocess.TimeoutExpired):
+        return f"{path} (no answer)"
+    lines = [line.strip() for line in (result.stdout or result.stderr).splitlines() if line.strip()]
+    # MPICH's launcher prints its version on a line of its own.
+    version = next((" " + " ".join(line.split()) for line in lines if line.startswith("Version:")), "")
+    return f"{path} ({lines[0] if lines else 'no answer'}{version})"

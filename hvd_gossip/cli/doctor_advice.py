@@ -7,8 +7,9 @@ import math
 from collections.abc import Iterator
 
 from hvd_gossip.cli.doctor_facts import Facts
+from hvd_gossip.cli.mpirun import mpi_family
 
-__all__ = ["advice", "mpi_family"]
+__all__ = ["advice"]
 
 THREAD_MULTIPLE = 3
 MIN_OPEN_FILES = 256
@@ -17,26 +18,6 @@ MODEL_BYTES = 4 * 25_557_032
 """The parameters of ResNet-50; shared memory holds two copies of them for each rank."""
 NETWORK_CHOICES = ("OMPI_MCA_btl", "UCX_TLS", "FI_PROVIDER")
 """Variables that choose what MPI sends messages by."""
-MPI_FAMILIES = {
-    "open mpi": "Open MPI",
-    "openmpi": "Open MPI",
-    "open-mpi": "Open MPI",
-    "prrte": "Open MPI",
-    "mpich": "MPICH",
-    "hydra": "MPICH",
-    "intel(r) mpi": "MPICH",
-}
-"""Parts of version texts, and the MPI whose launcher and library they belong to."""
-
-
-def mpi_family(text: str) -> str | None:
-    """Return the MPI that a version text belongs to, or None if it is unknown.
-
-    Example:
-        >>> mpi_family("HYDRA build details:")
-        'MPICH'
-    """
-    return next((name for key, name in MPI_FAMILIES.items() if key in text.lower()), None)
 
 
 def advice(facts: Facts) -> Iterator[str]:
@@ -46,7 +27,9 @@ def advice(facts: Facts) -> Iterator[str]:
 
 def check_launcher(facts: Facts) -> Iterator[str]:
     """Yield what prevents the launcher from starting ranks that see each other."""
-    if facts.split_problem and facts.in_container and facts.launching_mpi:
+    if facts.mpi_problem:
+        yield facts.mpi_problem
+    elif facts.split_problem and facts.in_container and facts.launching_mpi:
         yield (
             f"the mpirun of {facts.launching_mpi} started several processes, but the MPI in this container "
             f"({facts.library}) sees only 1: build the image with an MPI of the same family that is as new as that of "
@@ -82,12 +65,14 @@ def check_mpirun(facts: Facts) -> Iterator[str]:
 
 
 def check_libraries(facts: Facts) -> Iterator[str]:
-    """Yield what MPI and Horovod were built without."""
-    if facts.thread_level < THREAD_MULTIPLE:
+    """Yield what MPI, Horovod and this package were built without."""
+    if facts.compiled_problem:
+        yield facts.compiled_problem
+    if not facts.mpi_problem and facts.thread_level < THREAD_MULTIPLE:
         yield "MPI_THREAD_MULTIPLE is missing: Horovod beside gossip would hang; use an MPI built with thread support"
     if facts.horovod_problem:
         yield f"{facts.horovod_problem}: run mpi_scripts/setup.sh, or train the baseline with --allreduce_backend mpi"
-    if facts.gpus and not facts.is_cuda_aware:
+    if facts.gpus and not facts.is_cuda_aware and not facts.mpi_problem:
         yield (
             "MPI is not aware of CUDA, so that messages go through main memory: use an MPI built with CUDA, or set "
             "HVD_GOSSIP_CUDA_AWARE=1 if it is one that does not say so"

@@ -8,22 +8,25 @@ import os
 import platform
 import resource
 import shutil
-import subprocess
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 import torch
 
+from hvd_gossip.cli.mpirun import mpirun_version
 from hvd_gossip.comm.runtime import failures, launcher, mpi as MPI, world
 from hvd_gossip.comm.runtime.network import is_fork_safe, rdma_devices
 from hvd_gossip.comm.transport import horovod, staging
 from hvd_gossip.mixing.kernels import compiled_mean
+from hvd_gossip.utils import compiled
+from hvd_gossip.utils.cores import within_quota
+from hvd_gossip.utils.version import version
 
 __all__ = ["Facts", "collect", "lines"]
 
 THREAD_LEVELS = ("MPI_THREAD_SINGLE", "MPI_THREAD_FUNNELED", "MPI_THREAD_SERIALIZED", "MPI_THREAD_MULTIPLE")
-PACKAGES = ("hvd_gossip", "torch", "mpi4py", "horovod", "numpy", "networkx")
+PACKAGES = ("torch", "mpi4py", "horovod", "numpy", "networkx")
 SETTINGS = (
     *(f"OMPI_MCA_{part}" for part in ("pml", "btl", "mtl", "osc", "mpi_")),
     "UCX_",
@@ -61,6 +64,8 @@ class Facts:
         locked_memory: largest number of bytes that a process may lock.
         shared_memory: free and total bytes of /dev/shm.
         in_container: whether the rank runs in a container.
+        mpi_problem: why there is no MPI, with what to do, or None.
+        compiled_problem: why compiled parts of this package do not load, with what to do, or None.
     """
 
     library: str
@@ -83,25 +88,28 @@ class Facts:
     locked_memory: float
     shared_memory: tuple[int, int]
     in_container: bool
+    mpi_problem: str | None = None
+    compiled_problem: str | None = None
 
 
 def collect() -> Facts:
     """Return the facts; all ranks call this function."""
-    nodes = world.node_allgather((os.sched_getaffinity(0), gpu_ids()))
+    missing, own = MPI.library_problem(), (os.sched_getaffinity(0), gpu_ids())
+    nodes = [own] if missing else world.node_allgather(own)
     return Facts(
-        library=mpi_library(),
+        library="not found" if missing else mpi_library(),
         mpirun=mpirun_version(),
         launching_mpi=launcher.launching_mpi(),
-        size=MPI.COMM_WORLD.Get_size(),
+        size=1 if missing else MPI.COMM_WORLD.Get_size(),
         launched=launcher.read_variable(launcher.SIZE),
-        split_problem=split_problem(),
-        thread_level=MPI.Query_thread(),
-        horovod_problem=horovod.installation_problem(),
+        split_problem=None if missing else split_problem(),
+        thread_level=0 if missing else MPI.Query_thread(),
+        horovod_problem=horovod.installation_problem(on_gpu=torch.cuda.is_available()),
         ranks=len(nodes),
-        cores=len(set().union(*(cores for cores, _ in nodes))),
+        cores=within_quota(len(set().union(*(cores for cores, _ in nodes)))),
         gpus=len(set().union(*(gpus for _, gpus in nodes))),
         has_gpu_driver=Path("/proc/driver/nvidia/version").exists(),
-        is_cuda_aware=staging.cuda_aware(),
+        is_cuda_aware=not missing and staging.cuda_aware(),
         rdma_devices=rdma_devices(),
         is_fork_safe=is_fork_safe(),
         variables={name: value for name, value in sorted(os.environ.items()) if name.startswith(SETTINGS)},
@@ -109,6 +117,8 @@ def collect() -> Facts:
         locked_memory=limit(resource.RLIMIT_MEMLOCK),
         shared_memory=shared_memory(),
         in_container=in_container(),
+        mpi_problem=missing,
+        compiled_problem=compiled.loading_problem(),
     )
 
 
@@ -164,29 +174,19 @@ def package_version(package: str) -> str:
         return "not installed"
 
 
-def mpirun_version() -> str:
-    """Return the path of the `mpirun` on the PATH, and the version that it prints."""
-    path = shutil.which("mpirun")
-    if path is None:
-        return "no mpirun on the PATH"
-    result = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=30, check=False)
-    lines = [line.strip() for line in (result.stdout or result.stderr).splitlines() if line.strip()]
-    # MPICH's launcher prints its version on a line of its own.
-    version = next((" " + " ".join(line.split()) for line in lines if line.startswith("Version:")), "")
-    return f"{path} ({lines[0] if lines else 'no answer'}{version})"
-
-
 def lines(facts: Facts) -> Iterator[tuple[str, str]]:
     """Yield the name and the value of each line of the report."""
     yield "python", platform.python_version()
+    yield "hvd_gossip", version()
     yield from ((package, package_version(package)) for package in PACKAGES)
     yield "MPI library", facts.library
     yield "mpirun", facts.mpirun
-    yield "thread level", THREAD_LEVELS[facts.thread_level]
-    yield "--on_failure continue", failures.check_support() or "possible"
+    if not facts.mpi_problem:
+        yield "thread level", THREAD_LEVELS[facts.thread_level]
+        yield "--on_failure continue", failures.check_support() or "possible"
     kernels = "compiled, one pass over memory" if compiled_mean.library() else "PyTorch's, several passes over memory"
     yield "averaging kernels", kernels
-    yield "MPI processes", str(facts.size)
+    yield "MPI processes", "none" if facts.mpi_problem else str(facts.size)
     launched = f"{facts.launched[1]} ({facts.launched[0]})" if facts.launched else "none: no launcher is known"
     yield "launched processes", launched + (f", by {facts.launching_mpi}" if facts.launching_mpi else "")
     yield "ranks on this node", f"{facts.ranks}, on {facts.cores} cores"

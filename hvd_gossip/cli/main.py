@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import errno
 import io
 import os
 import signal
 import sys
+import time
 import warnings
 from collections.abc import Sequence
 from pathlib import Path
@@ -19,11 +21,16 @@ import hvd_gossip
 from hvd_gossip.cli.commands import COMMANDS, SINGLE_PROCESS_COMMANDS, is_first_rank
 from hvd_gossip.cli.parsers import config_first, make_parser
 from hvd_gossip.cli.usage_errors import check_command, explain_usage
-from hvd_gossip.comm.runtime import launcher
+from hvd_gossip.comm.runtime import launcher, mpi as MPI
+from hvd_gossip.compat.spellings import current_arguments
+from hvd_gossip.compat.warning import KEEPS_WORKING
+from hvd_gossip.utils.options import plain
 
 __all__ = ["main"]
 
 FORMAT_WARNING = warnings.formatwarning
+GRACE_SECONDS = 10
+"""Time that rank 0 gets to report an error that it probably has too, where ranks cannot ask it."""
 FILE_SYSTEM_ERRORS = (
     errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES, errno.EPERM, errno.EMFILE, errno.EIO, errno.ENAMETOOLONG,
     errno.EISDIR, errno.ENOTDIR, errno.ELOOP,
@@ -40,13 +47,16 @@ def main(argv: Sequence[str] | None = None) -> None:
     Args:
         argv: the arguments after the program's name (default: those of this process).
     """
+    prepare_output()
     command, arguments = parse(argv)
     if not is_first_rank():
         if command in SINGLE_PROCESS_COMMANDS:
             return
         # All ranks build the same graph; rank 0 alone warns about it.
         warnings.filterwarnings("ignore", message="graph '.*W is not doubly stochastic")
-    warnings.formatwarning = format_warning
+    if (launcher.read_variable(launcher.LOCAL_RANK) or ("", 0))[1]:
+        # The ranks of a node load the same files.
+        warnings.filterwarnings("ignore", message="compiled parts of hvd_gossip")
     try:
         COMMANDS[command](arguments)
     except BrokenPipeError:
@@ -66,6 +76,8 @@ def main(argv: Sequence[str] | None = None) -> None:
         if command in SINGLE_PROCESS_COMMANDS:
             exit_with_error(str(error), all_ranks=False)
         end_job_with_error(str(error))
+    except MPI.MissingLibraryError as error:
+        exit_without_mpi(str(error))
     except (ValueError, RuntimeError) as error:
         if command in SINGLE_PROCESS_COMMANDS:
             exit_with_error(str(error), all_ranks=False)
@@ -76,9 +88,20 @@ def main(argv: Sequence[str] | None = None) -> None:
         exit_with_error(str(error))
 
 
+def prepare_output() -> None:
+    """Let warnings take one line, and let no letter end the program that the terminal's encoding lacks."""
+    warnings.formatwarning = format_warning
+    if not is_first_rank():
+        warnings.filterwarnings("ignore", message=f".*{KEEPS_WORKING}")
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        # In UTF-8 only bytes of file names are missing, which must stay as they are for a shell.
+        is_utf8 = codecs.lookup(sys.stdout.encoding).name == "utf-8"
+        sys.stdout.reconfigure(errors="surrogateescape" if is_utf8 else "backslashreplace")
+
+
 def parse(argv: Sequence[str] | None) -> tuple[str, Any]:
     """Return the subcommand and its arguments; rank 0 alone prints help."""
-    argv = list(sys.argv[1:] if argv is None else argv)
+    argv = current_arguments(sys.argv[1:] if argv is None else argv)
     try:
         check_command(argv)
     except ValueError as error:
@@ -87,14 +110,14 @@ def parse(argv: Sequence[str] | None) -> tuple[str, Any]:
     try:
         with contextlib.nullcontext() if is_first_rank() else contextlib.redirect_stdout(io.StringIO()):
             arguments = parser.parse_args(config_first(argv))
-        return arguments.command, parser.instantiate(arguments)[arguments.command]
+        return arguments.command, plain(parser.instantiate(arguments)[arguments.command])
     except (ArgumentError, TypeError, ValueError, OSError) as error:
         exit_with_error(explain_usage(argv[0], str(error)))
 
 
 def format_warning(message: Warning | str, category: type[Warning], filename: str, *rest: Any, **more: Any) -> str:
     """Format a warning of this package as one line without source code; others as Python does."""
-    is_own = Path(filename).is_relative_to(Path(hvd_gossip.__file__).parent)
+    is_own = Path(filename).is_relative_to(Path(hvd_gossip.__file__).parent) or KEEPS_WORKING in str(message)
     return f"hvd-gossip: {message}\n" if is_own else FORMAT_WARNING(message, category, filename, *rest, **more)
 
 
@@ -121,6 +144,14 @@ def exit_with_error(message: str, all_ranks: bool = True) -> NoReturn:
     sys.exit(2)
 
 
+def exit_without_mpi(message: str) -> NoReturn:
+    """End with status 2; ranks other than 0 print the message only if the job goes on, as where one node lacks MPI."""
+    if not is_first_rank():
+        time.sleep(GRACE_SECONDS)
+    print(f"hvd-gossip: error: {message}", file=sys.stderr, flush=True)
+    sys.exit(2)
+
+
 def end_job_with_error(message: str) -> NoReturn:
     """Print in one line what this rank alone has met, and end all ranks with status 2."""
     from hvd_gossip.comm.runtime import shutdown, world
@@ -133,10 +164,8 @@ def end_job_with_error(message: str) -> NoReturn:
 
 
 def is_split_job() -> bool:
-    """Return whether the launcher started several processes, each of which MPI believes to be alone."""
+    """Return whether the launcher started several processes, each of which has no MPI or believes to be alone."""
     size = launcher.read_variable(launcher.SIZE)
     if size is None or size[1] == 1:
         return False
-    from hvd_gossip.comm.runtime import mpi as MPI
-
-    return bool(MPI.COMM_WORLD.Get_size() == 1)
+    return bool(MPI.library_problem() or MPI.COMM_WORLD.Get_size() == 1)

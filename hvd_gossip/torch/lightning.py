@@ -15,7 +15,7 @@ try:
     from lightning.pytorch.strategies import ParallelStrategy
     from lightning.pytorch.utilities import rank_zero_only
 except ImportError as error:
-    raise ImportError("hvd_gossip.torch.lightning needs Lightning 2: pip install hvd_gossip[lightning]") from error
+    raise ImportError("hvd_gossip.torch.lightning needs Lightning 2: pip install lightning") from error
 
 import hvd_gossip.torch as hvd
 

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import ctypes
 import importlib.util
+import warnings
+from importlib.machinery import EXTENSION_SUFFIXES
+from pathlib import Path
 
-__all__ = ["load_library"]
+__all__ = ["load_library", "loading_problem"]
+
+PACKAGE = Path(__file__).parents[1]
+
+_has_warned = False
 
 
 def load_library(module: str, mode: int = ctypes.DEFAULT_MODE) -> ctypes.CDLL | None:
-    """Return the functions of a compiled module, or None where it was not built.
+    """Return the functions of a compiled module, or None where it was not built or, with one warning, does not load.
 
     Args:
         module: its full name.
@@ -19,5 +26,30 @@ def load_library(module: str, mode: int = ctypes.DEFAULT_MODE) -> ctypes.CDLL | 
         >>> load_library("hvd_gossip.utils._no_such_module") is None
         True
     """
+    global _has_warned
     spec = importlib.util.find_spec(module)
-    return ctypes.CDLL(spec.origin, mode) if spec and spec.origin else None
+    try:
+        return ctypes.CDLL(spec.origin, mode) if spec and spec.origin else None
+    except OSError as error:
+        if not _has_warned:
+            _has_warned = True
+            warnings.warn(explain(error), RuntimeWarning, stacklevel=1)
+        return None
+
+
+def loading_problem() -> str | None:
+    """Return why a module that was compiled for this Python does not load, or None if all do."""
+    try:
+        for path in sorted(PACKAGE.rglob(f"*{EXTENSION_SUFFIXES[0]}")):
+            ctypes.CDLL(str(path))
+    except OSError as error:
+        return explain(error)
+    return None
+
+
+def explain(error: OSError) -> str:
+    """Return what follows from an error of the loader, such as a C library that is too old, and what to do."""
+    return (
+        f"compiled parts of hvd_gossip do not load ({error}), so slower code takes their place: install the package "
+        "from its sources on this machine"
+    )

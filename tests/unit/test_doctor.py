@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from hvd_gossip.cli import doctor, doctor_advice, doctor_facts
+from hvd_gossip.cli import doctor, doctor_advice, doctor_facts, mpirun
 from hvd_gossip.cli.doctor_facts import Facts
 from hvd_gossip.comm.transport import horovod
 from hvd_gossip.graphs.analysis.machine import Link, parse_links
@@ -37,7 +37,7 @@ MPIRUN = "/opt/bin/mpirun (mpirun (Open MPI) 5.0.11)"
     ],
 )
 def test_mpi_family(text: str, name: str | None) -> None:
-    assert doctor_advice.mpi_family(text) == name
+    assert mpirun.mpi_family(text) == name
 
 
 HYDRA = """HYDRA build details:
@@ -64,16 +64,16 @@ def test_the_launcher_is_asked_what_it_is(
     (tmp_path / "mpirun").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
     # The name of the test's folder must not tell what the answer does not.
-    assert doctor_advice.mpi_family(str(tmp_path)) is None
-    launcher = doctor_facts.mpirun_version()
+    assert mpirun.mpi_family(str(tmp_path)) is None
+    launcher = mpirun.mpirun_version()
     assert launcher.startswith(str(tmp_path / "mpirun"))
     assert version in launcher
-    assert doctor_advice.mpi_family(launcher) == family
+    assert mpirun.mpi_family(launcher) == family
 
 
 def test_no_launcher_on_the_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert doctor_facts.mpirun_version() == "no mpirun on the PATH"
+    assert mpirun.mpirun_version() == "no mpirun on the PATH"
 
 
 def test_versions_of_packages() -> None:
@@ -192,6 +192,16 @@ def test_horovod_with_gloo_only_is_noticed(
     monkeypatch.setattr(horovod, "installed", lambda: True)
     text = horovod.installation_problem()
     assert text is None if problem is None else problem in str(text)
+
+
+@pytest.mark.parametrize("has_cuda", [True, False])
+def test_horovod_for_cpus_is_noticed_on_gpus(monkeypatch: pytest.MonkeyPatch, has_cuda: bool) -> None:
+    module = SimpleNamespace(mpi_built=lambda: True, cuda_built=lambda: has_cuda, rocm_built=lambda: False)
+    monkeypatch.setitem(sys.modules, "horovod", SimpleNamespace(torch=module))
+    monkeypatch.setitem(sys.modules, "horovod.torch", module)
+    monkeypatch.setattr(horovod, "installed", lambda: True)
+    assert horovod.installation_problem() is None
+    assert ("cannot take tensors of GPUs" in str(horovod.installation_problem(on_gpu=True))) != has_cuda
 
 
 def test_printed_links_are_options_of_recommend() -> None:

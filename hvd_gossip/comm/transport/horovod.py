@@ -11,12 +11,17 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
 
 __all__ = ["HorovodMean", "check_installed", "installation_problem", "installed", "join", "start"]
 
 SUMMED_DTYPES = (torch.float32, torch.float64)
 """What Horovod can sum as it is: it sums 16-bit floats in 16 bits, and bfloat16 not at all on a CPU."""
+CURE = (
+    "average by MPI's own allreduce with --allreduce_backend mpi (allreduce_backend='mpi'), or build Horovod by "
+    "mpi_scripts/setup.sh"
+)
 
 _mixers = 0
 
@@ -26,15 +31,22 @@ def installed() -> bool:
     return importlib.util.find_spec("horovod") is not None
 
 
-def installation_problem() -> str | None:
-    """Return why the baseline cannot use Horovod, or None; this imports it."""
+def installation_problem(on_gpu: bool = False) -> str | None:
+    """Return why the baseline cannot use Horovod, on the CPU or on a GPU, or None; this imports it."""
     if not installed():
         return "Horovod is missing"
     try:
         import horovod.torch as horovod
-    except ImportError as error:
+
+        # Without its compiled part the module is imported all the same, but empty.
+        has_mpi = horovod.mpi_built()
+    except (ImportError, OSError, AttributeError) as error:
         return f"Horovod cannot be imported ({str(error).splitlines()[0]})"
-    return None if horovod.mpi_built() else "Horovod is built without MPI, with Gloo only"
+    if not has_mpi:
+        return "Horovod is built without MPI, with Gloo only"
+    if on_gpu and not (horovod.cuda_built() or horovod.rocm_built()):
+        return "Horovod was built where no CUDA toolkit was found, and cannot take tensors of GPUs"
+    return None
 
 
 class HorovodMean:
@@ -52,12 +64,15 @@ class HorovodMean:
         global _mixers
         self._horovod = start(world)
         self._compression = compression
+        self._gpu_problem = installation_problem(on_gpu=True)
         # Horovod matches tensors by name; mixers are made in the same order on every rank.
         self._name = f"hvd_gossip.{_mixers}"
         _mixers += 1
 
     def mean_(self, buffer: Tensor, index: int) -> None:
         """Replace a buffer by its mean over all ranks; `index` tells the buffers of one mixer apart."""
+        if self._gpu_problem and buffer.is_cuda:
+            raise collective_error(f"{self._gpu_problem}: {CURE}", RuntimeError)
         # Sums of 16-bit floats are taken in float32 unless the user asks for compression.
         dtype = self._compression or (buffer.dtype if buffer.dtype in SUMMED_DTYPES else torch.float32)
         if buffer.is_complex():
@@ -103,14 +118,12 @@ def join() -> Callable[[], None]:
 
 
 def check_installed() -> None:
-    """Check that Horovod is installed.
+    """Check that Horovod is installed and loads.
 
     Raises:
         RuntimeError: it is not; says what to do instead.
     """
     if not installed():
-        raise RuntimeError(
-            "the centralized baseline needs Horovod, which is not installed: run mpi_scripts/setup.sh, or "
-            "`pip install hvd_gossip[horovod]` with a C++ compiler, CMake and MPI; or choose "
-            "allreduce_backend='mpi' to average by MPI's own allreduce"
-        )
+        raise RuntimeError(f"the centralized baseline needs Horovod, which is not installed: {CURE}")
+    if problem := installation_problem():
+        raise RuntimeError(f"{problem}: {CURE}")

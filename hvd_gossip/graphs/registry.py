@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable
 from typing import TypeVar
 
+from hvd_gossip.compat.spellings import current_spec
 from hvd_gossip.graphs import stationary
 from hvd_gossip.graphs.reweighting import reweight, reweight_schedule
 from hvd_gossip.graphs.schedules import Schedule, as_schedule
@@ -57,7 +59,7 @@ def build(text: str, n: int, seed: int = 0) -> Topology | Schedule:
     Raises:
         ValueError: the name or an option is unknown, a value is out of range, or a required option is missing.
     """
-    name, options = spec_string.parse(expand(text))
+    name, options = spec_string.parse(current_spec("graph", expand(text)))
     spec_string.check_choice("graph", name, GRAPHS)
     parameters = inspect.signature(GRAPHS[name]).parameters
     rule = None if "weights" in parameters else options.pop("weights", None)
@@ -71,7 +73,7 @@ def build(text: str, n: int, seed: int = 0) -> Topology | Schedule:
 
 def expand(text: str) -> str:
     """Return `file:path=PATH` for the abbreviation `file:PATH`, and any other spec string unchanged."""
-    if isinstance(text, str) and text.startswith("file:") and not text.startswith("file:path="):
+    if isinstance(text, str) and re.match(r"file:(?!\s*((directed|weights)=[^,]*,\s*){0,2}path=)", text):
         return "file:path=" + text.removeprefix("file:")
     return text
 

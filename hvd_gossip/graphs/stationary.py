@@ -83,7 +83,7 @@ def closed_classes(topology: Topology) -> list[int]:
     edges = matrix.tocoo()
     is_open = np.zeros(count, dtype=bool)
     is_open[component[edges.row[component[edges.row] != component[edges.col]]]] = True
-    return [int(np.argmax(component == index)) for index in np.flatnonzero(~is_open)]
+    return [int(first) for first in np.unique(component, return_index=True)[1][~is_open]]
 
 
 def check_consensus(topology: Topology) -> None:

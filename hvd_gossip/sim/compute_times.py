@@ -10,11 +10,11 @@ import math
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from numbers import Real
-from pathlib import Path
 
 import numpy as np
 
 from hvd_gossip.graphs.seeds import generator
+from hvd_gossip.sim.trace_file import read_times
 from hvd_gossip.utils import spec_string
 
 __all__ = ["COMPUTE_TIMES", "STRAGGLERS", "ComputeTimes"]
@@ -46,12 +46,7 @@ def exponential(mean: float) -> Times:
 
 def trace(path: str) -> Times:
     """Return measured times from a text file with one number on each line; each replica begins at a random line."""
-    try:
-        values = np.loadtxt(Path(path).expanduser(), dtype=np.float64, ndmin=1)
-    except (OSError, ValueError) as error:
-        raise ValueError(f"got path = {path!r}: expected a text file with one number a line ({error})") from None
-    if values.ndim != 1 or not len(values) or not (np.isfinite(values) & (values > 0)).all():
-        raise ValueError(f"got path = {path!r}: expected at least one line, each with one finite number above 0")
+    values = read_times(path)
     return lambda n, seed, step: values[(generator("trace", seed).randint(len(values), size=n) + step) % len(values)]
 
 

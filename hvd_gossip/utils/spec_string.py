@@ -5,13 +5,22 @@ from __future__ import annotations
 import difflib
 import inspect
 import math
+import re
 from collections.abc import Callable, Collection, Mapping
+from itertools import accumulate
 from typing import Any
 
 __all__ = ["Option", "build", "check_choice", "convert", "label", "make", "parse", "split", "with_option"]
 
 Option = bool | int | float | str
 """The value of an option."""
+MAX_LENGTH = 8192
+"""Characters of a spec string: twice the longest path of Linux."""
+MAX_NESTED = 16
+"""Spec strings inside of a spec string."""
+PATH = "path"
+"""The option whose value is always text."""
+OPTION = re.compile(r"\s*(\w+)\s*=")
 
 
 def parse(text: str) -> tuple[str, dict[str, Option]]:
@@ -19,12 +28,14 @@ def parse(text: str) -> tuple[str, dict[str, Option]]:
 
     Args:
         text: `NAME` or `NAME:option=value,…`. A value in parentheses may be a spec string with commas of its own.
+            A `path` stays text, and reaches up to the next `,option=`.
 
     Returns:
         The name, and the options in their order. Values are `bool`, `int`, `float` or `str`, whichever fits first.
 
     Raises:
-        ValueError: the text is empty, an option has no value or is given twice, or parentheses do not match.
+        ValueError: the text is empty, an option has no value or is given twice, parentheses do not match, or the text
+            has more than 8,192 characters or more than 16 spec strings inside.
 
     Example:
         >>> parse("ring_lattice:k=10")
@@ -34,6 +45,7 @@ def parse(text: str) -> tuple[str, dict[str, Option]]:
     """
     if not isinstance(text, str):
         raise ValueError(f"got {text!r}: expected a string such as NAME or NAME:option=value")
+    _check_limits(text)
     name, _, tail = (piece.strip() for piece in text.partition(":"))
     if not name:
         raise ValueError(f"got {text!r}: expected NAME or NAME:option=value,option=value")
@@ -41,16 +53,36 @@ def parse(text: str) -> tuple[str, dict[str, Option]]:
     for part in filter(None, (piece.strip() for piece in split(tail, text))):
         key, equals, value = (piece.strip() for piece in part.partition("="))
         if not (key and equals and value):
-            raise ValueError(f"got {part!r} in {text!r}: expected option=value")
+            raise ValueError(f"got {part!r} in {text!r}: expected option=value; put a value with commas in parentheses")
         if key in options:
             raise ValueError(f"got option {key!r} twice in {text!r}: give it once")
-        nested = value.startswith("(") and value.endswith(")")
-        options[key] = value[1:-1] if nested else convert(value)
+        is_enclosed = value.startswith("(") and value.endswith(")") and all(_depths(value)[:-1])
+        options[key] = value[1:-1] if is_enclosed else value if key == PATH else convert(value)
     return name, options
 
 
+def _check_limits(text: str) -> None:
+    if len(text) > MAX_LENGTH:
+        raise ValueError(f"got {text[:40]!r}... of {len(text):,} characters: expected at most {MAX_LENGTH:,}")
+    if (count := len(re.findall(r"=[\s(]*\w+\s*:", text))) > MAX_NESTED:
+        raise ValueError(f"got {text[:40]!r}... with {count} spec strings inside: expected at most {MAX_NESTED}")
+
+
+def _depths(text: str) -> list[int]:
+    """Return the number of open parentheses after each letter."""
+    return list(accumulate((letter == "(") - (letter == ")") for letter in text))
+
+
+def _is_balanced(text: str) -> bool:
+    return text.count("(") == text.count(")") and min(_depths(text), default=0) >= 0
+
+
+def _is_path(part: str) -> bool:
+    return (match := OPTION.match(part)) is not None and match[1] == PATH
+
+
 def split(tail: str, text: str) -> list[str]:
-    """Split options at the commas outside parentheses.
+    """Split options at the commas outside parentheses and paths.
 
     Args:
         tail: the options of a spec string, without its name.
@@ -63,16 +95,17 @@ def split(tail: str, text: str) -> list[str]:
         >>> split("a=1,b=(c:d=2,e=3)", "")
         ['a=1', 'b=(c:d=2,e=3)']
     """
-    parts, depth = [""], 0
-    for letter in tail:
-        depth += (letter == "(") - (letter == ")")
-        if depth < 0:
-            break
-        if letter == "," and not depth:
-            parts.append("")
+    # The parentheses in the name of a file need not match.
+    depths = _depths(tail) if _is_balanced(tail) else [0] * len(tail)
+    commas = [place for place, letter in enumerate(tail) if letter == "," and not depths[place]]
+    parts: list[str] = []
+    for before, end in zip([-1, *commas], [*commas, len(tail)], strict=True):
+        piece = tail[before + 1 : end]
+        if parts and _is_path(parts[-1]) and piece.strip() and not OPTION.match(piece):
+            parts[-1] += f",{piece}"
         else:
-            parts[-1] += letter
-    if depth:
+            parts.append(piece)
+    if not all(_is_path(part) or _is_balanced(part) for part in parts):
         raise ValueError(f"got {text!r}: expected matching parentheses")
     return parts
 
@@ -190,7 +223,12 @@ def make(
     for option in options:
         if not (parameters or also):
             raise ValueError(f"{what} {name!r} has no options, got {option!r}")
-        check_choice("option", option, list(dict.fromkeys([*parameters, *also])), owner=f"{what} {name!r}")
+        try:
+            check_choice("option", option, list(dict.fromkeys([*parameters, *also])), owner=f"{what} {name!r}")
+        except ValueError as error:
+            if PATH not in options or PATH not in parameters:
+                raise
+            raise ValueError(f"{error} (if the comma belongs to the path, write {name}:{PATH}=(PATH))") from None
     for option, parameter in parameters.items():
         if parameter.default is parameter.empty and option not in options:
             raise ValueError(f"{what} {name!r} needs the option {option}: give {name}:{option}=…")
@@ -199,5 +237,5 @@ def make(
     except (TypeError, ValueError) as error:
         # Most factories begin their message with their own name; it should not stand there twice.
         message = str(error)
-        prefix = "" if message.startswith(f"{what} '{name}") else f"{what} {text!r}: "
+        prefix = "" if message.startswith((f"{what} '{name}", f'{what} "{name}')) else f"{what} {text!r}: "
         raise ValueError(prefix + message) from error

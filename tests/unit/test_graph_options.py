@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Callable
 from typing import Any
@@ -49,7 +50,7 @@ def test_seeds_are_integers_of_at_least_0_for_every_n(name: str, seed: Any, n: i
 
 
 def test_every_graph_with_a_seed_is_tested_here() -> None:
-    seeded = {name for name, factory in GRAPHS.items() if "seed" in factory.__code__.co_varnames}  # type: ignore[attr-defined]
+    seeded = {name for name, factory in GRAPHS.items() if "seed" in inspect.signature(factory).parameters}
     assert seeded == set(SEEDED)
 
 

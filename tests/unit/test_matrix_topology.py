@@ -9,7 +9,7 @@ import pytest
 import scipy.sparse as sp
 from hypothesis import given, settings, strategies as st
 
-from hvd_gossip.graphs import MatrixTopology
+from hvd_gossip.graphs import MatrixTopology, schedule
 
 MASKS = st.lists(st.booleans(), min_size=6, max_size=6)
 
@@ -77,3 +77,31 @@ def test_the_topology_has_its_own_copy_of_the_matrix(convert: Any) -> None:
     topology.matrix().data[:] = 7
     assert topology.row(0).source_weights.tolist() == [0.5]
     assert topology.matrix().toarray().tolist() == [[0.5, 0.5], [0.25, 0.75]]
+
+
+ROUNDINGS = [np.float32, lambda w: w.round(3), lambda w: w.round(6), lambda w: np.char.mod("%.4g", w).astype(float)]
+
+
+@pytest.mark.parametrize("rounded", ROUNDINGS)
+@pytest.mark.parametrize(("spec", "n"), [("complete", 3), ("ring", 96), ("exponential", 24), ("star", 7)])
+def test_rounded_fractions_are_restored(rounded: Any, spec: str, n: int) -> None:
+    W = schedule(spec, n)(0).matrix().toarray()
+    np.testing.assert_allclose(MatrixTopology("W", rounded(W)).matrix().toarray(), W, rtol=1e-14)
+
+
+@pytest.mark.parametrize("rounded", ROUNDINGS)
+def test_other_rounded_matrices_keep_their_properties(rounded: Any) -> None:
+    random = np.random.RandomState(0)
+    directed = sum(weight * np.eye(9)[random.permutation(9)] for weight in random.dirichlet([5] * 5))
+    for W in (directed, (directed + directed.T) / 2, random.dirichlet([5] * 9, 9)):
+        exact, found = MatrixTopology("W", W), MatrixTopology("W", rounded(W))
+        assert (found.symmetric, found.doubly_stochastic) == (exact.symmetric, exact.doubly_stochastic)
+        assert found.edge_key == exact.edge_key
+        np.testing.assert_allclose(found.matrix().sum(axis=1), 1, rtol=1e-12)
+        np.testing.assert_allclose(found.matrix().toarray(), W, atol=9 * abs(rounded(W) - W).max())
+
+
+@pytest.mark.parametrize("row", [[0.3, 0.3, 0.3], [0.333, 0.333, 0.331], [0.5, 0.25, 0.26]])
+def test_a_mistake_is_not_taken_for_rounding(row: list[float]) -> None:
+    with pytest.raises(ValueError, match="row 0 sums to"):
+        MatrixTopology("W", [row] * 3)

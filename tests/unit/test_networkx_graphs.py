@@ -1,4 +1,4 @@
-"""Graphs from networkx and from files of edges: their edges and weights, and what is refused."""
+"""Graphs from networkx: their edges and weights, and what is refused."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from hvd_gossip import graphs
 from hvd_gossip.graphs import from_networkx, reweight
 
 
@@ -139,89 +138,13 @@ def test_an_unbalanced_directed_graph_gives_a_warning() -> None:
     assert not topology.doubly_stochastic
 
 
-@pytest.fixture
-def write_edges(tmp_path: Path) -> Any:
-    """Write a file of these lines, and return its spec string."""
-
-    def write(*lines: str) -> str:
-        (tmp_path / "my graph.edges").write_text("\n".join(lines))
-        return f"file:{tmp_path / 'my graph.edges'}"
-
-    return write
+@pytest.mark.parametrize("kind", ["edgelist", "graphml", "gml", "adjlist"])
+def test_nodes_that_networkx_reads_as_text_keep_their_ranks(tmp_path: Path, kind: str) -> None:
+    star = nx.Graph((3, leaf) for leaf in range(12) if leaf != 3)
+    getattr(nx, f"write_{kind}")(star, tmp_path / "star")
+    np.testing.assert_array_equal(dense(getattr(nx, f"read_{kind}")(tmp_path / "star")), dense(star))
 
 
-@pytest.mark.parametrize(
-    "lines",
-    [
-        ("0 1", "1 2"),
-        ("# a path", "0,1", "", "1, 2  # the end"),
-        ("0\t1", "2 1"),
-        ("0 1", "1 2", "2 1", "2 2"),
-    ],
-)
-def test_a_file_has_one_edge_per_line(write_edges: Any, lines: tuple[str, ...]) -> None:
-    np.testing.assert_allclose(graphs.schedule(write_edges(*lines), 3)(0).matrix().toarray(), dense(nx.path_graph(3)))
-
-
-def test_a_third_column_is_the_weight(write_edges: Any) -> None:
-    topology = graphs.schedule(write_edges("0 1 0.25"), 2)(0)
-    np.testing.assert_allclose(topology.matrix().toarray(), [[0.75, 0.25], [0.25, 0.75]])
-
-
-def test_options_of_a_file(write_edges: Any) -> None:
-    path = write_edges("0 1", "1 2", "2 0").removeprefix("file:")
-    topology = graphs.schedule(f"file:path={path},directed=true", 3)(0)
-    np.testing.assert_allclose(topology.matrix().toarray(), dense(nx.DiGraph([(0, 1), (1, 2), (2, 0)])))
-    lazy = graphs.schedule(f"file:path={path},weights=lazy", 3)(0)
-    np.testing.assert_allclose(lazy.matrix().toarray(), (dense(nx.cycle_graph(3)) + np.eye(3)) / 2)
-
-
-def test_an_edge_written_in_both_directions_is_one_edge(write_edges: Any) -> None:
-    """Each line stands for both directions, so the second one adds nothing."""
-    topology = graphs.schedule(write_edges("0 1 0.25", "1 0 0.25"), 2)(0)
-    np.testing.assert_allclose(topology.matrix().toarray(), [[0.75, 0.25], [0.25, 0.75]])
-
-
-@pytest.mark.parametrize("line", ["1 0 0.5", "0 1 0.5"])
-def test_an_edge_with_two_weights_is_refused(write_edges: Any, line: str) -> None:
-    with pytest.raises(ValueError, match="weight"):
-        graphs.schedule(write_edges("0 1 0.25", line), 2)
-
-
-def test_weights_on_some_lines_alone_are_refused(write_edges: Any) -> None:
-    with pytest.raises(ValueError, match="some edge has no weight"):
-        graphs.schedule(write_edges("0 1 0.25", "1 2"), 3)
-
-
-@pytest.mark.parametrize(
-    ("lines", "n", "message"),
-    [
-        (("0 1", "1"), 2, "line 2 is '1', expected SOURCE DESTINATION [WEIGHT]"),
-        (("0 one",), 2, "line 1 is '0 one', expected SOURCE DESTINATION [WEIGHT]"),
-        (("0 1 0.5 x",), 2, "line 1 is '0 1 0.5 x', expected SOURCE DESTINATION [WEIGHT]"),
-        (("0 1.0",), 2, "line 1 is '0 1.0', expected SOURCE DESTINATION [WEIGHT]"),
-        (("0 1 nan",), 2, "edge 0 -> 1 has the weight nan, expected a finite number of at least 0"),
-        (("0 1 -0.5",), 2, "edge 0 -> 1 has the weight -0.5, expected a finite number of at least 0"),
-        (("0 1", "1 5"), 3, "the file names rank 5, expected ranks from 0 to 2"),
-        (("0 1", "-1 1"), 3, "the file names rank -1, expected ranks from 0 to 2"),
-        (("0 1",), 3, "is not connected: replicas 0 and 2 never exchange information"),
-        ((), 2, "the file has no edges"),
-        (("0 1 0.9", "1 2 0.9"), 3, "what replica 1 receives sum to 1.8, expected at most 1"),
-    ],
-)
-def test_invalid_files_are_refused(write_edges: Any, lines: tuple[str, ...], n: int, message: str) -> None:
-    with pytest.raises(ValueError, match=re.escape(message)):
-        graphs.schedule(write_edges(*lines), n)
-
-
-def test_a_missing_or_binary_file_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "binary").write_bytes(b"\xff\xfe\x00")
-    for name in ("nowhere", "binary"):
-        with pytest.raises(ValueError, match="the file cannot be read"):
-            graphs.schedule(f"file:{tmp_path / name}", 2)
-
-
-def test_a_byte_order_mark_is_ignored(tmp_path: Path) -> None:
-    path = tmp_path / "marked.edges"
-    path.write_bytes(b"\xef\xbb\xbf0 1\r\n1 2\r\n")
-    assert graphs.schedule(f"file:{path}", 3)(0).row(1).sources.tolist() == [0, 2]
+def test_other_numbers_out_of_order_give_a_warning() -> None:
+    with pytest.warns(UserWarning, match="not 0 to 2, so that ranks follow the order of the graph"):
+        np.testing.assert_array_equal(dense(nx.Graph([(3, 1), (3, 2)])), dense(nx.star_graph(2)))

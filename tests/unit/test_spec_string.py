@@ -22,7 +22,7 @@ def same(one: Any, other: Any) -> bool:
 
 
 @settings(deadline=None)
-@given(WORDS, st.dictionaries(WORDS, VALUES, max_size=4))
+@given(WORDS, st.dictionaries(WORDS.filter(lambda word: word != "path"), VALUES, max_size=4))
 @example("a", {"b": 10**400, "c": -0.0, "d": 5e-324, "e": "no=problem"})
 def test_what_was_written_is_read_back(name: str, options: dict[str, Option]) -> None:
     text = f"{name}:" + ",".join(f"{key}={value}" for key, value in options.items())
@@ -75,6 +75,9 @@ def test_a_name_alone_has_no_options(text: str, name: str) -> None:
         ("ring:=1", "got '=1' in 'ring:=1': expected option=value"),
         ("ring:k=1,k=2", "got option 'k' twice in 'ring:k=1,k=2': give it once"),
         ("ring:k=1, k=1", "got option 'k' twice"),
+        ("ring:k=(1", "expected matching parentheses"),
+        pytest.param("a:b=" + "c" * 9000, "9,004 characters: expected at most 8,192", id="long"),
+        pytest.param("a:b=" * 18 + "c", "17 spec strings inside: expected at most 16", id="deep"),
     ],
 )
 def test_what_cannot_be_read_is_refused(text: str, message: str) -> None:

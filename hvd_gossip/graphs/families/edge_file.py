@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+import warnings
 
-from hvd_gossip.graphs.families.networkx_graphs import Edge, from_edges
+import numpy as np
+
+from hvd_gossip.graphs.families.edge_lines import read_edges
+from hvd_gossip.graphs.families.networkx_graphs import GIVEN, Edges, from_edges
 from hvd_gossip.graphs.option_checks import check_flag, check_replicas
 from hvd_gossip.graphs.registry import register
 from hvd_gossip.graphs.topologies.base import Topology
@@ -12,12 +15,15 @@ from hvd_gossip.utils import spec_string
 
 __all__ = ["file"]
 
+ONE_WAY = "a line counts both ways: give directed=true if it means SOURCE -> DESTINATION alone"
+
 
 @register
 def file(n: int, path: str, directed: bool = False, weights: str | None = None) -> Topology:
     r"""Return the graph of a text file with one edge per line: `SOURCE DESTINATION [WEIGHT]`, ranks from 0 to n - 1.
 
-    Columns are separated by blanks or commas, and `#` starts a comment. WEIGHT is W[DESTINATION, SOURCE].
+    A line counts both ways, unless the graph is `directed`. WEIGHT is W[DESTINATION, SOURCE], and `#` starts a comment.
+    Edge lists are read as networkx, NumPy, pandas and spreadsheets write them, up to 256 MB and 20,000,000 lines.
 
     Args:
         n: the number of replicas.
@@ -31,7 +37,8 @@ def file(n: int, path: str, directed: bool = False, weights: str | None = None) 
             refuse the graph.
 
     Warns:
-        UserWarning: W is not doubly stochastic; the message tells what the replicas converge to.
+        UserWarning: W is not doubly stochastic; the message tells what the replicas converge to. Or a column is
+            not read, or the file looks like that of a directed graph.
 
     Example:
         >>> import tempfile
@@ -42,61 +49,72 @@ def file(n: int, path: str, directed: bool = False, weights: str | None = None) 
     """
     name = spec_string.label("file", path=path, directed=directed or None, weights=weights)
     n, directed = check_replicas(name, n), check_flag(name, "directed", directed)
-    edges = _merge_repeated(name, _read_edges(name, path), directed)
-    if not edges and n > 1:
-        raise ValueError(f"graph {name!r}: the file has no edges")
-    unknown = [rank for destination, source, _ in edges for rank in (source, destination) if not 0 <= rank < n]
-    if unknown:
-        raise ValueError(f"graph {name!r}: the file names rank {unknown[0]}, expected ranks from 0 to {n - 1}")
-    return from_edges(name, n, edges, directed, weights)
+    try:
+        listed = read_edges(path, n, directed, needs_weights=weights in (None, GIVEN))
+        _check_ranks(listed, n)
+        edges = _merge_repeated(listed, n, directed)
+    except ValueError as error:
+        raise ValueError(f"graph {name!r}: {error}") from error
+    # Where each edge is listed once from its lower end, as is usual, some rank never sends or never receives.
+    if directed or not all(np.bincount(ends, minlength=n).all() for ends in (listed.rows, listed.columns)):
+        return from_edges(name, n, edges, directed, weights)
+    return _undirected_in_doubt(name, n, edges, _merge_repeated(listed, n, directed=True), weights)
 
 
-def _merge_repeated(name: str, edges: list[Edge], directed: bool) -> list[Edge]:
-    """Return each edge once; undirected edges may be repeated in the opposite direction.
+def _check_ranks(edges: Edges, n: int) -> None:
+    """Check that each rank stands in the file."""
+    ranks = np.union1d(edges.rows, edges.columns)
+    if n > 1 and not len(ranks):
+        raise ValueError("the file has no edges")
+    if n > 1 and len(ranks) < n:
+        missing = np.count_nonzero(ranks == np.arange(len(ranks)))
+        raise ValueError(
+            f"rank {missing} is not connected, since no line names it: numbers start at 0, expected all ranks from 0 "
+            f"to {n - 1}"
+        )
+
+
+def _merge_repeated(listed: Edges, n: int, directed: bool) -> Edges:
+    """Return each edge once, in the order of the file; undirected edges may be repeated in the opposite direction.
 
     Raises:
         ValueError: an edge has two weights.
     """
-    weights: dict[tuple[int, int], float | None] = {}
-    for destination, source, weight in edges:
-        key = (destination, source) if directed or source <= destination else (source, destination)
-        both_nan = weight != weight and weights.get(key) != weights.get(key)  # refused later, with a better message
-        if key in weights and weights[key] != weight and not both_nan:
-            raise ValueError(f"graph {name!r}: edge {key[1]} - {key[0]} has the weights {weights[key]} and {weight}")
-        weights[key] = weight
-    return [(destination, source, weight) for (destination, source), weight in weights.items()]
+    rows, columns, weights, lines = listed
+    if not directed:
+        rows, columns = np.maximum(rows, columns), np.minimum(rows, columns)
+    _, first, inverse = np.unique(rows * n + columns, return_index=True, return_inverse=True)
+    is_equal = np.isclose(weights, weights[first][inverse], rtol=1e-12, atol=0, equal_nan=True)
+    if not is_equal.all():
+        later = np.argmin(is_equal)
+        earlier = first[inverse[later]]
+        both = " and ".join(f"{weights[at]} (line {lines[at]})".replace("nan", "none") for at in (earlier, later))
+        advice = "give it once" if listed.rows[earlier] == listed.rows[later] else ONE_WAY
+        raise ValueError(f"edge {columns[later]} - {rows[later]} has the weights {both}; {advice}")
+    return Edges(rows, columns, weights, lines).take(np.sort(first))
 
 
-def _read_edges(name: str, path: str) -> list[Edge]:
-    """Return the edge of each line.
-
-    Raises:
-        ValueError: the file cannot be read, or a line is no edge.
-    """
-    edges: list[Edge] = []
-    for number, line in enumerate(_read_lines(name, path), 1):
-        words = line.partition("#")[0].replace(",", " ").split()
-        if not words:
-            continue
-        try:
-            source, destination = int(words[0]), int(words[1])
-            weight = float(*words[2:]) if words[2:] else None
-        except (ValueError, IndexError, TypeError) as error:
-            raise ValueError(
-                f"graph {name!r}: line {number} is {line.strip()!r}, expected SOURCE DESTINATION [WEIGHT]"
-            ) from error
-        edges.append((destination, source, weight))
-    return edges
-
-
-def _read_lines(name: str, path: str) -> list[str]:
+def _undirected_in_doubt(name: str, n: int, edges: Edges, one_way: Edges, weights: str | None) -> Topology:
+    """Return the graph of undirected edges, and tell of any sign that the directed ones, `one_way`, are meant."""
     try:
-        resolved = Path(path).expanduser()
-        if resolved.exists() and not resolved.is_file():
-            # Only one rank would receive the edges from a pipe, and a device might never end.
-            raise OSError(f"{path} is no regular file")
-        return resolved.read_text(encoding="utf-8-sig").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
-        raise ValueError(
-            f"graph {name!r}: the file cannot be read: {getattr(error, 'strerror', None) or error}"
-        ) from error
+        topology = from_edges(name, n, edges, False, weights)
+    except ValueError as error:
+        if not _is_valid_if_directed(n, one_way, weights):
+            raise
+        # Its advice, other weights, would give another graph.
+        cause = str(error).removeprefix(f"graph {name!r}: ").partition("; ")[0]
+        raise ValueError(f"graph {name!r}: {cause}; {ONE_WAY}") from error
+    if len(edges.rows) < len(one_way.rows) < len(edges.both_ways().rows):
+        where = one_way.where(~np.isin(one_way.lines, edges.lines))
+        warnings.warn(f"graph {name!r}: only some edges are listed in both directions{where}; {ONE_WAY}", stacklevel=2)
+    return topology
+
+
+def _is_valid_if_directed(n: int, edges: Edges, weights: str | None) -> bool:
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", UserWarning)
+        try:
+            from_edges("", n, edges, True, weights)
+        except ValueError:
+            return False
+    return True

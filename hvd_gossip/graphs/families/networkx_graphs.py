@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import warnings
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
+import scipy
 
 from hvd_gossip.graphs import stationary
 from hvd_gossip.graphs.option_checks import check_replicas
@@ -13,17 +16,46 @@ from hvd_gossip.graphs.reweighting import reweight
 from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.graphs.topologies.edge_list import matrix_from_edges
 from hvd_gossip.graphs.topologies.matrix import MatrixTopology
+from hvd_gossip.graphs.topologies.rounding import undo_rounding
 from hvd_gossip.graphs.weights import RULES, matrix_by_rule
 from hvd_gossip.utils import spec_string
 
 if TYPE_CHECKING:
     import networkx as nx
 
-__all__ = ["Edge", "from_edges", "from_networkx"]
+__all__ = ["GIVEN", "Edges", "from_edges", "from_networkx"]
 
-Edge = tuple[int, int, float | None]
-"""The receiving rank, the sending rank, and the weight if there is one."""
 GIVEN = "given"
+
+
+class Edges(NamedTuple):
+    """Edges, in arrays of shape [m].
+
+    Attributes:
+        rows: the receiving ranks, int64.
+        columns: the sending ranks, int64.
+        weights: float64, NaN where an edge has none.
+        lines: where they stand in their file, int64; 0 without a file.
+    """
+
+    rows: np.ndarray
+    columns: np.ndarray
+    weights: np.ndarray
+    lines: np.ndarray
+
+    def take(self, chosen: np.ndarray) -> Edges:
+        """Return the edges that indices or a mask choose."""
+        return Edges(*(values[chosen] for values in self))
+
+    def both_ways(self) -> Edges:
+        """Return the edges, followed by their opposites."""
+        opposite = self._replace(rows=self.columns, columns=self.rows).take(self.rows != self.columns)
+        return Edges(*map(np.concatenate, zip(self, opposite, strict=True)))
+
+    def where(self, chosen: np.ndarray) -> str:
+        """Return the first lines of some edges for a message, as " (lines 1, 4)"."""
+        lines = [str(line) for line in np.unique(self.lines[chosen])[:7] if line]
+        return f" (line{'s' * (len(lines) > 1)} {', '.join(lines[:6])}{', ...' * (len(lines) > 6)})" if lines else ""
 
 
 def from_networkx(graph: nx.Graph, weights: str | None = None, name: str | None = None) -> Topology:
@@ -34,8 +66,8 @@ def from_networkx(graph: nx.Graph, weights: str | None = None, name: str | None 
     missing to a sum of 1. With a rule, loops are ignored and parallel edges count once.
 
     Args:
-        graph: any networkx graph. Its nodes are the replicas, in ascending order if they are 0 to n - 1, else in the
-            order of the graph.
+        graph: any networkx graph. Its nodes are the replicas, in ascending order if they are 0 to n - 1, as numbers
+            or as the text that networkx reads from files; else in the order of the graph.
         weights: "given", or a rule of `reweight` (default: "given" if an edge has a weight, else "metropolis", or
             "uniform" for a directed graph).
         name: a name for the topology (default: that of the graph, or "networkx").
@@ -45,7 +77,8 @@ def from_networkx(graph: nx.Graph, weights: str | None = None, name: str | None 
             than 1; or the rule needs a symmetric graph and this one is directed.
 
     Warns:
-        UserWarning: W is not doubly stochastic; the message tells what the replicas converge to.
+        UserWarning: W is not doubly stochastic; the message tells what the replicas converge to. Or the nodes are
+            other numbers than 0 to n - 1, and the order of the graph is not theirs.
 
     Example:
         >>> import networkx as nx
@@ -58,14 +91,43 @@ def from_networkx(graph: nx.Graph, weights: str | None = None, name: str | None 
         raise ValueError(f"got {graph!r}: expected a networkx graph")
     name = name or graph.name or "networkx"
     n = check_replicas(name, graph.number_of_nodes())
-    nodes = list(graph.nodes)
-    order = range(n) if set(nodes) == set(range(n)) else nodes
-    ranks = {node: rank for rank, node in enumerate(order)}
+    ranks = _ranks(name, list(graph.nodes))
     edges = [(ranks[i], ranks[j], data.get("weight")) for j, i, data in graph.edges(data=True)]
-    return from_edges(name, n, edges, graph.is_directed(), weights)
+    rows, columns = (np.array([edge[end] for edge in edges], dtype=np.int64) for end in (0, 1))
+    values = np.array([_weight(name, *edge) if weights in (None, GIVEN) else math.nan for edge in edges])
+    return from_edges(name, n, Edges(rows, columns, values, np.zeros_like(rows)), graph.is_directed(), weights)
 
 
-def from_edges(name: str, n: int, edges: list[Edge], directed: bool, weights: str | None) -> Topology:
+def _ranks(name: str, nodes: list[Any]) -> dict[Any, int]:
+    """Return the rank of each node."""
+    numbers: list[float] = []
+    with suppress(TypeError, ValueError, OverflowError):
+        numbers = [float(node) for node in nodes]
+    if set(numbers) == set(range(len(nodes))):
+        return dict(zip(nodes, map(int, numbers), strict=True))
+    if numbers != sorted(numbers):
+        warnings.warn(
+            f"graph {name!r}: the nodes are numbers, but not 0 to {len(nodes) - 1}, so that ranks follow the order of "
+            f"the graph, from node {nodes[0]!r} on; number the nodes from 0 to choose their ranks",
+            stacklevel=3,
+        )
+    return {node: rank for rank, node in enumerate(nodes)}
+
+
+def _weight(name: str, i: int, j: int, weight: Any) -> float:
+    """Return the weight of an edge j -> i, which may be text, or NaN if it has none."""
+    if weight is None:
+        return math.nan
+    with suppress(TypeError, ValueError, OverflowError):
+        weight = float(weight)
+        if 0 <= weight < math.inf:
+            return float(weight)
+    raise ValueError(
+        f"graph {name!r}: edge {j} -> {i} has the weight {weight!r}, expected a finite number of at least 0"
+    )
+
+
+def from_edges(name: str, n: int, edges: Edges, directed: bool, weights: str | None) -> Topology:
     """Return the topology of a list of edges.
 
     Args:
@@ -81,34 +143,24 @@ def from_edges(name: str, n: int, edges: list[Edge], directed: bool, weights: st
     Warns:
         UserWarning: W is not doubly stochastic; the message tells what the replicas converge to.
     """
-    if not directed:
-        edges = edges + [(j, i, weight) for i, j, weight in edges if i != j]
-    rows = np.array([i for i, _, _ in edges], dtype=np.int64)
-    columns = np.array([j for _, j, _ in edges], dtype=np.int64)
-    if weights is None and any(weight is not None for *_, weight in edges):
-        weights = GIVEN
-    if weights == GIVEN:
-        topology = _with_given_weights(name, n, rows, columns, [weight for *_, weight in edges])
+    edges = edges if directed else edges.both_ways()
+    if weights == GIVEN or (weights is None and not np.isnan(edges.weights).all()):
+        topology = _with_given_weights(name, n, edges)
     else:
-        pairs = np.unique(np.stack([rows, columns], axis=1)[rows != columns], axis=0)
-        topology = _with_rule(name, n, pairs, weights)
+        topology = _with_rule(name, n, edges, weights)
     stationary.check_consensus(topology)
     return stationary.warn_if_drifting(topology)
 
 
-def _with_rule(name: str, n: int, pairs: np.ndarray, rule: str | None) -> Topology:
-    """Return the topology of directed edges with the weights of a rule, or of the default rule if it is None.
-
-    Args:
-        name: the name or spec string of the topology.
-        n: the number of replicas.
-        pairs: the receiving and the sending rank of each edge, int64 of shape [m, 2], sorted, no edge twice.
-        rule: a rule of `reweight`, or None.
-    """
+def _with_rule(name: str, n: int, edges: Edges, rule: str | None) -> Topology:
+    """Return the topology of directed edges with the weights of a rule, or of the default rule if it is None."""
     spec_string.check_choice("rule for weights", rule or "uniform", (*RULES, GIVEN))
-    is_symmetric = np.array_equal(pairs, np.unique(pairs[:, ::-1], axis=0))
+    keys = np.sort((edges.rows * n + edges.columns)[edges.rows != edges.columns])
+    keys = keys[np.diff(keys, prepend=-1) > 0]
+    rows, columns = np.divmod(keys, n)
+    is_symmetric = np.array_equal(keys, np.sort(columns * n + rows))
     default = "metropolis" if is_symmetric else "uniform"
-    topology = MatrixTopology(name, matrix_by_rule(n, pairs[:, 0], pairs[:, 1], default))
+    topology = MatrixTopology(name, matrix_by_rule(n, rows, columns, default))
     if rule in (None, default):
         return topology
     with warnings.catch_warnings():
@@ -116,46 +168,26 @@ def _with_rule(name: str, n: int, pairs: np.ndarray, rule: str | None) -> Topolo
         return reweight(topology, str(rule))
 
 
-def _with_given_weights(
-    name: str, n: int, rows: np.ndarray, columns: np.ndarray, weights: list[float | None]
-) -> Topology:
-    """Return the topology of edges columns -> rows with given weights; those of parallel edges are added."""
-    _check_weights(name, rows, columns, weights)
-    values = np.array(weights, dtype=np.float64)
+def _with_given_weights(name: str, n: int, edges: Edges) -> Topology:
+    """Return the topology of directed edges with their own weights; those of parallel edges are added."""
+    rows, columns, values, _ = edges
+    if (missing := np.isnan(values)).any():
+        raise ValueError(
+            f"graph {name!r}: got weights='given', but some edge has no weight{edges.where(missing)}; give a rule or "
+            "all weights"
+        )
     sums = np.bincount(rows, weights=values, minlength=n)
-    worst = int(np.argmax(sums))
-    has_loop = np.zeros(n, dtype=bool)
-    has_loop[rows[rows == columns]] = True
-    incomplete = np.flatnonzero(has_loop & (np.abs(sums - 1) > 1e-9))
-    if sums[worst] <= 1 + 1e-9 and len(incomplete):
-        worst = int(incomplete[0])
-    if sums[worst] > 1 + 1e-9 or len(incomplete):
-        raise ValueError(
-            f"graph {name!r}: the weights of what replica {worst} receives sum to {sums[worst]:.6g}, expected "
-            f"{'exactly 1 with its loop' if has_loop[worst] else 'at most 1'}; if they are no mixing weights, give "
-            "weights=metropolis"
-        )
-    # Weights that were written with few digits can sum to slightly more than 1; they are scaled down to it.
-    return MatrixTopology(name, matrix_from_edges(n, rows, columns, values / np.maximum(sums, 1.0)[rows]))
-
-
-def _check_weights(name: str, rows: np.ndarray, columns: np.ndarray, weights: list[float | None]) -> None:
-    """Check that every edge has a weight, and that it is a finite number of at least 0.
-
-    Raises:
-        ValueError: it is not; the message names the edge.
-    """
-    if any(weight is None for weight in weights):
-        raise ValueError(
-            f"graph {name!r}: got weights='given', but some edge has no weight; give a rule or all weights"
-        )
-    for i, j, weight in zip(rows, columns, weights, strict=True):
-        if isinstance(weight, str):
-            raise ValueError(f"graph {name!r}: edge {j} -> {i} has the weight {weight!r}, expected a finite number")
-    values = np.array(weights, dtype=np.float64)
-    invalid = np.flatnonzero(~np.isfinite(values) | (values < 0))
-    if len(invalid):
-        edge = f"{columns[invalid[0]]} -> {rows[invalid[0]]}"
-        raise ValueError(
-            f"graph {name!r}: edge {edge} has the weight {values[invalid[0]]}, expected a finite number of at least 0"
-        )
+    has_loop = np.bincount(rows[rows == columns], minlength=n) > 0
+    excess = np.where(has_loop, np.abs(sums - 1), sums - 1)
+    if (sums <= 1 + 1e-9).all() and (excess[has_loop] <= 1e-9).all():
+        # Checkpoints hold a fingerprint of these very bits.
+        return MatrixTopology(name, matrix_from_edges(n, rows, columns, values / np.maximum(sums, 1.0)[rows]))
+    if (matrix := undo_rounding(scipy.sparse.coo_array((values, (rows, columns)), shape=(n, n)), has_loop)) is not None:
+        return MatrixTopology(name, matrix)
+    worst = int(np.argmax(excess))
+    expected = "exactly 1 with its loop" if has_loop[worst] else "at most 1"
+    raise ValueError(
+        f"graph {name!r}: the weights of what replica {worst} receives sum to {sums[worst]:.12g}, expected {expected}"
+        f"{edges.where(rows == worst)}; {'if they are rounded, write more digits; ' if excess[worst] < 0.1 else ''}"
+        "if they are no mixing weights, give weights=metropolis"
+    )

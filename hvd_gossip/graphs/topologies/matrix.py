@@ -9,6 +9,7 @@ import numpy as np
 import scipy
 
 from hvd_gossip.graphs.topologies.base import Row, Topology
+from hvd_gossip.graphs.topologies.rounding import undo_rounding
 
 __all__ = ["MatrixTopology"]
 
@@ -19,6 +20,7 @@ class MatrixTopology(Topology):
     Args:
         name: a name for the graph.
         matrix: W, anything that scipy converts to a CSR array of shape [n, n]; finite, not negative, rows sum to 1.
+            Weights that miss this sum because they were rounded, as 0.333 or in float32, are corrected.
         key: the edge key of another topology that has the same edges (default: a digest of the edges).
 
     Raises:
@@ -38,6 +40,7 @@ class MatrixTopology(Topology):
         self._matrix = scipy.sparse.csr_array(weights, dtype=np.float64, copy=True)
         super().__init__(name, self._matrix.shape[0])
         self._check()
+        self._correct_sums()
         self._matrix.sum_duplicates()
         self._matrix.sort_indices()
         self._matrix.eliminate_zeros()
@@ -49,13 +52,19 @@ class MatrixTopology(Topology):
             raise ValueError(f"graph {self.name!r}: got a matrix of shape {self._matrix.shape}, expected a square one")
         if not np.all(np.isfinite(self._matrix.data)) or np.any(self._matrix.data < 0):
             raise ValueError(f"graph {self.name!r}: weights must be finite and not negative")
+
+    def _correct_sums(self) -> None:
         sums = self._matrix.sum(axis=1)
         worst = int(np.argmax(np.abs(sums - 1)))
-        if abs(sums[worst] - 1) > 1e-12 * self.n:
+        if abs(sums[worst] - 1) <= 1e-12 * self.n:
+            return
+        corrected = undo_rounding(self._matrix, np.ones(self.n, dtype=bool))
+        if corrected is None:
             raise ValueError(
                 f"graph {self.name!r}: row {worst} sums to {float(sums[worst])!r}, expected 1; W[i, j] is the weight "
                 "that i gives to what it receives from j"
             )
+        self._matrix = corrected
 
     def row(self, rank: int) -> Row:
         self.check_rank(rank)

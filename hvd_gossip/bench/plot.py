@@ -7,6 +7,7 @@ from typing import Any
 
 from hvd_gossip.bench.measure import Result
 from hvd_gossip.utils import plotting
+from hvd_gossip.utils.plot_text import add_legend, labeled
 from hvd_gossip.utils.plotting import counted
 
 __all__ = ["draw"]
@@ -23,7 +24,7 @@ def draw(results: list[Result], n: int, path: Path) -> Path:
         path: the PNG file.
 
     Raises:
-        ValueError: matplotlib is not installed, or the file cannot be written.
+        ValueError: the file cannot be written.
     """
     sized = [result for result in results if result.bytes is not None and "'" not in result.title]
     others = [result for result in results if result not in sized]
@@ -47,7 +48,7 @@ def draw_curves(axes: Any, results: list[Result]) -> None:
         axes.plot([result.bytes for result in results], ratios, label=name, marker=marker, **plotting.style(index))
     axes.set(xscale="log", yscale="log", xlabel="bytes", ylabel=f"time / {results[0].baseline.name}")
     axes.grid(alpha=0.3, which="both")
-    axes.legend(fontsize=7, bbox_to_anchor=(0.5, -0.12), loc="upper center", ncols=2)
+    add_legend(axes, labeled(axes), fontsize=7, bbox_to_anchor=(0.5, -0.12), loc="upper center", ncols=2)
 
 
 def draw_bars(axes: Any, result: Result) -> None:

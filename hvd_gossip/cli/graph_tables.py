@@ -130,7 +130,7 @@ def plot_graphs(
         The path of the file.
 
     Raises:
-        ValueError: matplotlib is not installed, the file cannot be written, or there is a single replica.
+        ValueError: the file cannot be written, or there is a single replica.
     """
     if len(schedules) == 1:
         return plots.draw_topology(schedules[0](round or 0, epoch), path)
@@ -210,7 +210,7 @@ def plot_recommendation(result: Recommendation, n: int, epsilon: float, path: Pa
     """Plot the ranked graphs as a bar chart into a PNG file, and return its path.
 
     Raises:
-        ValueError: matplotlib is not installed, the file cannot be written, or no graph has a finite time.
+        ValueError: the file cannot be written, or no graph has a finite time.
     """
     points = {
         f"{choice.graph} {choice.options}".strip(): (choice.seconds, choice.steps)

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 from rich.table import Table
-from rich.text import Text
 
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.utils.console import create_table
@@ -25,7 +24,7 @@ def table(runs: list[Run]) -> Table:
         rows.add_column(name, justify="right", no_wrap=True)
     for name, run in zip(labels(runs), runs, strict=True):
         rows.add_row(
-            Text(name),  # a string would be parsed for markup, which a folder in brackets looks like
+            name,
             str(run.config["n"]),
             f"{len(run.records)}/{run.config['epochs']}{' diverged' * run.diverged}",
             *(run.format(run.final_metric(suffix)) for suffix in ("", "_mean", "_worst")),
@@ -46,7 +45,7 @@ def differences_table(differences: Sequence[Mapping[str, object]], baseline: str
     for name in ("implementation", "n", "seeds", "difference", "p", "significant"):
         rows.add_column(name, justify="left" if name == "implementation" else "right", no_wrap=True)
     for difference in differences:
-        rows.add_row(*(Text(str(difference[str(column.header)])) for column in rows.columns))
+        rows.add_row(*(str(difference[str(column.header)]) for column in rows.columns))
     return rows
 
 

@@ -10,6 +10,7 @@ import numpy as np
 
 from hvd_gossip.dbench import compare
 from hvd_gossip.dbench.runs import Run
+from hvd_gossip.utils.plot_text import add_legend, labeled
 from hvd_gossip.utils.plotting import MARKERS, new_figure, save, style
 
 __all__ = ["draw"]
@@ -31,7 +32,7 @@ def draw(runs: list[Run], path: Path) -> Path:
         path: the PNG file.
 
     Raises:
-        ValueError: matplotlib is not installed, or the file cannot be written.
+        ValueError: the file cannot be written.
     """
     has_clock = any(np.isfinite(run.values("modelled_seconds")).any() for run in runs)
     figure = new_figure(path, 14, 8.2 if has_clock else 4.4)
@@ -47,7 +48,7 @@ def draw(runs: list[Run], path: Path) -> Path:
         text = "0, not shown:\n" + "\n".join(equal if len(equal) < 4 else [f"{len(equal)} runs"])
         axes[-1].text(0.03, 0.03, text, transform=axes[-1].transAxes, color="0.4", fontsize=9)
     columns = max(1, min(4, len(runs), 200 // max(map(len, names))))
-    figure.legend(*axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=columns, frameon=False)
+    add_legend(figure, labeled(axes[0]), loc="outside lower center", ncols=columns, frameon=False)
     figure.suptitle(title_of(runs), fontweight="bold")
     return save(figure, path)
 

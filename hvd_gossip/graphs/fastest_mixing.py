@@ -51,7 +51,7 @@ def _solve(n: int, rows: tuple[int, ...], columns: tuple[int, ...]) -> np.ndarra
     try:
         import cvxpy as cp
     except ImportError as error:
-        raise ValueError("weights 'fastest' need cvxpy: pip install 'hvd_gossip[optimal]'") from error
+        raise ValueError("weights 'fastest' need cvxpy: pip install cvxpy") from error
     if not rows:
         return np.zeros(0)
     edges = range(len(rows))

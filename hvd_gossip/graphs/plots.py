@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.utils.plot_text import add_legend, keep_text, labeled
 from hvd_gossip.utils.plotting import COLORS, counted, new_figure, save, style
 
 if TYPE_CHECKING:
@@ -34,8 +35,7 @@ def draw_topology(topology: Topology, path: str | Path) -> Path:
         The path of the file.
 
     Raises:
-        ValueError: matplotlib is not installed, the name does not end in .png, the file cannot be written, or W has too
-            many weights.
+        ValueError: the name does not end in .png, the file cannot be written, or W has too many weights.
     """
     return save(topology_figure(topology, Path(path)), Path(path))
 
@@ -48,7 +48,7 @@ def topology_figure(topology: Topology, path: Path = Path("graph.png")) -> Figur
         path: the PNG file that the figure will be saved to, if any.
 
     Raises:
-        ValueError: matplotlib is not installed, the name does not end in .png, or W has too many weights.
+        ValueError: the name does not end in .png, or W has too many weights.
     """
     has_circle = topology.n <= MAX_CIRCLE_REPLICAS
     matrix = topology.full_matrix()
@@ -63,7 +63,7 @@ def topology_figure(topology: Topology, path: Path = Path("graph.png")) -> Figur
     kind = "symmetric" if topology.symmetric else "W not symmetric" if has_both_directions else "directed"
     degree = f"{high}" if low == high else f"{low} to {high}"
     figure.suptitle(f"{topology.name}: {counted(topology.n)}, degree {degree}, {kind}", fontweight="bold")
-    return figure
+    return keep_text(figure)
 
 
 def _draw_circle(axis: Any, topology: Topology) -> None:
@@ -135,7 +135,7 @@ def plot_consensus(curves: dict[str, tuple[np.ndarray, float]], n: int, epsilon:
         The path of the file.
 
     Raises:
-        ValueError: matplotlib is not installed, the name does not end in .png, or the file cannot be written.
+        ValueError: the name does not end in .png, or the file cannot be written.
     """
     figure = new_figure(path, 13, 5.4)
     axes = figure.subplots(1, 2, sharey=True)
@@ -155,7 +155,7 @@ def plot_consensus(curves: dict[str, tuple[np.ndarray, float]], n: int, epsilon:
         axis.set(yscale="log", xlabel=label, xlim=(0, max([*ends, 1e-9]) * 1.02))
         axis.grid(alpha=0.3)
     axes[0].set(ylabel="disagreement of the replicas,\nrelative to the start", ylim=(epsilon / 14, 1.5))
-    figure.legend(loc="outside lower center", ncols=min(4, len(curves)), frameon=False)
+    add_legend(figure, labeled(*axes), loc="outside lower center", ncols=min(4, len(curves)), frameon=False)
     figure.suptitle(f"consensus of {counted(n)}", fontweight="bold")
     return save(figure, path)
 
@@ -173,7 +173,7 @@ def plot_recommendation(points: dict[str, tuple[float, float]], n: int, epsilon:
         The path of the file.
 
     Raises:
-        ValueError: matplotlib is not installed, the name does not end in .png, or the file cannot be written.
+        ValueError: the name does not end in .png, or the file cannot be written.
     """
     figure = new_figure(path, 10, 1.6 + 0.32 * len(points))
     axes = figure.subplots(1, 2, sharey=True)

@@ -2,34 +2,38 @@
 
 from __future__ import annotations
 
-import os
-import sys
 from collections.abc import Sequence
-from pathlib import Path
+from typing import Any
 
 from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 
-__all__ = ["create_table", "duration", "is_terminal", "print_table"]
+from hvd_gossip.utils.printable import printable
+from hvd_gossip.utils.terminal import is_terminal
+
+__all__ = ["create_table", "duration", "print_table"]
 
 FILE_WIDTH = 180
 """Characters per line where the output goes to a file; the widest table fits."""
 
 
-def is_terminal() -> bool:
-    """Return whether standard output ends on a terminal that a person watches.
+class TextTable(Table):
+    """A table that shows its strings as they are; rich would read `[ring]` as a style and `:star:` as an emoji."""
 
-    Open MPI gives its ranks a pseudo-terminal even when the output of `mpirun` itself goes to a file, so the standard
-    output of the parent process is checked as well.
-    """
-    if not sys.stdout.isatty():
-        return False
-    try:
-        target = Path(f"/proc/{os.getppid()}/fd/1").readlink()
-    except OSError:
-        return True
-    return str(target).startswith(("/dev/pts/", "/dev/tty", "/dev/console"))
+    def add_column(self, header: Any = "", *arguments: Any, **options: Any) -> None:
+        """Add a column with this heading."""
+        super().add_column(as_text(header), *arguments, **options)
+
+    def add_row(self, *cells: Any, **options: Any) -> None:
+        """Add a row of cells."""
+        super().add_row(*map(as_text, cells), **options)
+
+
+def as_text(value: object, style: str = "") -> Text:
+    """Return a value as text that neither rich nor the terminal interprets."""
+    return Text(printable(str(value)), style)
 
 
 def console() -> Console:
@@ -39,10 +43,10 @@ def console() -> Console:
 
 def create_table(title: str | None = None, caption: str | None = None) -> Table:
     """Return an empty table."""
-    return Table(
-        title=title,
+    return TextTable(
+        title=title and as_text(title, "table.title"),
         title_justify="left",
-        caption=caption,
+        caption=caption and as_text(caption, "table.caption"),
         caption_justify="left",
         box=SIMPLE_HEAD,
         collapse_padding=True,

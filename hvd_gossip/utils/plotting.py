@@ -6,6 +6,8 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hvd_gossip.utils.plot_text import keep_text
+
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
@@ -34,7 +36,7 @@ def check_path(path: Path) -> None:
         path: the PNG file; its folder is created if it is missing.
 
     Raises:
-        ValueError: matplotlib is not installed, the name does not end in .png, or the file cannot be written.
+        ValueError: the name does not end in .png, or the file cannot be written.
     """
     new_figure(path, 1, 1)
     try:
@@ -68,14 +70,14 @@ def new_figure(path: Path, width: float, height: float) -> Figure:
         height: in inches.
 
     Raises:
-        ValueError: matplotlib is not installed, or the name of the file does not end in .png.
+        ValueError: the name of the file does not end in .png.
     """
     if path.suffix.lower() != ".png":
         raise ValueError(f"got {path} for the plot: expected a name that ends in .png")
     try:
         from matplotlib.figure import Figure
     except ImportError as error:
-        raise ValueError("plots need matplotlib: pip install 'hvd_gossip[plots]'") from error
+        raise ValueError("plots need matplotlib: pip install matplotlib") from error
     return Figure(figsize=(width, height), layout="constrained")
 
 
@@ -91,7 +93,7 @@ def save(figure: Figure, path: Path) -> Path:
     """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        figure.savefig(path, dpi=120, format="png", bbox_inches="tight", pad_inches=0.15)
+        keep_text(figure).savefig(path, dpi=120, format="png", bbox_inches="tight", pad_inches=0.15)
     except OSError as error:
         raise ValueError(f"the plot cannot be written to {path}: {error}") from error
     return path

@@ -74,7 +74,7 @@ def test_theory_counts_bytes_and_neighbors() -> None:
 def test_the_table_has_milliseconds_and_ratios() -> None:
     table = run.table(BenchConfig(), results()[0], 4)
     assert "1 MB, 4 ranks, 5 turns" in str(table.title)
-    cells = [list(column.cells) for column in table.columns]
+    cells = [list(map(str, column.cells)) for column in table.columns]
     assert cells[1] == ["100", "1000", "400"]
     assert cells[3] == ["0.100", "1.000", "0.400"]
 

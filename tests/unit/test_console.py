@@ -27,3 +27,14 @@ def test_nothing_of_a_table_is_cut_off(width: int) -> None:
     assert "…" not in text
     for word in " ".join(("graphs of 16 replicas graph spectral gap reason", *(" ".join(row) for row in ROWS))).split():
         assert word in text
+
+
+@pytest.mark.parametrize("width", [35, 180])
+@pytest.mark.parametrize("name", ["a[ring].edges", "[/b]", "a:star:b", "a\x1b[2J", "caf\udce9"])
+def test_names_are_shown_as_they_are(name: str, width: int) -> None:
+    table, file = create_table(name, name), io.StringIO()
+    for _ in range(3):
+        table.add_column(name, no_wrap=True)
+    table.add_row(name, name, name)
+    print_table(table, Console(width=width, file=file))
+    assert file.getvalue().count(ascii(name)[1:-1]) == 8

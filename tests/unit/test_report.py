@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from run_folders import NAMES, change_records, write_run
+from run_folders import NAMES, change_records, write_experiment, write_run
 
 from hvd_gossip.cli import main as cli
 from hvd_gossip.dbench import curves
@@ -23,7 +23,7 @@ GINI = 0.375
 
 
 def rows(path: Path) -> list[dict[str, str]]:
-    with path.open() as file:
+    with path.open(encoding="utf-8") as file:
         return list(csv.DictReader(file))
 
 
@@ -221,3 +221,20 @@ def test_the_pace_of_replicas_is_that_of_the_records(tmp_path: Path) -> None:
     assert (float(first["steps per second"]), float(second["steps per second"])) == (5.0, 0.5)
     assert (float(first["staleness"]), float(second["largest staleness"])) == (0.5, 7.0)
     check_page(tmp_path / "out")
+
+
+def test_csv_files_have_plain_numbers_and_no_formulas(tmp_path: Path) -> None:
+    folder = write_experiment(tmp_path / "runs", implementations={"_größe": {}, "-ring": {}})
+    finals = {("_größe", 1): 0.9, ("_größe", 2): 0.94, ("-ring", 1): 0.8, ("-ring", 2): 0.82}
+    runs = [write_run(folder / f"{name}-n4-s{s}", (0.5, value), seed=s) for (name, s), value in finals.items()]
+    page.write(groups.load(runs), tmp_path)
+    first, second = rows(tmp_path / "summary.csv")
+    assert (first.pop("implementation"), second["implementation"], second["epochs to 85 %"]) == ("_größe", "'-ring", "")
+    numbers = {name: float(value or "nan") for name, value in first.items()}
+    assert numbers["accuracy (%), averaged model"] == pytest.approx(92)
+    assert numbers["accuracy (%), averaged model, standard deviation"] == pytest.approx(8**0.5)
+    assert (numbers["bytes per step and replica"], numbers["bytes to 85 %"]) == (1e6, 2e7)
+    (row,) = rows(tmp_path / "significance.csv")
+    assert float(row["difference"]) == pytest.approx(-11)
+    assert float(row["paired interval, low"]) == pytest.approx(-11 - 12.706, abs=1e-3)
+    assert "92.00 ± 2.83" in check_page(tmp_path)

@@ -128,13 +128,13 @@ def test_an_unknown_rule_is_refused() -> None:
 )
 def test_fastest_finds_the_known_optimum_of_edge_transitive_graphs(topology: Topology, edge: float) -> None:
     """`2/(lambda_2 + lambda_n)` of the Laplacian, unless a self-weight would be negative."""
-    pytest.importorskip("cvxpy", reason="cvxpy is not installed: pip install 'hvd_gossip[optimal]'")
+    pytest.importorskip("cvxpy", reason="cvxpy is not installed: pip install cvxpy")
     W = dense(reweight(topology, "fastest"))
     np.testing.assert_allclose(W[(W > 0) & ~np.eye(topology.n, dtype=bool)], edge, atol=1e-5)
 
 
 def test_fastest_of_few_replicas() -> None:
-    pytest.importorskip("cvxpy", reason="cvxpy is not installed: pip install 'hvd_gossip[optimal]'")
+    pytest.importorskip("cvxpy", reason="cvxpy is not installed: pip install cvxpy")
     np.testing.assert_array_equal(dense(reweight(ring(1), "fastest")), [[1]])
     np.testing.assert_allclose(dense(reweight(ring(2), "fastest")), 0.5, atol=1e-6)
 
@@ -142,7 +142,7 @@ def test_fastest_of_few_replicas() -> None:
 @pytest.mark.parametrize("n", [3, 5, 7, 8, 11])
 def test_fastest_ring_is_the_optimum_of_circulants(n: int) -> None:
     """The ring with weight a has the eigenvalues `1 - 2 a (1 - cos)`; the best a balances the two ends."""
-    pytest.importorskip("cvxpy", reason="cvxpy is not installed: pip install 'hvd_gossip[optimal]'")
+    pytest.importorskip("cvxpy", reason="cvxpy is not installed: pip install cvxpy")
     cosines = np.cos(2 * np.pi * np.arange(1, n) / n)
     best = min(0.5, 1 / (2 - cosines.max() - cosines.min()))
     norm = np.abs(1 - 2 * best * (1 - cosines)).max()
@@ -156,13 +156,13 @@ def test_fastest_is_refused_for_many_replicas() -> None:
 
 def test_fastest_names_the_missing_package(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cvxpy", None)
-    with pytest.raises(ValueError, match=re.escape("weights 'fastest' need cvxpy: pip install 'hvd_gossip[optimal]'")):
+    with pytest.raises(ValueError, match=re.escape("weights 'fastest' need cvxpy: pip install cvxpy")):
         reweight(ring(97), "fastest")
 
 
 @pytest.mark.parametrize("spec", ["binary_tree", "torus", "watts_strogatz:k=4,p=0.3", "star"])
 def test_fastest_is_no_slower_than_any_other_rule(spec: str) -> None:
-    pytest.importorskip("cvxpy", reason="cvxpy is not installed: pip install 'hvd_gossip[optimal]'")
+    pytest.importorskip("cvxpy", reason="cvxpy is not installed: pip install cvxpy")
     topology = graphs.schedule(spec, 12)(0)
     reweighted = reweight(topology, "fastest")
     assert reweighted.doubly_stochastic

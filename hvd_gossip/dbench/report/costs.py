@@ -52,7 +52,7 @@ def plot(data: ReportData) -> Panel:
         {
             "implementation": group.implementation,
             "n": group.n,
-            **{f"{name} (ms)": "" if math.isnan(value) else value for name, value in parts.items()},
+            **{f"{name} (ms)": value for name, value in parts.items()},
         }
         for group, parts in zip(data.groups, times, strict=True)
     ]

@@ -6,6 +6,7 @@ import numpy as np
 
 from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.report.panel import UNUSED_PATH, Panel, Rows
+from hvd_gossip.utils.plot_text import add_legend, labeled
 from hvd_gossip.utils.plotting import COLORS, new_figure
 
 __all__ = ["plot"]
@@ -43,7 +44,9 @@ def plot(data: ReportData) -> Panel:
         axis.set_ylim(bottom=0)
         axis.xaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
         axis.grid(alpha=0.3)
-    axes[0].legend(loc="lower left", bbox_to_anchor=(0.0, 1.0), ncols=2, frameon=False, fontsize=8)
+    add_legend(
+        axes[0], labeled(axes[0]), loc="lower left", bbox_to_anchor=(0.0, 1.0), ncols=2, frameon=False, fontsize=8
+    )
     caption = (
         "Replicas wait for a slow one at the end of an epoch at most. Means over seeds. The staleness of a gradient, "
         "in the table, is the number of steps that others took while it was computed."

@@ -23,10 +23,12 @@ from hvd_gossip.dbench.report import (
     significance,
     summary,
 )
+from hvd_gossip.dbench.report.csv_files import write_csv
 from hvd_gossip.dbench.report.groups import ReportData
 from hvd_gossip.dbench.report.naming import VARYING_OPTIONS
-from hvd_gossip.dbench.report.panel import Panel, Rows, write_csv
+from hvd_gossip.dbench.report.panel import Panel, Rows
 from hvd_gossip.train import config as configuration
+from hvd_gossip.utils.plot_text import keep_text
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -58,9 +60,9 @@ def write(data: ReportData, folder: Path) -> Path:
         folder: the folder for all files, which is created if it is missing.
 
     Raises:
-        ValueError: matplotlib is not installed, or the folder cannot be written.
+        ValueError: the folder cannot be written.
     """
-    tables = {"summary": summary.table(data), "significance": significance.table(data)}
+    tables = {"summary": summary.numbers(data), "significance": significance.numbers(data)}
     panels = [plot(data) for plot in PLOTS]
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -69,7 +71,7 @@ def write(data: ReportData, folder: Path) -> Path:
         images = {panel.name: to_png(panel.figure) for panel in panels if panel.figure is not None}
         for name, image in images.items():
             (folder / f"{name}.png").write_bytes(image)
-        (folder / PAGE).write_text(render(data, panels, images), encoding="utf-8")
+        (folder / PAGE).write_text(render(data, panels, images), encoding="utf-8", errors="backslashreplace")
     except OSError as error:
         raise ValueError(f"the report cannot be written to {folder}: {error}") from error
     return folder / PAGE
@@ -78,7 +80,7 @@ def write(data: ReportData, folder: Path) -> Path:
 def to_png(figure: Figure) -> bytes:
     """Return a figure as the bytes of a PNG file."""
     file = io.BytesIO()
-    figure.savefig(file, dpi=110, format="png", bbox_inches="tight", pad_inches=0.1)
+    keep_text(figure).savefig(file, dpi=110, format="png", bbox_inches="tight", pad_inches=0.1)
     return file.getvalue()
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,12 +10,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hvd_gossip.dbench.report.groups import Group, ReportData
+from hvd_gossip.utils.plot_text import add_legend, labeled
 from hvd_gossip.utils.plotting import MARKERS, new_figure, style
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-__all__ = ["Panel", "Rows", "curve_rows", "draw_band", "grid", "label_axis", "legend", "plot_by_scale", "write_csv"]
+__all__ = ["Panel", "Rows", "curve_rows", "draw_band", "grid", "label_axis", "legend", "plot_by_scale"]
 
 Rows = list[dict[str, Any]]
 """A table: one dictionary for each row, with the columns as keys."""
@@ -142,12 +142,9 @@ def curve_rows(group: Group, quantity: str, places: np.ndarray, values: np.ndarr
 
 def legend(figure: Figure, axes: Any) -> None:
     """Add one legend for all plots below them, with each implementation once."""
-    handles: dict[str, Any] = {}
-    for axis in np.ravel(axes):
-        for handle, label in zip(*axis.get_legend_handles_labels(), strict=True):
-            handles.setdefault(label, handle)
+    handles = labeled(*np.ravel(axes))
     columns = max(1, min(6, len(handles), int(figure.get_figwidth() * 11 / max(map(len, handles), default=1))))
-    figure.legend(handles.values(), handles, loc="outside lower center", ncols=columns, frameon=False)
+    add_legend(figure, handles, loc="outside lower center", ncols=columns, frameon=False)
 
 
 def label_axis(axis: Any, ylabel: str, xlabel: str) -> None:
@@ -167,12 +164,3 @@ def label_axis(axis: Any, ylabel: str, xlabel: str) -> None:
     if not any(np.isfinite(line.get_ydata()).any() for line in axis.lines) and not axis.collections:
         axis.text(0.5, 0.5, "nothing to draw", transform=axis.transAxes, ha="center", color="0.5")
         axis.set_xticks([])
-
-
-def write_csv(path: Path, rows: Rows) -> None:
-    """Write rows as a CSV file, with the columns in the order of their first appearance."""
-    names = list(dict.fromkeys(name for row in rows for name in row))
-    with path.open("w", newline="") as file:
-        writer = csv.DictWriter(file, names)
-        writer.writeheader()
-        writer.writerows(rows)

@@ -9,7 +9,7 @@ from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.report.panel import Rows
 from hvd_gossip.dbench.statistics import Interval
 
-__all__ = ["baseline", "explanation", "table"]
+__all__ = ["baseline", "explanation", "numbers", "table"]
 
 
 def baseline(data: ReportData) -> str:
@@ -18,7 +18,17 @@ def baseline(data: ReportData) -> str:
 
 
 def table(data: ReportData) -> Rows:
-    """Compare each implementation with the baseline at the same scale, one row for each.
+    """Return a row of text for each comparison with the baseline."""
+    return [row(*comparison) for comparison in comparisons(data)]
+
+
+def numbers(data: ReportData) -> Rows:
+    """Return the rows of `table` with one number, not rounded, in a cell."""
+    return [number_row(*comparison) for comparison in comparisons(data)]
+
+
+def comparisons(data: ReportData) -> list[tuple[Group, Difference, Interval]]:
+    """Return the difference of each implementation from the baseline at the same scale, and Welch's interval.
 
     Groups with a single seed, or with unfinished or diverged runs, are left out.
     """
@@ -27,7 +37,7 @@ def table(data: ReportData) -> Rows:
     compared = [g for n in data.scales for g in complete if g.n == n and references.get(n, g) is not g]
     pairs = [(group.metrics_by_seed(), references[group.n].metrics_by_seed()) for group in compared]
     found = zip(compared, differences(pairs), pairs, strict=True)
-    return [row(group, difference, welch(*pair).interval) for group, difference, pair in found]
+    return [(group, difference, welch(*pair).interval) for group, difference, pair in found]
 
 
 def is_complete(group: Group) -> bool:
@@ -54,6 +64,21 @@ def row(group: Group, difference: Difference, unpaired: Interval) -> dict[str, s
         "significant": "yes" if difference.significant else "no",
         "visible from": "" if math.isnan(difference.visible) else f"{difference.visible:{digits[1:]}}",
         "test": f"Welch's: {difference.reason}" if difference.reason else "paired",
+    }
+
+
+def number_row(group: Group, difference: Difference, unpaired: Interval) -> dict[str, object]:
+    """Return `row` with numbers in place of their text, and two columns for an interval."""
+    interval = difference.test.interval
+    return {
+        **{name: value for name, value in row(group, difference, unpaired).items() if not name.endswith("interval")},
+        "difference": interval.estimate,
+        "p": difference.p,
+        "visible from": difference.visible,
+        "paired interval, low": None if difference.reason else interval.low,
+        "paired interval, high": None if difference.reason else interval.high,
+        "Welch's interval, low": unpaired.low,
+        "Welch's interval, high": unpaired.high,
     }
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
 
 from hvd_gossip.dbench.compare import bytes_per_step, format_bytes, seconds_per_epoch
@@ -11,7 +13,10 @@ from hvd_gossip.dbench.report.panel import Rows
 from hvd_gossip.dbench.report.tuning import learning_rate
 from hvd_gossip.dbench.runs import Run
 
-__all__ = ["mean_and_deviation", "table"]
+__all__ = ["mean_and_deviation", "numbers", "table"]
+
+MODELS = {"averaged model": "", "mean of replicas": "_mean", "worst replica": "_worst"}
+"""What is evaluated, with its suffix in `Run.metric_values`."""
 
 
 def table(data: ReportData) -> Rows:
@@ -27,9 +32,7 @@ def table_row(data: ReportData, group: Group) -> dict[str, str | int]:
         "n": group.n,
         "implementation": group.implementation,
         "seeds": seeds(group),
-        f"{title}, averaged model": mean_and_deviation(group),
-        f"{title}, mean of replicas": mean_and_deviation(group, "_mean"),
-        f"{title}, worst replica": mean_and_deviation(group, "_worst"),
+        **{f"{title}, {model}": mean_and_deviation(group, suffix) for model, suffix in MODELS.items()},
         **({} if target is None else costs_to_target(group, float(target))),
         "learning rate": ", ".join(f"{rate:g}" for rate in rates if rate is not None),
         "bytes per step and replica": format_bytes(float(np.mean([bytes_per_step(run) for run in group.runs]))),
@@ -37,17 +40,53 @@ def table_row(data: ReportData, group: Group) -> dict[str, str | int]:
     }
 
 
+def numbers(data: ReportData) -> Rows:
+    """Return the rows of `table` with one number, not rounded, in a cell."""
+    return [number_row(data, group) for n in data.scales for group in data.groups_at(n)]
+
+
+def number_row(data: ReportData, group: Group) -> dict[str, object]:
+    """Return the numbers of one group: the columns of `table_row`, then what shares a cell with them there."""
+    title, target = data.first_run.metric_title, data.first_run.info["task"].get("target")
+    metrics = {f"{title}, {model}": over_seeds(group, suffix) for model, suffix in MODELS.items()}
+    costs = {} if target is None else numbers_to_target(group, float(target))
+    rates = {learning_rate(run) for run in group.runs}
+    return {
+        **table_row(data, group),
+        "seeds": len(group.runs),
+        **{name: mean for name, (mean, _) in metrics.items()},
+        "learning rate": rates.pop() if len(rates) == 1 else None,
+        "bytes per step and replica": float(np.mean([bytes_per_step(run) for run in group.runs])),
+        "seconds per epoch": float(np.mean([seconds_per_epoch(run) for run in group.runs])),
+        **{f"{name}, standard deviation": deviation for name, (_, deviation) in metrics.items()},
+        **costs,
+        **incidents(group),
+    }
+
+
 def seeds(group: Group) -> str:
     """Return the number of runs, and what was not as planned in them."""
+    notes = ", ".join(f"{count} {what}" for what, count in incidents(group).items() if count)
+    return f"{len(group.runs)} ({notes})" if notes else f"{len(group.runs)}"
+
+
+def incidents(group: Group) -> dict[str, int]:
+    """Count what was not as planned in the runs."""
     records = [record for run in group.runs for record in run.records]
     died, replaced = (
         sum(len(event["ranks"]) for record in records for event in record.get(kind, ()))
         for kind in ("failures", "replacements")
     )
     diverged = sum(run.diverged for run in group.runs)
-    counts = {"unfinished": group.unfinished, "diverged": diverged, "ranks died": died, "replaced": replaced}
-    notes = ", ".join(f"{count} {what}" for what, count in counts.items() if count)
-    return f"{len(group.runs)} ({notes})" if notes else f"{len(group.runs)}"
+    return {"unfinished": group.unfinished, "diverged": diverged, "ranks died": died, "replaced": replaced}
+
+
+def over_seeds(group: Group, suffix: str) -> tuple[float, float]:
+    """Return the mean of the final metric and its standard deviation, which is NaN where there is none."""
+    values = np.array(group.final_metrics(suffix))
+    return float(values.mean()), float(values.std(ddof=1)) if len(values) > 1 and np.isfinite(
+        values
+    ).all() else math.nan
 
 
 def mean_and_deviation(group: Group, suffix: str = "") -> str:
@@ -57,22 +96,26 @@ def mean_and_deviation(group: Group, suffix: str = "") -> str:
         group: the runs.
         suffix: as in `Run.metric_values`.
     """
-    run, values = group.runs[0], np.array(group.final_metrics(suffix))
-    if len(values) == 1 or not np.isfinite(values).all():
-        return run.format(float(values.mean()))
-    return f"{run.format(float(values.mean()))} ± {run.format(float(values.std(ddof=1)))}"
+    run, (mean, deviation) = group.runs[0], over_seeds(group, suffix)
+    return run.format(mean) if math.isnan(deviation) else f"{run.format(mean)} ± {run.format(deviation)}"
 
 
 def costs_to_target(group: Group, target: float) -> dict[str, str]:
-    """Return the epochs and bytes until the averaged model reaches the target, means over the seeds that reach it."""
+    """Return the epochs and bytes of `numbers_to_target` as text."""
+    (epochs_name, epochs), (bytes_name, count), (_, reached) = numbers_to_target(group, target).items()
+    if not reached:
+        return {epochs_name: "never", bytes_name: ""}
+    note = "" if reached == len(group.runs) else f" ({reached} of {len(group.runs)} seeds)"
+    return {epochs_name: f"{epochs:.3g}{note}", bytes_name: format_bytes(count)}
+
+
+def numbers_to_target(group: Group, target: float) -> dict[str, float]:
+    """Return the mean epochs and bytes until the averaged model reaches the target, and how many seeds reach it."""
     reached = [(run, epoch) for run in group.runs if (epoch := first_epoch(run, target)) is not None]
     name = f"to {group.runs[0].scaled(target):g}{' %' if group.runs[0].in_percent else ''}"
-    if not reached:
-        return {f"epochs {name}": "never", f"bytes {name}": ""}
-    epochs = float(np.mean([epoch for _, epoch in reached]))
-    count = float(np.mean([1e6 * costs_so_far(run)[MEGABYTES][epoch - 1] for run, epoch in reached]))
-    note = "" if len(reached) == len(group.runs) else f" ({len(reached)} of {len(group.runs)} seeds)"
-    return {f"epochs {name}": f"{epochs:.3g}{note}", f"bytes {name}": format_bytes(count)}
+    costs = [(epoch, 1e6 * costs_so_far(run)[MEGABYTES][epoch - 1]) for run, epoch in reached]
+    epochs, count = np.mean(costs, axis=0).tolist() if costs else (math.nan, math.nan)
+    return {f"epochs {name}": epochs, f"bytes {name}": count, f"seeds {name}": len(reached)}
 
 
 def first_epoch(run: Run, target: float) -> int | None:

@@ -1,0 +1,28 @@
+"""Plots show names as they are."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from hvd_gossip.utils.plot_text import add_legend, labeled
+from hvd_gossip.utils.plotting import new_figure, save
+
+
+def test_names_are_no_formulas_and_all_are_in_the_legend(tmp_path: Path) -> None:
+    names = ["cost$a_{$", "_ring", "größe", "caf\udce9", "\U0010fffd"]
+    shown = [*names[:3], r"caf\udce9", r"\U0010fffd"]
+    figure = new_figure(tmp_path / "a.png", 8, 4)
+    curves, bars = figure.subplots(1, 2)
+    for name in names:
+        curves.plot([1, 1000], label=name)
+    curves.axhline(1)
+    curves.fill_between([0, 1], 1, 2)
+    curves.set(title=names[0], xlabel=names[0], yscale="log")
+    bars.barh(names, 1)
+    bars.set_xticks([0], names[:1])
+    figure.suptitle(names[0])
+    add_legend(figure, labeled(curves))
+    save(figure, tmp_path / "a.png")
+    for texts in (figure.legends[0].get_texts(), bars.get_yticklabels()):
+        assert [text.get_text() for text in texts] == shown
+    assert all(text.get_parse_math() for text in curves.get_yticklabels()), "powers of ten are formulas"

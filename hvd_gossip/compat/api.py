@@ -29,7 +29,6 @@ NAMES = {
     "tasks:OWN": "tasks.user_task:SUFFIX",
     "tasks:require": "tasks:check_name",
     "train.config:DataConfig": "train.options:DataConfig",
-    "train.config:OptimizerConfig": "train.options:OptimizerConfig",
     "train.config:RateConfig": "train.options:LRScheduleConfig",
 }
 
@@ -109,6 +108,7 @@ ATTRIBUTES = {
     "algorithms:push_sum.PushSum": {"overlap": "stale"},
     "compression:Compressor": {"contraction": "is_contraction"},
     "compression:ErrorFeedback": {"state": "state_dict", "load": "load_state_dict"},
+    "compression:sparse.SparseCompressor": {"count": "num_sent"},
     "dbench.ranking:Concordance": {"concordance": "w"},
     "graphs:AdaFeedback": {"of": "measure", "neighbours": "neighbors", "checked": "validated"},
     "graphs:FunctionSchedule": {"checked": "validated"},
@@ -125,6 +125,7 @@ ATTRIBUTES = {
     "sim:Stack": {"state": "module_buffers", "values": "module_buffers_of", "put": "write_module_buffers"},
     "sim:gradients.Gradients": {"__call__": "compute"},
     "sim:optimizers.LocalOptimizers": {"rates": "learning_rates", "moments": "state_tensors"},
+    "sim:random_streams.RandomStreams": {"of": "use"},
     "torch:optimizer_runner.OptimizerRunner": {
         "round": "step_count",
         "asked": "requested_algorithm",

@@ -1,0 +1,27 @@
+"""A script of release 0c97a42 trains on ranks, and continues from the states that it saved then."""
+
+from __future__ import annotations
+
+import warnings
+
+import pytest
+import torch
+
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore", FutureWarning)
+    from released import program_0c97a42 as program
+
+pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
+
+
+def test_every_algorithm_continues_as_it_did(here):
+    if here.size != 2:
+        pytest.skip("the states are those of two ranks")
+    stored = program.stored()["ranks"][here.rank]
+    found = {case: program.train(case, state)[1] for case, (state, _) in stored.items()}
+    torch.testing.assert_close(found, {case: stored[case][1] for case in program.CASES}, rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize("case", ["own", "own, wrapped", "own wrapper"])
+def test_own_classes_train_as_in_the_simulator(here, case):
+    torch.testing.assert_close(program.train(case)[1], program.simulate(case, n=here.size)[1][here.rank])

@@ -10,7 +10,23 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-__all__ = ["ACCURACY", "LabeledSamples", "Metric", "Recipe", "Samples", "Task", "correct"]
+__all__ = [
+    "ACCURACY",
+    "LabeledSamples",
+    "Metric",
+    "Recipe",
+    "SampleError",
+    "Samples",
+    "Task",
+    "check_one_for_each",
+    "correct",
+]
+
+
+class SampleError(ValueError):
+    """Samples cannot be read. The message names file and cause, so the rank that meets it needs no traceback."""
+
+    is_explained = True
 
 
 class Samples(Protocol):
@@ -55,6 +71,8 @@ class Recipe:
         lr: learning rate of one replica for SGD with momentum 0.9, before it is scaled with the number of replicas.
         weight_decay: factor of the parameters that is added to the gradient.
         warmup_epochs: epochs in which the learning rate rises from that of one replica to the scaled one.
+        max_lr: the highest scaled learning rate. With it the recipe is fitted to the number of replicas: beside this
+            limit, the last batch of an epoch is no small one, and a run takes at least 40 steps.
     """
 
     epochs: int = 10
@@ -62,6 +80,7 @@ class Recipe:
     lr: float = 0.02
     weight_decay: float = 1e-4
     warmup_epochs: float = 1.0
+    max_lr: float | None = None
 
 
 @dataclass(frozen=True)
@@ -118,10 +137,9 @@ class Task:
 
     Attributes:
         name: its name in records and tables.
-        train: the training set.
+        train: the training set; in a task file also any dataset of torch whose items are pairs (input, target).
         test: the test set.
-        models: constructors by name; the first is the default. The forward pass of a model takes a batch of inputs and
-            calls its child modules rather than reading their parameters.
+        models: constructors by name; the first is the default. The forward pass of a model takes a batch of inputs.
         source: where the data and the recipe come from.
         loss: function of outputs and targets that returns the mean loss of a batch.
         metric: the measure by which models are compared.
@@ -153,3 +171,12 @@ class Task:
     def model(self) -> str:
         """The name of the default model."""
         return next(iter(self.models))
+
+
+def check_one_for_each(task: Task, name: str) -> None:
+    """Check that the `labels` or `groups` of a task, if it has them, are as many as its training samples."""
+    if (values := getattr(task, name)) is not None and len(values) != len(task.train):
+        raise ValueError(
+            f"task {task.name!r} has {len(values):,} {name} for {len(task.train):,} training samples: expected one for "
+            "each"
+        )

@@ -2,9 +2,29 @@
 
 from __future__ import annotations
 
+import warnings
+from collections.abc import Sequence
 from pathlib import Path
 
-__all__ = ["check_unused", "find_folder"]
+__all__ = ["check_unused", "find_folder", "find_place", "is_litter", "warn_of"]
+
+LITTER = frozenset((
+    "__macosx", "icon\r", "thumbs.db", "ehthumbs.db", "desktop.ini", "$recycle.bin", "system volume information",
+    "@eadir", "#recycle", "lost+found", "__pycache__",
+))  # fmt: skip
+ARCHIVES = (".zip", ".tar", ".tar.gz", ".tgz")
+
+
+def is_litter(name: str) -> bool:
+    """Return whether a file or folder is hidden, or one that systems and file managers leave behind."""
+    return name.startswith(".") or name.lower() in LITTER
+
+
+def warn_of(folder: Path, what: str, names: Sequence[object]) -> None:
+    """Warn in one line of things in a folder, if there are any, with their number and the first ones."""
+    if names:
+        first = ", ".join(repr(str(name)) for name in names[:3]) + ", …" * (len(names) > 3)
+        warnings.warn(f"{folder}: {what}: {len(names):,} ({first})", stacklevel=2)
 
 
 def check_unused(task: str, folder: str | None) -> None:
@@ -26,11 +46,35 @@ def find_folder(task: str, folder: str | None, content: str) -> Path:
         content: the files that are expected in it, for error messages.
 
     Raises:
-        ValueError: no folder was named, or it does not exist.
+        ValueError: no folder was named, or it is a file or does not exist.
     """
     if folder is None:
         raise ValueError(f"task {task!r} reads files: name the folder with {content} by --data.folder")
     path = Path(folder).expanduser()
+    if path.exists() and not path.is_dir():
+        advice = "unpack it, and name" if path.name.endswith(ARCHIVES) else "name"
+        raise ValueError(f"task {task!r}: {folder} is a file, not a folder: {advice} the folder with {content}")
     if not path.is_dir():
         raise ValueError(f"task {task!r}: folder {folder} does not exist; expected {content}")
     return path
+
+
+def find_place(folder: Path, places: Sequence[str], files: str) -> Path:
+    """Return the first of the usual places of a data set that has its files, or else the folder itself.
+
+    Args:
+        folder: as the user named it.
+        places: patterns of folders in it, as archives and torchvision make them; "." is the folder itself.
+        files: a pattern of names.
+
+    Raises:
+        ValueError: a pattern fits several folders.
+    """
+    for place in places:
+        parents = {path.parent for path in folder.glob(str(Path(place, files))) if path.is_file()}
+        found = sorted(path for path in parents if not any(map(is_litter, path.relative_to(folder).parts)))
+        if len(found) > 1:
+            raise ValueError(f"both {found[0]} and {found[1]} hold data: name one of them by --data.folder")
+        if found:
+            return found[0]
+    return folder

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import os
+import unicodedata
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,7 +16,8 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from hvd_gossip.tasks.base import Recipe, Task
-from hvd_gossip.tasks.folder import find_folder
+from hvd_gossip.tasks.folder import find_folder, is_litter, warn_of
+from hvd_gossip.tasks.image_files import check_header, image_suffixes, read_image
 from hvd_gossip.tasks.images import image_models
 
 __all__ = ["DEVIATION", "MEAN", "Photographs", "center_crop", "imagenet", "random_resized_crop_and_flip"]
@@ -24,7 +28,12 @@ SHORTER_SIDE = 256
 """The shorter side of a photograph is scaled to this many pixels before it is cropped."""
 MEAN, DEVIATION = np.array([0.485, 0.456, 0.406], np.float32), np.array([0.229, 0.224, 0.225], np.float32)
 """Mean and standard deviation of ImageNet's pixels in [0, 1]: red, green and blue."""
-SUFFIXES = (".jpeg", ".jpg", ".png")
+MAX_DEPTH = 16
+"""Levels of folders within that of a class."""
+CHECKED_FILES = 2000
+"""Files of a set that are opened at the start; millions on each rank would stall a shared file system."""
+MAX_SCALED_SIDE = 2**16
+"""Of a strip that would become longer, only the center is scaled; that rounds a little differently."""
 
 
 def imagenet(folder: str | None = None) -> Task:
@@ -34,8 +43,8 @@ def imagenet(folder: str | None = None) -> Task:
     images are the central 224 x 224 pixels.
 
     Args:
-        folder: the folder with `train` and `val`, each of which has one folder for each class; files end in .jpeg, .jpg
-            or .png.
+        folder: the folder with `train` and `val`, each of which has one folder for each class, with images in it or in
+            folders below it.
 
     Raises:
         ValueError: a folder is missing or empty, the classes differ, or Pillow is not installed.
@@ -45,9 +54,8 @@ def imagenet(folder: str | None = None) -> Task:
     arXiv:1706.02677.
     """
     path = find_folder("imagenet", folder, "train and val, each with one folder for each class")
-    check_pillow()
     check_subfolders(path)
-    classes = sorted(entry.name for entry in (path / "train").iterdir() if entry.is_dir())
+    classes = list(class_folders(path / "train"))
     train, test = (
         find_photographs(path / name, classes, side) for name, side in (("train", SHORTER_SIDE), ("val", SIDE))
     )
@@ -98,15 +106,52 @@ def find_photographs(folder: Path, classes: list[str], side: int) -> Photographs
     Raises:
         ValueError: there are no images, or the folders are not those of the classes.
     """
-    names = sorted(entry.name for entry in folder.iterdir() if entry.is_dir())
-    if names != classes:
-        differing = sorted(set(names) ^ set(classes))
-        raise ValueError(f"{folder} has {len(names)} classes, train has {len(classes)}; only in one: {differing[:5]}")
-    files = [(path, label) for label, name in enumerate(classes) for path in sorted((folder / name).iterdir())]
-    images = [(path, label) for path, label in files if path.suffix.lower() in SUFFIXES]
+    folders, suffixes = class_folders(folder), image_suffixes()
+    if differing := sorted(folders.keys() ^ set(classes)):
+        raise ValueError(f"{folder} has {len(folders)} classes, train has {len(classes)}; only in one: {differing[:5]}")
+    files = [(path, label) for label, name in enumerate(classes) for path in files_below(folders[name])]
+    images = [(path, label) for path, label in files if path.suffix.lower() in suffixes]
     if not images:
-        raise ValueError(f"{folder} holds no image: expected files that end in {', '.join(SUFFIXES)} in class folders")
-    return Photographs([path for path, _ in images], torch.tensor([label for _, label in images]), side)
+        raise ValueError(f"{folder} holds no image: expected files such as CLASS/1.jpg or CLASS/2.png in it")
+    paths, labels = [path for path, _ in images], [label for _, label in images]
+    for path in paths[:CHECKED_FILES]:
+        check_header(path)
+    others = [path.relative_to(folder) for path, _ in files if path.suffix.lower() not in suffixes]
+    warn_of(folder, "files that are left out, as their suffix is of no format that is read", others)
+    warn_of(
+        folder, "files that are left out, as they are in no class", [e.name for e in entries(folder) if e.is_file()]
+    )
+    warn_of(folder, "classes without an image", [classes[i] for i in np.setdiff1d(range(len(classes)), labels)])
+    return Photographs(paths, torch.tensor(labels), side)
+
+
+def entries(folder: Path) -> list[os.DirEntry[str]]:
+    """Return what is in a folder in alphabetical order, without the litter of other programs."""
+    with os.scandir(folder) as found:
+        return sorted((entry for entry in found if not is_litter(entry.name)), key=lambda entry: entry.name)
+
+
+def class_folders(folder: Path) -> dict[str, Path]:
+    """Return the folders of the classes by their names, which macOS may have stored with separate accents."""
+    folders: dict[str, Path] = {}
+    for path in (Path(entry) for entry in entries(folder) if entry.is_dir()):
+        if folders.setdefault(unicodedata.normalize("NFC", path.name), path) != path:
+            raise ValueError(f"{path} is there twice, with two encodings of its accents: join the folders")
+    return folders
+
+
+def files_below(folder: Path, depth: int = 0) -> Iterator[Path]:
+    """Yield the files in a folder and in all folders below it; links are followed."""
+    if depth > MAX_DEPTH:
+        raise ValueError(f"{folder} is deeper than the limit of {MAX_DEPTH} folders within a class")
+    for entry in entries(folder):
+        path = folder / entry.name
+        if not entry.is_dir():
+            yield path
+        elif entry.is_symlink() and folder.resolve().is_relative_to(path.resolve()):
+            raise ValueError(f"{path} is a link to a folder that holds it: move the link out of the data")
+        else:
+            yield from files_below(path, depth + 1)
 
 
 def check_subfolders(folder: Path) -> None:
@@ -114,14 +159,6 @@ def check_subfolders(folder: Path) -> None:
     for path in (folder / "train", folder / "val"):
         if not path.is_dir():
             raise ValueError(f"{path} is missing: task 'imagenet' expects one folder for each class in it")
-
-
-def check_pillow() -> None:
-    """Check that Pillow is installed."""
-    try:
-        import PIL.Image  # noqa: F401
-    except ImportError as error:
-        raise ValueError("task 'imagenet' needs Pillow: pip install 'hvd_gossip[tasks]'") from error
 
 
 def center_crop(path: Path, side: int) -> Tensor:
@@ -139,16 +176,15 @@ def center_crop(path: Path, side: int) -> Tensor:
     """
     from PIL import Image
 
-    try:
-        # Pillow goes by the content, and would start Ghostscript for a file with PostScript.
-        with Image.open(path, formats=("JPEG", "PNG")) as file:
-            image = file.convert("RGB")
-    except (OSError, ValueError) as error:
-        raise ValueError(f"{path} is not an image that can be read: {error}") from error
+    image = read_image(path)
     scale = SHORTER_SIDE / min(image.size)
     width, height = (max(SHORTER_SIDE, round(scale * length)) for length in image.size)
     left, top = (width - side) // 2, (height - side) // 2
-    square = image.resize((width, height), Image.Resampling.BILINEAR).crop((left, top, left + side, top + side))
+    if max(width, height) <= MAX_SCALED_SIDE:
+        square = image.resize((width, height), Image.Resampling.BILINEAR).crop((left, top, left + side, top + side))
+    else:
+        x, y, half = image.width / 2, image.height / 2, min(image.size) * side / SHORTER_SIDE / 2
+        square = image.resize((side, side), Image.Resampling.BILINEAR, (x - half, y - half, x + half, y + half))
     pixels = (np.asarray(square, dtype=np.float32) / 255 - MEAN) / DEVIATION
     return torch.from_numpy(pixels.transpose(2, 0, 1).copy())
 

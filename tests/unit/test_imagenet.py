@@ -24,7 +24,6 @@ def folder(tmp_path: Path) -> Path:
         for label, name in enumerate(("n01", "n02")):
             for i in range(count):
                 photograph(tmp_path / part / name / f"{i}.png", 300 + 20 * i, 280, (200 * label, 90, 30))
-    (tmp_path / "train" / "n01" / "notes.txt").write_text("no image")
     return tmp_path
 
 
@@ -70,3 +69,71 @@ def test_what_is_missing_or_damaged_is_named(folder: Path) -> None:
         load("imagenet", str(folder))
     with pytest.raises(ValueError, match="train is missing"):
         load("imagenet", str(folder / "val"))
+
+
+RAMP = np.tile(np.arange(0, 256, 4, dtype=np.uint8), (48, 1))
+TWINS = {
+    "16.png": RAMP.astype(np.uint16) * 257,
+    "16.tif": RAMP.astype(np.uint16) * 257,
+    "big_endian.tiff": (RAMP.astype(np.uint16) * 257 + 9).astype(">u2"),
+    "16.pgm": RAMP.astype(np.int32) * 257,
+    "float.tif": RAMP / np.float32(255),
+    "alpha.png": np.dstack([RAMP, np.full_like(RAMP, 255)]),
+    **dict.fromkeys(("a.BMP", "a.gif", "a.webp"), RAMP),
+}
+
+
+@pytest.mark.parametrize("name", TWINS)
+def test_depth_and_format_do_not_change_an_image(tmp_path: Path, name: str) -> None:
+    Image.fromarray(RAMP).save(tmp_path / "clean.png")
+    Image.fromarray(TWINS[name]).save(tmp_path / name, lossless=True)
+    assert torch.equal(center_crop(tmp_path / name, 224), center_crop(tmp_path / "clean.png", 224))
+
+
+@pytest.mark.parametrize("name", ["a.jpg", "a.png", "a.tif", "a.webp"])
+def test_an_image_is_turned_upright(tmp_path: Path, name: str) -> None:
+    exif = Image.Exif()
+    exif[0x0112] = 6
+    Image.fromarray(RAMP).save(tmp_path / "clean.png")
+    Image.fromarray(np.rot90(RAMP)).save(tmp_path / name, exif=exif, quality=100)
+    assert (center_crop(tmp_path / name, 224) - center_crop(tmp_path / "clean.png", 224)).abs().max() < 0.05
+
+
+def test_damaged_exif_and_a_long_strip_do_no_harm(tmp_path: Path) -> None:
+    Image.new("L", (60_000, 1), 128).save(tmp_path / "a.jpg", exif=b"Exif\0\0II*\0\xff\xff")
+    Image.new("L", (8, 8), 128).save(tmp_path / "clean.png")
+    assert torch.equal(center_crop(tmp_path / "a.jpg", 224), center_crop(tmp_path / "clean.png", 224))
+
+
+def test_values_without_a_known_white_are_refused(tmp_path: Path) -> None:
+    Image.fromarray(RAMP * np.float32(3)).save(tmp_path / "a.tif")
+    with pytest.raises(ValueError, match=r"a\.tif .* from 0 to 756"):
+        center_crop(tmp_path / "a.tif", 224)
+
+
+def test_litter_changes_nothing(folder: Path) -> None:
+    clean = load("imagenet", str(folder)).train
+    for name in ("n01/._0.png", ".DS_Store", "__MACOSX/a.png", ".ipynb_checkpoints/a", "n02/@eaDir/a.png", "Thumbs.db"):
+        (folder / "train" / name).parent.mkdir(exist_ok=True)
+        (folder / "train" / name).touch()
+    littered = load("imagenet", str(folder)).train
+    assert littered.paths == clean.paths and torch.equal(littered.labels, clean.labels)
+
+
+def test_subfolders_are_read_and_what_is_left_out_is_told(folder: Path) -> None:
+    photograph(folder / "train/n01/more/a.webp", 8, 8, (0, 0, 0))
+    (folder / "train/n01/b.heic").touch()
+    with pytest.warns(UserWarning, match=r"left out.*: 1 \('n01/b\.heic'\)"):
+        assert load("imagenet", str(folder)).labels.tolist() == [0, 0, 0, 0, 1, 1, 1]
+
+
+def test_limits_are_told_at_the_start(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 45_000)
+    with pytest.raises(ValueError, match=r"n01/2\.png has more than the limit of 90,000 pixels"):
+        load("imagenet", str(folder))
+    (folder / "train/n02").joinpath(*"a" * 17).mkdir(parents=True)
+    with pytest.raises(ValueError, match="deeper than the limit of 16"):
+        load("imagenet", str(folder))
+    (folder / "train/n01/loop").symlink_to("..")
+    with pytest.raises(ValueError, match="loop is a link to a folder that holds it"):
+        load("imagenet", str(folder))

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import codecs
-import pickle
 from pathlib import Path
-from typing import Any, ClassVar
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from hvd_gossip.tasks.base import Recipe, Task
-from hvd_gossip.tasks.folder import find_folder
-from hvd_gossip.tasks.images import image_task, labels_are_valid, normalize_pair
+from hvd_gossip.tasks.folder import find_folder, find_place
+from hvd_gossip.tasks.images import image_task, normalize_pair
+from hvd_gossip.tasks.pickled_arrays import ArrayUnpickler, PickledArray, as_text
 
 __all__ = ["TRAIN_FILES", "cifar10", "random_crop_and_flip", "read_batch"]
 
 TRAIN_FILES = tuple(f"data_batch_{i}" for i in range(1, 6))
 TEST_FILE = "test_batch"
+PLACES = ("cifar-10-batches-py", ".", "*/cifar-10-batches-py")
 PADDING = 4
 """Pixels by which the padded image is larger on each side before it is cropped."""
 
@@ -39,8 +38,7 @@ def cifar10(folder: str | None = None) -> Task:
     those of ResNet20 in He et al., Deep Residual Learning for Image Recognition (2015), arXiv:1512.03385.
     """
     path = find_folder("cifar10", folder, "data_batch_1 … data_batch_5 and test_batch")
-    if (path / "cifar-10-batches-py").is_dir():
-        path = path / "cifar-10-batches-py"
+    path = find_place(path, PLACES, "data_batch_?")
     pixels, labels = zip(*(read_batch(path / name) for name in TRAIN_FILES), strict=True)
     train, test = normalize_pair((np.concatenate(pixels), np.concatenate(labels)), read_batch(path / TEST_FILE))
     recipe = Recipe(epochs=160, batch_size=128, lr=0.1, weight_decay=1e-4, warmup_epochs=5.0)
@@ -48,42 +46,6 @@ def cifar10(folder: str | None = None) -> Task:
     return image_task(
         "cifar10", train, test, 10, "resnet20", source, target=0.9125, augment=random_crop_and_flip, recipe=recipe
     )
-
-
-class PickledArray:
-    """An array of bytes as a pickle describes it.
-
-    Unpickled by numpy itself, a malicious file could pass bytes off as addresses of objects in memory.
-    """
-
-    def __init__(self, *_: object) -> None:
-        self._state: tuple[Any, ...] = ()
-
-    def __setstate__(self, state: tuple[Any, ...]) -> None:
-        self._state = state
-
-    def values(self) -> np.ndarray:
-        """Return the array."""
-        _, shape, _, is_fortran, data = self._state
-        return np.frombuffer(data, np.uint8).reshape(shape, order="F" if is_fortran else "C")
-
-
-class ArrayUnpickler(pickle.Unpickler):
-    """An unpickler that accepts arrays and plain containers only, so that a data file cannot run code."""
-
-    ALLOWED: ClassVar = {
-        ("numpy.core.multiarray", "_reconstruct"): PickledArray,
-        ("numpy._core.multiarray", "_reconstruct"): PickledArray,
-        ("numpy", "ndarray"): PickledArray,
-        ("numpy", "dtype"): PickledArray,
-        ("_codecs", "encode"): codecs.encode,
-    }
-
-    def find_class(self, module: str, name: str) -> Any:
-        """Return what stands for an allowed class or function, and refuse all others."""
-        if (module, name) not in self.ALLOWED:
-            raise pickle.UnpicklingError(f"it asks for {module}.{name}")
-        return self.ALLOWED[module, name]
 
 
 def read_batch(path: Path) -> tuple[np.ndarray, np.ndarray]:
@@ -103,12 +65,37 @@ def read_batch(path: Path) -> tuple[np.ndarray, np.ndarray]:
     try:
         with path.open("rb") as file:
             batch = ArrayUnpickler(file, encoding="bytes").load()
-        pixels, labels = batch[b"data"].values(), np.asarray(batch[b"labels"], np.int64)
-        if not labels_are_valid(pixels, labels, 10):
+        pixels, labels = as_images(entry(batch, "data")), entry(batch, "labels").ravel()
+        if len(pixels) != len(labels) or not np.isin(labels, range(10)).all():
             raise ValueError(f"{len(pixels)} images and {len(labels)} labels, expected as many labels of 0 to 9")
-        return pixels.reshape(-1, 3, 32, 32) / np.float32(255), labels
+        return pixels / np.float32(255), labels.astype(np.int64)
     except Exception as error:
         raise ValueError(f"{path} is not a batch of CIFAR-10 in its Python form: {error}") from error
+
+
+def entry(batch: object, name: str) -> np.ndarray:
+    """Return the numbers that a batch holds under a name, be it bytes or text."""
+    value = {as_text(key): value for key, value in batch.items()}.get(name) if isinstance(batch, dict) else None
+    if isinstance(value, PickledArray):
+        return value.values()
+    if isinstance(value, list | tuple) and all(isinstance(number, int | float) for number in value):
+        return np.array(value)
+    raise ValueError(f"expected a dictionary whose entry {name!r} is an array or a list of numbers")
+
+
+def as_images(data: np.ndarray) -> np.ndarray:
+    """Return the pixels of a batch as uint8 of shape [samples, 3, 32, 32]."""
+    if not data.size:
+        raise ValueError("it holds no images")
+    if data.shape[1:] in ((32, 32, 3), (1024, 3)):
+        data = np.ascontiguousarray(np.moveaxis(data, -1, 1))
+    if data.shape[1:] not in ((3072,), (3, 1024), (3, 32, 32)):
+        raise ValueError(f"got data of shape {data.shape}, expected (N, 3072), (N, 3, 32, 32) or (N, 32, 32, 3)")
+    if data.dtype != np.uint8 and not np.array_equal(data, data.round().clip(0, 255)):
+        raise ValueError(
+            f"got {data.dtype} pixels from {data.min():g} to {data.max():g}, expected integers of 0 to 255"
+        )
+    return data.astype(np.uint8, copy=False).reshape(-1, 3, 32, 32)
 
 
 def random_crop_and_flip(inputs: Tensor, generator: torch.Generator) -> Tensor:

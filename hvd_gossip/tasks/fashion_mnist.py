@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import gzip
+import math
 import zlib
+from io import BufferedIOBase
 from pathlib import Path
 
 import numpy as np
 
 from hvd_gossip.tasks.base import Task
-from hvd_gossip.tasks.folder import find_folder
+from hvd_gossip.tasks.folder import find_folder, find_place
 from hvd_gossip.tasks.images import image_task, labels_are_valid, normalize_pair
 
 __all__ = ["FILES", "fashion_mnist", "read_idx"]
@@ -20,6 +22,10 @@ FILES = (
     "t10k-images-idx3-ubyte",
     "t10k-labels-idx1-ubyte",
 )
+PLACES = (".", "raw", "[Ff]ashion*/raw", "[Ff]ashion*", "*/FashionMNIST/raw")
+"""Not any folder will do: the files of MNIST have the same names."""
+MAX_BYTES = 2**31
+"""Of the data of a file, unpacked."""
 
 
 def fashion_mnist(folder: str | None = None) -> Task:
@@ -27,7 +33,7 @@ def fashion_mnist(folder: str | None = None) -> Task:
 
     Args:
         folder: the folder with the four IDX files, as the authors or Debian's package dataset-fashion-mnist provide
-            them.
+            them, or the one with torchvision's FashionMNIST/raw.
 
     Raises:
         ValueError: the folder or a file is missing, or a file is damaged.
@@ -36,9 +42,14 @@ def fashion_mnist(folder: str | None = None) -> Task:
     arXiv:1708.07747; the recipe and the target are our own.
     """
     path = find_folder("fashion_mnist", folder, "the four IDX files train-images-idx3-ubyte[.gz] …")
+    path = find_place(path, PLACES, "t*idx?-ubyte*")
     pixels, labels, test_pixels, test_labels = (read_idx(path / name) for name in FILES)
     check_pair(path / FILES[0], pixels, labels)
     check_pair(path / FILES[2], test_pixels, test_labels)
+    if pixels.shape[1:] != test_pixels.shape[1:]:
+        raise ValueError(
+            f"{path / FILES[2]} has images of shape {test_pixels.shape[1:]}, the training set of {pixels.shape[1:]}"
+        )
     train, test = normalize_pair(
         (pixels[:, None] / np.float32(255), labels), (test_pixels[:, None] / np.float32(255), test_labels)
     )
@@ -57,6 +68,8 @@ def check_pair(path: Path, pixels: np.ndarray, labels: np.ndarray) -> None:
     Raises:
         ValueError: the shapes or counts do not fit, or a label is none of the ten classes.
     """
+    if not pixels.size:
+        raise ValueError(f"{path} holds no images")
     if pixels.ndim != 3 or labels.ndim != 1 or not labels_are_valid(pixels, labels, 10):
         raise ValueError(
             f"{path}: got images of shape {pixels.shape} and labels of shape {labels.shape} up to "
@@ -74,22 +87,38 @@ def read_idx(path: Path) -> np.ndarray:
         A uint8 array of the shape that the file's header gives.
 
     Raises:
-        ValueError: the file is missing, is not an IDX file of unsigned bytes, or is truncated.
+        ValueError: the file is missing, is not an IDX file of unsigned bytes, is truncated, or is too large.
     """
-    packed = path.with_name(path.name + ".gz")
-    if not path.exists() and not packed.exists():
-        raise ValueError(f"{path} is missing, also as {packed.name}: expected the four IDX files in the folder")
+    path = find_file(path)
     try:
-        data = path.read_bytes() if path.exists() else gzip.decompress(packed.read_bytes())
-    except (OSError, EOFError, zlib.error) as error:
-        raise ValueError(f"{packed} is damaged: {error}") from error
+        with path.open("rb") as file:
+            # Browsers unpack files and keep their names, or the other way around.
+            return parse_idx(gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file, path)
+    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+        raise ValueError(f"{path} is damaged: {error}") from error
+
+
+def find_file(path: Path) -> Path:
+    """Return an IDX file, packed or not, under one of the names that programs for unpacking give it."""
+    names = [name + end for name in (path.name, path.name.replace("-idx", ".idx")) for end in ("", ".gz")]
+    for found in (folder / name for folder in (path.parent, path) for name in names):
+        if found.is_file():
+            return found
+    raise ValueError(f"{path} is missing, also as {path.name}.gz: expected the four IDX files in the folder")
+
+
+def parse_idx(file: BufferedIOBase, path: Path) -> np.ndarray:
+    """Return the array in an open IDX file, of which no more is read than its header announces."""
     # Two zeros, 8 for unsigned bytes, the number of dimensions, and each dimension as a big-endian integer.
-    if data[:3] != b"\x00\x00\x08" or len(data) < 4:
-        raise ValueError(f"{path} is not an IDX file of unsigned bytes: it starts with {data[:4]!r}")
-    if len(data) < 4 + 4 * data[3]:
+    start = file.read(4)
+    if start[:3] != b"\x00\x00\x08" or len(start) < 4:
+        raise ValueError(f"{path} is damaged or is not an IDX file of unsigned bytes: it starts with {start!r}")
+    if len(header := file.read(4 * start[3])) < 4 * start[3]:
         raise ValueError(f"{path} is truncated inside its header")
-    shape = np.frombuffer(data, ">u4", count=data[3], offset=4)
-    values = np.frombuffer(data, np.uint8, offset=4 + 4 * data[3])
-    if values.size != shape.prod():
-        raise ValueError(f"{path} holds {values.size} bytes of data, its header says {shape.prod()}")
-    return values.reshape(shape)
+    shape = np.frombuffer(header, ">u4").tolist()
+    if (size := math.prod(shape)) > MAX_BYTES:
+        raise ValueError(f"{path} announces the shape {shape}, which is more than the limit of {MAX_BYTES:,} bytes")
+    if len(data := file.read(size + 1)) != size:
+        count = len(data) if len(data) < size else f"more than {size}"
+        raise ValueError(f"{path} is damaged: it holds {count} bytes of data, its header says {size}")
+    return np.frombuffer(data, np.uint8).reshape(shape)

@@ -83,4 +83,6 @@ def normalize_pair(train: tuple[np.ndarray, np.ndarray], test: tuple[np.ndarray,
     """
     mean = train[0].mean(axis=(0, 2, 3), dtype=np.float64)
     deviation = train[0].std(axis=(0, 2, 3), dtype=np.float64)
+    # A channel that is the same everywhere would become NaN.
+    deviation[deviation == 0] = 1
     return normalize(*train, mean, deviation), normalize(*test, mean, deviation)

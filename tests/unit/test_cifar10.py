@@ -52,12 +52,23 @@ def test_batches_become_normalized_images_in_order(folder: Path, inner: bool) ->
     assert task.augment is random_crop_and_flip
 
 
-@pytest.mark.parametrize("protocol", [0, 2, 4])
+@pytest.mark.parametrize("protocol", [0, 2, 4, 5])
 def test_pickles_of_several_protocols_are_read(tmp_path: Path, protocol: int) -> None:
     (tmp_path / "b").write_bytes(pickle.dumps(batch(3), protocol=protocol))
     pixels, labels = read_batch(tmp_path / "b")
     np.testing.assert_allclose(pixels.reshape(-1, 3072) * 255, batch(3)[b"data"], atol=1e-4)
     assert labels.tolist() == batch(3)[b"labels"]
+
+
+@pytest.mark.parametrize("protocol", [2, 5])
+def test_a_batch_that_was_saved_again_is_the_same(tmp_path: Path, protocol: int) -> None:
+    data, labels = batch(3)[b"data"], np.array(batch(3)[b"labels"])
+    images = data.reshape(-1, 3, 32, 32)
+    colors_last = images.transpose(0, 2, 3, 1)
+    for pixels in (images, colors_last, colors_last.copy(), np.asfortranarray(data), data.astype(">i4"), data * 1.0):
+        for numbers in (labels, list(labels), labels.astype(np.uint8)[:, None]):
+            (tmp_path / "b").write_bytes(pickle.dumps({"data": pixels, "labels": numbers}, protocol))
+            np.testing.assert_equal(read_batch(tmp_path / "b"), (images / np.float32(255), labels))
 
 
 class Malicious:
@@ -112,14 +123,14 @@ def test_a_malicious_pickle_is_refused_and_not_executed(folder: Path, kind: type
         as_python_2_wrote(batch(0))[:-100],
         pickle.dumps([1, 2, 3]),
         pickle.dumps({b"data": batch(0)[b"data"]}),
-        pickle.dumps({"data": batch(0)[b"data"], "labels": batch(0)[b"labels"]}),
+        pickle.dumps(batch(0) | {b"data": batch(0)[b"data"] / 255}),
         pickle.dumps(batch(0) | {b"data": batch(0)[b"data"][:, :-1]}),
         pickle.dumps(batch(0) | {b"labels": ["cat"] * 6}),
         pickle.dumps(batch(0) | {b"labels": [0] * 5}),
         pickle.dumps(batch(0) | {b"labels": [10] * 6}),
         pickle.dumps(batch(0) | {b"labels": [-1] * 6}),
     ],
-    ids=["empty", "text", "cut", "list", "no labels", "text keys", "few pixels", "names", "few labels", "10", "-1"],
+    ids=["empty", "text", "cut", "list", "no labels", "fractions", "few pixels", "names", "few labels", "10", "-1"],
 )
 def test_a_damaged_batch_is_refused_by_name(folder: Path, data: bytes) -> None:
     (folder / "test_batch").write_bytes(data)

@@ -197,3 +197,26 @@ def test_the_folder_has_to_be_named_and_there(task: str, tmp_path: Path) -> None
         load(task)
     with pytest.raises(ValueError, match=f"task '{task}': folder .*nowhere does not exist; expected "):
         load(task, str(tmp_path / "nowhere"))
+
+
+@pytest.mark.parametrize("task", ["acoustic", "cifar10", "fashion_mnist", "imagenet", "wikitext2"])
+def test_a_file_in_place_of_the_folder_is_told(task: str, tmp_path: Path) -> None:
+    (tmp_path / "data.zip").touch()
+    with pytest.raises(ValueError, match=r"data\.zip is a file, not a folder: unpack it"):
+        load(task, str(tmp_path / "data.zip"))
+
+
+@pytest.mark.parametrize("place", ["FashionMNIST/raw/{0}", "raw/{0}.gz", "fashion-mnist/{0}", "{1}", "{0}/{1}"])
+def test_the_usual_places_of_idx_files_are_found(folder: Path, place: str) -> None:
+    for name in FILES:
+        path = folder / "data" / place.format(name, name.replace("-idx", ".idx"))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes((folder / name).read_bytes())
+    found, clean = (load("fashion_mnist", str(path)) for path in (folder / "data", folder))
+    np.testing.assert_array_equal(found.train.inputs, clean.train.inputs)
+
+
+def test_a_header_beyond_the_limit_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "a").write_bytes(b"\0\0\x08\x03" + b"\xff" * 12)
+    with pytest.raises(ValueError, match="more than the limit"):
+        read_idx(tmp_path / "a")

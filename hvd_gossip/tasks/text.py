@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from itertools import repeat
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional as F
@@ -31,7 +33,7 @@ class Tokens:
     """A text as sequences of the same length.
 
     Attributes:
-        words: int64 of shape [sequences, length + 1]: each sequence, and the word that follows it.
+        words: int32 of shape [sequences, length + 1]: each sequence, and the word that follows it.
     """
 
     words: Tensor
@@ -40,11 +42,11 @@ class Tokens:
         return len(self.words)
 
     def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor]:
-        sequences = self.words[torch.as_tensor(indices)]
+        sequences = self.words[torch.as_tensor(indices)].long()
         return sequences[:, :-1], sequences[:, 1:]
 
 
-def split_sequences(words: Sequence[int], length: int) -> Tokens:
+def split_sequences(words: Iterable[int], length: int) -> Tokens:
     """Split a text into sequences; each begins with the last target of the one before.
 
     Args:
@@ -55,7 +57,7 @@ def split_sequences(words: Sequence[int], length: int) -> Tokens:
         >>> split_sequences([0, 1, 2, 3, 4, 5], 2).words.tolist()
         [[0, 1, 2], [2, 3, 4]]
     """
-    text = torch.tensor(words, dtype=torch.int64)
+    text = torch.from_numpy(np.fromiter(words, np.int32))
     return Tokens(text.unfold(0, length + 1, length) if len(text) > length else text.new_empty(0, length + 1))
 
 
@@ -77,14 +79,14 @@ def vocabulary(words: Iterable[str], min_count: int) -> dict[str, int]:
     return {word: number for number, word in enumerate([UNKNOWN, *ordered])}
 
 
-def encode(words: Iterable[str], numbers: dict[str, int]) -> list[int]:
+def encode(words: Iterable[str], numbers: dict[str, int]) -> Iterator[int]:
     """Return the number of each word, as `vocabulary` gives them; words without one count as unknown.
 
     Example:
-        >>> encode(["a", "z"], {"<unk>": 0, "a": 1})
+        >>> list(encode(["a", "z"], {"<unk>": 0, "a": 1}))
         [1, 0]
     """
-    return [numbers.get(word, numbers[UNKNOWN]) for word in words]
+    return map(numbers.get, words, repeat(numbers[UNKNOWN]))
 
 
 def cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:

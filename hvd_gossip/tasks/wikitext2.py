@@ -2,23 +2,35 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 
 from hvd_gossip.tasks.base import Recipe, Task
-from hvd_gossip.tasks.folder import find_folder
-from hvd_gossip.tasks.text import END, encode, language_task, split_sequences, vocabulary
+from hvd_gossip.tasks.folder import find_folder, find_place
+from hvd_gossip.tasks.text import END, Tokens, encode, language_task, split_sequences, vocabulary
+from hvd_gossip.utils.text_files import open_text
 
 __all__ = ["wikitext2"]
 
-TRAIN_FILE, TEST_FILE = "wiki.train.tokens", "wiki.test.tokens"
+FILES = "wiki.train.tokens and wiki.test.tokens, or wiki.train.raw and wiki.test.raw"
+PLACES = ("wikitext-2", ".", "wikitext-*", "*/wikitext-*")
 SEQUENCE_LENGTH = 35
+PIECE_LENGTH = 2**20
+"""Characters that are read at once, and the most of a word. Lines will not do: some corpora are a single one."""
+LINE_END = re.compile("[\n\v\f\x1c-\x1e\x85\u2028\u2029]")
+"""Those of `str.splitlines`."""
+NO_TEXT = re.compile("[\0\udc80-\udcff]")
+"""What `open_text` makes of binary data and of other encodings."""
 
 
 def wikitext2(folder: str | None = None) -> Task:
     """Load two million words of Wikipedia for training, 33,278 of them different, and 245,569 words for testing.
 
     Args:
-        folder: the folder with wiki.train.tokens and wiki.test.tokens, or with the folder wikitext-2 that holds them.
+        folder: the folder with wiki.train.tokens and wiki.test.tokens, which may also end in .raw, or with a folder
+            such as wikitext-2 that holds them.
 
     Raises:
         ValueError: the folder or a file is missing, or a file is no text.
@@ -27,15 +39,17 @@ def wikitext2(folder: str | None = None) -> Task:
     model is the medium LSTM of Zaremba et al., Recurrent Neural Network Regularization (2014), arXiv:1409.2329, with
     tied embeddings; the learning rate is our own.
     """
-    path = find_folder("wikitext2", folder, f"{TRAIN_FILE} and {TEST_FILE}")
-    if (path / "wikitext-2").is_dir():
-        path = path / "wikitext-2"
-    train, test = read_words(path / TRAIN_FILE), read_words(path / TEST_FILE)
-    numbers = vocabulary(train, 1)
+    path = find_place(find_folder("wikitext2", folder, FILES), PLACES, "wiki.t*")
+    suffix = next((end for end in ("tokens", "raw") if (path / f"wiki.train.{end}").exists()), "tokens")
+    train, test = path / f"wiki.train.{suffix}", path / f"wiki.test.{suffix}"
+    if missing := [file for file in (train, test) if not file.is_file()]:
+        raise ValueError(f"{missing[0]} is missing: expected {FILES} in the folder")
+    # The text is read twice, because a list of its words would take many times the size of the file.
+    numbers = vocabulary(chain.from_iterable(read_words(train)), 1)
     return language_task(
         "wikitext2",
-        split_sequences(encode(train, numbers), SEQUENCE_LENGTH),
-        split_sequences(encode(test, numbers), SEQUENCE_LENGTH),
+        read_sequences(train, numbers),
+        read_sequences(test, numbers),
         len(numbers),
         source="arXiv:1609.07843; learning rate: our own",
         width=650,
@@ -45,18 +59,41 @@ def wikitext2(folder: str | None = None) -> Task:
     )
 
 
-def read_words(path: Path) -> list[str]:
-    """Read the words of a file, with a token for the end of each line.
+def read_sequences(path: Path, numbers: dict[str, int]) -> Tokens:
+    """Read a file as sequences of the numbers of its words.
 
     Raises:
-        ValueError: the file is missing, is no text, or holds too few words.
+        ValueError: the file is no text, or holds too few words.
     """
-    if not path.exists():
-        raise ValueError(f"{path} is missing: expected {TRAIN_FILE} and {TEST_FILE} in the folder")
+    sequences = split_sequences(encode(chain.from_iterable(read_words(path)), numbers), SEQUENCE_LENGTH)
+    if not len(sequences):
+        raise ValueError(f"{path} holds {sum(map(len, read_words(path)))} words, expected more than {SEQUENCE_LENGTH}")
+    return sequences
+
+
+def read_words(path: Path) -> Iterator[list[str]]:
+    """Yield the words of a file piece by piece, with a token for the end of each line."""
+    rest, last = "", "\n"
+    for line, piece in read_pieces(path):
+        words, last = (rest + LINE_END.sub(f" {END} ", piece)).split(), piece[-1]
+        if rest and len(words[0]) > PIECE_LENGTH:
+            raise ValueError(f"{path}, line {line} has a word of more than the limit of {PIECE_LENGTH:,} characters")
+        rest = "" if last.isspace() else words.pop()
+        yield words
+    if not LINE_END.match(last):
+        yield [*rest.split(), END]
+
+
+def read_pieces(path: Path) -> Iterator[tuple[int, str]]:
+    """Yield the text of a file in pieces, each with the number of the line in which it begins."""
+    line = 1
     try:
-        words = [word for line in path.read_text(encoding="utf-8").splitlines() for word in (*line.split(), END)]
-    except (OSError, UnicodeDecodeError) as error:
-        raise ValueError(f"{path} is no text: {error}") from error
-    if len(words) <= SEQUENCE_LENGTH:
-        raise ValueError(f"{path} holds {len(words)} words, expected more than {SEQUENCE_LENGTH}")
-    return words
+        with open_text(path) as file:
+            while piece := file.read(PIECE_LENGTH):
+                if found := NO_TEXT.search(piece):
+                    line += piece.count("\n", 0, found.start())
+                    raise ValueError(f"{path}, line {line} is no text in UTF-8: save the file as UTF-8")
+                yield line, piece
+                line += piece.count("\n")
+    except UnicodeError as error:
+        raise ValueError(f"{path} is no text ({error}): save the file as UTF-8") from error

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import importlib
 import math
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -11,6 +13,8 @@ from hypothesis import given, strategies as st
 
 from hvd_gossip.tasks import load
 from hvd_gossip.tasks.text import END, PERPLEXITY, UNKNOWN, cross_entropy, encode, split_sequences, vocabulary
+
+wikitext = importlib.import_module("hvd_gossip.tasks.wikitext2")
 
 
 @given(st.lists(st.integers(0, 9), max_size=60), st.integers(1, 7))
@@ -27,7 +31,7 @@ def test_sequences_are_the_text_and_targets_the_words_that_follow(words: list[in
 def test_frequent_words_come_first_and_rare_ones_are_unknown() -> None:
     known = vocabulary(["b", "a", "a", "c", "c", "c", "<unk>", "<unk>", "d"], 2)
     assert known == {UNKNOWN: 0, "c": 1, "a": 2}
-    assert encode(["a", "d", "b", UNKNOWN, "c"], known) == [2, 0, 0, 0, 1]
+    assert list(encode(["a", "d", "b", UNKNOWN, "c"], known)) == [2, 0, 0, 0, 1]
 
 
 def test_perplexity_is_the_number_of_words_for_one_who_knows_nothing() -> None:
@@ -75,8 +79,8 @@ def test_files_that_are_missing_or_no_text_are_named(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"--data\.folder"):
         load("wikitext2")
     written(tmp_path)
-    (tmp_path / "wiki.test.tokens").write_bytes(b"\xff\xfe")
-    with pytest.raises(ValueError, match=r"wiki\.test\.tokens is no text"):
+    (tmp_path / "wiki.test.tokens").write_bytes(b"a\ncaf\xe9")
+    with pytest.raises(ValueError, match=r"wiki\.test\.tokens, line 2 is no text"):
         load("wikitext2", str(tmp_path))
     (tmp_path / "wiki.test.tokens").write_text("a b")
     with pytest.raises(ValueError, match="holds 3 words, expected more than 35"):
@@ -84,3 +88,45 @@ def test_files_that_are_missing_or_no_text_are_named(tmp_path: Path) -> None:
     (tmp_path / "wiki.train.tokens").unlink()
     with pytest.raises(ValueError, match=r"wiki\.train\.tokens is missing"):
         load("wikitext2", str(tmp_path))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("end", ["", " ", "\n", "\r\n\r\n", "\f"])
+def test_words_do_not_depend_on_encoding_or_pieces(tmp_path, monkeypatch, encoding, end) -> None:
+    text = "a café\tb\r\n\n = c\u2028dd  eee\rlast" + end
+    (tmp_path / "text").write_bytes(text.encode(encoding))
+    for length in range(4, 12):
+        monkeypatch.setattr(wikitext, "PIECE_LENGTH", length)
+        words = [word for piece in wikitext.read_words(tmp_path / "text") for word in piece]
+        assert words == [word for line in text.splitlines() for word in (*line.split(), END)]
+    monkeypatch.setattr(wikitext, "PIECE_LENGTH", 3)
+    with pytest.raises(ValueError, match="line 1 has a word of more than the limit of 3"):
+        list(wikitext.read_words(tmp_path / "text"))
+
+
+@pytest.mark.parametrize("place", [".", "wikitext-2-raw", "wikitext-103", "WikiText2/wikitext-2"])
+def test_raw_files_and_unpacked_folders_are_found(tmp_path: Path, place: str) -> None:
+    expected = load("wikitext2", str(written(tmp_path))).train.words
+    (tmp_path / place).mkdir(parents=True, exist_ok=True)
+    for part in ("train", "test"):
+        (tmp_path / f"wiki.{part}.tokens").rename(tmp_path / place / f"wiki.{part}.raw")
+    assert torch.equal(load("wikitext2", str(tmp_path)).train.words, expected)
+
+
+def test_of_two_corpora_none_is_guessed(tmp_path: Path) -> None:
+    for name in ("wikitext-103", "wikitext-2-raw"):
+        (tmp_path / name).mkdir()
+        written(tmp_path / name)
+    with pytest.raises(ValueError, match="wikitext-2-raw hold data: name one of them"):
+        load("wikitext2", str(tmp_path))
+
+
+def test_text_takes_about_its_size_in_memory(tmp_path, monkeypatch) -> None:
+    size = (written(tmp_path) / "wiki.train.tokens").write_text("some more words " * 40_000)
+    monkeypatch.setattr(wikitext, "PIECE_LENGTH", 1000)
+    tracemalloc.start()
+    try:
+        load("wikitext2", str(tmp_path))
+        assert tracemalloc.get_traced_memory()[1] < 3 * size
+    finally:
+        tracemalloc.stop()

@@ -85,6 +85,8 @@ def kaldi_speech(folder: Path) -> Task:
     """Return the task of speech in Kaldi's files; arguments and errors as in `acoustic`."""
     check_subfolders(folder)
     (train, speakers), (test, _) = (read_windows(folder / name) for name in ("train", "test"))
+    if (features := test.inputs.shape[2]) != train.inputs.shape[2]:
+        raise ValueError(f"{folder / 'test'} has {features} features for each frame, train has {train.inputs.shape[2]}")
     return speech_task(
         "acoustic",
         train,

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import warnings
+from collections import Counter
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
-__all__ = ["Utterance", "normalize_speakers", "read_archive", "read_utterances"]
+from hvd_gossip.tasks.folder import warn_of
+from hvd_gossip.tasks.kaldi_tables import read_archive, read_rows
+
+__all__ = ["Utterance", "normalize_speakers", "read_utterances"]
 
 FEATURES, ALIGNMENTS, SPEAKERS = "feats", "ali", "utt2spk"
+MAX_CLASSES = 2**20
+"""The largest label sets the size of the model: a wrong one must not fill the memory."""
 
 
 class Utterance(NamedTuple):
@@ -36,11 +42,16 @@ def read_utterances(folder: Path) -> list[Utterance]:
     Raises:
         ValueError: a file is missing or damaged, an utterance has more or fewer labels than frames, has another number
             of features than others or no speaker, or no utterance is left.
+
+    Warns:
+        UserWarning: utterances are left out, or are there twice.
     """
-    alignments = dict(read_archive(folder, ALIGNMENTS))
+    alignments = read_alignments(folder)
     speakers = read_speakers(folder / SPEAKERS)
     utterances: list[Utterance] = []
+    names: Counter[str] = Counter()
     for name, features in read_archive(folder, FEATURES):
+        names[name] += 1
         if name in alignments:
             check_utterance(f"{folder}: utterance {name}", features, alignments[name], utterances)
             if speakers and name not in speakers:
@@ -48,7 +59,21 @@ def read_utterances(folder: Path) -> list[Utterance]:
             utterances.append(Utterance(features, alignments[name], speakers.get(name, name)))
     if not utterances:
         raise ValueError(f"{folder}: no utterance of {FEATURES} has an alignment in {ALIGNMENTS}")
+    warn_of(folder, "utterances that are left out for lack of an alignment", [n for n in names if n not in alignments])
+    warn_of(folder, "alignments that are left out for lack of features", [n for n in alignments if n not in names])
+    warn_of(folder, f"utterances that are in {FEATURES} more than once", [n for n in names if names[n] > 1])
     return utterances
+
+
+def read_alignments(folder: Path) -> dict[str, np.ndarray]:
+    """Return the labels of each utterance that has any."""
+    alignments: dict[str, np.ndarray] = {}
+    for name, labels in read_archive(folder, ALIGNMENTS):
+        if name in alignments and not np.array_equal(alignments[name], labels):
+            raise ValueError(f"{folder}: utterance {name} has two different alignments in {ALIGNMENTS}")
+        if labels.size:
+            alignments[name] = labels
+    return alignments
 
 
 def check_utterance(name: str, features: np.ndarray, labels: np.ndarray, others: list[Utterance]) -> None:
@@ -66,85 +91,33 @@ def check_utterance(name: str, features: np.ndarray, labels: np.ndarray, others:
         raise ValueError(f"{name} has {len(features)} frames of features, but {len(labels)} labels")
     if labels.min(initial=0) < 0:
         raise ValueError(f"{name} has the label {labels.min()}: expected numbers from 0")
+    if labels.max(initial=0) >= MAX_CLASSES:
+        raise ValueError(f"{name} has the label {labels.max()}: the limit is {MAX_CLASSES:,} classes")
+    if not (is_finite := abs(features) <= np.finfo(np.float32).max).all():
+        frame, column = np.argwhere(~is_finite)[0]
+        raise ValueError(
+            f"{name} has {features[frame, column]} in frame {frame} of {FEATURES}: expected finite numbers"
+        )
     if others and features.shape[1] != others[0].features.shape[1]:
         raise ValueError(
             f"{name} has {features.shape[1]} features for each frame, others have {others[0].features.shape[1]}"
         )
 
 
-def read_archive(folder: Path, name: str) -> Iterator[tuple[str, np.ndarray]]:
-    """Read a table of matrices or vectors, by way of its index where there is one.
-
-    Args:
-        folder: with NAME.scp, whose lines are `UTTERANCE FILE:OFFSET`, or NAME.ark. A FILE that is not found from the
-            current folder is looked for in this one.
-        name: without suffix.
-
-    Returns:
-        Pairs of utterance and array.
-
-    Raises:
-        ValueError: both files are missing, one is damaged, or kaldiio is not installed.
-    """
-    try:
-        import kaldiio  # noqa: F401
-    except ImportError as error:
-        raise ValueError("speech in Kaldi's files needs kaldiio: pip install 'hvd_gossip[tasks]'") from error
-    index, archive = folder / f"{name}.scp", folder / f"{name}.ark"
-    if not index.exists() and not archive.exists():
-        raise ValueError(f"{index} is missing, also as {archive.name}")
-    path = index if index.exists() else archive
-    try:
-        yield from read_index(path) if path == index else read_all(path)
-    except Exception as error:
-        raise ValueError(f"{path} is damaged, or not in Kaldi's form: {error or type(error).__name__}") from error
-
-
-def read_index(path: Path) -> Iterator[tuple[str, np.ndarray]]:
-    """Read the arrays that an .scp file lists."""
-    for line in path.read_text(encoding="utf-8").splitlines():
-        name, location = line.split(maxsplit=1)
-        file_name, _, offset = location.strip().rpartition(":")
-        if not offset.isdigit():
-            raise ValueError(f"got {location!r}: expected FILE:OFFSET, as copy-feats writes it")
-        archive = Path(file_name) if Path(file_name).exists() else path.parent / file_name
-        with archive.open("rb") as file:
-            file.seek(int(offset))
-            yield name, read_array(file)
-
-
-def read_all(path: Path) -> Iterator[tuple[str, np.ndarray]]:
-    """Read all arrays of an .ark file."""
-    from kaldiio.matio import read_token
-
-    with path.open("rb") as file:
-        while name := read_token(file):
-            yield name, read_array(file)
-
-
-def read_array(file: BinaryIO) -> np.ndarray:
-    """Read the array at the current position of an archive."""
-    from kaldiio.matio import read_kaldi
-
-    start = file.tell()
-    # kaldiio would unpickle such an entry, and a data file must not run code.
-    if file.read(3) == b"PKL":
-        raise ValueError("it holds a pickled object")
-    file.seek(start)
-    return read_kaldi(file)
-
-
 def read_speakers(path: Path) -> dict[str, str]:
     """Return the speaker of each utterance from a file with lines `UTTERANCE SPEAKER`, or nothing if it is missing.
 
     Raises:
-        ValueError: a line has more or fewer than two words.
+        ValueError: a line has more or fewer than two words, or contradicts another one.
     """
-    speakers = {}
-    for line in path.read_text(encoding="utf-8").splitlines() if path.exists() else []:
+    speakers: dict[str, str] = {}
+    for number, line in read_rows(path) if path.exists() else ():
         if len(words := line.split()) != 2:
-            raise ValueError(f"{path}: got the line {line!r}, expected UTTERANCE SPEAKER")
-        speakers[words[0]] = words[1]
+            raise ValueError(f"{path}, line {number}: got the line {line[:200]!r}, expected UTTERANCE SPEAKER")
+        if speakers.setdefault(words[0], words[1]) != words[1]:
+            raise ValueError(f"{path}, line {number}: utterance {words[0]} has another speaker further up")
+    if path.exists() and not speakers:
+        warnings.warn(f"{path} is empty: each utterance counts as a speaker of its own", stacklevel=2)
     return speakers
 
 

@@ -14,7 +14,8 @@ from torch import nn
 from hvd_gossip.tasks import Task, load
 from hvd_gossip.tasks.acoustic import SPEECH, best_accuracy
 from hvd_gossip.tasks.hmm import HiddenMarkovModel, bayes_accuracy, phone_model, posteriors, stationary_distribution
-from hvd_gossip.tasks.kaldi import Utterance, normalize_speakers, read_archive, read_utterances
+from hvd_gossip.tasks.kaldi import Utterance, normalize_speakers, read_utterances
+from hvd_gossip.tasks.kaldi_tables import read_archive
 from hvd_gossip.tasks.speech import PADDING, cross_entropy, cut_windows, frame_accuracy
 
 
@@ -206,7 +207,8 @@ def test_utterances_without_an_alignment_are_left_out(tmp_path: Path) -> None:
     features, labels = made_up(0)
     del labels["utt1"]
     write(tmp_path, features, labels)
-    assert [u.speaker for u in read_utterances(tmp_path)] == ["utt0", "utt2", "utt3", "utt4"]
+    with pytest.warns(UserWarning, match=r"for lack of an alignment: 1 \('utt1'\)"):
+        assert [u.speaker for u in read_utterances(tmp_path)] == ["utt0", "utt2", "utt3", "utt4"]
     write(tmp_path, features, {"other": labels["utt0"]})
     with pytest.raises(ValueError, match="no utterance of feats has an alignment in ali"):
         read_utterances(tmp_path)
@@ -274,5 +276,42 @@ def test_a_damaged_archive_is_refused_and_runs_no_code(tmp_path: Path) -> None:
 
 def test_a_missing_library_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "kaldiio", None)
-    with pytest.raises(ValueError, match=r"needs kaldiio: pip install 'hvd_gossip\[tasks\]'"):
+    with pytest.raises(ValueError, match=r"needs kaldiio: pip install kaldiio"):
         next(read_archive(tmp_path, "feats"))
+
+
+@pytest.mark.parametrize("kind", ["scp", "ark"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_tables_of_text_are_read_as_editors_save_them(tmp_path: Path, kind: str, encoding: str) -> None:
+    write(tmp_path, *made_up(0), kind, text=kind == "ark")
+    (tmp_path / "utt2spk").write_text("".join(f"utt{i} zoë\n" for i in range(5)), "utf-8")
+    clean = read_utterances(tmp_path)
+    for path in (tmp_path / "utt2spk", *tmp_path.glob(f"*.{kind}")):
+        path.write_bytes(path.read_text("utf-8").replace(" ", "\t").replace("\n", " \r\n\r\n").encode(encoding))
+    np.testing.assert_equal(read_utterances(tmp_path), clean)
+
+
+def test_ranges_include_both_ends(tmp_path: Path) -> None:
+    features, labels = made_up(0, 1)
+    write(tmp_path, features, labels)
+    index, whole = tmp_path / "feats.scp", features["utt0"]
+    index.write_text(f"a feats.ark:5[2:8]\nb feats.ark:5[:,1:2]\nc feats.ark:5[3:{len(whole)},0:0]\n")
+    expected = {"a": whole[2:9], "b": whole[:, 1:3], "c": whole[3:, :1]}
+    np.testing.assert_equal(dict(read_archive(tmp_path, "feats")), expected)
+    index.write_text("\na feats.ark:5[0:999]\n")
+    with pytest.raises(ValueError, match=r"got the range \[0:999\].*line 2"):
+        read_utterances(tmp_path)
+
+
+def test_speech_that_no_model_can_learn_is_refused(folder: Path) -> None:
+    features, labels = made_up(0)
+    write(folder / "test", {name: x[:, :3] for name, x in features.items()}, labels)
+    with pytest.raises(ValueError, match="test has 3 features for each frame, train has 4"):
+        load("acoustic", str(folder))
+    features["utt2"][7, 1] = np.nan
+    write(folder, features, labels)
+    with pytest.raises(ValueError, match="utterance utt2 has nan in frame 7"):
+        read_utterances(folder)
+    write(folder, features, {**labels, "utt0": labels["utt0"] + 10**9})
+    with pytest.raises(ValueError, match="the limit is 1,048,576 classes"):
+        read_utterances(folder)

@@ -2,16 +2,28 @@
 
 from __future__ import annotations
 
-import importlib.util
-import sys
+import contextlib
+import dataclasses
+import os
+import pickle
+import random
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
-from types import ModuleType
+from typing import Any
 
-from hvd_gossip.tasks.base import Task
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from hvd_gossip.tasks.base import Metric, Recipe, SampleError, Task
+from hvd_gossip.tasks.datasets import check_dataset, fetch
+from hvd_gossip.tasks.user_module import explained, import_file
 
 __all__ = ["check_file", "load"]
 
 SUFFIX = ".py"
+SETS = {"train": "training set", "test": "test set", "plain": "plain training set"}
 
 
 def load(name: str, folder: str | None = None) -> Task:
@@ -22,41 +34,160 @@ def load(name: str, folder: str | None = None) -> Task:
         folder: argument of the function.
 
     Raises:
-        ValueError: the file is missing or has no function `task`, or the function fails or does not return a `Task`.
+        ValueError: the file is missing or has no function `task`, the function fails or does not return a `Task`, or
+            a part of the task is empty or of the wrong kind.
     """
-    module = import_file(name)
-    if not callable(function := getattr(module, "task", None)):
-        raise ValueError(f"task {name} has no function task(folder): it should return an hvd_gossip.tasks.Task")
-    try:
-        task = function(folder)
-    except Exception as error:
-        raise ValueError(f"task {name}: task(folder) failed: {type(error).__name__}: {error}") from error
+    path = check_file(name).resolve()
+    task = call_file(name, path, folder)
+    with explained(f"task {name}"):
+        check_kinds(task)
+        task = with_plain_values(task)
+    sets: dict[str, Any] = {}
+    for part, words in SETS.items():
+        if (dataset := getattr(task, part)) is not None or part != "plain":
+            with explained(title := f"task {name}, {words}"):
+                check_dataset(dataset)
+            sets[part] = UserSamples(Origin(path, folder, part), title, dataset)
+    return dataclasses.replace(task, loss=partial(explained_loss, name, task.loss), **sets)
+
+
+def explained_loss(name: str, loss: Callable[[Tensor, Tensor], Tensor], outputs: Tensor, targets: Tensor) -> Tensor:
+    """Return the loss of a task file, which is where a wrong label shows."""
+    with explained(f"the loss of task {name} cannot compare outputs and targets"):
+        return loss(outputs, targets)
+
+
+@contextlib.contextmanager
+def same_random_numbers() -> Iterator[None]:
+    """Let `random_split` and the like give the same samples to all processes, and to a run that is resumed."""
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(0)
+        # These two are not set back: the file may seed them itself, for what its datasets draw later.
+        random.seed(0)
+        np.random.seed(0)  # noqa: NPY002
+        yield
+
+
+def call_file(name: str, path: Path, folder: str | None) -> Task:
+    """Run a task file, and return the task as its function makes it."""
+    with same_random_numbers():
+        with explained(f"task {name} cannot be imported"):
+            module = import_file(path)
+        if not callable(function := getattr(module, "task", None)):
+            raise ValueError(f"task {name} has no function task(folder): it should return an hvd_gossip.tasks.Task")
+        with explained(f"task {name}: task(folder) failed"):
+            task = function(folder)
     if not isinstance(task, Task):
         raise ValueError(f"task {name}: task(folder) returned {type(task).__name__}, expected an hvd_gossip.tasks.Task")
     return task
 
 
-def import_file(name: str) -> ModuleType:
-    """Import a Python file by its path.
+def check_kinds(task: Task) -> None:
+    """Check that models, metric and recipe are what a `Task` holds."""
+    models = list(task.models.values()) if isinstance(task.models, Mapping) else []
+    if not models or any(isinstance(model, nn.Module) or not callable(model) for model in models):
+        raise SampleError("expected models as functions that build them, by name: {'linear': lambda: nn.Linear(1, 1)}")
+    for name, kind in (("metric", Metric), ("recipe", Recipe)):
+        if not isinstance(value := getattr(task, name), kind):
+            raise SampleError(f"got a {type(value).__name__} as {name}, expected an hvd_gossip.tasks.{kind.__name__}")
+    for name in ("epochs", "batch_size"):
+        if not isinstance(value := getattr(task.recipe, name), int | np.integer) or value < 1:
+            raise SampleError(f"got a recipe with {name} = {value!r}, expected an integer of at least 1")
+
+
+def with_plain_values(task: Task) -> Task:
+    """Return a task whose labels are tensors, and whose settings JSON and checkpoints can hold."""
+    numbers: dict[str, Any] = {
+        name: value.item() for name, value in vars(task.recipe).items() if isinstance(value, np.generic | Tensor)
+    }
+    return dataclasses.replace(
+        task,
+        name=str(task.name),
+        source=str(task.source),
+        target=None if task.target is None else float(task.target),
+        recipe=dataclasses.replace(task.recipe, **numbers),
+        labels=numbered(task.labels),
+        groups=numbered(task.groups),
+    )
+
+
+def numbered(values: Any) -> Tensor | None:
+    """Return a tensor with the same number for equal values of a list or an array, which may be names."""
+    if values is None or isinstance(values, Tensor):
+        return values
+    return torch.from_numpy(np.unique(values, return_inverse=True)[1].reshape(np.shape(values)))
+
+
+@dataclasses.dataclass
+class Origin:
+    """Where a set of samples comes from. A process that unpickles it imports the file, and so knows its classes.
+
+    Attributes:
+        path: of the task file.
+        folder: argument of its function.
+        part: the attribute of the task.
+        process: the one that has imported the file.
+    """
+
+    path: Path
+    folder: str | None
+    part: str
+    process: int = dataclasses.field(default_factory=os.getpid)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, process=os.getpid())
+        if state["process"] != self.process:
+            with same_random_numbers():
+                import_file(self.path)
+
+
+class UserSamples:
+    """A dataset of a task file as `Samples`, which can be sent to the processes of a data loader.
 
     Args:
-        name: path of the file, which ends in .py.
-
-    Raises:
-        ValueError: the file is missing or cannot be imported.
+        origin: of the dataset.
+        title: its name in messages.
+        dataset: None to let the task file make it again.
     """
-    path = check_file(name)
-    spec = importlib.util.spec_from_file_location(f"hvd_gossip_task_{path.stem}", path)
-    if not spec or not spec.loader:
-        raise ValueError(f"task {name} is no Python file that can be imported")
-    module = importlib.util.module_from_spec(spec)
-    # Data-loader processes unpickle samples and look for their classes here.
-    sys.modules[spec.name] = module
+
+    def __init__(self, origin: Origin, title: str, dataset: Any) -> None:
+        if dataset is None:
+            dataset = getattr(call_file(str(origin.path), origin.path, origin.folder), origin.part)
+        self._origin, self._title, self._dataset = origin, title, dataset
+
+    def __len__(self) -> int:
+        return len(self._dataset)
+
+    def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor]:
+        with explained(self._title):
+            return fetch(self._dataset, indices)
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._dataset[index]
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._dataset, name)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Lambdas and open files are common in datasets, because torch forks its workers; beside MPI we cannot.
+        return UserSamples, (self._origin, self._title, self._dataset if can_pickle(self._dataset) else None)
+
+
+class TrialPickler(pickle.Pickler):
+    """A pickler that passes over tensors, which it would have to copy."""
+
+    def persistent_id(self, value: Any) -> int | None:
+        return 0 if isinstance(value, Tensor) else None
+
+
+def can_pickle(value: object) -> bool:
+    """Return whether a value can be sent to another process."""
     try:
-        spec.loader.exec_module(module)
-    except Exception as error:
-        raise ValueError(f"task {name} cannot be imported: {type(error).__name__}: {error}") from error
-    return module
+        with Path(os.devnull).open("wb") as file:
+            TrialPickler(file, pickle.HIGHEST_PROTOCOL).dump(value)
+    except Exception:
+        return False
+    return True
 
 
 def check_file(name: str) -> Path:

@@ -9,9 +9,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.tasks.base import Samples, Task
+from hvd_gossip.tasks.base import Samples, Task, check_one_for_each
+from hvd_gossip.tasks.datasets import fetch
 
-__all__ = ["choose_validation", "hold_out"]
+__all__ = ["SelectedSamples", "choose_validation", "hold_out"]
 
 
 @dataclass(frozen=True)
@@ -30,7 +31,7 @@ class SelectedSamples:
         return len(self.indices)
 
     def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor]:
-        return self.samples.__getitems__(self.indices[torch.as_tensor(indices)].tolist())
+        return fetch(self.samples, self.indices[torch.as_tensor(indices)].tolist())
 
 
 def hold_out(task: Task, part: float, seed: int) -> Task:
@@ -42,7 +43,7 @@ def hold_out(task: Task, part: float, seed: int) -> Task:
         seed: determines the samples, together with the task alone: all ranks hold out the same ones.
 
     Raises:
-        ValueError: all samples belong together.
+        ValueError: all samples belong together, or labels or groups are not one for each sample.
 
     Example:
         >>> from hvd_gossip.tasks import load
@@ -50,6 +51,8 @@ def hold_out(task: Task, part: float, seed: int) -> Task:
         >>> len(held_out.train), len(held_out.test)
         (1293, 144)
     """
+    check_one_for_each(task, "labels")
+    check_one_for_each(task, "groups")
     is_held_out = choose_validation(task, part, seed)
     training, validation = (torch.from_numpy(np.flatnonzero(mask)) for mask in (~is_held_out, is_held_out))
 

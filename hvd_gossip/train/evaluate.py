@@ -14,8 +14,9 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.tasks import Metric, Task
+from hvd_gossip.tasks.base import SampleError
 
-__all__ = ["BATCH_SIZE", "Evaluation", "batch_totals", "evaluate", "means", "test_batches", "totals"]
+__all__ = ["BATCH_SIZE", "Evaluation", "batch_totals", "evaluate", "loss_name", "means", "test_batches", "totals"]
 
 BATCH_SIZE = 128
 
@@ -45,9 +46,14 @@ class Evaluation:
             f"{name}_mean": float(np.mean(self.scores)),
             f"{name}_worst": float((np.min if metric.higher_is_better else np.max)(self.scores)),
             f"{name}_replicas": self.scores,
-            "loss": self.loss,
-            "loss_replicas": self.losses,
+            loss_name(metric): self.loss,
+            f"{loss_name(metric)}_replicas": self.losses,
         }
+
+
+def loss_name(metric: Metric) -> str:
+    """Return the entry of the loss on the test set, which gives way to a metric of the same name."""
+    return "test_loss" if metric.name == "loss" else "loss"
 
 
 def test_batches(count: int, size: int = 1, rank: int = 0) -> Iterable[list[int]]:
@@ -77,7 +83,7 @@ def batch_totals(task: Task, outputs: Tensor, targets: Tensor) -> Tensor:
 def means(task: Task, sums: Sequence[float]) -> tuple[float, float]:
     """Return loss and metric from `totals`."""
     loss, score, samples = sums
-    return loss / samples, task.metric.finish(score / samples)
+    return loss / samples, float(task.metric.finish(score / samples))
 
 
 def evaluate(
@@ -93,7 +99,12 @@ def evaluate(
         batches: inputs of this rank's training data, for BatchNorm's statistics of the averaged model.
     """
     training = model.training
-    own = means(task, totals(model, task, device).tolist())
+    try:
+        own, message = means(task, totals(model, task, device).tolist()), None
+    except SampleError as error:
+        message = str(error)
+    # All ranks read all test samples, and each of them would tell of a damaged one.
+    ranks.raise_collectively(message)
     with hvd.averaged(model, batches):
         mean = allreduce.sum_(ranks, totals(model, task, device, ranks.size, ranks.rank))
     model.train(training)

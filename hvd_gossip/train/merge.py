@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.tasks import Metric, Task
-from hvd_gossip.train.evaluate import Evaluation, means
+from hvd_gossip.train.evaluate import Evaluation, loss_name, means
 from hvd_gossip.train.log import finite
 from hvd_gossip.utils.files import write
 
@@ -33,9 +33,9 @@ def build_record(task: Task, before: Evaluation, distance: float, sums: Tensor) 
     replicas, name = before.record(task.metric), task.metric.name
     return {
         "metric": name,
-        "loss": loss,
+        loss_name(task.metric): loss,
         name: score,
-        "loss_mean": sum(before.losses) / len(before.losses),
+        f"{loss_name(task.metric)}_mean": sum(before.losses) / len(before.losses),
         f"{name}_mean": replicas[f"{name}_mean"],
         f"{name}_worst": replicas[f"{name}_worst"],
         "consensus_distance": distance,
@@ -54,4 +54,5 @@ def line(record: dict[str, Any], metric: Metric) -> str:
     """Return the record in one line."""
     name = metric.name
     value, mean, worst = (metric.text(record[name + end]) for end in ("", "_mean", "_worst"))
-    return f"merged: {name} {value}, loss {record['loss']:.4f}; replicas before {mean} (worst {worst})"
+    loss = loss_name(metric)
+    return f"merged: {name} {value}, {loss} {record[loss]:.4f}; replicas before {mean} (worst {worst})"

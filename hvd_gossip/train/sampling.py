@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Any
@@ -11,15 +12,38 @@ import torch
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler
 
-from hvd_gossip.tasks import Task
+from hvd_gossip.tasks import Samples, Task
+from hvd_gossip.tasks.base import SampleError, check_one_for_each
 from hvd_gossip.train.options import DataConfig
 
-__all__ = ["Batches", "DirichletSampler", "DynamicBatchSampler", "ExactSampler", "augmentation_generator"]
+__all__ = [
+    "Batches",
+    "DirichletSampler",
+    "DynamicBatchSampler",
+    "ExactSampler",
+    "augmentation_generator",
+    "skew_labels",
+]
 
 
 def augmentation_generator(seed: int, replica: int) -> torch.Generator:
     """Return the random numbers by which a replica's inputs are augmented."""
     return torch.Generator().manual_seed(seed + 2_000_003 * (replica + 1))
+
+
+def skew_labels(task: Task) -> Tensor:
+    """Return the labels by which shards are skewed.
+
+    Raises:
+        ValueError: the task has not one for each training sample.
+    """
+    if task.labels is None or task.labels.numel() != len(task.labels):
+        raise ValueError(
+            f"got data.dirichlet, but task {task.name!r} has no labels to skew shards by: leave it out, or give the "
+            "Task labels, one number for each training sample"
+        )
+    check_one_for_each(task, "labels")
+    return task.labels
 
 
 class DirichletSampler(Sampler[int]):
@@ -133,6 +157,26 @@ def identity(batch: Any) -> Any:
     return batch
 
 
+class BatchesOrErrors:
+    """Samples that return their error: torch would put the traceback of a worker into its message."""
+
+    def __init__(self, samples: Samples) -> None:
+        self._samples = samples
+
+    def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor] | SampleError:
+        try:
+            return self._samples.__getitems__(indices)
+        except SampleError as error:
+            return error
+
+
+def raise_if_error(batch: tuple[Tensor, Tensor] | SampleError) -> tuple[Tensor, Tensor]:
+    """Return a batch of `BatchesOrErrors`, or raise its error."""
+    if isinstance(batch, SampleError):
+        raise batch
+    return batch
+
+
 class Batches:
     """The batches of one replica, epoch by epoch.
 
@@ -164,11 +208,7 @@ class Batches:
         self.batch_size, samples = config.batch_size, task.train
         self.sampler: DirichletSampler | DistributedSampler | DynamicBatchSampler
         if config.dirichlet is not None:
-            if task.labels is None:
-                raise ValueError(
-                    f"got data.dirichlet, but task {task.name!r} has no labels to skew shards by: leave it out"
-                )
-            self.sampler = DirichletSampler(task.labels, config.dirichlet, size, rank, seed)
+            self.sampler = DirichletSampler(skew_labels(task), config.dirichlet, size, rank, seed)
         elif take is not None:
             self.sampler = DynamicBatchSampler(len(samples), config.batch_size, take, seed)
         else:
@@ -177,14 +217,18 @@ class Batches:
         self._batch_sampler: Any = self.sampler
         if not isinstance(self.sampler, DynamicBatchSampler):
             self._batch_sampler = ResumableBatchSampler(self.sampler, config.batch_size, drop_last=False)
+        if config.workers:
+            # Else each worker imports torch by itself, which takes seconds.
+            multiprocessing.set_forkserver_preload(["__main__", "torch"])
         self.loader: DataLoader[Any] = DataLoader(
-            samples,  # type: ignore[arg-type]
+            BatchesOrErrors(samples),  # type: ignore[arg-type]
             batch_sampler=self._batch_sampler,
             num_workers=config.workers,
             collate_fn=identity,
             # A forked worker would inherit MPI's connections.
             multiprocessing_context="forkserver" if config.workers else None,
-            generator=torch.Generator().manual_seed(seed),
+            # It seeds the workers, whose random transforms must differ between replicas.
+            generator=torch.Generator().manual_seed(seed + 4_000_037 * rank),
             persistent_workers=config.workers > 0,
         )
 
@@ -198,13 +242,13 @@ class Batches:
 
     def load(self, batches: list[list[int]]) -> Iterator[tuple[Tensor, Tensor]]:
         """Return batches with these samples."""
-        return iter(DataLoader(self.loader.dataset, batch_sampler=batches, collate_fn=identity))
+        return map(raise_if_error, DataLoader(self.loader.dataset, batch_sampler=batches, collate_fn=identity))
 
     def epoch(self, epoch: int, start: int = 0) -> Iterator[tuple[Tensor, Tensor]]:
         """Return the batches of one epoch, without the first `start`; of a shared order those that are left."""
         self.sampler.set_epoch(epoch)
         self._batch_sampler.start = start
-        return iter(self.loader)
+        return map(raise_if_error, self.loader)
 
 
 class DealtBatches:

@@ -23,6 +23,7 @@ from hvd_gossip.sim.random_streams import seed_of
 from hvd_gossip.torch.mean_replica import copy_mean
 from hvd_gossip.torch.probing import Loss
 from hvd_gossip.train import calibration, device as devices, initial_model, local_optimizer, optimizer_state
+from hvd_gossip.train.backends.task_model import build_model, overlapping_parts
 from hvd_gossip.train.evaluate import Evaluation, evaluate, totals
 from hvd_gossip.train.failures import parse_failures, remaining
 from hvd_gossip.train.interruptions import Request
@@ -46,7 +47,6 @@ class MPIBackend:
 
     def __init__(self, setup: Setup, ranks: World) -> None:
         config, task = setup.config, setup.task
-        assert config.model is not None
         self.group, self._task, self._setup = ranks, task, setup
         self._device = ranks.run_collectively(lambda: devices.choose(config.device, ranks.local_rank, ranks.local_size))
         used = list(zip(ranks.nodes(), ranks.allgather(devices.identify(self._device)), strict=True))
@@ -54,8 +54,7 @@ class MPIBackend:
         devices.share_cores(ranks.local_size)
         self._batches, self._shard = self._build_batches(setup)
         self.steps_per_epoch = self._count_steps()
-        torch.manual_seed(config.seed)
-        self.model = task.models[config.model]().to(self._device)
+        self.model = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: build_model(setup, self._device)))
         state = ranks.run_collectively(
             lambda: initial_model.load(self.model, config) if config.init_from and ranks.rank == 0 else {}
         )
@@ -103,7 +102,7 @@ class MPIBackend:
             allreduce_backend=config.allreduce_backend,
             compression=COMPRESSION_DTYPES[config.compression],
             overlap=self.model if config.overlap else None,
-            parts=list(self.model.children()) if overlaps else (),
+            parts=overlapping_parts(self.model, setup) if overlaps else (),
             group_size=None if config.group_size is None else int(config.group_size),
         )
 

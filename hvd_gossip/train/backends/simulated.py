@@ -34,6 +34,7 @@ from hvd_gossip.train import (
 )
 from hvd_gossip.train.backends.stacked_batches import Batch, StackedBatches
 from hvd_gossip.train.backends.stacked_evaluation import averaged_model, evaluate, measure_norms
+from hvd_gossip.train.backends.task_model import build_model, choose_chunk
 from hvd_gossip.train.evaluate import Evaluation, totals
 from hvd_gossip.train.failures import parse_failures, remaining
 from hvd_gossip.train.interruptions import Request
@@ -57,7 +58,7 @@ class SimulatedBackend:
 
     def __init__(self, setup: Setup) -> None:
         config, task, n = setup.config, setup.task, setup.config.n
-        assert config.model is not None and n is not None
+        assert n is not None
         self.group, self._task, self.replicas, self._setup = SingleProcess(), task, n, setup
         self._failures, self._numbers = parse_failures(config.failures, n), list(range(n))
         self._device = devices.choose(config.device, 0, 1)
@@ -65,8 +66,7 @@ class SimulatedBackend:
         self._batches = StackedBatches(setup, self._device)
         self.steps_per_epoch = self._count_steps()
         is_uneven = min(self._batches.lengths) < self.steps_per_epoch
-        torch.manual_seed(config.seed)
-        self.model = task.models[config.model]().to(self._device)
+        self.model = build_model(setup, self._device)
         state = initial_model.load(self.model, config) if config.init_from else {}
         self.sim = Simulator(
             self.model,
@@ -77,6 +77,7 @@ class SimulatedBackend:
             algorithm=setup.algorithm,
             compression=COMPRESSION_DTYPES[config.compression],
             group_size=None if config.group_size is None else int(config.group_size),
+            chunk=choose_chunk(self.model, setup, self._device),
             uneven=is_uneven or setup.algorithm.asynchronous or bool(self._failures),
             seed=config.seed,
         )

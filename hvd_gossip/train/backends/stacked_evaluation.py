@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -44,9 +46,17 @@ def stacked_totals(stack: Stack, rows: slice, task: Task, device: torch.device) 
     batches = []
     for indices in test_batches(len(task.test)):
         inputs, targets = (tensor.to(device) for tensor in task.test.__getitems__(indices))
-        outputs = stack.outputs(rows, inputs)
+        outputs = outputs_of(stack, rows, inputs)
         batches.append(torch.stack([batch_totals(task, output, targets) for output in outputs]))
     return torch.stack(batches).sum(dim=0)
+
+
+def outputs_of(stack: Stack, rows: slice, inputs: Tensor) -> Iterable[Any]:
+    """Return the outputs of some replicas; one by one where they are no single tensor, or vmap refuses the model."""
+    with contextlib.suppress(RuntimeError, TypeError, ValueError):
+        if isinstance(outputs := stack.outputs(rows, inputs), Tensor):
+            return outputs
+    return [stack.call(stack.point(i), stack.module_buffers_of(i), inputs) for i in range(stack.n)[rows]]
 
 
 def averaged_model(stack: Stack, inputs: Iterable[list[Tensor] | None]) -> nn.Module:

@@ -1,0 +1,64 @@
+"""A task file as people write it, on ranks and in the processes of data loaders."""
+
+from __future__ import annotations
+
+import pytest
+from conftest import check_refusals, records
+
+TASK = """
+from __future__ import annotations
+from dataclasses import dataclass
+import numpy as np
+from torch import nn
+from torch.utils.data import Dataset, random_split
+from hvd_gossip.tasks import Recipe, Task
+from helper import COUNT
+
+@dataclass
+class Points(Dataset):
+    x: np.ndarray
+    transform: object
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, index):
+        return self.transform(self.x[index]), int(self.x[index, 0] > 0)
+
+class Layers(nn.ModuleDict):
+    def __init__(self):
+        super().__init__({"all": nn.ModuleList([nn.Linear(2, 2)])})
+
+    def forward(self, x):
+        return self["all"][0](x)
+
+def task(folder):
+    train, test = random_split(Points(np.random.randn(COUNT, 2), (lambda x: x) if folder else np.copy), [0.2, 0.8])
+    if folder == "damaged":
+        test.indices[-1] = COUNT
+    return Task("points", train, test, {"linear": Layers}, "made up", recipe=Recipe(1, 4))
+"""
+
+
+@pytest.fixture
+def task(tmp_path):
+    (tmp_path / "helper.py").write_text("COUNT = 200")
+    (tmp_path / "my-task.py").write_text(TASK)
+    return ["--task", tmp_path / "my-task.py"]
+
+
+def test_workers_read_the_same_samples_whether_or_not_they_can_be_pickled(commands, task, tmp_path):
+    runs = {"none": [], "pickled": ["--data.workers", 1], "lambda": ["--data.workers", 1, "--data.folder", "lambda"]}
+    commands(1, *(["train", *task, *options, "--run", tmp_path / name] for name, options in runs.items())).check()
+    assert records(tmp_path / "none") == records(tmp_path / "pickled") == records(tmp_path / "lambda")
+
+
+def test_overlap_changes_no_result_of_a_model_that_does_not_call_its_children(commands, task, tmp_path):
+    commands(2, *(["train", *task, "--overlap", word, "--run", tmp_path / word] for word in ("true", "false"))).check()
+    assert records(tmp_path / "true")[0]["loss"] == records(tmp_path / "false")[0]["loss"]
+
+
+def test_mistakes_are_told_once(commands, task, tmp_path):
+    mistakes = {"has no labels": ["--data.dirichlet", 1], "my-task.py, line 19": ["--data.folder", "damaged"]}
+    job = commands(2, *(["train", *task, *options, "--run", tmp_path / "run"] for options in mistakes.values()))
+    check_refusals(job, list(mistakes))

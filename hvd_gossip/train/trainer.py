@@ -56,7 +56,7 @@ class Trainer:
         factor = lr_schedule.factor(config.lr, config.n, self.steps, steps, count)
         self.state = TrainState(backend, LambdaLR(backend.optimizer, factor), parts.schedule)
         rate = float(self.state.lr_scheduler.base_lrs[0])
-        self._divergence = DivergenceCheck(backend, lambda step: rate * factor(step))
+        self._divergence = DivergenceCheck(parts, backend, lambda step: rate * factor(step))
         self._steps_between, self._seconds_between = parse_interval(config.checkpoint_every)
         self._lock: IO[str] | None = None
         self._log: Log | None = None
@@ -114,6 +114,7 @@ class Trainer:
         self._take_over_log()
         if self._divergence.is_in(record):
             self._end_diverged(epoch)
+        self._divergence.warn_of_test_set(record)
         if self._log:
             self._log.epoch(record, self._drawn_topology(epoch))
         self._last_record = record
@@ -191,9 +192,10 @@ class Trainer:
         current = self.state.current
         found = self._divergence.locate(epoch * self.steps, current.step)
         is_ended = self.config.on_divergence == "stop"
-        advice = "take a lower lr.base" if is_ended else "it goes on"
         if self.group.rank == 0:
-            print(f"{self.folder}: diverged, {found}: {advice}", file=sys.stderr, flush=True)
+            what, advice = self._divergence.explain(found, epoch)
+            advice = advice if is_ended else "it goes on"
+            print(f"{self.folder}: diverged, {what}: {advice}", file=sys.stderr, flush=True)
         if not is_ended:
             return
         self._checkpoints.finish()
@@ -273,7 +275,7 @@ class Trainer:
         saved = self._checkpoints.load()
         if saved is None:
             if self.config.keep_epochs and self.config.init_from:
-                self._continue(Path(self.config.init_from))
+                self._continue(Path(self.config.init_from).expanduser())
             return
         position, state, size = saved
         self.state.load_state_dict(state, position.epoch)

@@ -30,7 +30,7 @@ def test_a_run_that_diverges_ends_and_tells_where(tmp_path, capsys, options):
     assert 1 < found["step"] <= record["step"]
     ended = runs.read(folder)
     assert ended.diverged and ended.finished and ended.final_metric() != ended.final_metric()
-    assert "1/2 diverged" in list(compare.table([ended]).columns[2].cells)
+    assert "1/2 diverged" in map(str, compare.table([ended]).columns[2].cells)
 
 
 def test_a_run_can_go_on_without_finite_losses(tmp_path, capsys):

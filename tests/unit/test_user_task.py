@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import json
+import pickle
+import sys
 from pathlib import Path
 
 import pytest
+import torch
 
 from hvd_gossip.tasks import load
 from hvd_gossip.train import log, setup
-from hvd_gossip.train.options import DataConfig, TrainConfig
+from hvd_gossip.train.options import ClockConfig, DataConfig, TrainConfig
+from hvd_gossip.train.record_names import ENTRIES
 from hvd_gossip.train.run import simulate
 
 LINE = """
@@ -38,6 +43,11 @@ def task(folder):
 """
 
 
+@pytest.fixture(autouse=True)
+def search_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "path", list(sys.path))
+
+
 def written(folder: Path, text: str) -> str:
     path = folder / "line.py"
     path.write_text(text)
@@ -63,6 +73,7 @@ def test_a_user_task_is_trained_and_judged_by_its_own_metric(tmp_path: Path) -> 
         (LINE.replace("metric=squares", "judge=squares"), r"task\(folder\) failed: TypeError: .*judge"),
         ("def task(folder): return 3", r"returned int, expected an hvd_gossip\.tasks\.Task"),
         ("import nothing_like_this", "cannot be imported: ModuleNotFoundError"),
+        ("import sys\nsys.exit(3)", r"SystemExit: 3 \(.*line\.py, line 2\)"),
         ("def task(folder:", "cannot be imported: SyntaxError"),
     ],
 )
@@ -84,3 +95,139 @@ def test_models_and_shards_that_the_task_does_not_have_are_refused(tmp_path: Pat
         simulate(
             TrainConfig(task=path, n=2, run=str(tmp_path / "run"), progress="none", data=DataConfig(dirichlet=0.1))
         )
+
+
+CLASSES = """
+import numpy as np, torch
+from torch import nn
+from torch.utils.data import *
+from hvd_gossip.tasks import Metric, Recipe, Task
+
+x, y = torch.randn(20, 2), torch.arange(20) % 2
+data = TensorDataset(x, y)
+spoiled = TensorDataset(x.index_fill(0, torch.tensor(13), torch.nan), y)
+
+class Branching(nn.Linear):
+    def forward(self, x):
+        outputs = super().forward(nn.functional.dropout(x, 0.1, self.training))
+        return outputs if outputs.sum() < 1e9 else outputs / 2
+
+def task(folder):
+    usual = dict(train=data, test=data, models=dict(a=lambda: nn.Linear(2, 2)), recipe=Recipe(1, 4))
+    return Task("classes", source="made up", **usual | dict({}))
+"""
+
+
+def trained(folder: Path, parts: str, **options: object) -> dict:
+    """Return the last record of a task with other parts than the usual ones."""
+    folder.mkdir(exist_ok=True)
+    options = {"n": 2, "run": str(folder / "run"), "progress": "none", **options}
+    return log.read(simulate(TrainConfig(task=written(folder, CLASSES.format(parts)), **options)) / "metrics.jsonl")[-1]
+
+
+@pytest.mark.parametrize(
+    "dataset",
+    [
+        "Subset(data, range(20))",
+        "Subset(data, range(7)) + Subset(data, np.arange(7, 20))",
+        "StackDataset(x, y)",
+        "list(zip(x.double().numpy(), y.int().numpy()))",
+        "[[row, label] for row, label in zip(x.tolist(), y.tolist())]",
+    ],
+)
+def test_any_dataset_of_torch_gives_the_same_batches(tmp_path: Path, dataset: str) -> None:
+    task = load(written(tmp_path, CLASSES.format(f"train={dataset}")))
+    for indices in ([4], [9, 2], [1, 19, 6]):
+        torch.testing.assert_close(task.train.__getitems__(indices), task.test.__getitems__(indices), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("parts", "message"),
+    [
+        ("test=[]", "test set: it is empty"),
+        ("test=None", "test set: got a NoneType"),
+        ("train=Subset(data, [])", "training set: it is empty"),
+        ("train=DataLoader(data)", "give its dataset"),
+        ("train=ChainDataset([])", "expected a dataset with __len__"),
+        ("train=(x, y)", "sample 0 is a Tensor, expected a pair"),
+        ("train=StackDataset(x=x, y=y)", "sample 0 is a dict"),
+        ("train=TensorDataset(x, y, y)", "a tuple of 3"),
+        ("train=[(x[0], 'cat')]", "the target of sample 0 is a str"),
+        ("train=[(x[0], 0), (x, 1)]", r"sample 1 has the shape \(20, 2\)"),
+        ("models=dict(a=nn.Linear(2, 2))", "functions that build them"),
+        ("models=dict(a=lambda: Branching(3, 2))", r"first test samples: RuntimeError.*line\.py, line 13"),
+        ("metric=len", "as metric, expected"),
+        ("metric=Metric('seconds', None)", "the name 'seconds' of the metric is taken"),
+        ("recipe=Recipe(epochs=0)", "epochs"),
+    ],
+)
+def test_parts_that_cannot_train_are_refused_before_the_run(tmp_path: Path, parts: str, message: str) -> None:
+    with pytest.raises(ValueError, match=rf"line\.py.*{message}"):
+        trained(tmp_path, parts)
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize("model", ["Branching(2, 2)", "nn.LazyLinear(2)"])
+@pytest.mark.parametrize("algorithm", ["dpsgd", "adpsgd"])
+def test_ordinary_models_and_labels_train_with_other_options(tmp_path: Path, model: str, algorithm: str) -> None:
+    parts = f"models=dict(a=lambda: {model}), labels=['cat', 'dog'] * 10, groups=np.arange(20), target=np.float32(1)"
+    data = DataConfig(dirichlet=1.0, validation=0.2)
+    trained(tmp_path / "a", parts, algorithm=algorithm, data=data, merge=True)
+    assert trained(tmp_path / "b", parts, init_from=str(tmp_path / "a" / "run"))["loss"] < 2
+
+
+@pytest.mark.parametrize("data", [DataConfig(dirichlet=1.0), DataConfig(validation=0.2)])
+def test_labels_of_other_samples_are_refused(tmp_path: Path, data: DataConfig) -> None:
+    with pytest.raises(ValueError, match="has 5 labels for 20 training samples"):
+        trained(tmp_path, "labels=y[:5]", data=data)
+
+
+def test_a_metric_may_be_named_loss_and_all_other_entries_are_known(tmp_path: Path) -> None:
+    options = {"graph": "ada_feedback:target=0.1", "probe_every": 1, "clock": ClockConfig(ranks_per_node=2)}
+    record = trained(tmp_path, "metric=Metric('loss', lambda _, t: 0.0 * t + 7)", n=4, merge=True, **options)
+    for entries in (record, json.loads((tmp_path / "run" / "merged.json").read_text())):
+        assert entries["loss"] == entries["loss_mean"] == 7 > entries["test_loss"]
+        assert all(name.startswith(("loss", "test_loss")) for name in entries.keys() - ENTRIES)
+
+
+def test_a_metric_that_is_a_mean_already_is_told(tmp_path: Path) -> None:
+    with pytest.warns(UserWarning, match=r"the shape \(\) for 20 samples"):
+        trained(tmp_path, "metric=Metric('error', nn.functional.cross_entropy)")
+
+
+@pytest.mark.parametrize("options", [{}, {"algorithm": "adpsgd"}, {"data": DataConfig(validation=0.1)}])
+def test_nan_in_the_data_is_not_blamed_on_the_learning_rate(tmp_path, capsys, options) -> None:
+    with pytest.raises(SystemExit):
+        trained(tmp_path, "train=spoiled", **options)
+    [line] = capsys.readouterr().err.splitlines()
+    assert "training sample 13 has NaN in its input" in line and "lr.base" not in line
+
+
+def test_a_label_without_a_class_is_told(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match=r"^the loss of task .*line\.py .* 7 is out of bounds"):
+        trained(tmp_path, "train=data + [(x[0], 7)]")
+
+
+def test_nan_in_the_test_set_is_told(tmp_path: Path) -> None:
+    with pytest.warns(UserWarning, match="test sample 13 has NaN"):
+        trained(tmp_path, "test=spoiled")
+
+
+@pytest.mark.parametrize("name", ["own.py", "my task-1.2.py", "random.py", "torch.py", "package/own.py"])
+def test_each_file_finds_the_modules_beside_it_and_can_be_pickled(tmp_path: Path, name: str) -> None:
+    for count in (5, 6):
+        path = tmp_path / str(count) / name
+        path.parent.mkdir(parents=True)
+        path.with_name("helper.py").write_text(f"COUNT = {count}")
+        if is_package := "/" in name:
+            path.with_name("__init__.py").touch()
+        path.write_text(f"from {'.' * is_package}helper import COUNT" + LINE.replace("64", "COUNT"))
+        assert len(pickle.loads(pickle.dumps(load(str(path)).train)).x) == count
+    assert sys.modules["torch"] is torch
+
+
+def test_a_random_split_is_the_same_every_time(tmp_path: Path) -> None:
+    path = written(tmp_path, CLASSES.format("train=random_split(data, [15, 5])[0]"))
+    first = load(path).train.indices
+    torch.rand(1)
+    assert load(path).train.indices == first

@@ -106,8 +106,15 @@ def skip_field(app: Sphinx, kind: str, name: str, value: Any, skip: bool, option
     return True if is_described else None
 
 
+def hide_old_keywords(app: Sphinx, value: Any, is_bound: bool) -> None:
+    """Show signatures as the source has them."""
+    if "old_keywords" in str(getattr(value, "__signature__", "")):
+        value.__signature__ = inspect.signature(value.__wrapped__)
+
+
 def setup(app: Sphinx) -> None:
     """Connect the functions above."""
+    app.connect("autodoc-before-process-signature", hide_old_keywords, priority=100)
     app.connect("autodoc-process-signature", shorten_signature)
     app.connect("autodoc-skip-member", skip_field)
     app.connect("include-read", link_pages)

@@ -26,6 +26,7 @@ from hvd_gossip.algorithms.push_sum import PushSum
 from hvd_gossip.algorithms.quasi_global import QuasiGlobal
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.compat.aliases import TableWithOldKeys
+from hvd_gossip.compat.spellings import current_spec
 from hvd_gossip.utils import spec_string
 
 __all__ = ["ALGORITHMS", "algorithm"]
@@ -100,4 +101,6 @@ def algorithm(name: str | Algorithm) -> Algorithm:
     """
     if isinstance(name, type) and issubclass(name, Algorithm):
         raise ValueError(f"got the class {name.__name__}: expected an instance, for example {name.__name__}()")
-    return name if isinstance(name, Algorithm) else spec_string.build("algorithm", name, ALGORITHMS)
+    if isinstance(name, Algorithm):
+        return name
+    return spec_string.build("algorithm", current_spec("algorithm", name), ALGORITHMS)

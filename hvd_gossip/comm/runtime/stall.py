@@ -10,15 +10,16 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from hvd_gossip.comm.runtime import job, mpi as MPI, shutdown
+from hvd_gossip.compat.spellings import read_variable
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
 
 __all__ = ["ANY_NEIGHBOR", "StallContext", "StallReporter", "Waiting", "rank_list", "reporters", "wait"]
 
-STALL_CHECK_TIME_SECONDS = float(os.environ.get("HVD_GOSSIP_STALL_CHECK_TIME_SECONDS", "60"))
+STALL_CHECK_TIME_SECONDS = float(read_variable("HVD_GOSSIP_STALL_CHECK_TIME_SECONDS", "60"))
 """Seconds after which a waiting rank reports which ranks are missing."""
-STALL_SHUTDOWN_TIME_SECONDS = float(os.environ.get("HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS", "inf"))
+STALL_SHUTDOWN_TIME_SECONDS = float(read_variable("HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS", "inf"))
 """Seconds after which a waiting rank ends the job."""
 SPINS = 200
 """Looks without sleep: a rank that comes within microseconds is not missed by a nap."""

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from numbers import Real
 
+from hvd_gossip.compat.spellings import current_spec
 from hvd_gossip.graphs.option_checks import check_integer
 from hvd_gossip.utils import spec_string
 
@@ -86,7 +87,7 @@ def parse_links(texts: Iterable[str]) -> dict[str, Link]:
     """
     links, given = {"intra_node": INTRA_NODE, "inter_node": INTER_NODE}, set[str]()
     for text in texts:
-        name, options = spec_string.parse(text)
+        name, options = spec_string.parse(current_spec("link", text))
         spec_string.check_choice("link", name, links)
         if not options:
             raise ValueError(f"got link {text!r}: expected {name}:latency=…,bandwidth=…,overhead=…, any of them")

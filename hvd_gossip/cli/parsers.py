@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -17,9 +18,10 @@ from jsonargparse.typing import NonNegativeFloat, NonNegativeInt, PositiveFloat,
 from hvd_gossip import __version__
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.cli.launch import LAUNCHERS, RANK_COMMANDS
+from hvd_gossip.compat.spellings import current_option
 from hvd_gossip.train.options import TrainConfig
-from hvd_gossip.utils.options import parse_values
-from hvd_gossip.utils.yaml_files import read_mapping
+from hvd_gossip.utils.options import Parser, parse_values
+from hvd_gossip.utils.yaml_files import parse_mapping, read_mapping
 
 __all__ = ["SUBCOMMANDS", "config_first", "make_parser"]
 
@@ -34,35 +36,32 @@ def make_parser(command: str | None = None) -> ArgumentParser:
     set_parsing_settings(
         docstring_parse_attribute_docstrings=True, import_path_denylist=["*"], instantiate_subclass_spec_in_any=False
     )
-    parser = ArgumentParser(
+    parser = Parser(
         prog="hvd-gossip",
-        exit_on_error=False,
         version=__version__,
         description="Decentralized (gossip) data-parallel training of PyTorch models on MPI machines.",
     )
     subcommands = parser.add_subcommands(required=True, dest="command")
     for name, (build, text) in SUBCOMMANDS.items():
         is_parsed = command in (None, name)
-        subcommands.add_subcommand(name, build() if is_parsed else ArgumentParser(exit_on_error=False), help=text)
+        subcommands.add_subcommand(name, build() if is_parsed else Parser(), help=text)
     return parser
 
 
 def train_parser() -> ArgumentParser:
     """Return the parser of `train`."""
-    parser = ArgumentParser(
-        exit_on_error=False,
+    parser = Parser(
         description="Train on all ranks of the job, for example mpirun -n 4 hvd-gossip train --graph ring. Options on "
         "the command line override those of the --config file.",
     )
-    add_config_option(parser, TrainConfig)
+    add_config_option(parser, "train", TrainConfig)
     parser.add_class_arguments(TrainConfig, None)
     return parser
 
 
 def launch_parser() -> ArgumentParser:
     """Return the parser of `launch`."""
-    parser = ArgumentParser(
-        exit_on_error=False,
+    parser = Parser(
         description="Start ranks by the launcher of the batch job, for example hvd-gossip launch -n 8 train --graph "
         "ring. The launcher is srun in a job of Slurm, jsrun in one of LSF on IBM's machines, flux in one of Flux, and "
         "mpirun elsewhere.",
@@ -95,13 +94,12 @@ def launch_parser() -> ArgumentParser:
 
 def simulate_parser() -> ArgumentParser:
     """Return the parser of `simulate`."""
-    parser = ArgumentParser(
-        exit_on_error=False,
+    parser = Parser(
         description="Train n replicas in one process, without MPI. Each replica has the data, model, graph and "
         "algorithm that a rank of train has with the same options; overlap changes modelled times only, and group_size "
         "is a number. The options of the clock say how long computation and messages would take.",
     )
-    add_config_option(parser, TrainConfig)
+    add_config_option(parser, "train", TrainConfig)
     parser.add_argument("-n", "--n", type=PositiveInt | None, default=None, help="number of replicas (required)")
     parser.add_class_arguments(TrainConfig, None, skip={"n"})
     return parser
@@ -112,13 +110,12 @@ def graph_parser() -> ArgumentParser:
     from hvd_gossip.graphs import RULES
     from hvd_gossip.graphs.registry import help_text
 
-    parser = ArgumentParser(
-        exit_on_error=False,
+    parser = Parser(
         description="Show degree, spectral gap, rounds to consensus and cost of graphs. A graph that changes with the "
         "round is measured over its period, or over 32 rounds. Edges are directed: an edge in both directions counts "
         f"twice. Graphs with their options: {help_text()}. Options are given as NAME:option=value,…; those with =… are "
         "required. Every graph takes weights=RULE. file:PATH reads a graph with one edge SOURCE DESTINATION [WEIGHT] "
-        "on each line.",
+        "on each line, which counts both ways unless directed=true.",
     )
     parser.add_argument("graphs", nargs="+", type=str, help="spec strings, for example ring torus base_k:k=2")
     parser.add_argument(
@@ -138,8 +135,7 @@ def recommend_parser() -> ArgumentParser:
     """Return the parser of `recommend`."""
     from hvd_gossip.graphs.analysis.recommend import MAX_STEPS
 
-    parser = ArgumentParser(
-        exit_on_error=False,
+    parser = Parser(
         description="Rank graphs, and allreduce, by the duration of a training step. Graphs with which replicas need "
         "more than --max_steps to reach consensus come last. The default links are assumptions, not measurements: "
         "shared memory of 20 GB/s within a node, and a network of 100 Gb/s.",
@@ -187,8 +183,7 @@ def add_graph_options(parser: ArgumentParser) -> None:
 
 def dbench_parser() -> ArgumentParser:
     """Return the parser of `dbench`."""
-    parser = ArgumentParser(
-        exit_on_error=False,
+    parser = Parser(
         description="Run an experiment: every combination of implementations, scales, seeds and learning "
         "rates. Finished runs are skipped and interrupted ones are resumed. Start it without mpirun: the "
         "experiment says how each run is launched.",
@@ -200,7 +195,7 @@ def dbench_parser() -> ArgumentParser:
 
 def report_parser() -> ArgumentParser:
     """Return the parser of `report`."""
-    parser = ArgumentParser(exit_on_error=False, description="Compare runs in a table, a plot or an HTML report.")
+    parser = Parser(description="Compare runs in a table, a plot or an HTML report.")
     parser.add_argument("runs", nargs="+", type=str, help="run folders")
     parser.add_argument("--plot", type=str, default=None, help="plot the learning curves to this PNG file")
     parser.add_argument(
@@ -215,20 +210,18 @@ def report_parser() -> ArgumentParser:
 
 def bench_parser() -> ArgumentParser:
     """Return the parser of `bench`."""
-    parser = ArgumentParser(
-        exit_on_error=False,
+    parser = Parser(
         description="Measure exchanges and training steps on all ranks of the job, for example mpirun -n 4 hvd-gossip "
         "bench. The candidates take turns, so that other load on the machine affects all of them alike.",
     )
-    add_config_option(parser, BenchConfig)
+    add_config_option(parser, "bench", BenchConfig)
     parser.add_class_arguments(BenchConfig, None)
     return parser
 
 
 def doctor_parser() -> ArgumentParser:
     """Return the parser of `doctor`."""
-    parser = ArgumentParser(
-        exit_on_error=False,
+    parser = Parser(
         description="Show versions of MPI, launcher, PyTorch and Horovod, and find what does not fit. Start it like "
         "the training, for example mpirun -n 4 hvd-gossip doctor.",
     )
@@ -241,10 +234,10 @@ def doctor_parser() -> ArgumentParser:
     return parser
 
 
-def add_config_option(parser: ArgumentParser, kind: type) -> None:
+def add_config_option(parser: ArgumentParser, command: str, kind: type) -> None:
     """Add the option that reads other options, those of the dataclass `kind`, from a YAML file."""
     action = parser.add_argument("--config", action=ConfigFile, help="YAML file with any of the options below")
-    action.kind = kind
+    action.command, action.kind = command, kind
 
 
 def config_first(argv: Sequence[str]) -> list[str]:
@@ -268,21 +261,24 @@ class ConfigFile(ActionConfigFile):
     """An option that reads others from a YAML file.
 
     Attributes:
+        command: whose options they are.
         kind: the dataclass of the other options.
     """
 
+    command: str
     kind: type
 
     def __call__(self, parser: Any, namespace: Any, values: Any, option_string: str | None = None) -> None:
         """Check the options in the file, and set those that it gives."""
-        path = Path(values)
-        content = read_mapping(path)
+        is_text = values.startswith("{") and values.endswith("}")
+        source = "--config" if is_text else Path(values)
+        content = parse_mapping(values, source) if is_text else read_mapping(Path(values))
         try:
-            names, parsed = parse_values(parser, self.kind, content)
+            options = parse_values(self.kind, content, partial(current_option, self.command))
         except ValueError as error:
-            raise ValueError(f"{path}: {error}") from error
-        for name in names:
-            namespace[name] = parsed[name]
+            raise ValueError(f"{source}: {error}") from error
+        for name, value in options.items():
+            namespace[name] = parser.get_default(name) if value is None else value
 
 
 SUBCOMMANDS: dict[str, tuple[Callable[[], ArgumentParser], str]] = {

@@ -55,7 +55,10 @@ def explain(message: str) -> str:
     value = next((found[1] for pattern in VALUES if (found := re.search(pattern, message, re.MULTILINE))), None)
     if not names or kind is None or value is None:
         return message
-    return f"got {value} for {names[-1]}: expected {kind.replace('{value}', value)}"
+    # Commas without a blank may be those of a spec string.
+    items = re.split(r"[,;]?\s+" if "=" in value else r"[,;\s]+", value.strip("[]() ,;"))
+    example = ", ".join(f'"{item}"' if "," in item else item for item in items)
+    return f"got {value} for {names[-1]}: expected {kind.replace('{value}', example)}"
 
 
 def unknown_option(name: str, names: Collection[str], advice: str = "") -> str:

@@ -1,0 +1,111 @@
+"""Options in YAML files mean what they do on the command line, and leave the parser as plain values."""
+
+import dataclasses
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from hvd_gossip.cli.main import parse
+from hvd_gossip.dbench import experiment_file
+from hvd_gossip.dbench.experiment import run_specs
+from hvd_gossip.train.config import flat, nested
+from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.utils import yaml_files
+from hvd_gossip.utils.options import to_dataclass
+
+TEXTS = ["001", "1.10", "2026_12_24", "2026-12-24", "2026-13-45", "10:00", "1e3", "0x1F", "no", "true", ".inf", "größe"]
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def from_flags(*words):
+    return to_dataclass(TrainConfig, parse(["train", *words])[1])
+
+
+def from_file(text, encoding="utf-8"):
+    Path("own.yaml").write_bytes(text.encode(encoding))
+    return from_flags("--config=own.yaml")
+
+
+@pytest.mark.parametrize("text", TEXTS)
+def test_text_stays_as_it_is_written(text):
+    config = from_file(f"run: {text}\ndata:\n  folder: {text}\n")
+    assert (config.run, config.data.folder) == (text, text)
+    Path("a.yaml").write_text(f"folder: {text}\nscales: [2]\nimplementations:\n  01:\n    init_from: {text}\n")
+    config = run_specs(experiment_file.read(Path("a.yaml")))[0].config()
+    assert (config.run, config.init_from) == (f"{text}/01-n2-s1", text)
+
+
+@pytest.mark.parametrize("text", ["#12", "~", "a: b", "[a]", "{a}", "*a", "&a", "!a", "Null", "a #b", "---", "001"])
+def test_an_argument_is_no_yaml(text):
+    assert from_flags(f"--init_from={text}").init_from == from_file(f"init_from: '{text}'").init_from == text
+
+
+def test_numbers_are_decimal_and_plain():
+    config = from_file(
+        "seed: 010\nepochs: 3.0\nmerge: yes\nlr: {base: 1e-3, milestones: [5e-1]}\noptimizer.momentum: 0"
+    )
+    flags = "--seed=010 --epochs=3 --merge=True --lr.base=1e-3 --lr.milestones=[.5] --optimizer.momentum=0"
+    for one in (config, from_flags(*flags.split())):
+        values = [one.seed, one.epochs, one.merge, one.lr.base, *one.lr.milestones, one.optimizer.momentum]
+        assert values == [10, 3, True, 0.001, 0.5, 0]
+        assert list(map(type, values)) == [int, int, bool, float, float, float]
+
+
+def test_an_option_without_a_value_has_its_default():
+    assert from_file("".join(f"{name}:\n" for name in flat(nested(TrainConfig())))) == TrainConfig()
+    required = "folder: a\nscales: [2]\nimplementations: {a: }\n"
+    Path("short.yaml").write_text(required)
+    short = experiment_file.read(Path("short.yaml"))
+    Path("empty.yaml").write_text(required + "".join(f"{field.name}:\n" for field in dataclasses.fields(short)[3:]))
+    assert experiment_file.read(Path("empty.yaml")) == short
+
+
+def test_an_implementation_takes_back_a_common_option():
+    Path("a.yaml").write_text(
+        "folder: a\nscales: [2]\nseeds: [1]\noptions: {data: {dirichlet: 1}}\nimplementations:\n"
+        "  a: &a {graph: ring}\n  b: {<<: *a, data.dirichlet: null}\n"
+    )
+    configs = [spec.config() for spec in run_specs(experiment_file.read(Path("a.yaml")))]
+    assert [(config.graph, config.data.dirichlet) for config in configs] == [("ring", 1), ("ring", None)]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_files_of_other_editors(encoding):
+    assert from_file("run: größe\t\r\n\t\r\nseed: 2 \r\n", encoding) == TrainConfig(run="größe", seed=2)
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("lr:\n  base: 0.05\nlr.base: 0.1", r"'lr.base' is given twice.*line 3"),
+        ("seed: 1\nepochs: 10:00", r"got 10:00 for epochs.*line 2"),
+        ("lr.milestones: 0.5 0.75", r"for example \[0.5, 0.75\] \(line 1"),
+        ("lr:\n\tbase: 1", "line 2: found a tab"),
+        ("seed: 1\nrun: größe", "line 2 .* UTF-8"),
+        ("seed: 1\n---\nseed: 2", "line 2: expected a single document"),
+        ("run: {{name}}", "line 1: .*in quotes"),
+        ("run: " + "[" * 5000, "limit of 20 levels"),
+        ("run: &a [*a]", "limit of 20 levels"),
+        ("a0: &a0 []\n" + "".join(f"a{i + 1}: &a{i + 1} [*a{i}]\n" for i in range(30)), "limit of 20 levels"),
+        ("a0: &a0 []\n" + "".join(f"a{i + 1}: &a{i + 1} [{f'*a{i},' * 9}]\n" for i in range(9)), "limit of 50,000"),
+        ("#" * (yaml_files.MAX_CHARACTERS + 1), "limit of 1,000,000"),
+    ],
+    ids=lambda text: text[:20],
+)
+def test_one_line_names_file_and_cause(capsys, text, message):
+    with pytest.raises(SystemExit):
+        from_file(text, "latin-1")
+    assert re.fullmatch(f"hvd-gossip: error: own.yaml.*{message}.*\n", capsys.readouterr().err)
+
+
+def test_help_in_an_encoding_that_lacks_its_letters():
+    words, environment = ["-m", "hvd_gossip", "train", "--help"], {**os.environ, "PYTHONIOENCODING": "latin-1"}
+    assert b"--lr.base" in subprocess.check_output([sys.executable, *words], env=environment)

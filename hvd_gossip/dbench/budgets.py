@@ -17,6 +17,7 @@ from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.sim import Simulator
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.recipe import fit
 from hvd_gossip.train.sampling import Batches
 
 __all__ = ["epochs", "epochs_of_equal_steps"]
@@ -51,7 +52,9 @@ def epochs_of_equal_steps(config: TrainConfig, n: int, reference: TrainConfig, r
 def steps_per_epoch(config: TrainConfig, n: int) -> int:
     """Return the steps of an epoch of n replicas: the batches of the longest shard."""
     task = load_task(config.task, config.data.folder)
-    data = dataclasses.replace(config.data, batch_size=config.data.batch_size or task.recipe.batch_size, workers=0)
+    data = dataclasses.replace(
+        config.data, batch_size=config.data.batch_size or fit(config, task, n).batch_size, workers=0
+    )
     # Only skewed shards differ in length.
     replicas = range(n if data.dirichlet else 1)
     return max(len(Batches(task, data, n, replica, config.seed)) for replica in replicas)

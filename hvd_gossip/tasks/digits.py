@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from hvd_gossip.tasks.base import Task
+from hvd_gossip.tasks.base import Recipe, Task
 from hvd_gossip.tasks.folder import check_unused
 from hvd_gossip.tasks.images import image_task, normalize_pair
 
@@ -39,7 +39,7 @@ def digits(folder: str | None = None) -> Task:
         (pixels[TEST_SAMPLES:], labels[TEST_SAMPLES:]), (pixels[:TEST_SAMPLES], labels[:TEST_SAMPLES])
     )
     source = "scikit-learn, doi:10.24432/C50P49; recipe and target: our own"
-    return image_task("digits", train, test, 10, "cnn", source, target=0.97)
+    return image_task("digits", train, test, 10, "cnn", source, target=0.97, recipe=Recipe(max_lr=0.08))
 
 
 def read_table() -> np.ndarray:
@@ -50,7 +50,7 @@ def read_table() -> np.ndarray:
     """
     package = importlib.util.find_spec("sklearn")
     if package is None or package.origin is None:
-        raise ValueError("task 'digits' needs scikit-learn: pip install 'hvd_gossip[tasks]'")
+        raise ValueError("task 'digits' needs scikit-learn: pip install scikit-learn")
     path = Path(package.origin).parent / FILE
     if path.exists():
         return np.loadtxt(path, delimiter=",")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 from pathlib import Path
+from typing import Any
 
 from hvd_gossip.train.checkpoint import complete_checkpoints
 from hvd_gossip.train.options import TrainConfig
@@ -33,7 +34,10 @@ def choose_part(config: TrainConfig, n: int) -> TrainConfig:
     if not parts:
         return config
     saved = read_config(parts[-1] / CONFIG)
-    if saved["n"] == n:
+    # Another number of ranks must not change the length of the run, as it would that of a fitted recipe.
+    kept: dict[str, Any] = {name: saved.get(name) for name in ("epochs", "fit_recipe") if getattr(config, name) is None}
+    config = dataclasses.replace(config, **kept)
+    if saved.get("n") == n:
         origin = {name: saved[name] for name in ("init_from", "keep_epochs") if len(parts) > 1}
         return dataclasses.replace(config, run=str(parts[-1]), **origin)
     run = str(first.with_name(f"{first.name}-part{len(parts) + 1}"))

@@ -159,3 +159,6 @@ class TrainConfig:
     optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
     lr: LRScheduleConfig = field(default_factory=LRScheduleConfig)
     clock: ClockConfig = field(default_factory=ClockConfig)
+    fit_recipe: bool | None = None
+    """Whether learning rate, batch size and epochs of the task's recipe are fitted to the number of replicas; values
+    that you give stay (default: true, but a run that is resumed keeps what it began with)."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import warnings
 from typing import NamedTuple
 
@@ -13,8 +14,10 @@ from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.tasks import Task
 from hvd_gossip.torch.arguments import check_can_overlap, check_exchange
 from hvd_gossip.torch.collective_ops.reduce_op import Average
-from hvd_gossip.train import config as configuration
+from hvd_gossip.train import config as configuration, recipe, run_folder
 from hvd_gossip.train.options import ClockConfig, DataConfig, TrainConfig
+from hvd_gossip.train.record_names import check_metric
+from hvd_gossip.train.sampling import skew_labels
 
 __all__ = ["Setup", "build", "check"]
 
@@ -44,10 +47,23 @@ def build(config: TrainConfig, n: int) -> Setup:
     configuration.check_values(config, n)
     method, graph = build_method(config, n)
     task = tasks.load(config.task, config.data.folder)
+    check_metric(config.task, task.metric)
+    if config.data.dirichlet is not None:
+        skew_labels(task)
     if config.data.validation is not None:
         task = tasks.hold_out(task, config.data.validation, config.seed)
     check_samples(task, config.data, n)
-    return Setup(configuration.resolve(config, task, n), task, method, graph)
+    resolved = configuration.resolve(keep_recipe(config, n), task, n)
+    recipe.warn_of_limits(config, resolved, task)
+    return Setup(resolved, task, method, graph)
+
+
+def keep_recipe(config: TrainConfig, n: int) -> TrainConfig:
+    """Return the configuration with the kind of recipe that its run folder was begun with, if the user names none."""
+    path = configuration.run_path(config, n) / run_folder.CONFIG
+    if config.fit_recipe is not None or not path.exists():
+        return config
+    return dataclasses.replace(config, fit_recipe=run_folder.read_config(path)["fit_recipe"])
 
 
 def check_samples(task: Task, data: DataConfig, n: int) -> None:

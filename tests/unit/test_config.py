@@ -29,6 +29,7 @@ FILLED = (
     ("optimizer.weight_decay", 0.0, 0.25),
     ("lr.base", 0.5, 0.3),
     ("lr.warmup_epochs", 0.0, 2.5),
+    ("fit_recipe", False, True),
 )
 
 

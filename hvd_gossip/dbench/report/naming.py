@@ -12,6 +12,8 @@ __all__ = ["VARYING_OPTIONS", "experiment_name", "implementation_names", "positi
 
 VARYING_OPTIONS = ("n", "seed", *configuration.RESUMABLE_OPTIONS)
 """Options that may differ between the runs of one implementation."""
+FITTED_OPTIONS = ("epochs", "data.batch_size", "lr.base")
+"""Options that may differ between its scales, as they do with a recipe that is fitted to these."""
 
 names_in_folder = lru_cache(maxsize=16)(experiment_file.implementations)
 
@@ -29,11 +31,13 @@ def implementation_names(runs: list[Run]) -> list[str]:
     ]
     unnamed = [values for values, name in zip(options, names, strict=True) if name is None]
     in_label = ("graph", "algorithm", "allreduce_backend")
-    differing = [
-        key
-        for key in (unnamed[0] if unnamed else {})
-        if key not in in_label and len({str(values.get(key)) for values in unnamed}) > 1
-    ]
+    scales = [run.config["n"] for run, name in zip(runs, names, strict=True) if name is None]
+
+    def differs(key: str) -> bool:
+        pairs = {(n * (key in FITTED_OPTIONS), str(values.get(key))) for n, values in zip(scales, unnamed, strict=True)}
+        return len(pairs) > len(dict(pairs))
+
+    differing = [key for key in (unnamed[0] if unnamed else {}) if key not in in_label and differs(key)]
     suffixes = [", ".join(f"{key}={values.get(key)}" for key in differing) for values in options]
     return [
         name or (f"{run.label} ({suffix})" if suffix else run.label)

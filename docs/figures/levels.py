@@ -16,6 +16,7 @@ PURPOSES = {
     "graphs": "mixing matrices, schedules",
     "metrics": "dispersion of replicas",
     "utils": "spec strings, files, plots",
+    "compat": "old spellings and formats",
     "mixing": "W(t) x, flat buffers, kernels",
     "compression": "vectors as fewer bytes",
     "asynchronous": "protocol of AD-PSGD",

@@ -19,7 +19,6 @@ from hvd_gossip.dbench.results import best_learning_rates, has_diverged, is_fini
 from hvd_gossip.dbench.simulations import Simulation
 from hvd_gossip.train import run_folder
 from hvd_gossip.utils.console import duration
-from hvd_gossip.utils.files import write
 
 __all__ = ["dry_run", "run"]
 
@@ -99,7 +98,7 @@ def lock(experiment: Experiment, folder: Path) -> IO[str]:
         folder.mkdir(parents=True, exist_ok=True)
         file = run_folder.lock(folder)
         experiment_file.check_folder(experiment, folder)
-        write(folder / experiment_file.FILE, experiment_file.to_yaml(experiment).encode())
+        experiment_file.save(experiment, folder)
     except OSError as error:
         raise ValueError(f"the experiment's folder {folder} cannot be used: {error}") from error
     return file

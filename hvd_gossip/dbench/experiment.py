@@ -18,9 +18,10 @@ from typing import Any
 from jsonargparse import ArgumentError, ArgumentParser
 from jsonargparse.typing import NonNegativeInt, PositiveFloat, PositiveInt
 
+from hvd_gossip.compat.runs import experiment_layout
 from hvd_gossip.dbench import budgets
 from hvd_gossip.train.options import TrainConfig
-from hvd_gossip.utils.options import flatten, option_types, to_dataclass
+from hvd_gossip.utils.options import Parser, flatten, option_types, to_dataclass
 from hvd_gossip.utils.parser_errors import explain
 
 __all__ = ["Experiment", "RunSpec", "command", "run_specs"]
@@ -108,7 +109,7 @@ class RunSpec:
 def train_parser() -> ArgumentParser:
     """Return a parser of the options of hvd-gossip train."""
     # Abbreviated options would be accepted here and then be missed where options are looked up by name.
-    parser = ArgumentParser(exit_on_error=False, allow_abbrev=False)
+    parser = Parser(allow_abbrev=False)
     parser.add_class_arguments(TrainConfig, None)
     return parser
 
@@ -142,30 +143,21 @@ def run_spec(
     Raises:
         ValueError: an option is unknown, or one that the experiment sets itself.
     """
-    suffix = "" if learning_rate is None else f"-lr{learning_rate:g}"
-    folder = Path(experiment.folder).expanduser() / f"{name}-n{n}-s{seed}{suffix}{'-tuning' * is_tuning}"
-    options = train_options("options", experiment.options)
-    options |= train_options(f"implementations.{name}", experiment.implementations[name])
+    parent = Path(experiment.folder).expanduser()
+    layout = experiment_layout(parent)
+    validates = is_tuning and layout.validates
+    suffix = "" if learning_rate is None else f"{layout.lr_prefix}{learning_rate:g}"
+    folder = parent / f"{name}-n{n}-s{seed}{suffix}{'-tuning' * validates}"
+    given = flatten(experiment.options, TRAIN_OPTIONS) | flatten(experiment.implementations[name], TRAIN_OPTIONS)
+    options = {option: value for option, value in given.items() if value is not None}
     if reserved := sorted(set(RESERVED_OPTIONS) & set(options)):
         raise ValueError(f"the experiment sets {', '.join(reserved)} itself: remove it from the options of {name}")
     if learning_rate is not None:
         options["lr.base"] = learning_rate
-    if is_tuning:
+    if validates:
         options["data.validation"] = VALIDATION_PART
     options |= {"seed": seed, "run": str(folder), "progress": "none"}
     return RunSpec(name, n, seed, learning_rate, is_tuning, folder, options)
-
-
-def train_options(entry: str, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return dotted names and values of the options of hvd-gossip train in an entry of an experiment.
-
-    Raises:
-        ValueError: an option is unknown; names the entry.
-    """
-    try:
-        return dict(flatten(values, TRAIN_OPTIONS))
-    except ValueError as error:
-        raise ValueError(f"{entry}: {error}") from error
 
 
 def with_equal_budget(experiment: Experiment, specs: list[RunSpec]) -> list[RunSpec]:

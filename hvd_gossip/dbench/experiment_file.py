@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import re
 import shlex
+from functools import partial
 from pathlib import Path
 from string import Formatter
+from typing import Any
 
 import yaml
-from jsonargparse import ArgumentParser
 
+from hvd_gossip.compat.runs import ADDED_OPTIONS, current_options, experiment_layout
+from hvd_gossip.compat.spellings import Tell, current_option, quiet
+from hvd_gossip.compat.warning import warn_renamed
 from hvd_gossip.dbench.experiment import Experiment, run_specs
 from hvd_gossip.train import setup
-from hvd_gossip.utils.options import parse_values, to_dataclass
+from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.utils.files import write
+from hvd_gossip.utils.options import parse_values
 from hvd_gossip.utils.yaml_files import read_mapping
 
-__all__ = ["FILE", "check_folder", "implementations", "read", "to_yaml"]
+__all__ = ["check_folder", "implementations", "read", "save"]
 
-FILE = "experiment.yaml"
-"""The name of the copy in the folder of the runs."""
+MAX_RUNS = 10_000
 
 
 def read(path: Path) -> Experiment:
@@ -32,16 +36,62 @@ def read(path: Path) -> Experiment:
     Raises:
         ValueError: the file cannot be read, or the experiment cannot be run.
     """
-    values = read_mapping(path)
-    parser = ArgumentParser(exit_on_error=False)
-    parser.add_class_arguments(Experiment, None)
+    experiment = load(path, warn_renamed)
+    folder = Path(experiment.folder).expanduser()
+    if path.resolve() == copy_path(folder).resolve() and not any(folder.glob("*/config.yaml")):
+        raise ValueError(f"{path} lies where the experiment keeps its copy: rename the file, or choose another folder")
+    # The runs that are left must be comparable with those that are done.
+    saved = read_copy(folder)
+    if saved and not saved.options["fit_recipe"]:
+        experiment.options.setdefault("fit_recipe", False)
     try:
-        _, options = parse_values(parser, Experiment, values)
-        experiment = to_dataclass(Experiment, parser.instantiate(options))
         check(experiment)
     except ValueError as error:
         raise ValueError(f"{path}: {error}") from error
     return experiment
+
+
+def load(path: Path, tell: Tell) -> Experiment:
+    """Return the experiment in a file, with dotted names of options in today's spelling.
+
+    Raises:
+        ValueError: the file cannot be read, an entry is unknown or missing, or a value does not fit.
+    """
+    values = read_mapping(path)
+    common, named = values.pop("options", None), values.pop("implementations", None)
+    try:
+        given = parse_values(Experiment, values, partial(current_option, "dbench", tell=tell))
+        given = {name: value for name, value in {**given, "implementations": named}.items() if value is not None}
+        if missing := [name for name in ("folder", "implementations", "scales") if name not in given]:
+            raise ValueError(f"{', '.join(missing)} is missing")
+        given["implementations"] = {
+            str(name): train_options(f"implementations.{name}", options, tell)
+            for name, options in as_mapping("implementations", named).items()
+        }
+        return Experiment(**given, options=train_options("options", common, tell))
+    except ValueError as error:
+        raise ValueError(f"{path}: {error}") from error
+
+
+def as_mapping(entry: str, values: Any) -> dict[Any, Any]:
+    """Return the names and values of an entry, which may be empty."""
+    if not isinstance(values, dict | None):
+        raise ValueError(f"got {values} for {entry}: expected names and values")
+    return values or {}
+
+
+def train_options(entry: str, values: Any, tell: Tell) -> dict[str, Any]:
+    """Return dotted names and values of the options of hvd-gossip train in an entry of an experiment.
+
+    Raises:
+        ValueError: an option is unknown, or a value does not fit; names the entry.
+    """
+    values = as_mapping(entry, values)
+    try:
+        options = parse_values(TrainConfig, values, partial(current_option, "train", tell=tell))
+    except ValueError as error:
+        raise ValueError(f"{entry}: {error}") from error
+    return current_options(options, tell)
 
 
 def check(experiment: Experiment) -> None:
@@ -57,6 +107,9 @@ def check(experiment: Experiment) -> None:
     for name in experiment.implementations:
         if not re.fullmatch(r"[A-Za-z0-9_.+-]+", name):
             raise ValueError(f"got the implementation {name!r}: expected a name of letters, digits, and any of _ . + -")
+    each = len(experiment.seeds) + len(experiment.learning_rates) * (len(experiment.learning_rates) > 1)
+    if (runs := len(experiment.implementations) * len(experiment.scales) * each) > MAX_RUNS:
+        raise ValueError(f"the experiment has {runs:,} runs, more than the limit of {MAX_RUNS:,}: split it")
     check_launch(experiment.launch)
     for spec in run_specs(experiment):
         try:
@@ -76,11 +129,36 @@ def check_launch(launch: str) -> None:
         raise ValueError(f"got launch = {launch!r}: expected {{n}} and {{options}}, and nothing else in braces")
 
 
-def to_yaml(experiment: Experiment) -> str:
-    """Return an experiment as the text of a YAML file, without the number of jobs, which changes no result."""
-    values = json.loads(json.dumps(dataclasses.asdict(experiment)))
+def copy_path(folder: Path) -> Path:
+    """Return the file in the folder of the runs that holds their experiment."""
+    return folder / experiment_layout(folder).file
+
+
+def entries(experiment: Experiment) -> dict[str, Any]:
+    """Return what the copy holds: all but the number of jobs, which changes no result."""
+    values = dataclasses.asdict(experiment)
     del values["jobs"]
-    return yaml.safe_dump(values, sort_keys=False)
+    if values["options"].get("fit_recipe") is None:
+        values["options"]["fit_recipe"] = True
+    return values
+
+
+def save(experiment: Experiment, folder: Path) -> None:
+    """Write the copy, unless there is one."""
+    if not (path := copy_path(folder)).exists():
+        write(path, yaml.safe_dump(entries(experiment), sort_keys=False).encode())
+
+
+def read_copy(folder: Path) -> Experiment | None:
+    """Return the experiment whose runs lie in a folder, if there is one.
+
+    Raises:
+        ValueError: the copy cannot be read.
+    """
+    if not (path := copy_path(folder)).exists():
+        return None
+    saved = load(path, quiet)
+    return dataclasses.replace(saved, options=ADDED_OPTIONS | saved.options)
 
 
 def check_folder(experiment: Experiment, folder: Path) -> None:
@@ -89,25 +167,20 @@ def check_folder(experiment: Experiment, folder: Path) -> None:
     Raises:
         ValueError: it does; the message names the options that differ.
     """
-    path, text = folder / FILE, to_yaml(experiment)
-    if not path.exists() or path.read_text() == text:
+    if (saved := read_copy(folder)) is None:
         return
-    try:
-        saved = yaml.safe_load(path.read_text())
-    except yaml.YAMLError:
-        saved = None
-    saved = saved if isinstance(saved, dict) else {}
-    differing = [name for name, value in yaml.safe_load(text).items() if saved.get(name) != value]
-    raise ValueError(
-        f"{folder} holds the runs of another experiment, see {path}, which differs in "
-        f"{', '.join(differing) or 'the order of its implementations'}: choose another folder"
-    )
+    old = entries(saved)
+    differing = [name for name, value in entries(experiment).items() if old[name] != value]
+    if differing or list(saved.implementations) != list(experiment.implementations):
+        raise ValueError(
+            f"{folder} holds the runs of another experiment, see {copy_path(folder)}, which differs in "
+            f"{', '.join(differing) or 'the order of its implementations'}: choose another folder"
+        )
 
 
 def implementations(folder: Path) -> list[str]:
     """Return the names of the implementations whose runs lie in a folder, in their order; none without a valid file."""
     try:
-        values = yaml.safe_load((folder / FILE).read_text())
-        return [str(name) for name in values["implementations"]]
-    except (OSError, UnicodeDecodeError, yaml.YAMLError, KeyError, TypeError):
+        return [str(name) for name in read_mapping(copy_path(folder))["implementations"]]
+    except (ValueError, KeyError, TypeError):
         return []

@@ -169,10 +169,10 @@ def read(folder: Path) -> Run:
     path = folder / "config.yaml"
     if not path.exists():
         raise ValueError(f"{folder} is no run folder: it has no config.yaml")
+    config = run_folder.read_config(path)
     records = log.read(folder / "metrics.jsonl")
     if not records:
         raise ValueError(f"{folder}: no epoch is done yet")
-    config = run_folder.read_config(path)
     check_config(path, config)
     run = Run(folder, config, run_info.read(folder), records)
     for record in records:

@@ -21,15 +21,19 @@ from typing import Any, NamedTuple
 
 import torch
 
+from hvd_gossip.compat.runs import PARSER_TYPES, current_manifest, current_state
+from hvd_gossip.train import config as configuration
 from hvd_gossip.train.process_group import ProcessGroup
 from hvd_gossip.utils.files import digest, replace, write
 
-__all__ = ["Checkpoints", "Position", "Stage", "complete_checkpoints", "read_files", "read_manifest"]
+__all__ = ["Checkpoints", "Position", "Stage", "check_format", "complete_checkpoints", "read_files", "read_manifest"]
 
 FORMAT = 2
+"""A new one needs a migration in `compat.runs`, and stored examples in the tests."""
 MAX_CHECKPOINTS = 2
 """Older complete checkpoints are removed once a newer one is complete."""
 MANIFEST = "manifest.json"
+NAME = re.compile(r"epoch_(\d+)(?:_step_(\d+))?")
 
 
 class Position(NamedTuple):
@@ -74,10 +78,7 @@ class Stage(IntEnum):
 
 def complete_checkpoints(folder: Path) -> list[tuple[Position, Path]]:
     """Return positions and folders of the complete checkpoints in a folder, oldest first."""
-    names = [
-        (re.fullmatch(r"epoch_(\d+)(?:_step_(\d+))?", path.parent.name), path.parent)
-        for path in folder.glob(f"*/{MANIFEST}")
-    ]
+    names = [(NAME.fullmatch(path.parent.name), path.parent) for path in folder.glob(f"*/{MANIFEST}")]
     return sorted((Position(int(name[1]), int(name[2] or 0)), place) for name, place in names if name)
 
 
@@ -86,28 +87,40 @@ def file_of(place: Path, rank: int) -> Path:
     return place / f"rank_{rank:05d}.pt"
 
 
-def read_file(place: Path, rank: int, expected: str) -> dict[str, Any]:
-    """Return what a process has saved in a checkpoint.
+def read_file(place: Path, rank: int, manifest: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what a process has saved in a checkpoint, in today's format.
 
     Args:
         place: the checkpoint.
         rank: the process.
-        expected: the digest of its file.
+        manifest: of the checkpoint.
 
     Raises:
         ValueError: the file is missing or damaged, or holds other objects than tensors and plain values.
     """
-    path, advice = file_of(place, rank), f"restore it, or remove {place} to go on from an older checkpoint"
+    path = file_of(place, rank)
     if not path.exists():
-        raise ValueError(f"checkpoint {path} is missing: {advice}")
+        raise ValueError(f"checkpoint {path} is missing: {advice(place)}")
     data = path.read_bytes()
-    if digest(data) != expected:
-        raise ValueError(f"checkpoint {path} is damaged (its content does not match {MANIFEST}): {advice}")
+    if digest(data) != manifest["digests"][rank]:
+        raise ValueError(f"checkpoint {path} is damaged (its content does not match {MANIFEST}): {advice(place)}")
     try:
-        return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
+        with torch.serialization.safe_globals(PARSER_TYPES):
+            state = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
     except Exception as error:
         # The text of torch has many lines, and advises to load the file without `weights_only`.
-        raise ValueError(f"{path} is no checkpoint: expected tensors and plain values only; {advice}") from error
+        raise ValueError(
+            f"{path} is no checkpoint: expected tensors and plain values only. The file is as it was written: if it is "
+            "yours, let your task file allow its other types by torch.serialization.add_safe_globals"
+        ) from error
+    return current_state(state, manifest["format"])
+
+
+def advice(place: Path) -> str:
+    """Return what to do about a damaged checkpoint, whose other files may be the only copies of their replicas."""
+    others = [other for _, other in complete_checkpoints(place.parent) if other != place]
+    rename = f", or rename {place} to {place.name}.damaged to go on from {others[-1].name}" if others else ""
+    return f"restore it{rename or ' from a copy; the run has no other checkpoint'}"
 
 
 def read_files(place: Path) -> Iterator[dict[str, Any]]:
@@ -116,25 +129,52 @@ def read_files(place: Path) -> Iterator[dict[str, Any]]:
     Raises:
         ValueError: a file is missing or damaged.
     """
-    for rank, expected in enumerate(read_manifest(place)["digests"]):
-        yield read_file(place, rank, expected)
+    manifest = read_manifest(place)
+    for rank in range(len(manifest["digests"])):
+        yield read_file(place, rank, manifest)
+
+
+class NewerFormatError(ValueError):
+    """A later release has written the checkpoint."""
 
 
 def read_manifest(place: Path) -> dict[str, Any]:
-    """Return the manifest of a checkpoint.
+    """Return the manifest of a checkpoint, with today's entries and options.
 
     Raises:
-        ValueError: it is damaged, or of another version.
+        ValueError: it is damaged, or of a newer format.
     """
     path = place / MANIFEST
     try:
-        manifest = json.loads(path.read_text())
-        version, _ = manifest["format"], [manifest[name] for name in ("epoch", "step", "size", "digests", "config")]
-    except (OSError, ValueError, KeyError, TypeError) as error:
-        raise ValueError(f"checkpoint {path} is damaged: {error!r}; restore it or remove {place}") from error
-    if version != FORMAT:
-        raise ValueError(f"checkpoint {place} has format {version}, this version reads {FORMAT}")
-    return manifest
+        manifest = json.loads(path.read_bytes())
+        # Nothing else is known about a newer format.
+        if (version := manifest["format"]) <= FORMAT:
+            if version < 1:
+                raise ValueError(f"there is no format {version}")
+            manifest = current_manifest(manifest)
+            entries = {name: manifest[name] for name in ("format", "epoch", "step", "size", "digests")}
+            return {**entries, "config": configuration.stored(dict(manifest["config"]))}
+    except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
+        raise ValueError(f"checkpoint {path} is damaged: {error!r}; {advice(place)}") from error
+    raise NewerFormatError(
+        f"checkpoint {place} has format {version} of a newer release, this one reads formats up to {FORMAT}: upgrade "
+        "hvd_gossip"
+    )
+
+
+def check_format(folder: Path) -> None:
+    """Check that no later release has written checkpoints in a folder; damage is told when one is loaded.
+
+    Raises:
+        ValueError: one has.
+    """
+    for path in sorted(folder.glob(f"*/{MANIFEST}")):
+        try:
+            read_manifest(path.parent)
+        except NewerFormatError:
+            raise
+        except ValueError:
+            continue
 
 
 class Checkpoints:
@@ -214,7 +254,8 @@ class Checkpoints:
         with explained_errors():
             write(place / MANIFEST, json.dumps({**manifest, "config": self.identity}, indent=1).encode())
         kept = [place for _, place in complete_checkpoints(self.folder)[-MAX_CHECKPOINTS:]]
-        for old in set(self.folder.glob("epoch_*")).difference(kept):
+        # Other names are those of copies that somebody has made.
+        for old in {path for path in self.folder.iterdir() if NAME.fullmatch(path.name)}.difference(kept):
             (old / MANIFEST).unlink(missing_ok=True)
             # Some file systems take seconds to remove a large file.
             self._writer.submit(shutil.rmtree, old, ignore_errors=True)
@@ -232,13 +273,12 @@ class Checkpoints:
         return self.group.run_collectively(lambda: self._read(place, position))
 
     def _read(self, place: Path, position: Position) -> Saved:
-        digests = self._digests(place, position)
-        rank = self.group.rank % len(digests)
-        return Saved(position, read_file(place, rank, digests[rank]), len(digests))
-
-    def _digests(self, place: Path, position: Position) -> list[str]:
-        """Return the digests of all files, from a manifest that is of this run, epoch and number of processes."""
         manifest = read_manifest(place)
+        self._check(manifest, place, position)
+        return Saved(position, read_file(place, self.group.rank % manifest["size"], manifest), manifest["size"])
+
+    def _check(self, manifest: Mapping[str, Any], place: Path, position: Position) -> None:
+        """Check that a manifest is of this run, epoch and number of processes."""
         size, digests, config = manifest["size"], manifest["digests"], manifest["config"]
         # Ranks may have died since the run began: as many as then go on from what the others have saved.
         if not 0 < size <= self.group.size or len(digests) != size:
@@ -246,13 +286,12 @@ class Checkpoints:
                 f"checkpoint {place} is of {size} ranks, this job has {self.group.size}: start as many, or use another "
                 "run folder"
             )
-        if (manifest["epoch"], manifest["step"], config) != (*position, self.identity):
-            other = [name for name in self.identity if config.get(name) != self.identity[name]]
+        other = [name for name, value in self.identity.items() if config.get(name, value) != value]
+        if other or (manifest["epoch"], manifest["step"]) != position:
             raise ValueError(
                 f"checkpoint {place} is of another run or epoch ({', '.join(other) or MANIFEST} does not fit): choose "
-                f"another folder by --run, or remove {place}"
+                f"another folder by --run; to go on from its models, add --init_from {self.folder.parent}"
             )
-        return digests
 
 
 def copy_state(state: Any) -> Any:

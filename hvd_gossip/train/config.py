@@ -11,6 +11,8 @@ from typing import Any
 from hvd_gossip import tasks
 from hvd_gossip.algorithms import algorithm
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
+from hvd_gossip.compat.aliases import keep_old_names
+from hvd_gossip.compat.runs import current_options, stored_options
 from hvd_gossip.graphs.analysis.machine import Machine, parse_links
 from hvd_gossip.models import MODELS
 from hvd_gossip.sim.compute_times import ComputeTimes
@@ -18,7 +20,9 @@ from hvd_gossip.tasks import Task
 from hvd_gossip.train.failures import parse_failures
 from hvd_gossip.train.interruptions import parse_interval
 from hvd_gossip.train.options import OptimizerConfig, TrainConfig
+from hvd_gossip.train.recipe import fit
 from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.options import plain
 
 __all__ = [
     "RESUMABLE_OPTIONS",
@@ -32,6 +36,9 @@ __all__ = [
     "is_evaluated",
     "nested",
     "resolve",
+    "run_path",
+    "stored",
+    "unflatten",
 ]
 
 
@@ -39,9 +46,11 @@ MAX_SEED = 2**32 - 1
 MAX_CONCENTRATION = 1e6
 RESUMABLE_OPTIONS = (
     "run", "device", "elastic", "progress", "overlap", "merge", "checkpoint_every", "norms_every", "probe_every",
-    "evaluate_every", "placement", "on_failure", "on_divergence", "data.workers", "data.folder",
+    "evaluate_every", "placement", "on_failure", "on_divergence", "data.workers", "data.folder", "fit_recipe",
 )  # fmt: skip
 """Options that may differ when a run is resumed: they change no step that was taken."""
+ALWAYS_STORED = ("task", "graph", "algorithm", "epochs", "n", "seed")
+"""Options for which no default stands in: a file without them is damaged."""
 
 
 def is_evaluated(epoch: int, every: int, epochs: int) -> bool:
@@ -128,19 +137,21 @@ def resolve(config: TrainConfig, task: Task, n: int) -> TrainConfig:
     Raises:
         ValueError: the task has no such model.
     """
-    recipe, model = task.recipe, task.model
+    recipe, model = fit(config, task, n), task.model
     if config.model is not None:
         spec_string.check_choice("model", config.model, task.models, owner=f"task {config.task!r}")
 
     def given(value: Any, default: Any) -> Any:
         return default if value is None else value
 
-    return dataclasses.replace(
+    resolved = dataclasses.replace(
         config,
+        **current_options({"graph": config.graph, "algorithm": config.algorithm}),
+        fit_recipe=given(config.fit_recipe, True),
         model=given(config.model, model),
         n=n,
         epochs=given(config.epochs, recipe.epochs),
-        run=str(Path(given(config.run, default_run(config, n))).expanduser()),
+        run=str(run_path(config, n)),
         data=dataclasses.replace(config.data, batch_size=given(config.data.batch_size, recipe.batch_size)),
         optimizer=dataclasses.replace(
             config.optimizer, weight_decay=given(config.optimizer.weight_decay, recipe.weight_decay)
@@ -151,6 +162,12 @@ def resolve(config: TrainConfig, task: Task, n: int) -> TrainConfig:
             warmup_epochs=given(config.lr.warmup_epochs, recipe.warmup_epochs),
         ),
     )
+    return plain(resolved)
+
+
+def run_path(config: TrainConfig, n: int) -> Path:
+    """Return the run folder."""
+    return Path(default_run(config, n) if config.run is None else config.run).expanduser()
 
 
 def default_run(config: TrainConfig, n: int) -> str:
@@ -164,13 +181,31 @@ def default_run(config: TrainConfig, n: int) -> str:
 
 def nested(config: TrainConfig) -> dict[str, Any]:
     """Return the configuration as nested dictionaries of plain values, as YAML and JSON know them."""
-    return json.loads(json.dumps(dataclasses.asdict(config)))
+    return json.loads(json.dumps(dataclasses.asdict(plain(config))))
 
 
 def flat(values: dict[str, Any]) -> dict[str, Any]:
     """Return dotted names and values of a nested configuration."""
     groups = {name: value if isinstance(value, dict) else {"": value} for name, value in values.items()}
     return {f"{name}.{key}".rstrip("."): value for name, group in groups.items() for key, value in group.items()}
+
+
+def unflatten(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the nested configuration of dotted names and values."""
+    values: dict[str, Any] = {}
+    for name, value in options.items():
+        group, _, key = name.partition(".")
+        if key and isinstance(values.setdefault(group, {}), dict):
+            values[group][key] = value
+        else:
+            values.setdefault(name, value)
+    return values
+
+
+def stored(options: dict[str, Any]) -> dict[str, Any]:
+    """Return dotted names and values that any release has stored, in today's words, with the options added since."""
+    defaults = {name: value for name, value in flat(nested(TrainConfig())).items() if name not in ALWAYS_STORED}
+    return stored_options(options, defaults)
 
 
 def identity(config: TrainConfig) -> dict[str, Any]:
@@ -182,3 +217,6 @@ def differences(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     """Return the forbidden differences of two flat configurations, each as text."""
     names = sorted((old.keys() | new.keys()) - set(RESUMABLE_OPTIONS))
     return [f"{name}: {old.get(name)!r}, now {new.get(name)!r}" for name in names if old.get(name) != new.get(name)]
+
+
+keep_old_names(__name__)

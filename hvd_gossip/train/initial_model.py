@@ -35,8 +35,12 @@ def newest(run: Path) -> tuple[Position, Path]:
     if checkpoints := complete_checkpoints(run / "checkpoints"):
         return checkpoints[-1]
     if not (run / run_folder.CONFIG).exists():
-        what = "is no run folder" if run.is_dir() else "does not exist"
-        raise ValueError(f"got init_from = {run}, which {what}: expected a folder that hvd-gossip train has written")
+        what = "is no run folder" if run.is_dir() else "is a file" if run.exists() else "does not exist"
+        around = [folder for folder in run.parents if run.exists() and (folder / run_folder.CONFIG).exists()]
+        example = f", such as {around[0]}" if around else ""
+        raise ValueError(
+            f"got init_from = {run}, which {what}: expected a folder that hvd-gossip train has written{example}"
+        )
     if any("diverged" in record for record in log.read(run / "metrics.jsonl")[-1:]):
         raise ValueError(
             f"got init_from = {run}, which diverged before its first checkpoint: train it again in a new folder with a "
@@ -94,7 +98,7 @@ def load(model: nn.Module, config: TrainConfig) -> OptimizerState:
         ValueError: there is no checkpoint, it is damaged, most of the model is another one, or no epoch is left to
             train.
     """
-    run = Path(config.init_from or "")
+    run = Path(config.init_from or "").expanduser()
     (position, place), own = newest(run), model.state_dict()
     check_epochs_left(config, position.epoch)
     saved = run_folder.read_config(run / run_folder.CONFIG) if (run / run_folder.CONFIG).exists() else {}
@@ -121,7 +125,7 @@ def build_other(model: nn.Module, saved: Mapping[str, Any], config: TrainConfig)
     name, kind = saved.get("task", config.task), saved.get("model", config.model)
     if (name, kind) == (config.task, config.model) or name not in tasks.TASKS:
         return model
-    folder = saved.get("data", {}).get("folder") or config.data.folder
+    folder = saved.get("data", {}).get("folder")
     return copy.deepcopy(tasks.load(name, folder).models[kind]())
 
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import math
 import os
+import sys
 import time
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -13,13 +15,16 @@ import numpy as np
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
+from hvd_gossip.compat.runs import current_record
 from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.tasks import Metric
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.tensorboard import Events
-from hvd_gossip.utils.console import duration, is_terminal
+from hvd_gossip.utils.console import duration
 from hvd_gossip.utils.files import write
+from hvd_gossip.utils.terminal import is_terminal
+from hvd_gossip.utils.text_files import open_text
 
 __all__ = ["Log", "complete_records", "copy_records", "finite", "read"]
 
@@ -39,21 +44,24 @@ def read(path: Path) -> list[dict[str, Any]]:
     Raises:
         ValueError: another line is damaged, or the lines are not those of epochs 1, 2, 3, …
     """
+    if not path.exists():
+        return []
     try:
-        lines = path.read_text().splitlines() if path.exists() else []
-    except (OSError, UnicodeDecodeError) as error:
+        with open_text(path) as file:
+            filled = [(number, text) for number, text in enumerate(file, start=1) if text.strip()]
+    except (OSError, UnicodeError) as error:
         raise ValueError(f"{path} is damaged: {error}") from error
     records = []
-    for number, text in enumerate(lines, start=1):
+    for epoch, (number, text) in enumerate(filled, start=1):
         try:
             record = json.loads(text)
-        except json.JSONDecodeError as error:
-            if number < len(lines):
+        except (ValueError, RecursionError) as error:
+            if epoch < len(filled):
                 raise ValueError(f"{path}, line {number} is damaged: {error}; {advice(path)}") from error
             break
-        if not isinstance(record, dict) or record.get("epoch") != number:
-            raise ValueError(f"{path}, line {number} is damaged: expected the record of epoch {number}; {advice(path)}")
-        records.append(record)
+        if not isinstance(record, dict) or record.get("epoch") != epoch:
+            raise ValueError(f"{path}, line {number} is damaged: expected the record of epoch {epoch}; {advice(path)}")
+        records.append(current_record(record))
     return records
 
 
@@ -99,12 +107,18 @@ class Log:
 
     def __init__(self, folder: Path, done: int, epochs: int, steps: int, config: TrainConfig, metric: Metric) -> None:
         self.path = folder / "metrics.jsonl"
-        records = read(self.path)[:done]
+        records = read(self.path)
         if len(records) < done:
             raise ValueError(
                 f"{self.path} holds {len(records)} epochs, but the checkpoint is of epoch {done}: {advice(self.path)}"
             )
-        write_records(self.path, records)
+        # An interruption leaves one record without its checkpoint. More of them are results that somebody has kept.
+        if len(records) > done + 1:
+            copy = next(path for number in count(1) if not (path := folder / f"metrics.{number}.jsonl").exists())
+            write_records(copy, records)
+            text = f"epochs {done + 1} to {len(records)} have no checkpoint and are trained again"
+            print(f"{folder}: {text}; their records are kept in {copy.name}", file=sys.stderr, flush=True)
+        write_records(self.path, records[:done])
         values = configuration.flat(configuration.nested(config))
         self.events, self.metric = Events(folder, done, values, metric), metric
         self.epochs, self.steps = epochs, steps

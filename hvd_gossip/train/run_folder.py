@@ -10,7 +10,9 @@ from typing import IO, Any
 import yaml
 
 from hvd_gossip.train import config as configuration
+from hvd_gossip.train.checkpoint import check_format
 from hvd_gossip.utils.files import write
+from hvd_gossip.utils.yaml_files import read_mapping, values_of
 
 __all__ = ["claim", "read_config"]
 
@@ -76,6 +78,11 @@ def check_same_run(path: Path, new: dict[str, Any]) -> None:
         ValueError: it does not; says what differs.
     """
     old = configuration.flat(read_config(path))
+    if unknown := sorted(old.keys() - configuration.flat(new).keys() - set(configuration.RESUMABLE_OPTIONS)):
+        raise ValueError(
+            f"{path} has options that this release does not know ({', '.join(unknown)}): if a newer release has "
+            "written it, upgrade hvd_gossip"
+        )
     if different := configuration.differences(old, configuration.flat(new)):
         if old.get("n") != new["n"] and len(different) == 1:
             raise ValueError(
@@ -89,15 +96,14 @@ def check_same_run(path: Path, new: dict[str, Any]) -> None:
 
 
 def read_config(path: Path) -> dict[str, Any]:
-    """Return the nested configuration in the file of a run folder.
+    """Return the nested configuration in the file of a run folder, with today's options.
 
     Raises:
-        ValueError: the file cannot be read, or holds something else than names and values.
+        ValueError: the run is of a newer format, or the file is damaged.
     """
+    check_format(path.parent / "checkpoints")
     try:
-        values = yaml.safe_load(path.read_text())
-    except (OSError, yaml.YAMLError, UnicodeDecodeError) as error:
-        raise ValueError(f"{path} is damaged: {error}; restore it, or choose another run folder") from error
-    if not isinstance(values, dict):
-        raise ValueError(f"{path} is damaged: expected names and values; restore it, or choose another run folder")
-    return values
+        values = values_of(read_mapping(path))
+    except ValueError as error:
+        raise ValueError(f"{path} is damaged ({error}): restore it, or choose another run folder") from error
+    return configuration.unflatten(configuration.stored(configuration.flat(values)))

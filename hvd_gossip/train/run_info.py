@@ -13,11 +13,12 @@ from typing import Any
 from hvd_gossip.tasks import Task
 from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.utils.files import write
+from hvd_gossip.utils.version import version as own_version
 
 __all__ = ["collect", "read", "save"]
 
 FILE = "about.json"
-PACKAGES = ("hvd_gossip", "torch", "numpy", "mpi4py", "horovod")
+PACKAGES = ("torch", "numpy", "mpi4py", "horovod")
 
 
 def collect(task: Task, backend: Backend, replicas: int) -> dict[str, Any]:
@@ -30,6 +31,7 @@ def collect(task: Task, backend: Backend, replicas: int) -> dict[str, Any]:
     """
     versions = {
         "python": platform.python_version(),
+        "hvd_gossip": own_version(),
         **{name: installed_version(name) for name in PACKAGES},
         "MPI": backend.mpi_version(),
     }
@@ -77,9 +79,9 @@ def read(folder: Path) -> dict[str, Any]:
     """
     path = folder / FILE
     try:
-        values = json.loads(path.read_text())
+        values = json.loads(path.read_bytes())
         name, better = values["task"]["metric"]["name"], values["task"]["metric"]["higher_is_better"]
-    except (OSError, UnicodeDecodeError, json.JSONDecodeError, TypeError, KeyError) as error:
+    except (OSError, ValueError, RecursionError, TypeError, KeyError) as error:
         raise ValueError(f"{path} is missing or damaged ({error}): it holds the task of the run") from error
     if not isinstance(name, str) or not isinstance(better, bool):
         raise ValueError(f"{path} is damaged: got metric {name!r} and higher_is_better {better!r}")

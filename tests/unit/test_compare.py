@@ -70,7 +70,8 @@ ALLREDUCE = {"algorithm": "allreduce", "allreduce_backend": "horovod"}
 
 def test_a_run_folder_is_read(tmp_path: Path) -> None:
     found = read(save(tmp_path / "one", run()))
-    assert (found.folder, found.config, found.records) == (tmp_path / "one", CONFIG, run().records)
+    assert (found.folder, found.records) == (tmp_path / "one", run().records)
+    assert found.config.items() >= CONFIG.items()
     assert found.label == "dpsgd, ring"
     assert run(config=ALLREDUCE).label == "allreduce (horovod)"
 

@@ -175,7 +175,10 @@ BUDGET = {"equal_bytes": True, "options": {"epochs": 2}}
         ({"implementations": {"a/b": {}}}, "expected a name of letters"),
         ({"implementations": {"x": {"graph": "rng"}}}, "run x-n2-s1: .*did you mean 'ring'"),
         ({"implementations": {"x": {"graf": "ring"}}}, "yaml: implementations.x: unknown option 'graf'; did you mean"),
-        ({"implementations": {"x": {"lr": {"decay": "cosin"}}}}, "^[^ ]*: run x-n2-s1: got cosin for lr.decay"),
+        (
+            {"implementations": {"x": {"lr": {"decay": "cosin"}}}},
+            "^[^ ]*: implementations.x: got cosin for lr.decay.*line 5",
+        ),
         ({"implementations": {"x": {"graph": "hypercube"}}, "scales": [6]}, "run x-n6-s1: "),
         ({"implementations": {"x": {"seed": 4}}}, "the experiment sets seed itself"),
         ({"options": {"lr": {"base": 0.1}}}, "the experiment sets lr.base itself"),

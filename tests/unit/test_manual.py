@@ -63,7 +63,8 @@ def test_every_environment_variable_is_documented() -> None:
     pattern = r"\bHVD_GOSSIP_[A-Z_]*[A-Z]\b"
     used = {name for path in files for name in re.findall(pattern, path.read_text())}
     assert {"HVD_GOSSIP_SHARED_MEMORY", "HVD_GOSSIP_VENV"} <= used
-    assert used - set(re.findall(pattern, (DOCS / "environment.rst").read_text())) == set()
+    pages = (DOCS / "environment.rst").read_text() + (DOCS / "upgrading.rst").read_text()
+    assert used - set(re.findall(pattern, pages)) == set()
 
 
 def test_every_option_of_the_command_line_is_described(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,138 @@
+"""Run folders and experiments of earlier releases, as today's release would have stored them.
+
+Migrations work on what has been read: opening a folder changes none of its files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from hvd_gossip.compat.spellings import Tell, current_option, current_spec, quiet
+
+__all__ = [
+    "ADDED_OPTIONS",
+    "PARSER_TYPES",
+    "current_manifest",
+    "current_options",
+    "current_record",
+    "current_state",
+    "experiment_layout",
+    "stored_options",
+]
+
+Values = dict[str, Any]
+
+ADDED_OPTIONS: Values = {"fit_recipe": False}
+"""The values that options had in effect before they existed, where that is not today's default."""
+EMPTY_OPTIONS: Values = {"lr.decay": "none"}
+"""What options did that were stored without a value, where that is not what their default does."""
+RECORD_ENTRIES = {"rate": "lr"}
+PARSER_TYPES: list[Any] = [
+    (float, "jsonargparse.typing.NonNegativeFloat"),
+    (float, "jsonargparse.typing.PositiveFloat"),
+    (int, "jsonargparse.typing.NonNegativeInt"),
+    (int, "jsonargparse.typing.PositiveInt"),
+]
+"""Numbers that checkpoints hold under the name of a type of the parser, for `torch.serialization.safe_globals`."""
+
+
+def current_options(options: Mapping[str, Any], tell: Tell = quiet) -> Values:
+    """Return dotted names and values of options of a run in today's spelling."""
+    values = {current_option("train", name, tell): value for name, value in options.items()}
+    return values | {kind: current_spec(kind, values[kind], tell) for kind in ("algorithm", "graph") if kind in values}
+
+
+def stored_options(options: Mapping[str, Any], defaults: Mapping[str, Any]) -> Values:
+    """Return the options with which today's release trains what a stored run has trained.
+
+    Args:
+        options: dotted names and values, as they were stored.
+        defaults: those of today.
+    """
+    values = current_options(options)
+    if values.get("optimizer.name", "sgd") != "sgd":
+        # It was stored without any effect, and is refused now.
+        values.pop("optimizer.momentum", None)
+    empty = {name: EMPTY_OPTIONS.get(name, defaults.get(name)) for name, value in values.items() if value is None}
+    return {**defaults, **ADDED_OPTIONS, **values, **empty}
+
+
+def current_record(record: Values) -> Values:
+    """Return the record of an epoch with today's names."""
+    # Beside the new name, the old one is that of a user's metric.
+    names = {old: new for old, new in RECORD_ENTRIES.items() if new not in record and old != record.get("metric")}
+    return {names.get(name, name): value for name, value in record.items()}
+
+
+def manifest_after_1(manifest: Values) -> Values:
+    """Format 1 has checkpoints at the ends of epochs only, and marks simulations only."""
+    config = {"simulated": False, **manifest["config"]}
+    graph = str(config.get("graph"))
+    if "file:" not in graph or graph.startswith("periodic"):
+        # Fingerprints of some graphs were taken in another way; without a file, spec string and seed tell the same.
+        config.pop("edges and weights", None)
+    return {**manifest, "step": 0, "config": config}
+
+
+def state_after_1(state: Values) -> Values:
+    """Format 1 has the replicas beside the schedules, and nothing of an epoch that is under way."""
+    replicas = {name: value for name, value in state.items() if name not in ("scheduler", "graph")}
+    return {
+        "replicas": {**replicas, "losses": [], "norms": {"steps": [], "records": []}},
+        "lr_scheduler": state["scheduler"],
+        "schedule": state["graph"],
+        "current": {"traffic": {}},
+    }
+
+
+class Migration(NamedTuple):
+    """What makes the manifest of a checkpoint, and the state of each process, those of the next format."""
+
+    manifest: Callable[[Values], Values]
+    state: Callable[[Values], Values]
+
+
+MIGRATIONS = (Migration(manifest_after_1, state_after_1),)
+"""From format 1 to format 2, and so on."""
+
+
+def current_manifest(manifest: Values) -> Values:
+    """Return a manifest with today's entries; its format stays that of the files."""
+    for migration in MIGRATIONS[manifest["format"] - 1 :]:
+        manifest = migration.manifest(manifest)
+    return manifest
+
+
+def current_state(state: Values, version: int) -> Values:
+    """Return what a process has saved in a checkpoint of some format, in today's format."""
+    for migration in MIGRATIONS[version - 1 :]:
+        state = migration.state(state)
+    return state
+
+
+class Layout(NamedTuple):
+    """How the folder of an experiment is kept.
+
+    Attributes:
+        file: the name of the experiment's copy.
+        lr_prefix: what stands before the learning rate in the name of a run.
+        validates: whether learning rates are chosen by runs of their own on validation samples; otherwise by the
+            results of the first seed.
+    """
+
+    file: str
+    lr_prefix: str
+    validates: bool
+
+
+LAYOUT = Layout("experiment.yaml", "-lr", validates=True)
+FIRST_LAYOUT = Layout("plan.yaml", "-r", validates=False)
+
+
+def experiment_layout(folder: Path) -> Layout:
+    """Return the layout that an experiment's folder was begun with, and keeps."""
+    has_first_file = (folder / FIRST_LAYOUT.file).exists() and not (folder / LAYOUT.file).exists()
+    # Without runs beside it, a file of this name is the user's own.
+    return FIRST_LAYOUT if has_first_file and any(folder.glob("*-n*-s*/config.yaml")) else LAYOUT

@@ -1,0 +1,31 @@
+"""Runs on ranks that earlier releases have left unfinished go on by the same command."""
+
+import json
+import shutil
+
+import pytest
+from conftest import ROOT, records
+
+
+@pytest.mark.parametrize(
+    ("release", "name", "warnings"),
+    [
+        ("0c97a42", "dpsgd", 2),
+        ("0c97a42", "gradient_tracking", 0),
+        ("502d5da", "dpsgd", 0),
+        ("502d5da", "gradient_tracking", 0),
+        ("502d5da", "adpsgd", 0),
+    ],
+)
+def test_a_stored_run_ends_as_in_its_release(train, tmp_path, monkeypatch, release, name, warnings):
+    folder = shutil.copytree(ROOT / f"tests/released/stored_{release}", tmp_path / release)
+    monkeypatch.chdir(folder)
+    expected = json.loads((folder / "expected.json").read_text())["runs"][name]
+    job = train(expected["ranks"], *expected["options"].split(), "--run", name).check()
+    assert "2 of 3 epochs are done already" in job.out
+    assert job.err.count("old spelling") == warnings
+    *kept, last = records(folder / name)
+    assert all(old.items() <= new.items() for old, new in zip(expected["stored_records"], kept, strict=True))
+    tolerance = 0.01 if expected.get("resumed_is_exact", True) else 0.05
+    for entry in ("epoch", "step", "train_loss", "loss", "accuracy"):
+        assert last[entry] == pytest.approx(expected["resumed_last_record"][entry], abs=tolerance)

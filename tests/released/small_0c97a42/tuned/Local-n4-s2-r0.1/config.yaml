@@ -1,0 +1,37 @@
+task: small.py
+model: small
+graph: exponential
+algorithm: local_sgd:h=2
+allreduce: horovod
+wire: none
+overlap: false
+group_size: null
+norms_every: 0
+probe_every: 0
+evaluate_every: 1
+merge: false
+epochs: 1
+n: 4
+seed: 2
+run: tuned/Local-n4-s2-r0.1
+device: cpu
+progress: none
+data:
+  folder: null
+  batch_size: 32
+  dirichlet: null
+  workers: 0
+optimizer:
+  name: sgd
+  momentum: 0.9
+  nesterov: false
+  weight_decay: 0.0001
+rate:
+  base: 0.1
+  scaling: linear
+  warmup_epochs: 1.0
+  decay: none
+  milestones:
+  - 0.5
+  - 0.75
+  factor: 0.1

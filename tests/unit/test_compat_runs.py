@@ -1,0 +1,172 @@
+"""What releases have stored opens: in reports, to be resumed, and as the start of another run."""
+
+import dataclasses
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+
+from hvd_gossip import tasks
+from hvd_gossip.cli.main import main
+from hvd_gossip.compat.runs import MIGRATIONS
+from hvd_gossip.dbench import experiment_file, runs
+from hvd_gossip.dbench.experiment import run_specs
+from hvd_gossip.dbench.report import groups
+from hvd_gossip.train import checkpoint, config, initial_model, log, run_folder, setup
+from hvd_gossip.train.options import TrainConfig
+
+RELEASED = Path(__file__).parents[1] / "released"
+SMALL = ["simulate", "-n=4", "--task=small.py", "--epochs=3", "--progress=none"]
+OPTIONS = {
+    "rounded": "--graph random_ring --wire bf16 --optimizer.weight_decay 0.01 --rate.decay step --rate.factor 0.5 "
+    "--rate.base 0.01",
+    "adaptive": "--graph ada_feedback:target=0.001,of=consensus_distance --optimizer.name adam --probe_every 2",
+    "compressed": "--graph ring --algorithm every:h=4,of=choco",
+}
+pytestmark = pytest.mark.filterwarnings("ignore:.*old spelling")
+
+
+@pytest.fixture
+def enter(tmp_path, monkeypatch):
+    return lambda name: monkeypatch.chdir(shutil.copytree(RELEASED / name, tmp_path / name))
+
+
+def contents(folder):
+    return {path: path.read_bytes() for path in Path(folder).rglob("[!.]*") if path.is_file()}
+
+
+def test_every_format_has_a_migration_and_stored_examples():
+    formats = {json.loads(path.read_text())["format"] for path in RELEASED.rglob("manifest.json")}
+    assert formats == set(range(1, checkpoint.FORMAT + 1))
+    assert len(MIGRATIONS) == checkpoint.FORMAT - 1
+
+
+def test_options_that_a_file_lacks_have_the_values_of_that_time():
+    """A new option, or a new default, must not change what stored runs mean: see `ADDED_OPTIONS`."""
+    then = yaml.safe_load((RELEASED / "stored_502d5da/dpsgd/config.yaml").read_text()) | {"fit_recipe": False}
+    assert run_folder.read_config(RELEASED / "stored_502d5da/dpsgd/config.yaml") == then
+    given = {"compression": "bf16", "run": "dpsgd", "device": "cpu", "progress": "none"}
+    assert run_folder.read_config(RELEASED / "stored_0c97a42/dpsgd/config.yaml") == then | given
+
+
+def test_options_that_were_stored_without_a_value_mean_what_they_did():
+    options = config.stored({"lr.decay": None, "optimizer.nesterov": None})
+    assert (options["lr.decay"], options["optimizer.nesterov"]) == ("none", False)
+
+
+@pytest.mark.parametrize(
+    ("folder", "accuracies"),
+    [
+        ("stored_0c97a42", [97.22, 96.11]),
+        ("stored_0c97a42/dbench", [92.22, 94.17, 93.61, 90.28]),
+        ("stored_502d5da", [97.5, 97.5, 96.11, 91.39]),
+        ("stored_502d5da/dbench", [92.22, 94.17, 95.0, 91.11]),
+    ],
+)
+def test_stored_runs_are_reported(folder, accuracies):
+    found, left_out = runs.read_all([RELEASED / folder])
+    assert ([round(run.final_metric(), 2) for run in found], left_out) == (accuracies, [])
+    assert all(run.values("lr")[0] == pytest.approx(0.02) and run.norms for run in found)
+
+
+@pytest.mark.parametrize(
+    ("folder", "file"),
+    [("stored_0c97a42", "plan.yaml"), ("small_0c97a42", "plan.yaml"), ("stored_502d5da", "experiment.yaml")],
+)
+def test_a_finished_experiment_stays_finished(enter, capsys, folder, file):
+    enter(folder)
+    main(["dbench", file, "--dry-run"])
+    assert capsys.readouterr().out == "# all runs are finished\n"
+
+
+def test_a_report_shows_the_learning_rate_that_an_experiment_chose():
+    data = groups.load([RELEASED / "small_0c97a42/tuned"])
+    assert [run.folder.name for run in data.runs] == ["Local-n4-s1-r0.1", "Local-n4-s2-r0.1"]
+    assert ([group.implementation for group in data.groups], len(data.untuned)) == (["Local"], 1)
+
+
+def test_runs_that_an_experiment_has_left_take_the_recipe_of_the_others(enter):
+    enter("stored_502d5da")
+    assert {spec.config().fit_recipe for spec in run_specs(experiment_file.read(Path("experiment.yaml")))} == {False}
+    shutil.rmtree("dbench")
+    Path("dbench").mkdir()
+    experiment_file.save(experiment_file.read(Path("experiment.yaml")), Path("dbench"))
+    assert {spec.config().fit_recipe for spec in run_specs(experiment_file.read(Path("experiment.yaml")))} == {None}
+
+
+def test_a_stored_run_keeps_its_recipe(enter):
+    enter("stored_502d5da")
+    path = Path("dpsgd/config.yaml")
+    path.write_text(path.read_text().replace("\nn: 2", "\nn: 96").replace("\nepochs: 3", "\nepochs: 10"))
+    with pytest.warns(UserWarning, match="rises to 1.92"):
+        kept = setup.build(TrainConfig(graph="ring", seed=7, run="dpsgd"), 96).config
+    assert (kept.epochs, kept.lr.base) == (10, 0.02)
+    run_folder.claim(Path("dpsgd"), config.nested(kept)).close()
+
+
+@pytest.mark.parametrize("run", OPTIONS)
+def test_a_simulation_goes_on_as_its_release_did(enter, run):
+    enter("small_0c97a42")
+    *first, expected = log.read(Path(run, "metrics.jsonl"))
+    main([*SMALL, *OPTIONS[run].split(), f"--run={run}"])
+    *kept, last = log.read(Path(run, "metrics.jsonl"))
+    assert kept == first
+    assert last["seconds"] != expected["seconds"]
+    for name in ("lr", "train_loss", "loss", "consensus_distance"):
+        assert last[name] == pytest.approx(expected[name], abs=1e-4)
+
+
+@pytest.mark.slow
+def test_the_page_of_a_run_that_two_releases_have_written(enter):
+    enter("small_0c97a42")
+    main([*SMALL, *OPTIONS["adaptive"].split(), "--run=adaptive"])
+    main(["report", "adaptive", "compressed", "--out=page"])
+    assert "periodic_gossip:period=4,base=choco" in Path("page/report.html").read_text()
+
+
+def test_a_run_goes_on_after_an_option_was_added(enter, monkeypatch):
+    enter("small_0c97a42")
+    main([*SMALL, "--run=new"])
+    shutil.rmtree("new/checkpoints/epoch_00003")
+    nested = config.nested
+    monkeypatch.setattr(config, "nested", lambda options: {**nested(options), "clipping": {"norm": 1.0}})
+    main([*SMALL, "--run=new"])
+    assert checkpoint.read_manifest(Path("new/checkpoints/epoch_00003"))["config"]["clipping.norm"] == 1.0
+
+
+@pytest.mark.parametrize(
+    ("run", "norm"),
+    [
+        ("stored_502d5da/dpsgd", 11.175119),
+        ("stored_502d5da/gradient_tracking", 11.072637),
+        ("stored_502d5da/adpsgd", 11.141569),
+        ("stored_0c97a42/gradient_tracking", 11.072637),
+    ],
+)
+def test_a_new_run_starts_from_the_mean_of_a_stored_one(run, norm):
+    model, options = tasks.load("digits").models["cnn"](), TrainConfig(model="cnn")
+    momenta = initial_model.load(model, dataclasses.replace(options, init_from=str(RELEASED / run)))
+    assert torch.nn.utils.parameters_to_vector(model.parameters()).norm().item() == pytest.approx(norm, abs=1e-4)
+    assert momenta.keys() == dict(model.named_parameters()).keys()
+
+
+def test_a_number_of_the_parser_is_read_as_a_plain_one():
+    (state,) = checkpoint.read_files(RELEASED / "stored_502d5da/momentum_given/checkpoints/epoch_00001")
+    momentum = state["replicas"]["simulator"]["optimizers"][0]["param_groups"][0]["momentum"]
+    assert (type(momentum), momentum) == (float, 0.0)
+
+
+@pytest.mark.parametrize("words", [[*SMALL, "--run=rounded"], [*SMALL, "--init_from=rounded"], ["report", "rounded"]])
+def test_a_newer_format_is_told_as_such(enter, capsys, words):
+    enter("small_0c97a42")
+    Path("rounded/checkpoints/epoch_00002/manifest.json").write_text('{"format": 99}')
+    Path("rounded/config.yaml").write_text("all: new")
+    before = contents("rounded")
+    with pytest.raises(SystemExit):
+        main(words)
+    error = capsys.readouterr().err
+    assert "format 99 of a newer release" in error and "damaged" not in error
+    assert contents("rounded") == before

@@ -1,0 +1,127 @@
+"""Whatever the options, a run goes on from its checkpoint; and nothing that it has stored gets lost."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from hvd_gossip.cli.main import main
+from hvd_gossip.dbench.experiment import to_arguments
+from hvd_gossip.train import log
+from hvd_gossip.train.checkpoint import complete_checkpoints
+from hvd_gossip.train.config import flat, nested
+from hvd_gossip.train.interruptions import EXIT_STATUS, Request
+from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.trainer import Trainer
+
+BASE = {"task": "small.py", "n": 4, "epochs": 3, "progress": "none", "run": "run"}
+# Some options exclude each other.
+CASES = {
+    "most": {
+        "model": "same", "graph": "ring", "allreduce_backend": "mpi", "compression": "bf16", "overlap": True,
+        "on_divergence": "continue", "placement": "none", "norms_every": 2, "probe_every": 2, "evaluate_every": 2,
+        "init_from": "start", "keep_epochs": True, "elastic": True, "checkpoint_every": 5, "merge": True, "seed": 3,
+        "device": "cpu", "fit_recipe": False, "data.folder": ".", "data.batch_size": 16, "data.dirichlet": 2,
+        "data.validation": 0.2, "optimizer.momentum": 0.8, "optimizer.nesterov": True, "optimizer.weight_decay": 0.01,
+        "lr.base": 0.01, "lr.scaling": "sqrt", "lr.warmup_epochs": 0.5, "lr.decay": "step", "lr.milestones": [0.6],
+        "lr.factor": 0.5, "clock.compute_time": "exponential:mean=0.1", "clock.stragglers": "slow:rank=1,factor=2",
+        "clock.link": "inter_node:latency=0.01", "clock.ranks_per_node": 2,
+    },
+    "deaths": {
+        "group_size": 2, "failures": "1@1", "on_failure": "continue", "data.on_failure": "drop",
+        "lr.on_failure": "rescale", "optimizer.name": "adamw", "optimizer.weight_decay": 0.1,
+    },
+    "asynchronous": {"algorithm": "adpsgd", "graph": "ring", "data.sharding": "dynamic", "lr.progress": "global"},
+    "workers": {"data.workers": 1, "n": 1},
+}  # fmt: skip
+
+
+@pytest.fixture(autouse=True)
+def beside_a_task(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(Path(__file__).parents[1] / "released/small_0c97a42/small.py", tmp_path)
+
+
+def simulate(**options):
+    main(["simulate", *to_arguments(BASE | options)])
+
+
+def results(run):
+    names = ("step", "lr", "train_loss", "consensus_distance")
+    return [[record[name] for name in names] for record in log.read(Path(run, "metrics.jsonl"))]
+
+
+def test_every_option_is_off_its_default_in_some_case():
+    defaults = flat(nested(TrainConfig()))
+    changed = {name for case in (BASE, *CASES.values()) for name, value in case.items() if value != defaults[name]}
+    assert changed == defaults.keys()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", CASES)
+def test_a_run_is_stopped_and_resumed_from_its_own_config(monkeypatch, case):
+    simulate(run="start", epochs=1, model="same")
+    simulate(**CASES[case], run="whole")
+    request = Trainer._request_after_step
+    with monkeypatch.context() as patch, pytest.raises(SystemExit, match=str(EXIT_STATUS)):
+        patch.setattr(Trainer, "_request_after_step", lambda self: Request.STOP if self.state.epoch else request(self))
+        simulate(**CASES[case])
+    assert complete_checkpoints(Path("run/checkpoints"))[-1][0] == (1, 1)
+    main(["simulate", "--config=run/config.yaml"])
+    assert results("run") == results("whole")
+
+
+def test_a_recipe_of_numpys_numbers_gives_checkpoints_that_load():
+    text = Path("small.py").read_text().replace("=shake", "=shake, recipe=Recipe(lr=np.float64(0.1))")
+    Path("small.py").write_text(text.replace("import Task", "import Recipe, Task\nimport numpy as np"))
+    simulate()
+    simulate(init_from="run", run="next")
+    assert results("next")[0][2] < results("run")[0][2]
+
+
+def test_the_advice_on_a_damaged_checkpoint_works_and_keeps_it(capsys):
+    simulate()
+    whole, place = results("run"), Path("run/checkpoints/epoch_00003")
+    (place / "rank_00000.pt").write_text("half")
+    with pytest.raises(SystemExit):
+        simulate()
+    assert f"rename {place} to epoch_00003.damaged to go on from epoch_00002" in capsys.readouterr().err
+    kept = place.rename(f"{place}.damaged")
+    simulate()
+    assert results("run") == whole
+    assert (kept / "manifest.json").exists()
+
+
+@pytest.mark.parametrize("file", ["rank_00000.pt", "manifest.json"])
+def test_nobody_is_advised_to_give_up_the_only_checkpoint(capsys, file):
+    simulate(epochs=1)
+    Path("run/checkpoints/epoch_00001", file).write_text("half")
+    with pytest.raises(SystemExit):
+        simulate(epochs=1)
+    assert capsys.readouterr().err.endswith("restore it from a copy; the run has no other checkpoint\n")
+
+
+def test_records_whose_checkpoints_are_gone_are_kept(capsys):
+    simulate()
+    shutil.rmtree("run/checkpoints")
+    records = Path("run/metrics.jsonl").read_text()
+    simulate()
+    assert "epochs 1 to 3 have no checkpoint" in capsys.readouterr().err
+    assert Path("run/metrics.1.jsonl").read_text() == records
+
+
+def test_a_run_that_an_editor_has_saved_goes_on():
+    simulate()
+    whole = results("run")
+    shutil.rmtree("run/checkpoints/epoch_00003")
+    for path in (*Path("run").rglob("*.json*"), Path("run/config.yaml")):
+        path.write_text(path.read_text() + "\n \n\n", encoding="utf-8-sig", newline="\r\n")
+    simulate()
+    assert results("run") == whole
+
+
+def test_a_file_in_place_of_a_run_is_told_with_its_run(capsys):
+    simulate(epochs=1, merge=True)
+    with pytest.raises(SystemExit):
+        simulate(init_from="run/merged.pt", run="next")
+    assert "is a file: expected a folder that hvd-gossip train has written, such as run" in capsys.readouterr().err

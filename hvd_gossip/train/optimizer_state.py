@@ -21,9 +21,12 @@ def mean(model: nn.Module, states: Sequence[Mapping[str, Any]]) -> OptimizerStat
         model: names the parameters, in the order of the optimizers.
         states: what `state_dict` of each optimizer has returned; one may serve several replicas, `[rows, *shape]`.
     """
-    parameters = [(name, value.shape) for name, value in model.named_parameters() if value.requires_grad]
+    named = list(model.named_parameters())
     rows: dict[tuple[str, str], list[Tensor]] = {}
     for state in states:
+        # The optimizer of a rank holds frozen parameters too, that of the simulator does not.
+        has_all = sum(len(group["params"]) for group in state["param_groups"]) == len(named)
+        parameters = [(name, value.shape) for name, value in named if has_all or value.requires_grad]
         for index, entries in state["state"].items():
             if index >= len(parameters):
                 return {}

@@ -7,17 +7,17 @@ from pathlib import Path
 import pytest
 import torch
 
-from hvd_gossip.train import TrainConfig, checkpoint, run, setup
+from hvd_gossip.train import TrainConfig, checkpoint, optimizer_state, run, setup
 from hvd_gossip.train.backends.simulated import SimulatedBackend
 from hvd_gossip.train.options import OptimizerConfig
 
-FEWER_CLASSES = """
+MORE_CLASSES = """
 import dataclasses
 from hvd_gossip.tasks.digits import digits
 from hvd_gossip.tasks.images import image_models
 
 def task(folder):
-    return dataclasses.replace(digits(), models=image_models((1, 8, 8), 5, "cnn"))
+    return dataclasses.replace(digits(), models=image_models((1, 8, 8), 12, "cnn"))
 """
 
 
@@ -54,9 +54,9 @@ def test_another_optimizer_starts_anew(first: Path) -> None:
 
 
 def test_another_head_starts_anew_and_is_told(first: Path, tmp_path: Path) -> None:
-    (tmp_path / "few.py").write_text(FEWER_CLASSES)
+    (tmp_path / "more.py").write_text(MORE_CLASSES)
     with pytest.warns(UserWarning, match=r"has no .*weight, .*bias of the same shape: they start anew"):
-        sim = started(first, task=str(tmp_path / "few.py")).sim
+        sim = started(first, task=str(tmp_path / "more.py")).sim
     *others, _, _ = sim.optimizers.parameters[0]
     assert all("momentum_buffer" in sim.optimizer.state[parameter] for parameter in others)
     assert len(sim.optimizer.state) == len(others)
@@ -91,3 +91,14 @@ def test_a_run_without_a_model_is_refused_with_the_reason(tmp_path: Path, record
         (old / "metrics.jsonl").write_text(record)
     with pytest.raises(ValueError, match=reason):
         started(old)
+
+
+@pytest.mark.parametrize("holds_frozen", [False, True])
+def test_momenta_find_their_parameters_beside_frozen_ones(holds_frozen):
+    model = torch.nn.Sequential(torch.nn.Linear(2, 3).requires_grad_(False), torch.nn.Linear(3, 1))
+    optimizer = torch.optim.SGD((model if holds_frozen else model[1]).parameters(), lr=0.1, momentum=0.9)
+    model(torch.ones(2)).backward()
+    optimizer.step()
+    state = optimizer_state.mean(model, [optimizer.state_dict()])
+    assert list(state) == ["1.weight", "1.bias"]
+    assert torch.equal(state["1.weight"]["momentum_buffer"], model[1].weight.grad)

@@ -81,6 +81,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     except (ValueError, RuntimeError) as error:
         if command in SINGLE_PROCESS_COMMANDS:
             exit_with_error(str(error), all_ranks=False)
+        if getattr(error, "is_explained", False):
+            end_job_with_error(str(error))
         # An error that only this rank has seen must end the whole job, with its traceback.
         is_collective = getattr(error, "is_collective", False) or (isinstance(error, RuntimeError) and is_split_job())
         if not is_collective and (command != "doctor" or isinstance(error, RuntimeError)):

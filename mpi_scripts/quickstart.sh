@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Create the environment, train 4 replicas on the digits by Horovod's allreduce, by gossip on a ring and by gossip on a
-# static exponential graph, and compare the three runs.
+# static exponential graph, and compare the three runs. Where Horovod does not work, MPI's allreduce takes its place.
 #
 #   bash mpi_scripts/quickstart.sh [options of hvd-gossip train, for all three runs]
 #
@@ -23,7 +23,14 @@ job() {
   printf '\n== %s ==\n' "$name: mpirun -n $ranks hvd-gossip train --run $runs/$name $*"
   mpirun -n "$ranks" hvd-gossip train --run="$runs/$name" "$@"
 }
-if python -c 'import horovod' 2>/dev/null; then backend=horovod; else backend=mpi; fi
+backend=horovod status=0
+trial=$(timeout --foreground 300 mpirun -n "$ranks" python "$here/try_horovod.py" "$@" 2>&1) || status=$?
+# Status 2 is a mistake in the options, which the first job reports.
+if [ "$status" != 0 ] && [ "$status" != 2 ]; then
+  backend=mpi
+  echo "Horovod does not work here, so the quick start goes on with MPI's allreduce"
+  grep -m 1 '^reason: ' <<<"$trial" || echo "reason: mpi_scripts/try_horovod.py ends with status $status"
+fi
 job allreduce --algorithm allreduce --allreduce_backend "$backend" "$@"
 job ring --graph ring "$@"
 job exponential --graph exponential "$@"

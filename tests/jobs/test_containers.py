@@ -26,7 +26,7 @@ TOOLS = ("bwrap", "debootstrap", "apt-get")
 PACKAGE = "opt/hvd_gossip/hvd_gossip"
 INGREDIENTS = (
     *("containers/install.sh", "containers/constraints.txt", "mpi_scripts/setup.sh", "pyproject.toml", "setup.py"),
-    *("hvd_gossip/**/*.c", "hvd_gossip/**/*.h"),
+    *("mpi_scripts/install_horovod.sh", "hvd_gossip/**/*.c", "hvd_gossip/**/*.h"),
 )
 """Files that the build depends on beside the definition; the package's Python files are taken as they are now."""
 ARGUMENTS = {"horovod": "0", "mpi": "openmpi", "torch": f"torch=={importlib.metadata.version('torch')}"}

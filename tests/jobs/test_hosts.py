@@ -127,6 +127,15 @@ def test_new_ranks_take_the_places_of_dead_ones_on_their_hosts(python, tmp_path)
     assert sorted(job.check().out.splitlines()) == ["0 host1 0 2", "1 host1 1 2", "2 host2 0 2", "3 host2 1 2"]
 
 
+def test_one_rank_for_each_node_of_pbs_lands_on_each_node(tmp_path):
+    (tmp_path / "nodes").write_text("host1\nhost2\n")
+    with nodes.hosts(2, 1) as (settings, _):
+        del settings["PRTE_MCA_prte_default_hostfile"]
+        environment = os.environ | settings | {"PBS_NODEFILE": str(tmp_path / "nodes")}
+        shown = subprocess.check_output(["hvd-gossip", "launch", "-n", "2", "hostname"], env=environment, text=True)
+    assert sorted(shown.split()) == ["host1", "host2"]
+
+
 def test_a_run_goes_on_without_a_host_that_has_died(python, tmp_path):
     run, hosts = tmp_path / "run", tmp_path / "hosts"
     hosts.write_text("host1 slots=2\nhost2 slots=2\n")

@@ -106,16 +106,14 @@ def ranks_of(launcher: subprocess.Popen[str]) -> list[int]:
 
 
 def children_of(pid: int) -> list[int]:
-    """Return the processes that a process has started."""
-
-    def parent(path: Path) -> int:
-        try:
-            return int((path / "stat").read_text().rpartition(")")[2].split()[1])
-        except OSError:
-            return -1
-
-    processes = [path for path in Path("/proc").iterdir() if path.name.isdigit()]
-    return sorted(int(path.name) for path in processes if parent(path) == pid)
+    """Return the processes that a process has started, oldest first: their numbers begin anew at the kernel's limit."""
+    children = []
+    for path in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            fields = (path / "stat").read_text().rpartition(")")[2].split()
+            if int(fields[1]) == pid:
+                children.append((int(fields[19]), int(path.name)))
+    return [child for _, child in sorted(children)]
 
 
 def records(run: Path) -> list[dict]:

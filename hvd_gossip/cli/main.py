@@ -54,7 +54,7 @@ def main(argv: Sequence[str] | None = None) -> None:
             return
         # All ranks build the same graph; rank 0 alone warns about it.
         warnings.filterwarnings("ignore", message="graph '.*W is not doubly stochastic")
-    if (launcher.read_variable(launcher.LOCAL_RANK) or ("", 0))[1]:
+    if not is_first_on_node():
         # The ranks of a node load the same files.
         warnings.filterwarnings("ignore", message="compiled parts of hvd_gossip")
     try:
@@ -147,10 +147,11 @@ def exit_with_error(message: str, all_ranks: bool = True) -> NoReturn:
 
 
 def exit_without_mpi(message: str) -> NoReturn:
-    """End with status 2; ranks other than 0 print the message only if the job goes on, as where one node lacks MPI."""
+    """End with status 2; other nodes than that of rank 0 print only if the job goes on, as where one lacks MPI."""
     if not is_first_rank():
         time.sleep(GRACE_SECONDS)
-    print(f"hvd-gossip: error: {message}", file=sys.stderr, flush=True)
+    if is_first_on_node():
+        print(f"hvd-gossip: error: {message}", file=sys.stderr, flush=True)
     sys.exit(2)
 
 
@@ -163,6 +164,11 @@ def end_job_with_error(message: str) -> NoReturn:
     if rank:
         shutdown.abort(2)
     sys.exit(2)
+
+
+def is_first_on_node() -> bool:
+    """Return whether the launcher gave this process the local rank 0, or none."""
+    return (launcher.read_variable(launcher.LOCAL_RANK) or ("", 0))[1] == 0
 
 
 def is_split_job() -> bool:

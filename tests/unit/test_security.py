@@ -25,7 +25,7 @@ from hvd_gossip.comm.transport.shared_memory import map_all, map_file
 from hvd_gossip.dbench import experiment
 from hvd_gossip.tasks.cifar10 import read_batch
 from hvd_gossip.tasks.imagenet import center_crop
-from hvd_gossip.tasks.kaldi import read_archive
+from hvd_gossip.tasks.kaldi_tables import read_archive
 from hvd_gossip.train import norms
 from hvd_gossip.train.run_folder import claim
 from hvd_gossip.utils.files import digest
@@ -323,7 +323,7 @@ def test_the_quick_start_uses_the_folder_that_it_is_given(
     assert [path.name for path in (tmp_path / word).iterdir()] == ["mine"]
     words = read_words((tmp_path / "words").read_bytes())
     assert f"--run={word}/ring" in words and words[-3:] == [f"{word}/{x}" for x in ("allreduce", "ring", "exponential")]
-    assert words.count(WORDS[3]) == 3
+    assert words.count(WORDS[3]) == 4  # the trial of Horovod, and three runs
 
 
 def test_arguments_of_a_container_are_not_executed(tmp_path: Path, mark: Path, stubs: dict[str, str]) -> None:

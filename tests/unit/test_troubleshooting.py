@@ -45,7 +45,7 @@ def is_printed(message: str, strings: set[str]) -> bool:
 @pytest.fixture(scope="module")
 def strings() -> set[str]:
     found = {string for path in PACKAGE.rglob("*.py") for string in python_strings(path.read_text())}
-    for path in (ROOT / "mpi_scripts" / "setup.sh", *PACKAGE.rglob("*.c")):
+    for path in (*ROOT.glob("mpi_scripts/*.sh"), *PACKAGE.rglob("*.c")):
         found.update(other_strings(path.read_text()))
     return {string.lstrip() for string in found}
 

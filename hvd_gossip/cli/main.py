@@ -19,7 +19,7 @@ from jsonargparse import ArgumentError
 
 import hvd_gossip
 from hvd_gossip.cli.commands import COMMANDS, SINGLE_PROCESS_COMMANDS, is_first_rank
-from hvd_gossip.cli.parsers import config_first, make_parser
+from hvd_gossip.cli.parsers import config_first, make_parser, read_group_files
 from hvd_gossip.cli.usage_errors import check_command, explain_usage
 from hvd_gossip.comm.runtime import launcher, mpi as MPI
 from hvd_gossip.compat.spellings import current_arguments
@@ -111,7 +111,7 @@ def parse(argv: Sequence[str] | None) -> tuple[str, Any]:
     parser = make_parser(argv[0])
     try:
         with contextlib.nullcontext() if is_first_rank() else contextlib.redirect_stdout(io.StringIO()):
-            arguments = parser.parse_args(config_first(argv))
+            arguments = parser.parse_args(config_first(read_group_files(argv)))
         return arguments.command, plain(parser.instantiate(arguments)[arguments.command])
     except (ArgumentError, TypeError, ValueError, OSError) as error:
         exit_with_error(explain_usage(argv[0], str(error)))

@@ -6,6 +6,7 @@ Help must appear at once, so this module imports neither torch nor MPI, and the 
 from __future__ import annotations
 
 import argparse
+import json
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import pairwise
@@ -20,10 +21,10 @@ from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.cli.launch import LAUNCHERS, RANK_COMMANDS
 from hvd_gossip.compat.spellings import current_option
 from hvd_gossip.train.options import TrainConfig
-from hvd_gossip.utils.options import Parser, parse_values
+from hvd_gossip.utils.options import Parser, option_types, parse_values
 from hvd_gossip.utils.yaml_files import parse_mapping, read_mapping
 
-__all__ = ["SUBCOMMANDS", "config_first", "make_parser"]
+__all__ = ["SUBCOMMANDS", "config_first", "make_parser", "read_group_files"]
 
 
 def make_parser(command: str | None = None) -> ArgumentParser:
@@ -255,6 +256,29 @@ def config_first(argv: Sequence[str]) -> list[str]:
         is_file = word == "--config" or word.startswith("--config=") or before == "--config"
         (files if is_file else others).append(word)
     return [argv[0], *files, *others]
+
+
+def read_group_files(argv: Sequence[str]) -> list[str]:
+    """Return the arguments with the options in each file of a group, as of `--lr FILE`, in place of its name.
+
+    The parser would take the name for that of a class.
+
+    Raises:
+        ValueError: a file cannot be read, or its options do not fit.
+    """
+    if argv[0] not in ("train", "simulate"):
+        return list(argv)
+    flags = {f"--{name.partition('.')[0]}" for name in option_types(TrainConfig) if "." in name}
+    words = [part for word in argv for part in (word.split("=", 1) if word.partition("=")[0] in flags else [word])]
+    for index, (flag, word) in enumerate(pairwise(words), start=1):
+        if flag in flags and not word.startswith("{") and Path(word).is_file():
+            content = {flag.removeprefix("--"): read_mapping(Path(word))}
+            try:
+                options = parse_values(TrainConfig, content)
+            except ValueError as error:
+                raise ValueError(f"{word}: {error}") from error
+            words[index] = json.dumps({name.partition(".")[2]: v for name, v in options.items()}, ensure_ascii=False)
+    return words
 
 
 class ConfigFile(ActionConfigFile):

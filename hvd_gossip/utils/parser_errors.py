@@ -53,6 +53,7 @@ def explain(message: str) -> str:
         (text for name, text in KINDS.items() if re.search(rf"(?<!\w){re.escape(name)}", expected)), None
     )
     value = next((found[1] for pattern in VALUES if (found := re.search(pattern, message, re.MULTILINE))), None)
+    value = "null" if value is None and "not 'NoneType'" in message else value
     if not names or kind is None or value is None:
         return message
     # Commas without a blank may be those of a spec string.

@@ -107,8 +107,10 @@ def load(text: str) -> Any:
     """
     if len(text) > MAX_CHARACTERS:
         raise yaml.YAMLError(f"it is longer than the limit of {MAX_CHARACTERS:,} characters")
+    # Text that was copied from a page has no-break spaces where YAML needs blanks.
+    text = re.sub(r"(?m)^[ \xa0]*(?:[\w.]+:[ \xa0]*|-[ \xa0]+)?", lambda start: start[0].replace("\xa0", " "), text)
     # PyYAML refuses tabs even at the end of a line.
-    return yaml.load("\n".join(line.rstrip(" \t") for line in text.split("\n")), Loader)
+    return yaml.load("\n".join(line.rstrip(" \t\xa0") for line in text.split("\n")), Loader)
 
 
 def values_of(content: Any) -> Any:

@@ -109,3 +109,14 @@ def test_one_line_names_file_and_cause(capsys, text, message):
 def test_help_in_an_encoding_that_lacks_its_letters():
     words, environment = ["-m", "hvd_gossip", "train", "--help"], {**os.environ, "PYTHONIOENCODING": "latin-1"}
     assert b"--lr.base" in subprocess.check_output([sys.executable, *words], env=environment)
+
+
+def test_text_that_was_copied_from_a_page():
+    assert from_file("lr:\xa0\n\xa0\xa0base:\xa00.5\nrun: a\xa0b") == from_flags("--lr.base=0.5", "--run=a\xa0b")
+
+
+def test_a_file_for_one_group():
+    Path("lr.yaml").write_text("base: 1e-5\ndecay:\nmilestones: [0.3]")
+    Path("data.yaml").write_text("folder: 1.10")
+    expected = from_flags("--lr.base=1e-5", "--lr.milestones=[0.3]", "--data.folder=1.10")
+    assert from_flags("--lr", "lr.yaml", "--data=data.yaml") == expected

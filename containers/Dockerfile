@@ -4,6 +4,7 @@ ARG debian=bookworm-20250520-slim
 ARG base=docker.io/library/debian:${debian}
 FROM ${base}
 
+ARG commit=unknown
 ARG snapshot=0
 ARG torch=torch==2.13.0
 ARG mpi=openmpi
@@ -16,7 +17,7 @@ COPY containers /opt/hvd_gossip/containers
 COPY mpi_scripts /opt/hvd_gossip/mpi_scripts
 COPY hvd_gossip /opt/hvd_gossip/hvd_gossip
 
-RUN export HVD_GOSSIP_SNAPSHOT="$snapshot" HVD_GOSSIP_TORCH="$torch" && \
+RUN export HVD_GOSSIP_SNAPSHOT="$snapshot" HVD_GOSSIP_TORCH="$torch" HVD_GOSSIP_COMMIT="$commit" && \
     export HVD_GOSSIP_MPI="$mpi" HVD_GOSSIP_HOROVOD="$horovod" && \
     if [ -n "$index" ]; then export PIP_INDEX_URL="$index"; fi && \
     if [ -n "$extra_index" ]; then export PIP_EXTRA_INDEX_URL="$extra_index"; fi && \

@@ -10,6 +10,7 @@
 #     index        pip's index of packages, if it is not PyPI        (default: PIP_INDEX_URL)
 #     extra_index  a second one, for example of PyTorch's CPU builds (default: PIP_EXTRA_INDEX_URL)
 #     debian       the tag of Debian's image
+#     base         another image with Debian; for Apptainer also a .sif file or a folder, as debootstrap makes it
 #     snapshot     1 for Debian's packages of the day of that image
 #
 # Environment variable, optional:
@@ -35,10 +36,21 @@ find_tool() {
 
 # build_sif TOOL FILE ARGUMENT…: --fakeroot lets an ordinary user build.
 build_sif() {
-  local tool=$1 output options=(); output=$(realpath -m -- "$2"); shift 2
+  local tool=$1 output argument options=(); output=$(realpath -m -- "$2"); shift 2
   [ "$(id -u)" = 0 ] || options+=(--fakeroot)
+  for argument in "$@"; do
+    if [[ $argument == debian=* ]]; then
+      argument=base=debian:${argument#debian=}
+    elif [[ $argument == base=* && -e ${argument#base=} ]]; then
+      options+=(--build-arg=bootstrap=localimage)
+      argument=base=$(realpath -- "${argument#base=}")
+    elif [[ $argument == base=[./]* || $argument == base=*.sif ]]; then
+      fail "got $argument: there is no such file or folder"
+    fi
+    options+=("--build-arg=$argument")
+  done
   cd "$root"
-  "$tool" build "${options[@]}" "${@/#/--build-arg=}" "$output" containers/hvd_gossip.def
+  "$tool" build "${options[@]}" "$output" containers/hvd_gossip.def
 }
 
 # build_tag TOOL TAG ARGUMENT…
@@ -47,8 +59,15 @@ build_tag() {
   "$tool" build "${@/#/--build-arg=}" --tag "$output" --file "$root/containers/Dockerfile" "$root"
 }
 
+# Print the commit as hvd_gossip/utils/version.py reads it: the image gets no repository, and the host needs no Python.
+find_commit() {
+  [ -e "$root/.git" ] && git -C "$root" log -1 --no-show-signature --pretty=format:%ct:%H 2>/dev/null || return
+  git -C "$root" diff --quiet HEAD -- hvd_gossip || echo .dirty
+}
+
 main() {
-  local tool output='' arguments=()
+  local tool commit output='' arguments=()
+  if commit=$(find_commit); then arguments+=("commit=$commit"); fi
   [ -z "${PIP_INDEX_URL:-}" ] || arguments+=("index=$PIP_INDEX_URL")
   [ -z "${PIP_EXTRA_INDEX_URL:-}" ] || arguments+=("extra_index=$PIP_EXTRA_INDEX_URL")
   while [ $# -gt 0 ]; do

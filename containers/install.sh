@@ -4,6 +4,7 @@
 # Environment variables, all optional: those of mpi_scripts/setup.sh and of pip, and
 #   HVD_GOSSIP_SNAPSHOT   1 to install Debian's packages as of the day on which the base image was made (default: 0,
 #                         the newest packages of the same Debian release, with security fixes)
+#   HVD_GOSSIP_COMMIT     the commit for the version of the package, as build.sh finds it (default: unknown)
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 export DEBIAN_FRONTEND=noninteractive
@@ -26,11 +27,13 @@ install_debian_packages() {
 install_package() {
   # Compiled files that came along from the host need not fit this Python.
   find "$root/hvd_gossip" -name '*.so' -delete
+  [ "${HVD_GOSSIP_COMMIT:-unknown}" = unknown ] || echo "$HVD_GOSSIP_COMMIT" >"$root/hvd_gossip/utils/commit.txt"
   export PIP_CONSTRAINT=${PIP_CONSTRAINT:-$root/containers/constraints.txt} PIP_NO_CACHE_DIR=1
   # The image may be built with the /tmp of the host, where others could leave a wheel under a name that they know.
-  local wheels; wheels=$(mktemp -d)
-  HVD_GOSSIP_WHEELS=${HVD_GOSSIP_WHEELS:-$wheels} bash "$root/mpi_scripts/setup.sh"
-  rm -rf "$wheels"
+  # There Open MPI would also take the folder of the real root for that of a fake one, and crash.
+  local own; own=$(mktemp -d)
+  TMPDIR=$own HVD_GOSSIP_WHEELS=${HVD_GOSSIP_WHEELS:-$own/wheels} bash "$root/mpi_scripts/setup.sh"
+  rm -rf "$own"
 }
 
 install_debian_packages

@@ -3,15 +3,33 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
+import textwrap
 from pathlib import Path
 
 import pytest
-from conftest import ROOT
+from conftest import ROOT, records
 
 SETUP = ROOT / "mpi_scripts" / "setup.sh"
-NEEDED = ("bash", "sh", "env", "dirname", "cat", "cksum", "tr", "sed", "sort", "rm", "mkdir", "id", "head")
+NEEDED = (
+    "bash",
+    "sh",
+    "env",
+    "dirname",
+    "cat",
+    "cksum",
+    "tr",
+    "sed",
+    "sort",
+    "rm",
+    "mkdir",
+    "id",
+    "head",
+    "find",
+    "grep",
+)
 
 
 @pytest.fixture
@@ -30,6 +48,7 @@ def setup(tmp_path):
             "HVD_GOSSIP_PYTHON": shutil.which("python3") or "python3",
             "HVD_GOSSIP_VENV": str(tmp_path / "venv"),
             "HVD_GOSSIP_WHEELS": str(tmp_path / "wheels"),
+            "HVD_GOSSIP_HOROVOD": "1",
             **settings,
         }
         command = [shutil.which("bash") or "bash", str(SETUP), *arguments]
@@ -41,7 +60,7 @@ def setup(tmp_path):
 def test_a_missing_compiler_is_told_before_anything_is_downloaded(setup, tmp_path):
     done = setup()
     assert done.returncode != 0
-    assert "ERROR: Horovod has to be built, but these are missing: g++ make cmake" in done.stderr
+    assert "Horovod has to be built, but these are missing: g++ make cmake" in done.stderr
     assert "HVD_GOSSIP_HOROVOD=0" in done.stderr
     assert not (tmp_path / "venv").exists()
 
@@ -66,6 +85,74 @@ def test_the_mpicc_of_an_activated_environment_is_not_the_sites(setup, tmp_path)
             (tmp_path / place / ".mpi").write_text("openmpi\n")
         done = setup(PATH_FIRST=str(tmp_path / place / "bin"))
         assert f"MPI: {expected};" in done.stdout, done.stderr
+
+
+STUBS = {
+    "venv/bin/hvd-gossip": "",
+    "venv/bin/python": 'case $2 in *purelib*) echo "$HOME" ;; *platform*) echo py ;; *.cuda*) exit $CPU ;; esac',
+    "venv/bin/pip": """[ "$1" = wheel ] || exit 0
+        env >"$HOME/build"; [ -z "$FAILS" ] || exit 1
+        until [ "$1" = -w ]; do shift; done; mkdir -p "$2"; touch "$2/horovod-0.28.1-any.whl" """,
+    "bin/cmake": "echo cmake version 3.25",
+    "bin/g++": "",
+    "bin/make": "",
+    "bin/nvcc": 'exec "$HOME/cuda/bin/nvcc"',
+    "cuda/bin/nvcc": 'echo release 13.0; echo "#$ _HERE_=$HOME/cuda/bin"',
+    "cuda/include/cuda_runtime.h": "",
+    "nvidia/nccl/lib/libnccl.so.2": "",
+}
+"""A machine with a CUDA build of PyTorch, a script in front of nvcc, and a pip that records how it builds."""
+
+
+@pytest.fixture
+def built(setup, tmp_path):
+    """Run setup.sh on that machine; return what it prints, and the variables of Horovod's build if there was one."""
+    for name, text in STUBS.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+
+    def call(**settings: str) -> tuple[str, dict[str, str]]:
+        (tmp_path / "build").write_text("")
+        done = setup("realpath", "cut", "ln", "nproc", "touch", **{"HVD_GOSSIP_HOROVOD": "", "CPU": "0", **settings})
+        assert done.returncode == 0, done.stderr
+        return done.stdout, dict(line.split("=", 1) for line in (tmp_path / "build").read_text().splitlines())
+
+    return call
+
+
+def test_horovod_is_built_for_cuda_once_for_each_set_of_settings(built, tmp_path):
+    _, variables = built()
+    assert (variables["HOROVOD_GPU"], variables["CUDA_HOME"]) == ("CUDA", str(tmp_path / "cuda"))
+    assert "is complete" in built(HOROVOD_TIMELINE="timeline.json")[0]
+    _, variables = built(HOROVOD_GPU_OPERATIONS="NCCL")
+    assert variables["HOROVOD_NCCL_LINK"] == "SHARED"
+    assert Path(variables["HOROVOD_NCCL_LIB"], "libnccl.so").samefile(tmp_path / "nvidia/nccl/lib/libnccl.so.2")
+    assert "building Horovod" in built(HOROVOD_BUILD_CUDA_CC_LIST="80")[0]
+    assert "reusing the wheel" in built()[0]
+
+
+def test_a_pytorch_for_cpus_gets_a_horovod_for_cpus(built):
+    _, variables = built(CPU="1")
+    assert variables and "HOROVOD_GPU" not in variables
+
+
+def test_a_horovod_that_does_not_build_is_left_out_until_it_is_required(built):
+    assert "Horovod could not be installed" in built(FAILS="1")[0]
+    shown, variables = built()
+    assert "Horovod could not be installed" in shown and not variables
+    shown, variables = built(HVD_GOSSIP_HOROVOD="1")
+    assert "Horovod could not be installed" not in shown and variables
+
+
+def test_apptainer_takes_a_folder_as_a_local_base(tmp_path):
+    (tmp_path / "apptainer").symlink_to(shutil.which("echo"))
+    command = ["bash", ROOT / "containers" / "build.sh", "base=./debian"]
+    options = {"cwd": tmp_path, "env": {"PATH": f"{tmp_path}:{os.environ['PATH']}"}, "capture_output": True}
+    assert b"no such file or folder" in subprocess.run(command, **options).stderr
+    (tmp_path / "debian").mkdir()
+    shown = subprocess.run(command, **options, text=True).stdout
+    assert f"--build-arg=bootstrap=localimage --build-arg=base={tmp_path}/debian " in shown
 
 
 def test_an_mpi_that_is_not_there(setup):
@@ -114,12 +201,22 @@ def test_scripts_are_valid_and_name_no_path_of_one_machine():
 
 def test_the_script_of_the_readme_runs(script):
     """Every rank prints the same loss of the averaged model, smaller than at the start."""
-    import re
-    import textwrap
-
     block = (ROOT / "README.rst").read_text().split(".. code-block:: python\n")[1]
     code = textwrap.dedent(re.match(r"(?:\s*\n| {4}.*\n)+", block)[0])
     job = script(2, code).check()
     printed = dict(line.split() for line in job.out.splitlines())
     assert set(printed) == {"0", "1"}
     assert float(printed["0"]) == float(printed["1"]) < 0.1
+
+
+def test_the_commands_of_the_readme_run_and_learn(cli, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for n, line in re.findall(
+        r"^ {4}(?:mpirun -n (\d+) )?hvd-gossip ([^#\n]+)", (ROOT / "README.rst").read_text(), re.M
+    ):
+        words = [path for word in line.split() for path in (sorted(tmp_path.glob(word)) if "*" in word else [word])]
+        # Most of the time would go into evaluating every replica after every epoch, which changes no step.
+        cli(int(n or 0), *words, *["--evaluate_every=10"] * (words[0] == "simulate")).check()
+    accuracies = [records(run)[-1]["accuracy"] for run in (tmp_path / "runs").iterdir()]
+    assert len(accuracies) == 3 and min(accuracies) >= 0.9
+    assert (tmp_path / "page/report.html").exists()

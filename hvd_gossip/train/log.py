@@ -56,7 +56,8 @@ def read(path: Path) -> list[dict[str, Any]]:
         try:
             record = json.loads(text)
         except (ValueError, RecursionError) as error:
-            if epoch < len(filled):
+            is_closed = text.count("}") >= text.count("{") > 0
+            if is_closed or epoch < len(filled):
                 raise ValueError(f"{path}, line {number} is damaged: {error}; {advice(path)}") from error
             break
         if not isinstance(record, dict) or record.get("epoch") != epoch:

@@ -125,3 +125,11 @@ def test_a_file_in_place_of_a_run_is_told_with_its_run(capsys):
     with pytest.raises(SystemExit):
         simulate(init_from="run/merged.pt", run="next")
     assert "is a file: expected a folder that hvd-gossip train has written, such as run" in capsys.readouterr().err
+
+
+def test_a_damaged_last_record_is_not_taken_for_an_interrupted_one():
+    Path("metrics.jsonl").write_text('{"epoch": 1}\n{"epoch": 2, "a": {"b": 1}')
+    assert log.read(Path("metrics.jsonl")) == [{"epoch": 1}]
+    Path("metrics.jsonl").write_text('{"epoch": 1}\n{"epoch": 2,}\n')
+    with pytest.raises(ValueError, match="line 2 is damaged"):
+        log.read(Path("metrics.jsonl"))

@@ -102,11 +102,11 @@ def test_nobody_is_advised_to_give_up_the_only_checkpoint(capsys, file):
 
 
 def test_records_whose_checkpoints_are_gone_are_kept(capsys):
-    simulate()
+    simulate(epochs=2)
     shutil.rmtree("run/checkpoints")
     records = Path("run/metrics.jsonl").read_text()
-    simulate()
-    assert "epochs 1 to 3 have no checkpoint" in capsys.readouterr().err
+    simulate(epochs=2)
+    assert "epochs 1 to 2 have no checkpoint" in capsys.readouterr().err
     assert Path("run/metrics.1.jsonl").read_text() == records
 
 

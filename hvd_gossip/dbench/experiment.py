@@ -28,6 +28,8 @@ __all__ = ["Experiment", "RunSpec", "command", "run_specs"]
 
 RESERVED_OPTIONS = ("run", "seed", "n", "lr.base", "data.validation", "progress")
 """Options of a run that the experiment sets itself."""
+ENTRIES = {"run": "folder", "seed": "seeds", "n": "scales", "lr.base": "learning_rates"}
+"""The entries of an experiment that reserved options come from."""
 TRAIN_OPTIONS = option_types(TrainConfig)
 VALIDATION_PART = 0.1
 """Part of the training samples that learning rates are chosen by."""
@@ -151,7 +153,11 @@ def run_spec(
     given = flatten(experiment.options, TRAIN_OPTIONS) | flatten(experiment.implementations[name], TRAIN_OPTIONS)
     options = {option: value for option, value in given.items() if value is not None}
     if reserved := sorted(set(RESERVED_OPTIONS) & set(options)):
-        raise ValueError(f"the experiment sets {', '.join(reserved)} itself: remove it from the options of {name}")
+        instead = " and ".join(ENTRIES[option] for option in reserved if option in ENTRIES)
+        raise ValueError(
+            f"the experiment sets {', '.join(reserved)} itself: remove it from the options of {name}"
+            + (f", and give {instead} at the top level of the file" if instead else "")
+        )
     if learning_rate is not None:
         options["lr.base"] = learning_rate
     if validates:

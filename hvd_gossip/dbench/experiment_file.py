@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-import re
 import shlex
+import unicodedata
 from functools import partial
 from pathlib import Path
 from string import Formatter
@@ -105,7 +105,7 @@ def check(experiment: Experiment) -> None:
         if (not values and name != "learning_rates") or len(set(values)) < len(values):
             raise ValueError(f"the experiment's {name} are {values}: expected at least one, each once")
     for name in experiment.implementations:
-        if not re.fullmatch(r"[A-Za-z0-9_.+-]+", name):
+        if not name or not all(sign in "_.+-" or unicodedata.category(sign)[0] in "LMN" for sign in name):
             raise ValueError(f"got the implementation {name!r}: expected a name of letters, digits, and any of _ . + -")
     each = len(experiment.seeds) + len(experiment.learning_rates) * (len(experiment.learning_rates) > 1)
     if (runs := len(experiment.implementations) * len(experiment.scales) * each) > MAX_RUNS:

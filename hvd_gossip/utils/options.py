@@ -123,12 +123,13 @@ def flatten(values: Mapping[Any, Any], types: Mapping[str, Any], rename: Rename 
 def entries(
     values: Mapping[Any, Any], types: Mapping[str, Any], rename: Rename, group: str = ""
 ) -> Iterator[tuple[str, Any, str]]:
-    """Yield the dotted name of each option, its value, and its line as the end of a message."""
+    """Yield the dotted name of each option that is filled in, its value, and its line as the end of a message."""
     for key, value in values.items():
         name, line = rename(f"{group}{key}"), f" (line {key.line})" if isinstance(key, Scalar) else ""
         members = [known for known in types if known.startswith(f"{name}.")]
         if name in types:
-            yield name, value, line
+            if not (isinstance(key, Scalar) and key.is_unfilled):
+                yield name, value, line
         elif not members:
             raise ValueError(unknown_option(name, types) + line)
         elif isinstance(value, Mapping):
@@ -152,7 +153,7 @@ def parse_values(kind: type, values: Mapping[Any, Any], rename: Rename = str) ->
         rename: applied to each dotted name.
 
     Returns:
-        The dotted names that are given, with plain values; None where there is no value, which means the default.
+        The dotted names that are filled in, with plain values; None for `null`, which means the default.
 
     Raises:
         ValueError: as for `flatten`, or a value does not fit.

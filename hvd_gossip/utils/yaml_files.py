@@ -18,6 +18,8 @@ MAX_VALUES = 50_000
 """Names and values of a file, where an alias counts as all that it stands for."""
 MAX_DEPTH = 20
 TAG = "tag:yaml.org,2002:"
+SEPARATING_TABS = re.compile(r"\t[ \t]*(?=#)|(?:(?<=[:,])|(?<=[:,] ))\t[ \t]*")
+"""Tabs before a comment, or behind a colon or comma: YAML allows them, but PyYAML does not."""
 
 
 class Scalar(str):
@@ -26,10 +28,12 @@ class Scalar(str):
     Attributes:
         value: the number or truth value that it may mean, or else its text.
         line: where it stands, from 1.
+        is_unfilled: whether it is a name with nothing behind it, not even `null`.
     """
 
     value: Any
     line: int
+    is_unfilled = False
 
 
 class Loader(yaml.SafeLoader):
@@ -39,6 +43,13 @@ class Loader(yaml.SafeLoader):
         super().__init__(text)
         self._count = self._depth = self._deepest = 0
         self._sizes: dict[yaml.Node | None, tuple[int, int]] = {}
+
+    def scan_to_next_token(self) -> None:
+        """Skip blanks, comments, and tabs that indent nothing."""
+        super().scan_to_next_token()
+        while tabs := SEPARATING_TABS.match(self.buffer, self.pointer):
+            self.forward(len(tabs[0]))
+            super().scan_to_next_token()
 
     def compose_node(self, parent: yaml.Node | None, index: Any) -> Any:
         """Return the next node; what aliases repeat counts for the limits each time."""
@@ -70,6 +81,16 @@ class Loader(yaml.SafeLoader):
             names.add(key.value)
             key.tag = f"{TAG}str" if key.tag == f"{TAG}null" else key.tag
         return node
+
+    def flatten_mapping(self, node: yaml.MappingNode) -> None:
+        """Merge what `<<` brings in, and mark the names with nothing behind them, which replace none of it."""
+        super().flatten_mapping(node)
+        unfilled = {key for key, value in node.value if value.tag == f"{TAG}null" and not value.value}
+        filled = {key.value for key, _ in node.value if key not in unfilled}
+        node.value = [(key, value) for key, value in node.value if key not in unfilled or key.value not in filled]
+        for key in unfilled:
+            if isinstance(name := self.construct_object(key), Scalar):
+                name.is_unfilled = True
 
     def construct_written(self, node: yaml.ScalarNode) -> Scalar:
         """Return a scalar with its text."""

@@ -182,6 +182,7 @@ BUDGET = {"equal_bytes": True, "options": {"epochs": 2}}
         ({"implementations": {"x": {"graph": "hypercube"}}, "scales": [6]}, "run x-n6-s1: "),
         ({"implementations": {"x": {"seed": 4}}}, "the experiment sets seed itself"),
         ({"options": {"lr": {"base": 0.1}}}, "the experiment sets lr.base itself"),
+        ({"implementations": {"x": {"lr.base": 0.1}}}, "options of x, and give learning_rates at the top level"),
         ({"launch": "mpirun -n 4 {options}"}, "expected {n} and {options}"),
         ({"launch": "mpirun -n {n} {options} {queue}"}, "nothing else in braces"),
         ({"launch": "mpirun -n {n} {options} {"}, "got launch = .*: Single"),

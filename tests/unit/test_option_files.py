@@ -120,3 +120,29 @@ def test_a_file_for_one_group():
     Path("data.yaml").write_text("folder: 1.10")
     expected = from_flags("--lr.base=1e-5", "--lr.milestones=[0.3]", "--data.folder=1.10")
     assert from_flags("--lr", "lr.yaml", "--data=data.yaml") == expected
+
+
+@pytest.mark.parametrize(
+    ("own", "expected"),
+    [("data.dirichlet: ", 1), ("data: {dirichlet: }", 1), ("data: ", 1), ("<<: *a, data.dirichlet: ", 2)],
+)
+def test_an_empty_value_of_an_implementation_is_left_out(own, expected):
+    Path("a.yaml").write_text(
+        "folder: a\nscales: [2]\noptions: {data.dirichlet: 1}\nimplementations:\n"
+        f"  a: &a {{data.dirichlet: 2}}\n  b: {{{own}}}\n"
+    )
+    assert run_specs(experiment_file.read(Path("a.yaml")))[-1].config().data.dirichlet == expected
+
+
+def test_tabs_that_indent_nothing():
+    text = "\t# a\nseed: 2\t# b\nrun: 'a\t# c' \t # d\nlr:\t# e\n  base:\t0.5"
+    assert from_file(text) == from_flags("--seed=2", "--run=a\t# c", "--lr.base=0.5")
+
+
+@pytest.mark.parametrize("name", ["größe", "环", "रिंग", "e\u0301"])
+def test_an_implementation_is_named_in_any_script(name):
+    Path("a.yaml").write_text(f"folder: a\nscales: [2]\nimplementations:\n  {name}:\n", "utf-8")
+    experiment = experiment_file.read(Path("a.yaml"))
+    experiment_file.save(experiment, Path())
+    assert run_specs(experiment)[0].name == f"{name}-n2-s1"
+    assert experiment_file.implementations(Path()) == [name]

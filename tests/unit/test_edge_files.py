@@ -123,7 +123,8 @@ def test_a_missing_or_binary_file_is_refused(tmp_path: Path) -> None:
         ("", "{0},{1} 0.25"),
         ("", "{0}\t{1}\t0,25"),
         ("sep=;", "{0};{1};0,25\r\n;;"),
-        ("", "{0} {1} {{'color': '#f00', 'weight': np.float64(0.25)}}"),
+        ("", "{0} {1} {{'weight': np.float64(0.25)}}"),
+        ("", "{0} {1} {{'Weight': 0.25}}"),
         (",source,target,weight", "7,{0},{1},0.25"),
         ("\tSource node\tTarget node\tWeight", "7\t{0}\t{1}\t0.25"),
         ('"Weight" "To" "From"', "0.25 {1} {0}"),
@@ -182,3 +183,20 @@ def test_limits_come_before_any_line(write_edges: Any, monkeypatch: pytest.Monke
     monkeypatch.setattr(number_tables, limit, 10)
     with pytest.raises(ValueError, match="beyond the limit"):
         read(write_edges(*["0 9"] * 20), 2)
+
+
+def test_attributes_that_are_not_read_are_named(write_edges: Any) -> None:
+    with pytest.warns(UserWarning, match="line 1: attributes that are not read: 'color', 'w'"):
+        assert read(write_edges("0 1 {'color': '#f00', 'w': 3, 'weight': 0.25}"), 2)[0, 1] == 0.25
+
+
+@pytest.mark.parametrize("graph", [nx.path_graph(5), nx.cycle_graph(5), nx.complete_graph(5)])
+@pytest.mark.parametrize(("header", "weight"), [("", ""), (",0,1", ""), ("", ",0.1")])
+def test_the_index_of_pandas_is_named(write_edges: Any, graph: nx.Graph, header: str, weight: str) -> None:
+    with pytest.raises(ValueError, match=r"line 2 .*index=False$"):
+        read(write_edges(header, *(f"{k},{i},{j}{weight}" for k, (i, j) in enumerate(graph.edges))), 5)
+
+
+def test_a_rule_does_not_hide_an_index(write_edges: Any) -> None:
+    with pytest.warns(UserWarning, match="line 1 .*index=False"):
+        read(write_edges("0,0,1", "1,0,2", "2,1,2") + ",weights=metropolis", 3)

@@ -55,7 +55,7 @@ def imagenet(folder: str | None = None) -> Task:
     """
     path = find_folder("imagenet", folder, "train and val, each with one folder for each class")
     check_subfolders(path)
-    classes = list(class_folders(path / "train"))
+    classes = find_classes(path)
     train, test = (
         find_photographs(path / name, classes, side) for name, side in (("train", SHORTER_SIDE), ("val", SIDE))
     )
@@ -95,6 +95,18 @@ class Photographs:
         return images, self.labels[torch.as_tensor(indices)]
 
 
+def find_classes(folder: Path) -> list[str]:
+    """Return the names of the folders in `train` that have an image there or in `val`."""
+    train, test = class_folders(folder / "train"), class_folders(folder / "val")
+    return [name for name, path in train.items() if has_image(path) or (name in test and has_image(test[name]))]
+
+
+def has_image(folder: Path) -> bool:
+    """Return whether there is an image file in a folder or below it."""
+    suffixes = image_suffixes()
+    return any(path.suffix.lower() in suffixes for path in files_below(folder))
+
+
 def find_photographs(folder: Path, classes: list[str], side: int) -> Photographs:
     """Find the image files of each class, in alphabetical order.
 
@@ -107,6 +119,8 @@ def find_photographs(folder: Path, classes: list[str], side: int) -> Photographs
         ValueError: there are no images, or the folders are not those of the classes.
     """
     folders, suffixes = class_folders(folder), image_suffixes()
+    empty = [name for name in sorted(folders.keys() - classes) if not has_image(folders[name])]
+    folders = {name: path for name, path in folders.items() if name not in empty}
     if differing := sorted(folders.keys() ^ set(classes)):
         raise ValueError(f"{folder} has {len(folders)} classes, train has {len(classes)}; only in one: {differing[:5]}")
     files = [(path, label) for label, name in enumerate(classes) for path in files_below(folders[name])]
@@ -121,6 +135,7 @@ def find_photographs(folder: Path, classes: list[str], side: int) -> Photographs
     warn_of(
         folder, "files that are left out, as they are in no class", [e.name for e in entries(folder) if e.is_file()]
     )
+    warn_of(folder, "folders that are left out, as they hold no image", empty)
     warn_of(folder, "classes without an image", [classes[i] for i in np.setdiff1d(range(len(classes)), labels)])
     return Photographs(paths, torch.tensor(labels), side)
 

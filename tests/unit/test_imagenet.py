@@ -137,3 +137,12 @@ def test_limits_are_told_at_the_start(folder: Path, monkeypatch: pytest.MonkeyPa
     (folder / "train/n01/loop").symlink_to("..")
     with pytest.raises(ValueError, match="loop is a link to a folder that holds it"):
         load("imagenet", str(folder))
+
+
+@pytest.mark.parametrize("parts", [["train"], ["val"], ["train", "val"]])
+def test_an_empty_folder_is_no_class(folder: Path, parts: list[str]) -> None:
+    for part in parts:
+        (folder / part / "New folder").mkdir()
+    with pytest.warns(UserWarning, match="left out, as they hold no image.*New folder"):
+        task = load("imagenet", str(folder))
+    assert (task.labels.tolist(), task.test.labels.tolist()) == ([0, 0, 0, 1, 1, 1], [0, 0, 1, 1])

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 from rich.table import Table
 
+from hvd_gossip.dbench.report.naming import experiment_name
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.utils.console import create_table
 
@@ -19,7 +20,7 @@ def table(runs: list[Run]) -> Table:
     note = "bytes: counted for gossip; for an allreduce the fewest that any algorithm sends"
     has_allreduce = any(run.centralized for run in runs)
     rows = create_table(caption=note if has_allreduce else None)
-    rows.add_column("algorithm, graph", no_wrap=True)
+    rows.add_column("implementation: " * any(map(experiment_name, runs)) + "algorithm, graph", no_wrap=True)
     for name in ("n", "epochs", *metric_columns(runs), "bytes/step/rank", "s/epoch"):
         rows.add_column(name, justify="right", no_wrap=True)
     for name, run in zip(labels(runs), runs, strict=True):
@@ -50,8 +51,9 @@ def differences_table(differences: Sequence[Mapping[str, object]], baseline: str
 
 
 def labels(runs: list[Run]) -> list[str]:
-    """Return a unique label for each run: algorithm and graph, with n and the folder where they are needed."""
+    """Return a unique label for each run: any implementation, algorithm and graph, and n and folder if needed."""
     names = [run.label + ", on validation samples" * run.is_validated for run in runs]
+    names = [f"{own}: {name}" if own else name for own, name in zip(map(experiment_name, runs), names, strict=True)]
     if len({run.config["n"] for run in runs}) > 1:
         names = [f"{name}, n={run.config['n']}" for name, run in zip(names, runs, strict=True)]
     folders = [run.folder.name for run in runs]

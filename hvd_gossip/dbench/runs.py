@@ -166,6 +166,8 @@ def read(folder: Path) -> Run:
     Raises:
         ValueError: the folder holds no run, no epoch is done yet, or a file is damaged.
     """
+    if not folder.exists():
+        raise ValueError(f"there is no folder {folder}: check its name and the current folder")
     path = folder / "config.yaml"
     if not path.exists():
         raise ValueError(f"{folder} is no run folder: it has no config.yaml")

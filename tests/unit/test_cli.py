@@ -91,7 +91,7 @@ def ended(capsys: pytest.CaptureFixture, *argv: str) -> tuple[Any, str, str]:
         (["train", "-n", "4"], ["start them by mpirun -n N or hvd-gossip launch -n N"]),
         (["train", "--learning_rate", "0.1"], ["unknown option '--learning_rate'; did you mean '--lr.base'?"]),
         (["simulate", "-n", "2", "--data.folder", "data"], ["task 'digits' is bundled and reads no files"]),
-        (["report", "nowhere"], ["nowhere is no run folder: it has no config.yaml"]),
+        (["report", "nowhere"], ["there is no folder nowhere"]),
         (["report", "--plot"], ["plot"]),
     ],
 )

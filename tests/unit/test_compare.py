@@ -86,7 +86,7 @@ def test_a_run_that_is_still_written_is_read(tmp_path: Path) -> None:
 def test_what_is_no_run_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=f"{tmp_path} is no run folder: it has no config.yaml"):
         read(tmp_path)
-    with pytest.raises(ValueError, match="nowhere is no run folder"):
+    with pytest.raises(ValueError, match=r"there is no folder .*nowhere"):
         read(tmp_path / "nowhere")
     folder = save(tmp_path / "begun", run(records=0))
     for path in (folder / "metrics.jsonl", None):
@@ -197,3 +197,9 @@ def test_report_shows_table_and_plot(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert "allreduce (horovod)" in shown
     assert f"curves: {tmp_path / 'curves.png'}" in shown
     check_png(tmp_path / "curves.png")
+
+
+def test_the_table_names_the_implementations_of_an_experiment(tmp_path: Path) -> None:
+    (tmp_path / "experiment.yaml").write_text("implementations: {mine: {}, baseline: {}}")
+    runs = [read(save(tmp_path / "mine-n4-s1", run())), read(save(tmp_path / "baseline-n4-s1", run(config=ALLREDUCE)))]
+    assert list(map(str, table(runs).columns[0].cells)) == ["mine: dpsgd, ring", "baseline: allreduce (horovod)"]

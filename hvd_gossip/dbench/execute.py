@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import shlex
 import sys
 import time
@@ -19,6 +18,7 @@ from hvd_gossip.dbench.results import best_learning_rates, has_diverged, is_fini
 from hvd_gossip.dbench.simulations import Simulation
 from hvd_gossip.train import run_folder
 from hvd_gossip.utils.console import duration
+from hvd_gossip.utils.cores import usable_cores
 
 __all__ = ["dry_run", "run"]
 
@@ -130,7 +130,7 @@ def run_all(experiment: Experiment, specs: Sequence[RunSpec], progress: Progress
 def run_at_once(experiment: Experiment, specs: Sequence[RunSpec]) -> Generator[EndedRun]:
     """Run several at the same time, and yield each when it ends; closing the generator ends the others."""
     waiting, running = list(specs), list[tuple[RunSpec, LaunchedCommand | Simulation, float]]()
-    jobs = experiment.jobs or (len(os.sched_getaffinity(0)) if is_simulated(experiment) else 1)
+    jobs = experiment.jobs or (usable_cores() if is_simulated(experiment) else 1)
     try:
         while waiting or running:
             while waiting and len(running) < jobs:

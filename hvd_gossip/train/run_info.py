@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.metadata
 import json
-import os
 import platform
 from datetime import date
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 
 from hvd_gossip.tasks import Task
 from hvd_gossip.train.backends.base import Backend
+from hvd_gossip.utils.cores import usable_cores
 from hvd_gossip.utils.files import write
 from hvd_gossip.utils.version import version as own_version
 
@@ -68,7 +68,7 @@ def machine() -> str:
     except OSError:
         lines = []
     name = next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), platform.machine())
-    return f"{name}, {len(os.sched_getaffinity(0))} cores, {platform.system()} {platform.release()}"
+    return f"{name}, {usable_cores()} cores, {platform.system()} {platform.release()}"
 
 
 def read(folder: Path) -> dict[str, Any]:

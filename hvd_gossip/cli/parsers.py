@@ -16,7 +16,7 @@ from typing import Any
 from jsonargparse import ActionConfigFile, ArgumentParser, set_parsing_settings
 from jsonargparse.typing import NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt
 
-from hvd_gossip import __version__
+import hvd_gossip
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.cli.launch import LAUNCHERS, RANK_COMMANDS
 from hvd_gossip.compat.spellings import current_option
@@ -39,7 +39,8 @@ def make_parser(command: str | None = None) -> ArgumentParser:
     )
     parser = Parser(
         prog="hvd-gossip",
-        version=__version__,
+        # Finding the version may start git, and --version cannot follow a subcommand.
+        version=None if command in SUBCOMMANDS else hvd_gossip.__version__,
         description="Decentralized (gossip) data-parallel training of PyTorch models on MPI machines.",
     )
     subcommands = parser.add_subcommands(required=True, dest="command")

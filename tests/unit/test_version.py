@@ -4,6 +4,7 @@ import os
 import runpy
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -60,3 +61,8 @@ def test_the_commit_is_unknown_without_git_and_inside_another_repository(checkou
     assert version(checkout / "vendor") == f"{RELEASE}.post0+unknown"
     monkeypatch.setenv("PATH", str(checkout))
     assert version(checkout) == f"{RELEASE}.post0+unknown"
+
+
+def test_parsing_a_command_does_not_look_for_the_version():
+    code = "import hvd_gossip.utils.version as v; del v.version; import hvd_gossip.cli.main as m; m.parse(['train'])"
+    subprocess.run([sys.executable, "-c", code], check=True)

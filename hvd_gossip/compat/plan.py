@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from hvd_gossip.compat.api import FIELDS
+from hvd_gossip.compat.spellings import LINKS
 from hvd_gossip.graphs.analysis.consensus import Rate, check_epsilon
 from hvd_gossip.graphs.analysis.cost import Cost
 from hvd_gossip.graphs.analysis.machine import Link, Machine
@@ -14,8 +14,6 @@ from hvd_gossip.graphs.option_checks import check_replicas
 from hvd_gossip.utils.spec_string import check_choice
 
 __all__ = ["plan"]
-
-LINKS = FIELDS["graphs:Machine"]
 
 
 class Choice(NamedTuple):

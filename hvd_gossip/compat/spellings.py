@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 
+from hvd_gossip.compat.api import FIELDS
 from hvd_gossip.compat.warning import warn_renamed
 from hvd_gossip.utils import spec_string
 
@@ -27,7 +28,7 @@ SPEC_NAMES = {
     "global_average_every": "periodic_global_average",
     "partial_mixing": "dsgd_ac",
 }
-LINKS = {"inside": "intra_node", "between": "inter_node"}
+LINKS = FIELDS["graphs:Machine"]
 NAMES: dict[str, Mapping[str, str]] = {"algorithm": SPEC_NAMES, "graph": {}, "link": LINKS}
 """The names in spec strings, by what these describe."""
 SPEC_OPTIONS = {

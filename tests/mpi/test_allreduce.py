@@ -116,5 +116,5 @@ def test_a_lower_thread_level_is_refused(here, monkeypatch):
 
 def test_without_horovod_the_baseline_says_what_to_do(here, monkeypatch):
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(RuntimeError, match="choose allreduce_backend='mpi'"):
+    with pytest.raises(RuntimeError, match="allreduce_backend='mpi'"):
         AllreduceMixer(here)

@@ -156,7 +156,8 @@ def save(folder: Path, norms: Norms) -> None:
     """Write the records of one epoch to a file of its own, which is whole or not there."""
     folder.mkdir(exist_ok=True)
     memory = io.BytesIO()
-    with h5py.File(memory, "w") as file:
+    # In the oldest layout of HDF5, an attribute has room for about 4,000 names.
+    with h5py.File(memory, "w", libver=("v108", "v108")) as file:
         file.attrs["names"] = list(norms.names)
         for name in ("epochs", "steps"):
             file[name] = getattr(norms, name)

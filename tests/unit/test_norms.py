@@ -55,3 +55,9 @@ def test_a_record_has_the_dispersion_before_and_after_averaging_and_by_layer():
     coefficients = gini(norms.parameters[-1], 0)
     assert record["gini_by_layer"] == pytest.approx([coefficients[:2].mean(), coefficients[2]])
     assert dispersion(None) == {}
+
+
+def test_a_model_may_have_any_number_of_tensors(tmp_path):
+    names = tuple(f"experts.{i}.weight" for i in range(20_000))
+    save(tmp_path, made(1, names))
+    assert read(tmp_path).names == names

@@ -243,11 +243,10 @@ class Trainer:
 
     def _open_folder(self) -> Checkpoints:
         """Claim the run folder, save the configuration in it, and return its checkpoints."""
-        # A file of edges may be another one by now.
+        # Files of edges and of data may be others by now.
         identity = {**configuration.identity(self.config), "edges and weights": fingerprint(self.state.schedule)}
-        checkpoints = Checkpoints(
-            self.group, self.folder / "checkpoints", {**identity, "simulated": self.backend.is_simulated}
-        )
+        identity |= {"simulated": self.backend.is_simulated, "the number of training samples": len(self.task.train)}
+        checkpoints = Checkpoints(self.group, self.folder / "checkpoints", identity)
         is_first = self.group.rank == 0
         values = configuration.nested(self.config)
         self._lock = self.group.run_collectively(lambda: run_folder.claim(self.folder, values) if is_first else None)

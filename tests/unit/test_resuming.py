@@ -133,3 +133,11 @@ def test_a_damaged_last_record_is_not_taken_for_an_interrupted_one():
     Path("metrics.jsonl").write_text('{"epoch": 1}\n{"epoch": 2,}\n')
     with pytest.raises(ValueError, match="line 2 is damaged"):
         log.read(Path("metrics.jsonl"))
+
+
+def test_a_run_does_not_go_on_with_another_training_set(capsys):
+    simulate()
+    Path("small.py").write_text(Path("small.py").read_text().replace("384", "1000"))
+    with pytest.raises(SystemExit):
+        simulate()
+    assert "the number of training samples does not fit" in capsys.readouterr().err

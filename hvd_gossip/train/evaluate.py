@@ -58,8 +58,9 @@ def loss_name(metric: Metric) -> str:
 
 def test_batches(count: int, size: int = 1, rank: int = 0) -> Iterable[list[int]]:
     """Return the indices of the samples that a process evaluates of `count`, in batches."""
-    own = range(rank, count, size)
-    return (list(own[start : start + BATCH_SIZE]) for start in range(0, len(own), BATCH_SIZE))
+    # Whole batches are dealt: a loss with weights of classes depends on which samples share a batch.
+    starts = range(0, count, BATCH_SIZE)[rank::size]
+    return (list(range(start, min(start + BATCH_SIZE, count))) for start in starts)
 
 
 @torch.no_grad()

@@ -151,6 +151,8 @@ class Task:
         groups: int64 of shape [training samples]; samples with the same number, such as those of one speaker, are held
             out for validation together. None where each sample stands for itself.
         plain: the training samples as the model sees them in an evaluation, where that is not as in `train`.
+        min_batch_size: a last batch with fewer samples joins the one before it. Training raises it to 2 for a model
+            whose BatchNorm has no statistics of a single sample.
     """
 
     name: str
@@ -166,6 +168,7 @@ class Task:
     recipe: Recipe = Recipe()
     groups: Tensor | None = None
     plain: Samples | None = None
+    min_batch_size: int = 1
 
     @property
     def model(self) -> str:

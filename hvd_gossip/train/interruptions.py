@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+import multiprocessing
+import os
 import re
 import signal
+import threading
 import time
 from collections.abc import Callable, Sequence
 from enum import IntEnum
+from multiprocessing import forkserver, resource_tracker
 from types import FrameType
 
-__all__ = ["DIVERGED_STATUS", "EXIT_STATUS", "Interruptions", "Request", "parse_interval"]
+__all__ = [
+    "DIVERGED_STATUS",
+    "EXIT_STATUS",
+    "Interruptions",
+    "Request",
+    "follow_parent",
+    "parse_interval",
+    "start_shielded_server",
+]
 
 EXIT_STATUS = 75
 """The exit status of a run that has saved its state and can go on: `EX_TEMPFAIL` of sysexits.h."""
@@ -50,6 +62,34 @@ def parse_interval(text: str | None) -> tuple[int, float]:
     return int(match[1] or 0), 60 * float(match[2] or 0)
 
 
+def start_shielded_server() -> None:
+    """Start the server that forks the workers of data loaders, with `SIGNALS` blocked in it and in them.
+
+    Launchers signal all processes of a rank, and the rank needs its workers until it has saved its state.
+    """
+    for start in (resource_tracker.ensure_running, forkserver.ensure_running):
+        before = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+        try:
+            start()
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def follow_parent(worker: int) -> None:
+    """Let the worker of a data loader end when its rank has ended or signals it, whatever others signal."""
+    parent = multiprocessing.parent_process()
+    assert parent is not None
+
+    def follow() -> None:
+        while parent.is_alive():
+            if (received := signal.sigtimedwait(SIGNALS, 1)) and received.si_pid == parent.pid:
+                break
+        os._exit(0)
+
+    signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+    threading.Thread(target=follow, daemon=True).start()
+
+
 class Interruptions:
     """Finds out, at the same step on all processes, that one of them wants a checkpoint or the end.
 
@@ -79,6 +119,7 @@ class Interruptions:
     def __enter__(self) -> Interruptions:
         for number in SIGNALS:
             self._handlers[number] = signal.signal(number, self._note)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
         return self
 
     def __exit__(self, *exception: object) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import multiprocessing
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -14,6 +13,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampl
 
 from hvd_gossip.tasks import Samples, Task
 from hvd_gossip.tasks.base import SampleError, check_one_for_each
+from hvd_gossip.train.interruptions import follow_parent, start_shielded_server
 from hvd_gossip.train.options import DataConfig
 
 __all__ = [
@@ -22,6 +22,7 @@ __all__ = [
     "DynamicBatchSampler",
     "ExactSampler",
     "augmentation_generator",
+    "count_batches",
     "skew_labels",
 ]
 
@@ -100,6 +101,24 @@ class ExactSampler(DistributedSampler):
         return len(range(self.rank, len(self.dataset), self.num_replicas))  # type: ignore[arg-type]
 
 
+def count_batches(samples: int, batch_size: int, minimum: int) -> int:
+    """Return the number of batches, if a last one with fewer than `minimum` samples joins the one before it."""
+    whole, rest = divmod(samples, batch_size)
+    return whole + (rest >= (minimum if whole else 1))
+
+
+def cut_batch(order: list[int], number: int, batch_size: int, minimum: int) -> list[int]:
+    """Return one of the batches of `count_batches`; samples that are too few for any batch are repeated.
+
+    Example:
+        >>> cut_batch([0, 1, 2, 3, 4], 1, 2, minimum=2), cut_batch([7], 0, 2, minimum=2)
+        ([2, 3, 4], [7, 7])
+    """
+    is_last = number == count_batches(len(order), batch_size, minimum) - 1
+    batch = order[number * batch_size : None if is_last else (number + 1) * batch_size]
+    return batch * -(-minimum // len(batch))
+
+
 class DynamicBatchSampler(Sampler[list[int]]):
     """Batches that replicas take from one shared order, so that fast ones take more; each sample once an epoch.
 
@@ -108,6 +127,7 @@ class DynamicBatchSampler(Sampler[list[int]]):
         batch_size: samples in a batch; the last one may be smaller.
         take: return the number of the next batch of an epoch that nobody has taken, from 0.
         seed: determines, with the epoch, the order.
+        minimum: a last batch with fewer samples joins the one before it.
 
     Example:
         >>> numbers = iter(range(3))
@@ -116,7 +136,8 @@ class DynamicBatchSampler(Sampler[list[int]]):
         [0, 1, 2, 3, 4]
     """
 
-    def __init__(self, samples: int, batch_size: int, take: Callable[[int], int], seed: int) -> None:
+    def __init__(self, samples: int, batch_size: int, take: Callable[[int], int], seed: int, minimum: int = 1) -> None:
+        self._minimum = minimum
         self._samples, self._batch_size, self._take, self._seed = samples, batch_size, take, seed
         self.epoch = 0
 
@@ -125,12 +146,12 @@ class DynamicBatchSampler(Sampler[list[int]]):
         self.epoch = epoch
 
     def __iter__(self) -> Iterator[list[int]]:
-        order = np.random.Generator(np.random.PCG64([self._seed, 2, self.epoch])).permutation(self._samples)
+        order = np.random.Generator(np.random.PCG64([self._seed, 2, self.epoch])).permutation(self._samples).tolist()
         while (number := self._take(self.epoch)) < len(self):
-            yield order[number * self._batch_size : (number + 1) * self._batch_size].tolist()
+            yield cut_batch(order, number, self._batch_size, self._minimum)
 
     def __len__(self) -> int:
-        return -(-self._samples // self._batch_size)
+        return count_batches(self._samples, self._batch_size, self._minimum)
 
 
 class ResumableBatchSampler(BatchSampler):
@@ -138,6 +159,7 @@ class ResumableBatchSampler(BatchSampler):
 
     Attributes:
         start: how many batches are left out.
+        minimum: a last batch with fewer samples joins the one before it.
 
     Example:
         >>> batches = ResumableBatchSampler(range(5), batch_size=2, drop_last=False)
@@ -146,10 +168,14 @@ class ResumableBatchSampler(BatchSampler):
         ([[2, 3], [4]], 3)
     """
 
-    start = 0
+    start, minimum = 0, 1
 
     def __iter__(self) -> Iterator[list[int]]:
-        return islice(super().__iter__(), self.start, None)
+        order = list(self.sampler)
+        return (cut_batch(order, number, self.batch_size, self.minimum) for number in range(self.start, len(self)))
+
+    def __len__(self) -> int:
+        return count_batches(len(self.sampler), self.batch_size, self.minimum)  # type: ignore[arg-type]
 
 
 def identity(batch: Any) -> Any:
@@ -210,16 +236,18 @@ class Batches:
         if config.dirichlet is not None:
             self.sampler = DirichletSampler(skew_labels(task), config.dirichlet, size, rank, seed)
         elif take is not None:
-            self.sampler = DynamicBatchSampler(len(samples), config.batch_size, take, seed)
+            self.sampler = DynamicBatchSampler(len(samples), config.batch_size, take, seed, task.min_batch_size)
         else:
             kind = ExactSampler if is_exact else DistributedSampler
             self.sampler = kind(samples, num_replicas=size, rank=rank, seed=seed)  # type: ignore[arg-type]
         self._batch_sampler: Any = self.sampler
         if not isinstance(self.sampler, DynamicBatchSampler):
             self._batch_sampler = ResumableBatchSampler(self.sampler, config.batch_size, drop_last=False)
+            self._batch_sampler.minimum = task.min_batch_size
         if config.workers:
             # Else each worker imports torch by itself, which takes seconds.
             multiprocessing.set_forkserver_preload(["__main__", "torch"])
+            start_shielded_server()
         self.loader: DataLoader[Any] = DataLoader(
             BatchesOrErrors(samples),  # type: ignore[arg-type]
             batch_sampler=self._batch_sampler,
@@ -229,6 +257,7 @@ class Batches:
             multiprocessing_context="forkserver" if config.workers else None,
             # It seeds the workers, whose random transforms must differ between replicas.
             generator=torch.Generator().manual_seed(seed + 4_000_037 * rank),
+            worker_init_fn=follow_parent,
             persistent_workers=config.workers > 0,
         )
 

@@ -59,6 +59,20 @@ def test_a_signal_saves_within_the_epoch_and_ends_with_status_75(start_cli, tmp_
     assert (newest_checkpoint(run) / "manifest.json").exists()
 
 
+@pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
+def test_workers_outlast_a_signal_to_all_processes_of_a_rank(tmp_path, number):
+    process = start(1, "hvd-gossip", "train", "--epochs", "400", "--data.workers", "1", "--run", tmp_path)
+    while not list(tmp_path.glob("checkpoints/*/manifest.json")):
+        assert process.poll() is None
+        time.sleep(0.02)
+    family = children_of(process.pid)
+    for pid in family:
+        family += children_of(pid)
+        os.kill(pid, number)
+    job = finish(process)
+    assert job.status == 75, job.text
+
+
 def test_launch_starts_a_run_again_whose_rank_has_died(train, python, tmp_path):
     """It goes on from its last checkpoint, and equals the undisturbed run."""
     run, options = tmp_path / "run", [*OPTIONS, "--checkpoint_every", "20"]

@@ -62,3 +62,21 @@ def test_mistakes_are_told_once(commands, task, tmp_path):
     mistakes = {"has no labels": ["--data.dirichlet", 1], "my-task.py, line 19": ["--data.folder", "damaged"]}
     job = commands(2, *(["train", *task, *options, "--run", tmp_path / "run"] for options in mistakes.values()))
     check_refusals(job, list(mistakes))
+
+
+@pytest.mark.parametrize("options", [[], ["--algorithm", "adpsgd", "--data.sharding", "dynamic"]])
+def test_a_single_last_sample_joins_the_batch_before_it_for_batch_norm(commands, task, tmp_path, options):
+    """Of 40 samples, each of 2 ranks has 19 + 1, and both together have 39 + 1."""
+    task[1].write_text(TASK.replace("nn.Linear(2, 2)", "nn.BatchNorm1d(2)"))
+    options = [*task, *options, "--data.batch_size", 39 if options else 19]
+    commands(2, ["train", *options, "--run", tmp_path / "ranks"]).check()
+    commands(1, ["simulate", "-n", 2, *options, "--run", tmp_path / "simulated"]).check()
+    assert records(tmp_path / "ranks")[0]["step"] == records(tmp_path / "simulated")[0]["step"] == 1
+
+
+def test_a_loss_with_weights_of_classes_is_that_of_the_simulator(commands, task, tmp_path):
+    weighted = TASK.replace("recipe=", "loss=nn.CrossEntropyLoss(Tensor([1, 9])), recipe=")
+    task[1].write_text(weighted.replace("import nn", "import Tensor, nn"))
+    commands(2, ["train", *task, "--run", tmp_path / "ranks"]).check()
+    commands(1, ["simulate", "-n", 2, *task, "--run", tmp_path / "simulated"]).check()
+    assert records(tmp_path / "ranks")[0]["loss"] == pytest.approx(records(tmp_path / "simulated")[0]["loss"], 1e-5)

@@ -23,7 +23,7 @@ from hvd_gossip.sim.random_streams import seed_of
 from hvd_gossip.torch.mean_replica import copy_mean
 from hvd_gossip.torch.probing import Loss
 from hvd_gossip.train import calibration, device as devices, initial_model, local_optimizer, optimizer_state
-from hvd_gossip.train.backends.task_model import build_model, overlapping_parts
+from hvd_gossip.train.backends.task_model import build_model, fit_batches, overlapping_parts
 from hvd_gossip.train.evaluate import Evaluation, evaluate, totals
 from hvd_gossip.train.failures import parse_failures, remaining
 from hvd_gossip.train.interruptions import Request
@@ -46,15 +46,16 @@ class MPIBackend:
     has_common_steps = True
 
     def __init__(self, setup: Setup, ranks: World) -> None:
-        config, task = setup.config, setup.task
-        self.group, self._task, self._setup = ranks, task, setup
+        config, self.group = setup.config, ranks
         self._device = ranks.run_collectively(lambda: devices.choose(config.device, ranks.local_rank, ranks.local_size))
         used = list(zip(ranks.nodes(), ranks.allgather(devices.identify(self._device)), strict=True))
         self.device_text = devices.describe(self._device, used.count(used[ranks.rank]))
         devices.share_cores(ranks.local_size)
+        self.model = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: build_model(setup, self._device)))
+        self._setup = ranks.run_collectively(lambda: fit_batches(setup, self.model, self._device))
+        self._task = self._setup.task
         self._batches, self._shard = self._build_batches(setup)
         self.steps_per_epoch = self._count_steps()
-        self.model = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: build_model(setup, self._device)))
         state = ranks.run_collectively(
             lambda: initial_model.load(self.model, config) if config.init_from and ranks.rank == 0 else {}
         )

@@ -34,7 +34,7 @@ from hvd_gossip.train import (
 )
 from hvd_gossip.train.backends.stacked_batches import Batch, StackedBatches
 from hvd_gossip.train.backends.stacked_evaluation import averaged_model, evaluate, measure_norms
-from hvd_gossip.train.backends.task_model import build_model, choose_chunk
+from hvd_gossip.train.backends.task_model import build_model, choose_chunk, fit_batches
 from hvd_gossip.train.evaluate import Evaluation, totals
 from hvd_gossip.train.failures import parse_failures, remaining
 from hvd_gossip.train.interruptions import Request
@@ -59,14 +59,15 @@ class SimulatedBackend:
     def __init__(self, setup: Setup) -> None:
         config, task, n = setup.config, setup.task, setup.config.n
         assert n is not None
-        self.group, self._task, self.replicas, self._setup = SingleProcess(), task, n, setup
+        self.group, self.replicas = SingleProcess(), n
         self._failures, self._numbers = parse_failures(config.failures, n), list(range(n))
         self._device = devices.choose(config.device, 0, 1)
         self.device_text = devices.describe(self._device, 1)
-        self._batches = StackedBatches(setup, self._device)
+        self.model = build_model(setup, self._device)
+        self._setup = fit_batches(setup, self.model, self._device)
+        self._task, self._batches = self._setup.task, StackedBatches(self._setup, self._device)
         self.steps_per_epoch = self._count_steps()
         is_uneven = min(self._batches.lengths) < self.steps_per_epoch
-        self.model = build_model(setup, self._device)
         state = initial_model.load(self.model, config) if config.init_from else {}
         self.sim = Simulator(
             self.model,

@@ -13,7 +13,7 @@ from hvd_gossip.tasks import Task
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.backends.simulated import SimulatedBackend, clock_entries
 from hvd_gossip.train.backends.stacked_batches import Batch
-from hvd_gossip.train.sampling import Batches
+from hvd_gossip.train.sampling import Batches, count_batches
 from hvd_gossip.train.setup import Setup
 
 __all__ = ["AsynchronousSimulation", "Passes"]
@@ -74,7 +74,7 @@ class AsynchronousSimulation(SimulatedBackend):
         if self._is_dynamic:
             # An order is drawn as a whole; the sampler asks once more than there are batches.
             numbers = cycle(range(self._count_shared_batches() + 1))
-            orders = [Batches(setup.task, data, self.replicas, 0, seed, take=lambda epoch: next(numbers))]
+            orders = [Batches(self._task, data, self.replicas, 0, seed, take=lambda epoch: next(numbers))]
         self._passes = [Passes(order, setup.task) for order in orders]
         times, machine = configuration.clock_model(setup.config, self.replicas)
         self._events = EventSimulator(self.sim, self._take_batch, times, machine, setup.config.seed)
@@ -85,7 +85,7 @@ class AsynchronousSimulation(SimulatedBackend):
         return -(-batches // self.replicas)
 
     def _count_shared_batches(self) -> int:
-        return -(-len(self._task.train) // self._batches.shards[0].batch_size)
+        return count_batches(len(self._task.train), self._batches.shards[0].batch_size, self._task.min_batch_size)
 
     def _take_batch(self, replica: int) -> Batch | None:
         """Return the next batch of a replica as the model sees it."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import dataclasses
 import warnings
 
 import torch
@@ -14,10 +15,11 @@ from hvd_gossip.sim.stack import Stack
 from hvd_gossip.tasks import Task, is_user_task
 from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.tasks.user_module import explained
+from hvd_gossip.torch import batch_norm
 from hvd_gossip.train.evaluate import batch_totals, test_batches
 from hvd_gossip.train.setup import Setup
 
-__all__ = ["build_model", "choose_chunk", "overlapping_parts"]
+__all__ = ["build_model", "choose_chunk", "fit_batches", "overlapping_parts"]
 
 
 def build_model(setup: Setup, device: torch.device) -> nn.Module:
@@ -63,6 +65,28 @@ def try_model(model: nn.Module, task: Task, device: torch.device, title: str) ->
             "number for each: records hold the sum of what it returns, divided by the number of samples",
             stacklevel=2,
         )
+
+
+@torch.no_grad()
+def fit_batches(setup: Setup, model: nn.Module, device: torch.device) -> Setup:
+    """Return the parts of a run, without batches of a single sample if the model's BatchNorm refuses these.
+
+    Raises:
+        ValueError: all batches are too small.
+    """
+    task, values = setup.task, []
+    if is_user_task(setup.config.task) and (layers := batch_norm.layers(model)):
+        with kept_random_state(device), contextlib.ExitStack() as hooks:
+            for layer in layers:
+                hooks.enter_context(layer.register_forward_hook(lambda _, x, y: values.append(y[:, 0].numel())))
+            inputs, _ = task.test.__getitems__(next(iter(test_batches(len(task.test)))))
+            model.eval()(inputs.to(device))
+            model.train()
+        if len(inputs) in values:
+            task = dataclasses.replace(task, min_batch_size=max(2, task.min_batch_size))
+    if (size := setup.config.data.batch_size or 1) < task.min_batch_size:
+        raise ValueError(f"got data.batch_size = {size}, but task and model need at least {task.min_batch_size}")
+    return setup._replace(task=task)
 
 
 def overlapping_parts(model: nn.Module, setup: Setup) -> list[nn.Module]:

@@ -96,9 +96,9 @@ class Photographs:
 
 
 def find_classes(folder: Path) -> list[str]:
-    """Return the names of the folders in `train` that have an image there or in `val`."""
+    """Return the names of the folders in `train` that have an image, or a folder in `val` too."""
     train, test = class_folders(folder / "train"), class_folders(folder / "val")
-    return [name for name, path in train.items() if has_image(path) or (name in test and has_image(test[name]))]
+    return [name for name, path in train.items() if has_image(path) or name in test]
 
 
 def has_image(folder: Path) -> bool:

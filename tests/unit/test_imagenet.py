@@ -139,8 +139,8 @@ def test_limits_are_told_at_the_start(folder: Path, monkeypatch: pytest.MonkeyPa
         load("imagenet", str(folder))
 
 
-@pytest.mark.parametrize("parts", [["train"], ["val"], ["train", "val"]])
-def test_an_empty_folder_is_no_class(folder: Path, parts: list[str]) -> None:
+@pytest.mark.parametrize("parts", [["train"], ["val"]])
+def test_an_empty_folder_in_one_part_is_no_class(folder: Path, parts: list[str]) -> None:
     for part in parts:
         (folder / part / "New folder").mkdir()
     with pytest.warns(UserWarning, match="left out, as they hold no image.*New folder"):

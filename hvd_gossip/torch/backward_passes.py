@@ -1,33 +1,58 @@
-"""The backward passes between two steps, counted and refused as Horovod does."""
+"""The backward passes between two steps, counted and refused as Horovod does, and what became of their gradients."""
 
 from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from enum import Enum, auto
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-__all__ = ["BackwardPasses"]
+from hvd_gossip.utils.user_warning import warn_user
+
+__all__ = ["BackwardPasses", "Stage"]
 
 # Of several optimizers that were made for a parameter the last one counts.
 _hooks: Any = WeakIdKeyDictionary()
 
 
+class Stage(Enum):
+    """How far the gradients of the next step have come."""
+
+    OWN = auto()
+    """They are those of this rank."""
+    SYNCHRONIZED = auto()
+    """The script has averaged them; a step outside `skip_synchronize` does so again, as Horovod's does."""
+    FINAL = auto()
+    """They are averaged, and are not again."""
+    DISCARDED = auto()
+    """They were averaged, and then reset."""
+
+
 class BackwardPasses:
-    """Counts how often each parameter got a gradient since the last step.
+    """Counts in how many calls of `backward` each parameter got a gradient since the last step.
 
     Args:
-        allowed: at most so many times.
+        allowed: at most so many.
+
+    Attributes:
+        stage: of the gradients; each backward pass makes them this rank's own again.
+        skips_synchronize: whether the script is inside `skip_synchronize`.
+        is_strict: whether too many passes and lost gradients are refused.
     """
 
     def __init__(self, allowed: int) -> None:
         self.allowed = allowed
+        self.stage, self.skips_synchronize, self.is_strict = Stage.OWN, False, True
         self._counts: Counter[int] = Counter()
-        self._is_stepping = False
+        self._in_this_pass: dict[int, Tensor] = {}
+        self._samples: list[tuple[weakref.ref[Tensor], int]] = []
+        self._has_warned = False
 
     def watch(self, parameters: Iterable[Tensor]) -> None:
         """Count the gradients of these parameters, and forget earlier counts."""
@@ -44,38 +69,83 @@ class BackwardPasses:
             _hooks[parameter] = parameter.register_post_accumulate_grad_hook(count)
 
     def _count(self, parameter: Tensor) -> None:
-        if self._is_stepping:
-            return
-        if self._counts[id(parameter)] == self.allowed:
+        key, is_first = id(parameter), not self._in_this_pass
+        if self.is_strict and self._counts.get(key, 0) >= self.allowed:
             raise AssertionError(
                 f"gradients were computed more than backward_passes_per_step = {self.allowed} times before step(): "
                 "give DistributedOptimizer the number of backward passes that you add up"
             )
-        self._counts[id(parameter)] += 1
+        self._in_this_pass[key] = parameter
+        if is_first:
+            self.stage = Stage.OWN
+            after_backward(self._end_pass)
 
-    def check_zero_grad(self) -> None:
-        """Check that no gradient would be lost.
+    def _end_pass(self) -> None:
+        parameters = list(self._in_this_pass.values())
+        self._counts.update(self._in_this_pass.keys())
+        self._in_this_pass.clear()
+        gradients = [parameter.grad for parameter in parameters[:1] + parameters[-1:]]
+        self._samples = [(weakref.ref(gradient), gradient._version) for gradient in gradients if gradient is not None]
+
+    def warn_if_changed(self) -> None:
+        """Warn once if gradients were written to since the last pass; clipping writes to all, so two are looked at."""
+        if not self._samples or self._has_warned:
+            return
+        if all(getattr(reference(), "_version", version) != version for reference, version in self._samples):
+            self._has_warned = True
+            warn_user(
+                "gradients were changed before they were averaged: to clip their mean, call optimizer.synchronize() "
+                "first, and write `with optimizer.skip_synchronize(): optimizer.step()`"
+            )
+
+    def discard(self) -> None:
+        """Note that gradients are reset.
 
         Raises:
             AssertionError: there are some that neither `step` nor `synchronize` has used.
         """
-        if self._counts and not self._is_stepping:
+        if self._counts and self.is_strict:
             raise AssertionError(
                 "optimizer.zero_grad() was called after loss.backward() but before optimizer.step() or "
                 "optimizer.synchronize(): call one of them first; if the loss is for another optimizer, as in a GAN, "
                 "call loss.backward(inputs=list_of_its_parameters)"
             )
+        self.reset()
+        if self.stage is not Stage.OWN:
+            self.stage = Stage.DISCARDED
 
-    def reset(self) -> None:
-        """Begin to count anew."""
+    def reset(self, stage: Stage | None = None) -> None:
+        """Begin to count anew, at another stage if one is given."""
         self._counts.clear()
+        self._in_this_pass.clear()
+        self._samples, self.stage = [], stage or self.stage
 
     @contextmanager
     def step(self) -> Iterator[None]:
         """Take a step inside, whose closure may compute gradients as often as it likes."""
-        self._is_stepping = True
+        was_strict, self.is_strict = self.is_strict, False
         try:
             yield
         finally:
-            self._is_stepping = False
-            self.reset()
+            self.is_strict = was_strict
+            self.reset(Stage.OWN)
+
+
+def after_backward(callback: Callable[[], None]) -> None:
+    """Call a function when the script's call of `backward` ends, not one that a reentrant checkpoint makes within."""
+
+    def end() -> None:
+        outer = torch._C._current_autograd_node()
+        following = [node for node, _ in outer.next_functions if node is not None] if outer else []
+        if not following:
+            callback()
+            return
+
+        # Only a node of the outer pass can ask for the end of that pass.
+        def resume(gradients: Any) -> None:
+            handle.remove()
+            after_backward(callback)
+
+        handle = following[0].register_prehook(resume)
+
+    torch.autograd.Variable._execution_engine.queue_callback(end)

@@ -5,13 +5,16 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, cast
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.comm.collectives.process_set import ProcessSet
-from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp
+from hvd_gossip.torch.accelerate import synchronize_before_clipping
+from hvd_gossip.torch.backward_passes import Stage
+from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp, Sum
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -33,7 +36,6 @@ class GossipOptimizer(torch.optim.Optimizer):
     sparse_as_dense: bool
     # GradScaler hands scale and overflow to `step`, which has to average even where it must not update.
     _step_supports_amp_scaling = True
-    _skips_synchronize = False
 
     @property
     def _parameter_names(self) -> dict[Tensor, str]:
@@ -51,23 +53,38 @@ class GossipOptimizer(torch.optim.Optimizer):
 
         Returns:
             What the closure returned, or None.
+
+        Raises:
+            ValueError: inside `skip_synchronize`, gradients have to be averaged and are not.
         """
         self._opt_called = True
-        if self.gossip.is_synchronized and not self._skips_synchronize and self.gossip.exchange_again():
+        passes = self.gossip.backward_passes
+        if self._steps_with_mean and passes.stage is Stage.SYNCHRONIZED and not passes.skips_synchronize:
+            passes.stage = Stage.OWN
             warn_user(
                 "optimizer.step() called without optimizer.skip_synchronize() after optimizer.synchronize(): gradients "
                 "are averaged twice; write `with optimizer.skip_synchronize(): optimizer.step()`"
             )
-        with self.gossip.backward_passes.step():
+        with passes.step():
             return self._step(closure)
+
+    @property
+    def _steps_with_mean(self) -> bool:
+        """Whether gradients are averaged, or would be with more ranks: a single one is held to the same rules."""
+        return self.gossip.requested_algorithm.centralized or self.gossip.shares_gradients
 
     def _step(self, closure: Callable[[], Any] | None) -> Any:
         loss = None
-        if closure is not None and self.gossip.needs_gradient_first:
+        if closure is not None and self.gossip.requested_algorithm.centralized and requires_closure(self):
+            closure = partial(self._evaluate_together, closure)
+            self.gossip.backward_passes.stage = Stage.FINAL
+        elif closure is not None and self.gossip.needs_gradient_first:
             check_closure(self)
             with torch.enable_grad():
                 loss = closure()
             closure = None
+        if self._steps_with_mean:
+            self._check_order()
 
         def update() -> None:
             nonlocal loss
@@ -78,32 +95,56 @@ class GossipOptimizer(torch.optim.Optimizer):
         self.gossip.step(update)
         return loss
 
+    def _evaluate_together(self, closure: Callable[[], Any]) -> Any:
+        """Evaluate a closure, and average gradients and loss: by both an optimizer decides whether to call it again."""
+        self.gossip.backward_passes.reset(Stage.OWN)
+        loss = closure()
+        is_own = self.gossip.backward_passes.stage is not Stage.SYNCHRONIZED
+        self.gossip.synchronize_once()
+        if loss is None or not self.gossip.shares_gradients:
+            return loss
+        mean = torch.as_tensor(loss).detach().clone()
+        self.gossip.mixer.allreduce_mean([mean.view(-1)])
+        return mean * self.gossip.mixer.size if is_own and self.op is Sum else mean
+
+    def _check_order(self) -> None:
+        """Decide whether the step has to average gradients, and tell of what was done in the wrong order."""
+        passes = self.gossip.backward_passes
+        if passes.skips_synchronize and passes.stage is Stage.OWN:
+            raise ValueError("skip_synchronize() without synchronize(): call optimizer.synchronize() first")
+        if passes.skips_synchronize or passes.stage is Stage.SYNCHRONIZED:
+            passes.stage = Stage.FINAL
+        passes.warn_if_changed()
+
     # Learning-rate schedulers and torch's profiler wrap `step` unless it says that they have done so already.
     step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]
     step.hooked = True  # type: ignore[attr-defined]
 
     def synchronize(self) -> None:
-        """Exchange gradients now, if the algorithm does at all; then clip them, and step in `skip_synchronize`."""
+        """Average gradients now, if ranks step with their mean; then clip them, and step in `skip_synchronize`."""
         self.gossip.synchronize()
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
         """Do not exchange gradients again in a step inside, after `synchronize`; parameters are averaged as ever."""
-        self.gossip.check_synchronized()
-        self._skips_synchronize = True
+        passes = self.gossip.backward_passes
+        before, passes.skips_synchronize = passes.skips_synchronize, True
         try:
             yield
         finally:
-            self._skips_synchronize = False
+            passes.skips_synchronize = before
 
     @torch._disable_dynamo
-    def zero_grad(self, *arguments: Any, **options: Any) -> None:
+    def zero_grad(self, *arguments: Any, set_to_none: bool | None = None, **options: Any) -> None:
         """Reset gradients as the wrapped optimizer does.
 
         Raises:
             AssertionError: there are gradients that neither `step` nor `synchronize` has used, and other ranks.
         """
-        self.gossip.backward_passes.check_zero_grad()
+        self.gossip.backward_passes.discard()
+        # accelerate looks for this argument by its name.
+        if set_to_none is not None:
+            options["set_to_none"] = set_to_none
         super().zero_grad(*arguments, **options)
 
     @property
@@ -132,6 +173,15 @@ class GossipOptimizer(torch.optim.Optimizer):
         """Load what `state_dict` returned, here or from a plain optimizer."""
         super().load_state_dict(state_dict)
         self.gossip.load_state_dict(state_dict.get("hvd_gossip", {}))
+        # accelerate may have been imported late; it loads the state of an optimizer that it prepares.
+        synchronize_before_clipping(self.gossip)
+
+
+def requires_closure(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether an optimizer cannot step without a closure, as LBFGS."""
+    kind: Any = type(optimizer).__mro__[2] if isinstance(optimizer, GossipOptimizer) else type(optimizer)
+    parameter = inspect.signature(kind.step).parameters.get("closure")
+    return parameter is not None and parameter.default is inspect.Parameter.empty
 
 
 def check_closure(optimizer: torch.optim.Optimizer) -> None:
@@ -140,17 +190,16 @@ def check_closure(optimizer: torch.optim.Optimizer) -> None:
     Raises:
         ValueError: it evaluates its closure as often as it likes.
     """
-    kind: Any = type(optimizer).__mro__[2] if isinstance(optimizer, GossipOptimizer) else type(optimizer)
-    parameter = inspect.signature(kind.step).parameters.get("closure")
-    if parameter is not None and parameter.default is inspect.Parameter.empty:
+    if requires_closure(optimizer):
         raise ValueError(
-            f"{kind.__name__} evaluates its closure several times in a step: expected an algorithm that updates first, "
-            "use algorithm='dpsgd:order=atc'"
+            f"{type(optimizer).__name__} evaluates its closure several times in a step: expected an algorithm that "
+            "updates first, use algorithm='dpsgd:order=atc'"
         )
 
 
 def make_distributed(optimizer: torch.optim.Optimizer, runner: OptimizerRunner) -> GossipOptimizer:
     """Add `GossipOptimizer` to the classes of an optimizer, unless it has been distributed before a shutdown."""
+    synchronize_before_clipping(runner)
     if isinstance(optimizer, GossipOptimizer):
         optimizer.gossip = runner
         return optimizer

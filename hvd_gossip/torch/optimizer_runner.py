@@ -20,11 +20,11 @@ from hvd_gossip.mixing.base import Buffers, Mixer, OverlappingMixer
 from hvd_gossip.mixing.flat_buffers import FlatGradients, FlatParameters
 from hvd_gossip.mixing.identity import IdentityMixer
 from hvd_gossip.mixing.layout import check_tensors
-from hvd_gossip.torch.backward_passes import BackwardPasses
+from hvd_gossip.torch.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.copy_replica import copy_replica
 from hvd_gossip.torch.deferred_mixer import DeferredMixer
 from hvd_gossip.torch.finite_check import FiniteCheck
-from hvd_gossip.torch.grad_scaler import unscale
+from hvd_gossip.torch.grad_scaler import SharedOverflow, unscale
 
 __all__ = ["OptimizerRunner"]
 
@@ -45,7 +45,6 @@ class OptimizerRunner(Runner):
     Attributes:
         flat: the trained parameters as views of flat buffers.
         backward_passes: counts those since the last step, where there are other ranks.
-        is_synchronized: whether the gradient half of the next step is done.
         warns_of_nan: whether a rank whose gradient is not finite says so.
         rejoin_step: the first step in which all ranks average again after one has died; 0 once they do.
 
@@ -66,10 +65,10 @@ class OptimizerRunner(Runner):
     ) -> None:
         super().__init__(algorithm, mixer)
         # A single replica takes plain steps, but its user is held to the same rules.
-        self.capabilities, self._averages_gradients = algorithm.capabilities, algorithm.centralized
+        self.capabilities = algorithm.capabilities
         self._optimizer, self._world, self.names, self._scale = optimizer, world, names, scale
         self._overlap = overlap
-        self._is_deferred = self.is_synchronized = False
+        self._is_deferred = False
         self._ready: set[int] = set()
         self._flat_gradients: FlatGradients | None = None
         self._flat_state: FlatParameters | None = None
@@ -78,6 +77,7 @@ class OptimizerRunner(Runner):
         waits = world.size > 1 and self.waits_for_neighbors and not self.algorithm.centralized
         self._number = register_steps(self, world) if waits else None
         self.backward_passes, self.warns_of_nan = BackwardPasses(passes), True
+        self._shared_overflow = SharedOverflow()
         self._flatten()
 
     waits_for_neighbors = True
@@ -164,18 +164,19 @@ class OptimizerRunner(Runner):
             # This replica is the most advanced one already.
             self.step_count += 1
             return
-        scaler = unscale(self._optimizer, self.flat.parameters)
+        scaler = unscale(self._optimizer)
         overflow, shares_gradients = scaler.overflow, self.shares_gradients
         if overflow and self.exchanges_gradients and not shares_gradients:
             # Exchanged infinities would reach all ranks by and by: this rank has no gradient in this step.
             overflow = False
             for parameter in self._trained():
                 parameter.grad = None
-        if not self.is_synchronized:
-            self.synchronize()
-        if scaler.present and self._flat_gradients is not None and shares_gradients:
-            # Every rank holds the same gradient now, so every rank decides the same.
-            overflow = not all(bool(buffer.isfinite().all()) for buffer in self._flat_gradients.buffers)
+        if shares_gradients and self.backward_passes.stage is Stage.FINAL:
+            self.begin_step()
+        else:
+            self._exchange_gradients(overflow)
+        if shares_gradients:
+            overflow = self._shared_overflow.decide(self._optimizer, scaler)
         recovery = self._world.recovery
         if recovery and recovery.has_failed and shares_gradients:
             # The gradient was not averaged everywhere.
@@ -187,7 +188,7 @@ class OptimizerRunner(Runner):
             self.finish_step((lambda: None) if overflow else update, mixer)
             if self.warns_of_nan:
                 self._finite_check.finish(self.step_count)
-        self._is_deferred, self.is_synchronized = defers, False
+        self._is_deferred = defers
         if recovery:
             recovery.repair()
 
@@ -224,11 +225,27 @@ class OptimizerRunner(Runner):
         self.mixer, self.rejoin_step = self._survivors, 0
         self.reset_state()
 
-    @torch.no_grad()
     def synchronize(self) -> None:
-        """Do the gradient half of this step now, unless that is done already or the algorithm has none."""
-        if self.is_synchronized:
-            return
+        """Average gradients now, where ranks step with their mean.
+
+        What other algorithms do with gradients enters their state or depends on parameters. It is left to the step,
+        when gradients are unscaled and clipped, and certain to be used.
+        """
+        self._world.check_in_use()
+        if self.backward_passes.stage is not Stage.FINAL:
+            if self.shares_gradients:
+                self._exchange_gradients()
+            self.backward_passes.reset(Stage.SYNCHRONIZED)
+
+    def synchronize_once(self) -> None:
+        """Average gradients for a framework that clips them, unless the script has; the step does not do so again."""
+        if self.backward_passes.stage is not Stage.SYNCHRONIZED:
+            self.synchronize()
+        self.backward_passes.stage = Stage.FINAL
+
+    @torch.no_grad()
+    def _exchange_gradients(self, overflow: bool = False) -> None:
+        """Begin the step, and do its gradient half if the algorithm has one."""
         self.begin_step()
         if self.warns_of_nan:
             self._finite_check.begin(self.exchanges_gradients)
@@ -236,31 +253,18 @@ class OptimizerRunner(Runner):
             if self._flat_gradients is None:
                 self._flat_gradients = FlatGradients(self.flat.parameters)
             buffers, shared = self._flat_gradients.gather(), self.shares_gradients
+            self._shared_overflow.before_average(buffers, overflow)
             self.transform_gradient(buffers if shared else self._flat_gradients.values)
             if self._scale != 1:
                 torch._foreach_mul_(buffers, self._scale)
+            if shared:
+                self._shared_overflow.after_average(buffers)
             self._flat_gradients.scatter(shared)
-        self.backward_passes.reset()
-        self.is_synchronized = True
-
-    def exchange_again(self) -> bool:
-        """Let the next step average gradients once more, if the algorithm does nothing else with them; return if so."""
-        self.is_synchronized = not self._averages_gradients
-        return self._averages_gradients
-
-    def check_synchronized(self) -> None:
-        """Check that `synchronize` has been called, if the algorithm needs it.
-
-        Raises:
-            ValueError: it has not.
-        """
-        if self.capabilities.uses_gradient and not self.is_synchronized:
-            raise ValueError("skip_synchronize() without synchronize(): call optimizer.synchronize() first")
 
     @torch.no_grad()
     def start(self) -> None:
         """Start the average that the step begins with; parameters must not change until the step."""
-        if self._overlap and self.algorithm.capabilities.overlaps_backward and not self.is_synchronized:
+        if self._overlap and self.algorithm.capabilities.overlaps_backward:
             self.begin_step()
             if self._overlapping:
                 self._overlapping.start_mix(self._mixed.buffers)
@@ -317,6 +321,5 @@ class OptimizerRunner(Runner):
         """Continue where `state_dict` was taken; a rank may call it alone."""
         if self.waits_for_neighbors:
             self.cancel_pending()
-        self.backward_passes.reset()
-        self.is_synchronized = False
+        self.backward_passes.reset(Stage.OWN)
         super().load_state_dict(state)

@@ -7,7 +7,7 @@ import warnings
 
 __all__ = ["warn_user"]
 
-PACKAGES = ("hvd_gossip", "torch", "lightning", "contextlib")
+PACKAGES = ("hvd_gossip", "torch", "lightning", "accelerate", "transformers", "contextlib")
 """Whose lines tell a user nothing."""
 
 

@@ -7,6 +7,7 @@ import warnings
 import pytest
 import torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 from hvd_gossip import torch as hvd
 
@@ -157,3 +158,27 @@ def test_groups_that_are_none_are_told(here, groups, message):
     groups = [[module.bias], [module.bias]] if groups is None else groups
     with pytest.raises(ValueError, match=message):
         hvd.DistributedOptimizer(torch.optim.SGD(module.parameters(), lr=0.1), groups=groups)
+
+
+@pytest.mark.filterwarnings("ignore:None of the inputs")
+@pytest.mark.parametrize("depths", [(1, 1, 1), (0, 1), (1, 0), (2, 0, 2)], ids=str)
+def test_a_layer_in_several_reentrant_checkpoints_is_in_one_pass(here, depths):
+    layer = nn.Linear(3, 3)
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(layer.parameters(), lr=0.1), backward_passes_per_step=2)
+
+    def block(x, depth):
+        return checkpoint(block, x, depth - 1, use_reentrant=True) if depth else layer(x)
+
+    def one_pass():
+        x = torch.ones(3, requires_grad=True)
+        for depth in depths:
+            x = block(x, depth)
+        x.sum().backward()
+
+    for _ in range(2):
+        optimizer.step()
+        one_pass()
+        one_pass()
+    if here.size > 1:
+        with pytest.raises(AssertionError, match="more than backward_passes_per_step = 2 times"):
+            one_pass()

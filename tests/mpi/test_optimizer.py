@@ -219,10 +219,11 @@ def test_skipping_what_was_not_done_is_refused(here):
     module = model()
     optimizer = wrap(module, OPTIMIZERS["sgd"](module.parameters()), "allreduce")
     with pytest.raises(ValueError, match=r"call optimizer\.synchronize\(\) first"), optimizer.skip_synchronize():
-        pass
+        optimizer.step()
 
 
 @pytest.mark.parametrize(("algorithm", "graph"), ALGORITHMS)
+@pytest.mark.filterwarnings("ignore:gradients were changed")
 def test_accumulated_gradients_are_one_step(here, algorithm, graph):
     plain, ours = model(), model()
     reference = wrap(plain, OPTIMIZERS["sgd"](plain.parameters()), algorithm, graph)

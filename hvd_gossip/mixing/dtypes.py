@@ -13,7 +13,9 @@ COMPRESSION_DTYPES = {"none": None, "bf16": torch.bfloat16, "fp16": torch.float1
 
 def accumulation_dtype(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype in which values of `dtype` are summed: float32 or better."""
-    return torch.float32 if dtype in (torch.float16, torch.bfloat16) else dtype
+    if dtype.is_floating_point:
+        return torch.float32 if dtype.itemsize < 4 else dtype
+    return torch.complex64 if dtype == torch.complex32 else dtype
 
 
 def is_inexact(value: Tensor) -> bool:

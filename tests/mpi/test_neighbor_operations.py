@@ -198,8 +198,6 @@ def test_mistakes_are_told(here, options, message):
 def test_other_mistakes_are_told(here):
     with pytest.raises(ValueError, match="expected a tensor of floating-point or complex numbers"):
         hvd.neighbor_allreduce(torch.ones(2, dtype=torch.int64), graph="ring")
-    with pytest.raises(ValueError, match="got torch.float8_e5m2: expected a tensor of floating-point"):
-        hvd.neighbor_allreduce(torch.ones(2).to(torch.float8_e5m2), graph="ring")
     with pytest.raises(ValueError, match="whose elements share memory"):
         hvd.neighbor_allreduce_(torch.ones(1).expand(3), graph="ring")
     with pytest.raises(TypeError, match="unexpected keyword argument 'grph'"):
@@ -214,8 +212,6 @@ def test_other_mistakes_are_told(here):
     for target in (None, "0", 0.0, True):
         with pytest.raises(ValueError, match=f"got target_rank {target!r}: expected the number of a rank"):
             hvd.pair_gossip(torch.ones(2), target)
-    with pytest.raises(ValueError, match="without a first dimension"):
-        hvd.neighbor_allgather(torch.tensor(1.0))
     with pytest.raises(ValueError, match="got NoneType: expected a tensor"):
         hvd.neighbor_allgather(None)
     with pytest.raises(ValueError, match="expected a dense one"):

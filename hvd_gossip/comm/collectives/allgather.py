@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 from torch import Tensor
 
-from hvd_gossip.comm.transport.mpi_buffer import mpi_buffer, row_datatype
+from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.comm.transport.broadcast import broadcast_bytes
+from hvd_gossip.comm.transport.mpi_buffer import fits_one_call, mpi_buffer, spans
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -25,7 +27,11 @@ def allgather(comm: Intracomm, tensor: Tensor) -> Tensor:
     lengths = np.empty(comm.Get_size(), np.int64)
     comm.Allgather(np.array([len(tensor)], np.int64), lengths)
     received = tensor.new_empty((int(lengths.sum()), *tensor.shape[1:]))
-    counts = (lengths.tolist(), (np.cumsum(lengths) - lengths).tolist())
-    with row_datatype(tensor) as row:
-        comm.Allgatherv([mpi_buffer(tensor), len(tensor), row], [mpi_buffer(received), counts, row])
+    if fits_one_call(received.nbytes):
+        comm.Allgatherv([mpi_buffer(tensor), MPI.BYTE], spans(received, lengths))
+        return received
+    parts = [mpi_buffer(part) for part in received.split(lengths.tolist())]
+    parts[comm.Get_rank()][:] = mpi_buffer(tensor)
+    for root, part in enumerate(parts):
+        broadcast_bytes(comm, part, root)
     return received

@@ -14,10 +14,11 @@ from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real, is_inexact
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-__all__ = ["Reduction", "allreduce", "allreduce_zeros", "prepare_values", "restore"]
+__all__ = ["Reduction", "allreduce", "allreduce_zeros", "prepare_values", "reduced_dtype", "restore"]
 
 CHUNK_BYTES = 64 << 20
 """Bytes reduced in one call."""
+WIDENED_INTEGERS = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.uint16, torch.uint32)
 
 
 class Reduction(NamedTuple):
@@ -46,12 +47,20 @@ def allreduce(comm: Intracomm, tensors: Iterable[Tensor], reduction: Reduction) 
         tensors: contiguous, in main memory; number, shapes and dtypes are the same on every rank.
         reduction: what is done.
     """
-    return [
-        restore(
-            reduce_values(comm, prepare_values(tensor, reduction), reduction.op), tensor, reduction, comm.Get_size()
-        )
-        for tensor in tensors
-    ]
+    return [reduce_tensor(comm, tensor, reduction) for tensor in tensors]
+
+
+def reduce_tensor(comm: Intracomm, tensor: Tensor, reduction: Reduction) -> Tensor:
+    """Return one tensor reduced, in chunks: counts never overflow, and only a chunk is held in a wider dtype."""
+    length = CHUNK_BYTES // reduced_dtype(tensor.dtype).itemsize
+    is_widened = reduced_dtype(tensor.dtype) != tensor.dtype
+    if not is_widened or tensor.numel() <= length:
+        total = reduce_values(comm, prepare_values(tensor, reduction), reduction.op)
+        return restore(total, tensor, reduction, comm.Get_size())
+    result = torch.empty_like(tensor)
+    for chunk, out in zip(tensor.view(-1).split(length), result.view(-1).split(length), strict=True):
+        out.copy_(reduce_tensor(comm, chunk, reduction))
+    return result
 
 
 def allreduce_zeros(kinds: Sequence[tuple[torch.Size, torch.dtype]], reduction: Reduction, comm: Intracomm) -> None:
@@ -65,8 +74,12 @@ def prepare_values(tensor: Tensor, reduction: Reduction) -> Tensor:
 
     Sums of 16-bit floats are taken in float32; MPI has no such types everywhere, and would round in every step.
     """
-    dtype = torch.int64 if tensor.dtype in (torch.bool, torch.uint8, torch.int8, torch.int16) else tensor.dtype
-    return scale(tensor, reduction.prescale_factor).to(accumulation_dtype(dtype))
+    return scale(tensor, reduction.prescale_factor).to(reduced_dtype(tensor.dtype))
+
+
+def reduced_dtype(dtype: torch.dtype) -> torch.dtype:
+    """Return the dtype in which MPI reduces values."""
+    return torch.int64 if dtype in WIDENED_INTEGERS else accumulation_dtype(dtype)
 
 
 def scale(tensor: Tensor, factor: float) -> Tensor:
@@ -81,7 +94,9 @@ def reduce_values(comm: Intracomm, values: Tensor, op: str) -> Tensor:
     """Return the values reduced over all ranks by MPI, in chunks whose counts never overflow."""
     result = torch.empty_like(values)
     mpi_op = {"Min": MPI.MIN, "Max": MPI.MAX, "Product": MPI.PROD}.get(op, MPI.SUM)
-    sent, received = (as_real(tensor.view(-1)) for tensor in (values, result))
+    sent, received = values.view(-1), result.view(-1)
+    if op != "Product":
+        sent, received = as_real(sent), as_real(received)
     length = CHUNK_BYTES // sent.element_size()
     for start in range(0, sent.numel(), length):
         part = slice(start, start + length)
@@ -101,6 +116,9 @@ def restore(total: Tensor, tensor: Tensor, reduction: Reduction, size: int) -> T
     divisor = size if reduction.op == "Average" else 1
     if reduction.postscale_factor != 1.0:
         total = scale(total, reduction.postscale_factor / divisor)
+    elif total.dtype == torch.uint64:
+        # PyTorch does not divide these.
+        total.view(-1).numpy()[:] //= divisor
     elif divisor != 1:
         total = total.div_(divisor) if is_inexact(total) else total.div_(divisor, rounding_mode="trunc")
     return total.to(tensor.dtype)

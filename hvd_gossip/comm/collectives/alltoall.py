@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import zip_longest
 from typing import TYPE_CHECKING
 
 import numpy as np
 from torch import Tensor
 
-from hvd_gossip.comm.transport.mpi_buffer import mpi_buffer, row_datatype
+from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.comm.transport.mpi_buffer import fits_one_call, pieces, row_bytes, spans
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -24,10 +26,28 @@ def alltoall(comm: Intracomm, tensor: Tensor, splits: Sequence[int]) -> tuple[Te
         tensor: contiguous, in main memory, with rows of the same dtype and shape on every rank.
         splits: how many rows go to each rank; the first rows go to rank 0.
     """
-    sent, lengths = np.array(splits, np.int64), np.empty(len(splits), np.int64)
-    comm.Alltoall(sent, lengths)
+    # With the totals of all ranks, each one chooses the same way.
+    sent, told = np.array([(rows, len(tensor)) for rows in splits], np.int64), np.empty((len(splits), 2), np.int64)
+    comm.Alltoall(sent, told)
+    lengths, totals = told.T
     received = tensor.new_empty((int(lengths.sum()), *tensor.shape[1:]))
-    sending, receiving = ((rows.tolist(), (np.cumsum(rows) - rows).tolist()) for rows in (sent, lengths))
-    with row_datatype(tensor) as row:
-        comm.Alltoallv([mpi_buffer(tensor), sending, row], [mpi_buffer(received), receiving, row])
+    if fits_one_call(int(totals.sum()) * row_bytes(tensor)):
+        comm.Alltoallv(spans(tensor, sent[:, 0]), spans(received, lengths))
+    else:
+        exchange_in_pieces(comm, tensor.split(list(splits)), received.split(lengths.tolist()))
     return received, lengths.tolist()
+
+
+def exchange_in_pieces(comm: Intracomm, sent: Sequence[Tensor], received: Sequence[Tensor]) -> None:
+    """Send a tensor of any size to each rank, and receive one from each."""
+    rank, size = comm.Get_rank(), comm.Get_size()
+    for shift in range(size):
+        destination, source = (rank + shift) % size, (rank - shift) % size
+        for piece, space in zip_longest(pieces(sent[destination]), pieces(received[source])):
+            comm.Sendrecv(
+                [piece, MPI.BYTE],
+                MPI.PROC_NULL if piece is None else destination,
+                recvbuf=[space, MPI.BYTE],
+                source=MPI.PROC_NULL if space is None else source,
+                recvtag=0,
+            )

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.collectives.allreduce import CHUNK_BYTES, Reduction, prepare_values, restore
+from hvd_gossip.comm.collectives.allreduce import CHUNK_BYTES, Reduction, prepare_values, reduced_dtype, restore
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.mixing.dtypes import as_real
 
@@ -27,16 +27,15 @@ def reducescatter(comm: Intracomm, tensor: Tensor, reduction: Reduction) -> Tens
         tensor: contiguous, in main memory; shape and dtype are the same on every rank.
         reduction: "Average" or "Sum".
     """
-    values = prepare_values(tensor, reduction)
-    # The same parts as of tensor_split: the first ones are longer.
-    blocks = values.tensor_split(comm.Get_size())
-    parts = [as_real(block.reshape(-1)) for block in blocks]
-    result = torch.empty_like(blocks[comm.Get_rank()], memory_format=torch.contiguous_format)
-    received = as_real(result.view(-1))
-    length = max(1, CHUNK_BYTES // len(parts) // received.element_size())
+    rank, size, dtype = comm.Get_rank(), comm.Get_size(), reduced_dtype(tensor.dtype)
+    blocks = tensor.tensor_split(size)
+    parts = [block.reshape(-1) for block in blocks]
+    result = tensor.new_empty(blocks[rank].shape)
+    length = max(1, CHUNK_BYTES // size // dtype.itemsize)
     for start in range(0, parts[0].numel(), length):
-        chunks = [part[start : start + length] for part in parts]
-        counts = [len(chunk) for chunk in chunks]
-        out = received[start : start + length]
-        comm.Reduce_scatter(torch.cat(chunks).numpy(), out.numpy(), counts, op=MPI.SUM)
-    return restore(result, tensor, reduction, comm.Get_size())
+        chunks = [as_real(prepare_values(part[start : start + length], reduction)) for part in parts]
+        out = result.view(-1)[start : start + length]
+        total = out if out.dtype == dtype else torch.empty_like(out, dtype=dtype)
+        comm.Reduce_scatter(torch.cat(chunks).numpy(), as_real(total).numpy(), list(map(len, chunks)), op=MPI.SUM)
+        out.copy_(restore(total, tensor, reduction, size))
+    return result

@@ -29,7 +29,7 @@ def broadcast_(world: World, tensor: Tensor, root: int, chunk_bytes: int = CHUNK
         root: whose values are sent.
         chunk_bytes: at most so many bytes are sent in one call.
     """
-    work = tensor.detach().to("cpu").contiguous()
+    work = tensor.detach().to("cpu").resolve_conj().resolve_neg().contiguous()
     # As bytes, so that NaNs keep their bits and every dtype can travel.
     world.attempt(lambda: broadcast_bytes(world.comm, mpi_buffer(work), root, chunk_bytes))
     with torch.no_grad():

@@ -26,25 +26,26 @@ class _Allgather(torch.autograd.Function):
     def forward(ctx: Any, tensor: Tensor, name: str | None, process_set: ProcessSet) -> Tensor:
         ctx.process_set = process_set
         result = run(process_set, KIND, name, lambda: _plan(tensor))
-        ctx.length = len(tensor)
+        ctx.shape = tensor.shape
         return result
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
         mean = allreduce(gradients[0], process_set=ctx.process_set)
-        return own_rows([mean], [ctx.length], ctx.process_set)[0], None, None
+        return own_rows([mean], [ctx.shape], ctx.process_set)[0], None, None
 
 
 def allgather(tensor: Tensor, name: str | None = None, process_set: ProcessSet = global_process_set) -> Tensor:
     """Return the tensors of all ranks, in the order of the ranks, joined along the first dimension.
 
     Args:
-        tensor: any dtype; other dimensions than the first are the same on every rank. Gradients flow through.
+        tensor: any dtype; other dimensions than the first are the same on every rank. A scalar is one row.
+            Gradients flow through.
         name: the same on all ranks; operations without a name are matched by their order.
         process_set: the ranks.
 
     Raises:
-        ValueError: on every rank, when one has no tensor with a first dimension, or another dtype or shape of rows than
+        ValueError: on every rank, when one has no dense tensor, or another dtype or shape of rows than
             the others, or has joined.
 
     Example:

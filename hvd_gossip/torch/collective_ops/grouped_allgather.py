@@ -14,7 +14,7 @@ from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_s
 from hvd_gossip.torch.collective_ops.grouped_allreduce import grouped_allreduce
 from hvd_gossip.torch.collective_ops.submission import capture, check_list, deliver_all, run, start
 from hvd_gossip.torch.neighbor_ops.context import Handle
-from hvd_gossip.torch.neighbor_ops.operands import check_rows, describe_rows
+from hvd_gossip.torch.neighbor_ops.operands import check_dense, describe_rows
 
 __all__ = ["grouped_allgather", "grouped_allgather_async", "own_rows", "plan_allgather"]
 
@@ -28,13 +28,13 @@ class _GroupedAllgather(torch.autograd.Function):
     def forward(ctx: Any, name: str | None, process_set: ProcessSet, *tensors: Tensor) -> Any:
         ctx.process_set = process_set
         results = run(process_set, KIND, name, lambda: plan_allgather(KIND, tensors))
-        ctx.lengths = [len(tensor) for tensor in tensors]
+        ctx.shapes = [tensor.shape for tensor in tensors]
         return results
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple:
         means = grouped_allreduce(gradients, process_set=ctx.process_set)
-        return (None, None, *own_rows(means, ctx.lengths, ctx.process_set))
+        return (None, None, *own_rows(means, ctx.shapes, ctx.process_set))
 
 
 def grouped_allgather(
@@ -69,15 +69,17 @@ def grouped_allgather_async(
 def plan_allgather(kind: str, tensors: Sequence[Tensor]) -> Plan:
     """Return how rows are gathered, once the arguments are right."""
     for tensor in tensors:
-        check_rows(tensor)
-    values = [capture(tensor) for tensor in tensors]
+        check_dense(tensor)
+    values = [capture(torch.atleast_1d(tensor)) for tensor in tensors]
 
     text = f"{kind} of {', '.join(map(describe_rows, tensors))}"
     return Plan(text, lambda comm: [transport(comm, value()) for value in values], deliver_all(tensors))
 
 
-def own_rows(gathered: Sequence[Tensor], lengths: Sequence[int], process_set: ProcessSet) -> list[Tensor]:
-    """Return this rank's rows of what has been gathered, given how many they are."""
+def own_rows(gathered: Sequence[Tensor], shapes: Sequence[torch.Size], process_set: ProcessSet) -> list[Tensor]:
+    """Return this rank's rows of what has been gathered, in the shapes that it has sent."""
+    lengths = [shape[0] if shape else 1 for shape in shapes]
     all_lengths = run(process_set, KIND, None, lambda: plan_allgather(KIND, [torch.tensor([lengths])]))[0]
     starts = all_lengths[: process_set.rank()].sum(0).tolist()
-    return [rows.narrow(0, start, length) for rows, start, length in zip(gathered, starts, lengths, strict=True)]
+    parts = zip(gathered, starts, lengths, shapes, strict=True)
+    return [rows.narrow(0, start, length).reshape(shape) for rows, start, length, shape in parts]

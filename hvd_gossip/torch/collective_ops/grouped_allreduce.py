@@ -135,8 +135,8 @@ def plan_allreduce(kind: str, tensors: Sequence[Tensor], options: tuple, in_plac
         if in_place:
             check_writable(tensor)
     reduction = parse_reduction(*options)
-    if tensors[0].is_complex() and reduction.op not in ("Average", "Sum"):
-        raise ValueError(f"got complex numbers and op = {reduction.op}: expected Average or Sum")
+    if reduction.op in ("Min", "Max") and any(tensor.is_complex() for tensor in tensors):
+        raise ValueError(f"got complex numbers and op = {reduction.op}: expected Average or Sum, or Product")
     values = [capture(tensor) for tensor in tensors]
 
     return Plan(

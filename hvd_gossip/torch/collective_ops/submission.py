@@ -13,7 +13,7 @@ from hvd_gossip.comm.collectives.operation import Operation, Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet
 from hvd_gossip.comm.collectives.process_set_table import coordinator_of
 from hvd_gossip.torch.neighbor_ops.context import Handle
-from hvd_gossip.torch.neighbor_ops.operands import contiguous_values
+from hvd_gossip.torch.neighbor_ops.operands import contiguous_values, overwrite
 
 __all__ = ["capture", "check_list", "deliver", "deliver_all", "of_one", "run", "start"]
 
@@ -99,7 +99,7 @@ def deliver(values: Tensor, tensor: Tensor, in_place: bool) -> Tensor:
     if not in_place:
         return values.to(tensor.device, copy=values.data_ptr() == tensor.data_ptr())
     # Autograd does not see this, as in Horovod: gradients and parameters are written between two passes.
-    tensor.data.copy_(values)
+    overwrite(tensor.data, values)
     return tensor
 
 

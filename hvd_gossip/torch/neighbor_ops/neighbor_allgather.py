@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime.world import World
@@ -19,7 +20,7 @@ from hvd_gossip.torch.neighbor_ops.context import (
     operations,
     static_topology,
 )
-from hvd_gossip.torch.neighbor_ops.operands import check_rows, contiguous_values, describe_rows, parse_scales
+from hvd_gossip.torch.neighbor_ops.operands import check_dense, contiguous_values, describe_rows, parse_scales
 
 __all__ = ["neighbor_allgather", "neighbor_allgather_nonblocking"]
 
@@ -36,7 +37,7 @@ def neighbor_allgather(
     """Return the tensors of the in-neighbors, in the order of their ranks, joined along the first dimension.
 
     Args:
-        tensor: any dtype; other dimensions than the first are the same on every rank.
+        tensor: any dtype; other dimensions than the first are the same on every rank. A scalar is one row.
         graph: a name, a `Topology`, a graph of networkx (default: that of `set_topology`).
         src_ranks: the ranks that this one receives from in this call, whatever the graph; given together with
             dst_ranks, or neither.
@@ -45,8 +46,8 @@ def neighbor_allgather(
         name: accepted as BlueFog does.
 
     Raises:
-        ValueError: on every rank, when an edge is named by one of its ends only, one has no dense tensor with a first
-            dimension, or another dtype, shape of rows or graph than the others.
+        ValueError: on every rank, when an edge is named by one of its ends only, one has no dense tensor,
+            or another dtype, shape of rows or graph than the others.
 
     Example:
         >>> import torch, hvd_gossip.torch as hvd
@@ -76,9 +77,9 @@ def _allgather(
     context = operations()
 
     def prepare() -> PreparedOperation:
-        check_rows(tensor)
+        check_dense(tensor)
         # The values at the time of the call are sent.
-        sent = contiguous_values(tensor).to("cpu", copy=nonblocking)
+        sent = torch.atleast_1d(contiguous_values(tensor)).to("cpu", copy=nonblocking)
         text, rank = f"neighbor_allgather of {describe_rows(tensor)}", context.world.rank
         if src_ranks is not None or dst_ranks is not None:
             row = build_row(context.world, src_ranks, dst_ranks)
@@ -86,7 +87,7 @@ def _allgather(
             def gather_once() -> Tensor:
                 waiting_for = context.waiting_for(row.sources.tolist(), "in neighbor_allgather")
                 with context.graphs.of_row(row) as communicator:
-                    return transport.neighbor_allgather(communicator, len(row.sources), sent, waiting_for)
+                    return transport.neighbor_allgather(communicator, sent, waiting_for)
 
             signature = OperationSignature(f"{text}, on edges of its own", row=row)
             return PreparedOperation(signature, lambda: gather_once().to(tensor.device))
@@ -96,7 +97,7 @@ def _allgather(
             sources = topology.row(rank).sources.tolist()
             waiting_for = context.waiting_for(sources, f"in neighbor_allgather on graph {topology.name!r}")
             communicator = context.graphs[topology]
-            return transport.neighbor_allgather(communicator, len(sources), sent, waiting_for).to(tensor.device)
+            return transport.neighbor_allgather(communicator, sent, waiting_for).to(tensor.device)
 
         signature = OperationSignature(f"{text}, on graph {topology.name!r}", fingerprint_of(topology))
         return PreparedOperation(signature, gather)

@@ -10,6 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hvd_gossip.mixing.dtypes import accumulation_dtype, is_inexact
+
 __all__ = [
     "apply_to_vector",
     "check_averageable",
@@ -19,20 +21,12 @@ __all__ = [
     "contiguous_values",
     "describe",
     "describe_rows",
+    "overwrite",
     "parse_rank",
     "parse_scales",
     "parse_weight",
     "parse_weights",
 ]
-
-AVERAGEABLE_DTYPES = (
-    torch.float16,
-    torch.bfloat16,
-    torch.float32,
-    torch.float64,
-    torch.complex64,
-    torch.complex128,
-)
 
 
 def check_dense(tensor: Any) -> None:
@@ -43,6 +37,8 @@ def check_dense(tensor: Any) -> None:
     """
     if not isinstance(tensor, Tensor):
         raise ValueError(f"got {type(tensor).__name__}: expected a tensor")
+    if tensor.is_nested:
+        raise ValueError("got a nested tensor: expected a dense one; use unbind() or to_padded_tensor()")
     if tensor.layout != torch.strided or tensor.is_quantized or tensor.device.type == "meta":
         kind = "quantized" if tensor.is_quantized else f"{tensor.layout} on {tensor.device.type}"
         raise ValueError(f"got a tensor that is {kind}: expected a dense one; use to_dense() or dequantize()")
@@ -55,9 +51,8 @@ def check_averageable(tensor: Any, in_place: bool = False) -> None:
         ValueError: it has no floating-point or complex numbers, or cannot be written in place.
     """
     check_dense(tensor)
-    if tensor.dtype not in AVERAGEABLE_DTYPES:
-        names = ", ".join(str(dtype).removeprefix("torch.") for dtype in AVERAGEABLE_DTYPES)
-        raise ValueError(f"got {tensor.dtype}: expected a tensor of floating-point or complex numbers ({names})")
+    if not is_inexact(tensor):
+        raise ValueError(f"got {tensor.dtype}: expected a tensor of floating-point or complex numbers; use float()")
     if in_place:
         check_writable(tensor)
 
@@ -68,7 +63,7 @@ def check_writable(tensor: Tensor) -> None:
     Raises:
         ValueError: some of its elements share memory.
     """
-    if any(step == 0 and size > 1 for step, size in zip(tensor.stride(), tensor.shape, strict=True)):
+    if tensor.numel() and any(step == 0 and size > 1 for step, size in zip(tensor.stride(), tensor.shape, strict=True)):
         raise ValueError("got an expanded tensor, whose elements share memory: use clone(), or the form not in place")
 
 
@@ -98,13 +93,31 @@ def contiguous_values(tensor: Tensor) -> Tensor:
     return tensor.detach().resolve_conj().resolve_neg().contiguous()
 
 
+def overwrite(tensor: Tensor, values: Tensor) -> None:
+    """Copy values into a tensor that needs no gradient, also from a thread that is not in the caller's mode."""
+    if tensor.is_inference():
+        with torch.inference_mode():
+            tensor.copy_(values)
+    else:
+        tensor.copy_(values)
+
+
 def apply_to_vector(tensor: Tensor, in_place: bool, function: Callable[[Tensor], None]) -> Tensor:
     """Let a function change a tensor as a flat vector: the tensor itself, or a copy of it; return what was changed."""
+    if torch.is_inference_mode_enabled():
+        # The function may keep buffers for later calls, which could not write to inference tensors.
+        with torch.inference_mode(False):
+            return apply_to_vector(tensor, in_place, function)
     out = tensor.detach() if in_place else tensor.detach().clone()
-    vector = contiguous_values(out).view(-1)
-    function(vector)
-    if out.is_conj() or out.is_neg() or vector.data_ptr() != out.data_ptr():
-        out.copy_(vector.view(out.shape))
+    values = contiguous_values(out)
+    if values.element_size() == 1 or values.dtype == torch.complex32:
+        # The kernels know neither 8-bit floats nor complex numbers of half precision.
+        values = values.to(accumulation_dtype(values.dtype))
+    elif values.is_inference():
+        values = values.clone()
+    function(values.as_strided((values.numel(),), (1,)))
+    if values.data_ptr() != out.data_ptr():
+        overwrite(out, values)
     return tensor if in_place else out
 
 

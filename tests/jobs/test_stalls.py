@@ -161,3 +161,21 @@ for ranks in (None, [0, 1], None, [1, 3], [0, 1], None):
 @pytest.mark.parametrize("first", ["", "hvd.init([1, 2]); hvd.shutdown()"])
 def test_some_ranks_and_all_ranks_take_turns(script, first):
     assert script(4, f"import hvd_gossip.torch as hvd\n{first}\n{PARTS}").check().err == ""
+
+
+LEAVES_EARLY = """
+import torch, hvd_gossip.torch as hvd
+hvd.init()
+model = torch.nn.Linear(4, 2)
+optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), algorithm="local_sgd:period=2")
+for step in range(3 + hvd.rank()):
+    optimizer.step()
+with hvd.averaged(model):
+    pass
+"""
+
+
+def test_a_global_average_of_a_step_is_not_taken_for_another_operation(script):
+    job = script(2, LEAVES_EARLY)
+    assert job.status != 0
+    assert re.search("different operations: rank 0 .*hvd.averaged.*rank 1 .*optimizer.step", job.err)

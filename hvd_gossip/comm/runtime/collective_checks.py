@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
@@ -22,6 +23,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 __all__ = ["CollectiveChecks", "collective_error", "digest", "merge_errors", "raise_collectively", "run"]
+
+HEADER_NUMBERS = 3
+"""So many numbers travel in the message with which every exchange begins."""
+MAX_PURPOSE = 300
+"""Characters of an operation in a message."""
+
+_abandoned: list[tuple[np.ndarray, np.ndarray]] = []
+"""Buffers of sums that nobody waits for any longer: MPI may still write to them, and mpi4py does not keep them."""
 
 
 class CollectiveChecks:
@@ -68,8 +77,35 @@ class CollectiveChecks:
             numbers: of this rank.
             purpose: what a missing rank should do, for the stall report.
         """
+        return self.attempt(lambda: self._meet("sum", numbers, purpose))
+
+    def _meet(self, kind: str, numbers: Sequence[int], purpose: str) -> list[int]:
+        """Return sums over all ranks, once these have come for the same kind of exchange.
+
+        Every exchange begins with a message of one size: MPI cannot tell ranks that they are in different ones.
+
+        Raises:
+            ValueError: on every rank, when they have come for different kinds.
+        """
+        key, padding = kind_digest(kind, len(numbers)), [0] * (HEADER_NUMBERS - len(numbers))
+        keys, *totals = self._sum([key, *numbers[:HEADER_NUMBERS], *padding], purpose)
+        if keys != key * self.size % 2**64:
+            asked = self.comm.allgather((key, purpose[:MAX_PURPOSE]))
+            odd = next(rank for rank, (other, _) in enumerate(asked) if other != asked[0][0])
+            raise collective_error(
+                f"ranks are in different operations: rank 0 is about to {asked[0][1]}, rank {odd} to {asked[odd][1]}; "
+                "all ranks have to call the same operations in the same order"
+            )
+        return totals[: len(numbers)] if len(numbers) <= HEADER_NUMBERS else self._sum(numbers, purpose)
+
+    def _sum(self, numbers: Sequence[int], purpose: str) -> list[int]:
         values, totals = np.array(numbers, np.uint64), np.empty(len(numbers), np.uint64)
-        self.attempt(lambda: self.wait(self.comm.Iallreduce(values, totals).Test, purpose))
+        request = self.comm.Iallreduce(values, totals)
+        try:
+            self.wait(request.Test, purpose)
+        except BaseException:
+            _abandoned.append((values, totals))
+            raise
         return totals.tolist()
 
     def attempt(self, operation: Callable[[], T]) -> T:
@@ -106,7 +142,7 @@ class CollectiveChecks:
 
     def barrier(self, purpose: str = "reach a barrier") -> None:
         """Wait until all ranks are here."""
-        self.attempt(lambda: self.wait(self.comm.Ibarrier().Test, purpose))
+        self.attempt(lambda: self._meet("barrier", (), purpose))
 
     def allgather(self, value: Any) -> list[Any]:
         """Return the values of all ranks, by rank; any picklable objects."""
@@ -114,7 +150,7 @@ class CollectiveChecks:
 
     def _arrive(self) -> Intracomm:
         """Wait for all ranks: pickled collectives cannot be polled, and give no report."""
-        self.wait(self.comm.Ibarrier().Test, "exchange values")
+        self._meet("objects", (), "exchange values")
         return self.comm
 
     def gather(self, value: Any, root: int = 0) -> list[Any] | None:
@@ -135,7 +171,7 @@ class CollectiveChecks:
         Raises:
             kind: some rank has an error; the message names the ranks, and its attribute `is_collective` is True.
         """
-        if self.allreduce_sum([error is not None], "tell whether it has an error")[0]:
+        if self.attempt(lambda: self._meet("errors", [error is not None], "tell whether it has an error"))[0]:
             raise_collectively(self.comm, error, kind)
 
     def run_collectively(self, action: Callable[[], Any], kind: type[Exception] = ValueError) -> Any:
@@ -198,6 +234,12 @@ def run(action: Callable[[], Any]) -> tuple[Any, str | None, Exception | None]:
 def digest(value: Any) -> int:
     """Return 64 well-mixed bits of a value's `repr`."""
     return int.from_bytes(hashlib.blake2b(repr(value).encode(), digest_size=8).digest(), "big")
+
+
+@lru_cache
+def kind_digest(kind: str, count: int) -> int:
+    """Return what tells an exchange of so many numbers from other kinds."""
+    return digest((kind, count))
 
 
 def collective_error(text: str, kind: type[Exception] = ValueError) -> Exception:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real
@@ -20,6 +22,8 @@ CHUNK_BYTES = 64 << 20
 """Bytes reduced in one call."""
 MAX_NONBLOCKING_BYTES = 64 << 10
 """Bytes up to which a nonblocking allreduce takes no longer than a blocking one."""
+
+_small_sums: WeakKeyDictionary[World, CollectiveChecks] = WeakKeyDictionary()
 
 
 def sum_(world: World, tensor: Tensor, chunk_bytes: int = CHUNK_BYTES) -> Tensor:
@@ -72,13 +76,23 @@ def reduce_(world: World, tensor: Tensor, divisor: int, chunk_bytes: int, operat
 def sum_values(world: World, values: np.ndarray, operation: str) -> None:
     """Replace values by their sums over ranks; a rank that waits for long says so, which it cannot inside MPI."""
     purpose = f"begin {operation} of {values.size} numbers over all ranks"
-    if values.nbytes <= MAX_NONBLOCKING_BYTES and not world.may_lose_ranks:
-        world.wait(world.comm.Iallreduce(MPI.IN_PLACE, values, op=MPI.SUM).Test, purpose)
-        return
-    if not world.may_lose_ranks:
+    if world.may_lose_ranks:
+        # Nothing may be left behind that writes to these values later.
+        world.comm.Allreduce(MPI.IN_PLACE, values, op=MPI.SUM)
+    elif values.nbytes <= MAX_NONBLOCKING_BYTES:
+        ranks = small_sums(world, purpose)
+        ranks.wait(ranks.comm.Iallreduce(MPI.IN_PLACE, values, op=MPI.SUM).Test, purpose)
+    else:
         world.barrier(purpose)
-    # Where ranks may die, nothing may be left behind that writes to these values later.
-    world.comm.Allreduce(MPI.IN_PLACE, values, op=MPI.SUM)
+        world.comm.Allreduce(MPI.IN_PLACE, values, op=MPI.SUM)
+
+
+def small_sums(world: World, purpose: str) -> CollectiveChecks:
+    """Return the ranks on a communicator for sums that begin without a check, and so must meet no other operation."""
+    if world not in _small_sums:
+        world.barrier(purpose)
+        _small_sums[world] = CollectiveChecks(world.duplicate(), world.name and f"{world.name} sums")
+    return _small_sums[world]
 
 
 def mean_buffers(

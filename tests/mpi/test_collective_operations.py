@@ -110,7 +110,7 @@ def test_an_operation_before_init_is_an_error_of_both_kinds():
 
 def test_wrong_arguments_are_errors_of_both_kinds(here):
     calls = {
-        "first dimension": lambda: hvd.allgather(torch.tensor(1)),
+        "first dimension": lambda: hvd.alltoall(torch.tensor(1)),
         "got root_rank = 99": lambda: hvd.broadcast(torch.ones(1), 99),
         "do not get the same number": lambda: (
             hvd.alltoall(torch.ones(here.size * 2 + 1)) if here.size > 1 else hvd.alltoall(torch.tensor(1))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import networkx as nx
 import numpy as np
 import pytest
@@ -260,3 +262,38 @@ def test_a_handle_that_nobody_holds_keeps_nothing_from_changing(here):
         with pytest.raises(ValueError, match=r"got graph of type NoneType|unknown graph 'nope'"):
             hvd.set_topology(graph)
     hvd.synchronize(handle)
+
+
+def test_operations_with_names_may_begin_in_any_order(here):
+    x, rank, n = values(here.size), here.rank, here.size
+    others = [other for other in range(n) if other != rank]
+    edges = {"self_weight": 1.0, "src_weights": dict.fromkeys(others, 1.0), "dst_weights": others}
+    average, mine = hvd.neighbor_allreduce_nonblocking, x[rank]
+    hvd.set_topology("complete")
+    cases = [
+        (lambda: average(mine, name="a"), x.mean(0)),
+        (lambda: average(2 * mine, name="b", enable_topo_check=False), 2 * x.mean(0)),
+        (lambda: average(mine, name="c", **edges), x.sum(0)),
+        (lambda: average(3 * mine), 3 * x.mean(0)),
+        (lambda: hvd.neighbor_allgather_nonblocking(mine, name="a"), x[others].flatten(0, 1)),
+        (lambda: hvd.allreduce_nonblocking(4 * mine, name="a"), 4 * x.mean(0)),
+    ]
+    own = random.Random(rank)
+    for _ in range(5):
+        own.shuffle(cases)
+        for handle, expected in [(start(), expected) for start, expected in cases]:
+            torch.testing.assert_close(hvd.synchronize(handle), expected)
+    for factor, handle in enumerate([average(factor * mine, name="same") for factor in range(3)]):
+        torch.testing.assert_close(hvd.synchronize(handle), factor * x.mean(0))
+
+
+def test_a_mistake_in_an_operation_with_a_name_leaves_others_alone(here):
+    if here.size % 2:
+        pytest.skip("needs pairs")
+    x = torch.ones(2)
+    wrong = hvd.neighbor_allreduce_nonblocking(x, **EDGES, dst_weights=[] if here.rank else [1], name="wrong")
+    torch.testing.assert_close(hvd.neighbor_allreduce(x, name="right"), x)
+    with pytest.raises(ValueError, match="edge 0 -> 1 is listed by rank 0 but not by rank 1"):
+        hvd.synchronize(wrong)
+    with pytest.raises(ValueError, match="different operations.*name '1'"):
+        hvd.pair_gossip(x, here.rank ^ 1, name=str(here.rank % 2))

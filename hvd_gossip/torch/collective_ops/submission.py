@@ -3,39 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.collectives.coordinator import Coordinator
-from hvd_gossip.comm.collectives.operation import Operation, Plan
+from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet
 from hvd_gossip.comm.collectives.process_set_table import coordinator_of
-from hvd_gossip.torch.neighbor_ops.context import Handle
+from hvd_gossip.torch.neighbor_ops.context import Handle, Pending
 from hvd_gossip.torch.neighbor_ops.operands import contiguous_values, overwrite
 
 __all__ = ["capture", "check_list", "deliver", "deliver_all", "of_one", "run", "start"]
-
-
-class Pending(NamedTuple):
-    """An operation that somebody may wait for.
-
-    Attributes:
-        coordinator: where it has been submitted.
-        operation: itself.
-    """
-
-    coordinator: Coordinator
-    operation: Operation
-
-    def done(self) -> bool:
-        """Return whether `result` does not wait."""
-        return self.coordinator.poll(self.operation)
-
-    def result(self) -> Any:
-        """Wait for the result, or raise the error."""
-        return self.coordinator.wait(self.operation)
 
 
 def run(process_set: ProcessSet, kind: str, name: str | None, prepare: Callable[[], Plan]) -> Any:

@@ -6,11 +6,15 @@ import weakref
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from hvd_gossip.comm.collectives.coordinator import Coordinator
+from hvd_gossip.comm.collectives.global_set import free_global_set, prepare_global_set
+from hvd_gossip.comm.collectives.operation import Operation, Plan
 from hvd_gossip.comm.runtime import collective_checks, progress_thread, world
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.progress_thread import ProgressThread
@@ -25,8 +29,10 @@ from hvd_gossip.comm.transport.point_to_point import PointToPointAverage
 from hvd_gossip.graphs import Topology, from_networkx, schedule
 
 __all__ = [
+    "Channel",
     "Handle",
     "NeighborContext",
+    "Pending",
     "PreparedOperation",
     "fingerprint_of",
     "in_neighbor_ranks",
@@ -51,16 +57,58 @@ class Handle:
         self.future = future
 
 
+class Pending(NamedTuple):
+    """An operation that somebody may wait for.
+
+    Attributes:
+        coordinator: where it has been submitted.
+        operation: itself.
+    """
+
+    coordinator: Coordinator
+    operation: Operation
+
+    def done(self) -> bool:
+        """Return whether `result` does not wait."""
+        return self.coordinator.poll(self.operation)
+
+    def result(self) -> Any:
+        """Wait for the result, or raise the error."""
+        return self.coordinator.wait(self.operation)
+
+
+class Channel:
+    """Communicators on which operations take place one after the other, in the same order on all ranks.
+
+    Args:
+        ranks: the world.
+        size: the bytes of a chunk.
+    """
+
+    def __init__(self, ranks: World, size: int) -> None:
+        self.graphs = DistGraphs(ranks)
+        self.average, self.dynamic = NeighborAverage(size), PointToPointAverage(ranks.duplicate(), size)
+        # Operations also run in the background, while the main thread uses the world's own communicator.
+        self.checks = CollectiveChecks(ranks.duplicate(), ranks.name and ranks.unique_name("neighbor operations"))
+        self._calls = 0
+
+    def waiting_for(self, ranks: list[int], where: str) -> StallContext:
+        """Return the stall context of an operation of all ranks."""
+        self._calls += 1
+        waiting = Waiting(ranks, where)
+        return self.checks.stall_reporter.context("operation", lambda: self._calls, lambda: waiting)
+
+
 class PreparedOperation(NamedTuple):
     """An operation whose arguments are right as far as one rank can tell.
 
     Attributes:
         signature: what other ranks have to ask for too.
-        action: does it.
+        action: does it on a channel.
     """
 
     signature: OperationSignature
-    action: Callable[[], Tensor]
+    action: Callable[[Channel], Tensor]
 
 
 class NeighborContext:
@@ -78,33 +126,41 @@ class NeighborContext:
         self.world = ranks
         self.topology: Topology = static_topology("exponential", ranks.size)
         self.pending: weakref.WeakSet[Handle] = weakref.WeakSet()
-        self.graphs = DistGraphs(ranks)
         size = chunk_bytes(ranks)
-        self.average = NeighborAverage(size)
+        # Operations with names take place when all ranks have asked for them, whatever those without wait for.
+        self._in_order, self._by_name = Channel(ranks, size), Channel(ranks, size)
+        self._named: weakref.WeakValueDictionary[tuple[str, str], Operation] = weakref.WeakValueDictionary()
+        self._coordinator = prepare_global_set()
         self.pair_comm = ranks.duplicate()
-        self.dynamic, self.pair = (
-            PointToPointAverage(ranks.duplicate(), size),
-            PointToPointAverage(self.pair_comm, size),
-        )
-        # Operations also run in the background, while the main thread uses the world's own communicator.
-        self._checks = CollectiveChecks(ranks.duplicate(), ranks.name and ranks.unique_name("neighbor operations"))
+        self.pair = PointToPointAverage(self.pair_comm, size)
         self._thread, self._has_thread = ProgressThread(), progress_thread.is_allowed()
-        self._calls, self._pairs = 0, Counter[str]()
+        self._pairs = Counter[str]()
+        # Both threads end before the communicators that they use.
         ranks.register_cleanup(self._thread.free)
+        ranks.register_cleanup(free_global_set)
 
     def run_collectively(
-        self, prepare: Callable[[], PreparedOperation], nonblocking: bool, compares: bool = True
+        self,
+        kind: str,
+        name: str | None,
+        prepare: Callable[[], PreparedOperation],
+        nonblocking: bool,
+        compares: bool = True,
     ) -> Any:
         """Run an operation of all ranks, once they ask for the same; an error on one rank is raised on all.
 
         Args:
+            kind: the operation in one word.
+            name: the same on all ranks; operations without a name are matched by their order.
             prepare: check the arguments.
             nonblocking: whether a handle is returned, whose `synchronize` gives the result or the error.
             compares: whether ranks compare what they ask for.
         """
+        if name is not None:
+            return self._run_by_name(kind, name, prepare, nonblocking, compares)
         if not compares:
             # Ranks without neighbors may leave out such a call, and their numbers of calls say nothing from then on.
-            self._checks.stall_reporter.name = None
+            self._in_order.checks.stall_reporter.name = None
         prepared, error, cause = collective_checks.run(prepare)
         if cause is not None and not compares:
             raise cause
@@ -112,12 +168,47 @@ class NeighborContext:
         def run() -> Tensor:
             if compares:
                 try:
-                    operation_signature.compare(self._checks, prepared and prepared.signature, error)
+                    operation_signature.compare(self._in_order.checks, prepared and prepared.signature, error)
                 except ValueError as raised:
                     raise raised from cause
-            return prepared.action()
+            return prepared.action(self._in_order)
 
         return self.run(run, nonblocking)
+
+    def _run_by_name(
+        self, kind: str, name: str, prepare: Callable[[], PreparedOperation], nonblocking: bool, compares: bool
+    ) -> Any:
+        if (earlier := self._named.get((kind, name))) is not None:
+            # Operations of one name are matched by their order. An error belongs to the handle of the earlier one.
+            with suppress(ValueError):
+                self._coordinator.wait(earlier)
+        operation = self._coordinator.submit(kind, name, lambda: self._plan(prepare(), compares))
+        if not nonblocking:
+            return self._coordinator.wait(operation)
+        self._named[kind, name] = operation
+        self._coordinator.start(operation)
+        return self._handle_of(Pending(self._coordinator, operation))
+
+    def _plan(self, prepared: PreparedOperation, compares: bool) -> Plan:
+        """Return an operation as the coordinator takes it, which compares texts but no edges."""
+        signature = prepared.signature
+
+        def act(comm: Any) -> Tensor | ValueError:
+            if compares and signature.row is not None:
+                try:
+                    operation_signature.compare(self._by_name.checks, signature, None)
+                except ValueError as error:
+                    # Raised here, it would end all other operations under way too.
+                    return error
+            return prepared.action(self._by_name)
+
+        def finish(outcome: Tensor | ValueError) -> Tensor:
+            if isinstance(outcome, ValueError):
+                raise outcome
+            return outcome
+
+        graph = f" with fingerprint {signature.digest[:6].hex()}" if signature.digest else ""
+        return Plan(signature.text + graph, act, finish)
 
     def run(self, function: Callable[[], Tensor], nonblocking: bool) -> Any:
         """Return the result, or a handle; operations run in the order of their calls on all ranks."""
@@ -130,21 +221,20 @@ class NeighborContext:
             return function()
         if not nonblocking:
             return progress_thread.result_of(future)
+        return self._handle_of(future)
+
+    def _handle_of(self, future: Any) -> Handle:
         handle = Handle(future)
         self.pending.add(handle)
         return handle
-
-    def waiting_for(self, ranks: list[int], where: str) -> StallContext:
-        """Return the stall context of an operation of all ranks."""
-        self._calls += 1
-        waiting = Waiting(ranks, where)
-        return self._checks.stall_reporter.context("operation", lambda: self._calls, lambda: waiting)
 
     def waiting_for_peer(self, rank: int, where: str) -> StallContext:
         """Return the stall context of an operation with one other rank."""
         pair = f"pair {sorted((rank, self.world.rank))}"
         self._pairs[pair] += 1
-        return self._checks.stall_reporter.context(pair, lambda: self._pairs[pair], lambda: Waiting([rank], where))
+        return self._in_order.checks.stall_reporter.context(
+            pair, lambda: self._pairs[pair], lambda: Waiting([rank], where)
+        )
 
 
 _operations: NeighborContext | None = None

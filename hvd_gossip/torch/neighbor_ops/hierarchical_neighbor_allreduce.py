@@ -19,6 +19,7 @@ from hvd_gossip.torch.neighbor_ops.operands import (
     apply_to_vector,
     check_averageable,
     describe,
+    describe_name,
     parse_weight,
     parse_weights,
 )
@@ -49,7 +50,7 @@ def hierarchical_neighbor_allreduce(
         neighbor_machine_weights: w_ab by machine; with w_a they sum to 1. Machines are numbered from 0.
         send_neighbor_machines: accepted as BlueFog does; it follows from the weights of the others.
         enable_topo_check: accepted as BlueFog does; ranks always compare what they ask for.
-        name: accepted as BlueFog does.
+        name: the same on all ranks.
         graph: of machines, where no weights are given: a name, a `Topology`, a graph of networkx.
 
     Raises:
@@ -83,7 +84,8 @@ def hierarchical_neighbor_allreduce(
     check_operation(
         ranks,
         lambda: OperationSignature(
-            f"hierarchical_neighbor_allreduce of {describe(tensor)} on graph {topology.name!r} of machines",
+            f"hierarchical_neighbor_allreduce of {describe(tensor)} on graph {topology.name!r} of machines"
+            f"{describe_name(name)}",
             fingerprint_of(topology),
         ),
     )

@@ -14,6 +14,7 @@ from hvd_gossip.comm.transport import neighbor_allgather as transport
 from hvd_gossip.comm.transport.operation_signature import OperationSignature
 from hvd_gossip.graphs import Row
 from hvd_gossip.torch.neighbor_ops.context import (
+    Channel,
     Handle,
     PreparedOperation,
     fingerprint_of,
@@ -43,7 +44,7 @@ def neighbor_allgather(
             dst_ranks, or neither.
         dst_ranks: the ranks that it sends to.
         enable_topo_check: accepted as BlueFog does; ranks always compare what they ask for.
-        name: accepted as BlueFog does.
+        name: the same on all ranks; operations without a name are matched by their order.
 
     Raises:
         ValueError: on every rank, when an edge is named by one of its ends only, one has no dense tensor,
@@ -55,7 +56,7 @@ def neighbor_allgather(
         >>> len(hvd.neighbor_allgather(torch.ones(2), graph="complete")) == 2 * (hvd.size() - 1)
         True
     """
-    return _allgather(tensor, graph, src_ranks, dst_ranks, False)
+    return _allgather(tensor, graph, src_ranks, dst_ranks, name, False)
 
 
 def neighbor_allgather_nonblocking(
@@ -68,11 +69,16 @@ def neighbor_allgather_nonblocking(
     name: str | None = None,
 ) -> Handle:
     """Start `neighbor_allgather` in the background, and return a handle for `poll` and `synchronize`."""
-    return _allgather(tensor, graph, src_ranks, dst_ranks, True)
+    return _allgather(tensor, graph, src_ranks, dst_ranks, name, True)
 
 
 def _allgather(
-    tensor: Tensor, graph: Any, src_ranks: Iterable[int] | None, dst_ranks: Iterable[int] | None, nonblocking: bool
+    tensor: Tensor,
+    graph: Any,
+    src_ranks: Iterable[int] | None,
+    dst_ranks: Iterable[int] | None,
+    name: str | None,
+    nonblocking: bool,
 ) -> Any:
     context = operations()
 
@@ -84,25 +90,25 @@ def _allgather(
         if src_ranks is not None or dst_ranks is not None:
             row = build_row(context.world, src_ranks, dst_ranks)
 
-            def gather_once() -> Tensor:
-                waiting_for = context.waiting_for(row.sources.tolist(), "in neighbor_allgather")
-                with context.graphs.of_row(row) as communicator:
+            def gather_once(channel: Channel) -> Tensor:
+                waiting_for = channel.waiting_for(row.sources.tolist(), "in neighbor_allgather")
+                with channel.graphs.of_row(row) as communicator:
                     return transport.neighbor_allgather(communicator, sent, waiting_for)
 
             signature = OperationSignature(f"{text}, on edges of its own", row=row)
-            return PreparedOperation(signature, lambda: gather_once().to(tensor.device))
+            return PreparedOperation(signature, lambda channel: gather_once(channel).to(tensor.device))
         topology = context.topology if graph is None else static_topology(graph, context.world.size)
 
-        def gather() -> Tensor:
+        def gather(channel: Channel) -> Tensor:
             sources = topology.row(rank).sources.tolist()
-            waiting_for = context.waiting_for(sources, f"in neighbor_allgather on graph {topology.name!r}")
-            communicator = context.graphs[topology]
+            waiting_for = channel.waiting_for(sources, f"in neighbor_allgather on graph {topology.name!r}")
+            communicator = channel.graphs[topology]
             return transport.neighbor_allgather(communicator, sent, waiting_for).to(tensor.device)
 
         signature = OperationSignature(f"{text}, on graph {topology.name!r}", fingerprint_of(topology))
         return PreparedOperation(signature, gather)
 
-    return context.run_collectively(prepare, nonblocking)
+    return context.run_collectively("neighbor_allgather", name, prepare, nonblocking)
 
 
 def build_row(world: World, src_ranks: Any, dst_ranks: Any) -> Row:

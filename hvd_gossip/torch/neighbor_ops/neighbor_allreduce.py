@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -12,6 +13,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.operation_signature import OperationSignature
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.torch.neighbor_ops.context import (
+    Channel,
     Handle,
     PreparedOperation,
     fingerprint_of,
@@ -60,7 +62,7 @@ def neighbor_allreduce(
         dst_weights: s_ij by destination, or a list of destinations, whose s is 1. With it sources and destinations
             are those named here, whatever the graph.
         enable_topo_check: whether ranks compare first what they ask for: one small allreduce.
-        name: accepted as BlueFog does; operations are matched by their order.
+        name: the same on all ranks; operations without a name are matched by their order.
 
     Raises:
         ValueError: on every rank, when arguments contradict each other or the graph, an edge is named by one of its
@@ -72,7 +74,7 @@ def neighbor_allreduce(
         >>> hvd.neighbor_allreduce(torch.ones(2), graph="ring").tolist()
         [1.0, 1.0]
     """
-    return _allreduce(tensor, False, False, graph, self_weight, src_weights, dst_weights, enable_topo_check)
+    return _allreduce(tensor, False, False, graph, self_weight, src_weights, dst_weights, enable_topo_check, name)
 
 
 def neighbor_allreduce_(
@@ -86,7 +88,7 @@ def neighbor_allreduce_(
     name: str | None = None,
 ) -> Tensor:
     """Replace a tensor by `neighbor_allreduce` of it, and return it."""
-    return _allreduce(tensor, True, False, graph, self_weight, src_weights, dst_weights, enable_topo_check)
+    return _allreduce(tensor, True, False, graph, self_weight, src_weights, dst_weights, enable_topo_check, name)
 
 
 def neighbor_allreduce_nonblocking(
@@ -100,7 +102,7 @@ def neighbor_allreduce_nonblocking(
     name: str | None = None,
 ) -> Handle:
     """Start `neighbor_allreduce` in the background, and return a handle for `poll` and `synchronize`."""
-    return _allreduce(tensor, False, True, graph, self_weight, src_weights, dst_weights, enable_topo_check)
+    return _allreduce(tensor, False, True, graph, self_weight, src_weights, dst_weights, enable_topo_check, name)
 
 
 def neighbor_allreduce_nonblocking_(
@@ -114,7 +116,7 @@ def neighbor_allreduce_nonblocking_(
     name: str | None = None,
 ) -> Handle:
     """Start `neighbor_allreduce_` in the background; the tensor must not be used until `synchronize` returns it."""
-    return _allreduce(tensor, True, True, graph, self_weight, src_weights, dst_weights, enable_topo_check)
+    return _allreduce(tensor, True, True, graph, self_weight, src_weights, dst_weights, enable_topo_check, name)
 
 
 def _allreduce(
@@ -126,6 +128,7 @@ def _allreduce(
     src_weights: Weights | None,
     dst_weights: Scales | None,
     enable_topo_check: bool,
+    name: str | None,
 ) -> Any:
     context, is_dynamic = operations(), dst_weights is not None
     world = context.world
@@ -136,23 +139,25 @@ def _allreduce(
         topology = context.topology if graph is None else static_topology(graph, world.size)
         row = build_row(world, topology, self_weight, src_weights, is_dynamic, scales)
 
-        def average(vector: Tensor) -> None:
+        def average(channel: Channel, vector: Tensor) -> None:
             sources = row.sources.tolist()
             if is_dynamic:
-                waiting_for = context.waiting_for(sources, "in neighbor_allreduce")
-                context.dynamic.average(row, vector, scales, waiting_for)
+                waiting_for = channel.waiting_for(sources, "in neighbor_allreduce")
+                channel.dynamic.average(row, vector, scales, waiting_for)
             else:
-                waiting_for = context.waiting_for(sources, f"in neighbor_allreduce on graph {topology.name!r}")
-                context.average.average(context.graphs[topology], row, vector, waiting_for=waiting_for)
+                waiting_for = channel.waiting_for(sources, f"in neighbor_allreduce on graph {topology.name!r}")
+                channel.average.average(channel.graphs[topology], row, vector, waiting_for=waiting_for)
 
         where = "edges of its own" if is_dynamic else f"graph {topology.name!r}"
         text = f"neighbor_allreduce of {describe(tensor)} on {where}"
         signature = (
             OperationSignature(text, row=row) if is_dynamic else OperationSignature(text, fingerprint_of(topology))
         )
-        return PreparedOperation(signature, lambda: apply_to_vector(tensor, in_place, average))
+        # The values at the time of the call are averaged.
+        result = tensor if in_place else tensor.detach().clone()
+        return PreparedOperation(signature, lambda channel: apply_to_vector(result, True, partial(average, channel)))
 
-    return context.run_collectively(prepare, nonblocking, enable_topo_check)
+    return context.run_collectively("neighbor_allreduce", name, prepare, nonblocking, enable_topo_check)
 
 
 def build_row(

@@ -20,6 +20,7 @@ __all__ = [
     "check_writable",
     "contiguous_values",
     "describe",
+    "describe_name",
     "describe_rows",
     "overwrite",
     "parse_rank",
@@ -81,6 +82,11 @@ def check_rows(tensor: Any) -> None:
 def describe(tensor: Tensor) -> str:
     """Return dtype and shape of a tensor in words, which are the same on all ranks."""
     return f"{str(tensor.dtype).removeprefix('torch.')} of shape {tuple(tensor.shape)}"
+
+
+def describe_name(name: str | None) -> str:
+    """Return the name of an operation as it follows its description; nothing if it has none."""
+    return "" if name is None else f", name {name!r}"
 
 
 def describe_rows(tensor: Tensor) -> str:

@@ -15,6 +15,7 @@ from hvd_gossip.torch.neighbor_ops.operands import (
     apply_to_vector,
     check_averageable,
     describe,
+    describe_name,
     parse_rank,
     parse_weight,
 )
@@ -38,12 +39,12 @@ def pair_gossip(
         target_rank: the other rank.
         self_weight: w.
         pair_weight: v.
-        name: accepted as BlueFog does.
+        name: the same on both ranks.
 
     Raises:
         ValueError: not another rank; on both ranks, no tensor of numbers, or another dtype or shape there.
     """
-    return _gossip(tensor, target_rank, self_weight, pair_weight, False, False)
+    return _gossip(tensor, target_rank, self_weight, pair_weight, False, False, name)
 
 
 def pair_gossip_(tensor: Tensor, target_rank: int, self_weight: float = 0.5, pair_weight: float = 0.5) -> Tensor:
@@ -59,7 +60,13 @@ def pair_gossip_nonblocking(
 
 
 def _gossip(
-    tensor: Tensor, target_rank: int, self_weight: float, pair_weight: float, in_place: bool, nonblocking: bool
+    tensor: Tensor,
+    target_rank: int,
+    self_weight: float,
+    pair_weight: float,
+    in_place: bool,
+    nonblocking: bool,
+    name: str | None = None,
 ) -> Any:
     context = operations()
     world, peer = context.world, parse_rank("target_rank", target_rank)
@@ -72,14 +79,16 @@ def _gossip(
         return Row(own, np.array([peer]), np.array([other]), np.array([peer]))
 
     row, error, _ = collective_checks.run(build_row)
-    text = f"pair_gossip of {describe(tensor)}" if error is None else ""
+    text = f"pair_gossip of {describe(tensor)}{describe_name(name)}" if error is None else ""
+    # The values at the time of the call are averaged.
+    result = tensor if in_place or error else tensor.detach().clone()
 
     def gossip() -> Tensor:
         waiting_for = context.waiting_for_peer(peer, "in pair_gossip")
         # Pairs meet on a communicator of their own, in the order of their calls.
         compare_pair(context.pair_comm, peer, text, error, waiting_for)
         return apply_to_vector(
-            tensor, in_place, lambda vector: context.pair.average(row, vector, waiting_for=waiting_for, tag=1)
+            result, True, lambda vector: context.pair.average(row, vector, waiting_for=waiting_for, tag=1)
         )
 
     return context.run(gossip, nonblocking)

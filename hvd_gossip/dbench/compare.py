@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 from rich.table import Table
 
-from hvd_gossip.dbench.report.naming import experiment_name
+from hvd_gossip.dbench.naming import experiment_name
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.utils.console import create_table
 

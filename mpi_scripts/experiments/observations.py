@@ -16,9 +16,9 @@ from pathlib import Path
 
 import numpy as np
 
-from hvd_gossip.dbench import statistics
+from hvd_gossip.dbench import naming, statistics
 from hvd_gossip.dbench.differences import differences
-from hvd_gossip.dbench.report import connections, groups, naming, significance, summary, tuning
+from hvd_gossip.dbench.report import connections, groups, significance, summary, tuning
 from hvd_gossip.dbench.report.groups import ReportData
 
 

@@ -131,7 +131,7 @@ def test_significant_differences_are_marked(tmp_path: Path) -> None:
 
 
 def test_nothing_to_report_and_several_tasks_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="no run can be read: .* is no run folder"):
+    with pytest.raises(ValueError, match="no run can be read: there is no folder"):
         groups.load([tmp_path / "nothing"])
     runs = [write_run(tmp_path / "a"), write_run(tmp_path / "b", task="python_topics", metric="perplexity")]
     with pytest.raises(ValueError, match="tasks digits, python_topics: a report is of one task"):

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import numpy as np
 
-from hvd_gossip.dbench import runs as run_folders
-from hvd_gossip.dbench.report import naming, tuning
+from hvd_gossip.dbench import naming, runs as run_folders
+from hvd_gossip.dbench.report import tuning
 from hvd_gossip.dbench.runs import Run
 
 __all__ = ["Group", "ReportData", "load"]

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from hvd_gossip import __version__
+from hvd_gossip.dbench.naming import VARYING_OPTIONS
 from hvd_gossip.dbench.report import (
     adaptive_graphs,
     connections,
@@ -25,7 +26,6 @@ from hvd_gossip.dbench.report import (
 )
 from hvd_gossip.dbench.report.csv_files import write_csv
 from hvd_gossip.dbench.report.groups import ReportData
-from hvd_gossip.dbench.report.naming import VARYING_OPTIONS
 from hvd_gossip.dbench.report.panel import Panel, Rows
 from hvd_gossip.train import config as configuration
 from hvd_gossip.utils.plot_text import keep_text

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from hvd_gossip.compat.runs import experiment_layout
-from hvd_gossip.dbench.report.naming import experiment_name
+from hvd_gossip.dbench.naming import experiment_name
 from hvd_gossip.dbench.runs import Run, score
 from hvd_gossip.train import config as configuration
 

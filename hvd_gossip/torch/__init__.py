@@ -12,7 +12,7 @@ from hvd_gossip.comm.collectives.operation import HorovodInternalError
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set
 from hvd_gossip.comm.collectives.process_set_table import add_process_set, remove_process_set
 from hvd_gossip.compat.aliases import keep_old_names
-from hvd_gossip.torch import elastic
+from hvd_gossip.torch import elastic, mpi_ops
 from hvd_gossip.torch.averaging import averaged, consensus_distance
 from hvd_gossip.torch.basics import (
     ccl_built,
@@ -53,6 +53,9 @@ from hvd_gossip.torch.bluefog import (
     allreduce_nonblocking_,
     broadcast_nonblocking,
     broadcast_nonblocking_,
+    machine_rank,
+    machine_size,
+    wait,
 )
 from hvd_gossip.torch.collective_ops.allgather import allgather, allgather_async
 from hvd_gossip.torch.collective_ops.allreduce import allreduce, allreduce_, allreduce_async, allreduce_async_
@@ -76,14 +79,7 @@ from hvd_gossip.torch.collective_ops.sparse_allreduce import sparse_allreduce_as
 from hvd_gossip.torch.compression import Compression
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
 from hvd_gossip.torch.merging import merge
-from hvd_gossip.torch.neighbor_ops.context import (
-    in_neighbor_ranks,
-    load_topology,
-    out_neighbor_ranks,
-    poll,
-    set_topology,
-    synchronize,
-)
+from hvd_gossip.torch.neighbor_ops.context import poll, synchronize
 from hvd_gossip.torch.neighbor_ops.hierarchical_neighbor_allreduce import hierarchical_neighbor_allreduce
 from hvd_gossip.torch.neighbor_ops.neighbor_allgather import neighbor_allgather, neighbor_allgather_nonblocking
 from hvd_gossip.torch.neighbor_ops.neighbor_allreduce import (
@@ -93,9 +89,24 @@ from hvd_gossip.torch.neighbor_ops.neighbor_allreduce import (
     neighbor_allreduce_nonblocking_,
 )
 from hvd_gossip.torch.neighbor_ops.pair_gossip import pair_gossip, pair_gossip_, pair_gossip_nonblocking
+from hvd_gossip.torch.neighbor_ops.topology import (
+    GetRecvWeights,
+    GetSendWeights,
+    InferDestinationFromSourceRanks,
+    InferSourceFromDestinationRanks,
+    in_neighbor_machine_ranks,
+    in_neighbor_ranks,
+    load_machine_topology,
+    load_topology,
+    out_neighbor_machine_ranks,
+    out_neighbor_ranks,
+    set_machine_topology,
+    set_topology,
+)
 from hvd_gossip.torch.optimizer import DistributedOptimizer
 from hvd_gossip.torch.optimizer_state import broadcast_optimizer_state
 from hvd_gossip.torch.probing import Probe, probe
+from hvd_gossip.torch.replacements import refuse_name
 from hvd_gossip.torch.sync_batch_norm import SyncBatchNorm
 
 __all__ = [
@@ -111,8 +122,12 @@ __all__ = [
     "DistributedNeighborAllreduceOptimizer",
     "DistributedOptimizer",
     "DistributedWinPutOptimizer",
+    "GetRecvWeights",
+    "GetSendWeights",
     "GossipOptimizer",
     "HorovodInternalError",
+    "InferDestinationFromSourceRanks",
+    "InferSourceFromDestinationRanks",
     "Max",
     "Min",
     "Probe",
@@ -165,17 +180,22 @@ __all__ = [
     "grouped_reducescatter_async",
     "hierarchical_neighbor_allreduce",
     "horovod_built",
+    "in_neighbor_machine_ranks",
     "in_neighbor_ranks",
     "init",
     "is_homogeneous",
     "is_initialized",
     "join",
+    "load_machine_topology",
     "load_topology",
     "local_rank",
     "local_size",
+    "machine_rank",
+    "machine_size",
     "merge",
     "mpi_built",
     "mpi_enabled",
+    "mpi_ops",
     "mpi_threads_supported",
     "nccl_built",
     "neighbor_allgather",
@@ -184,6 +204,7 @@ __all__ = [
     "neighbor_allreduce_",
     "neighbor_allreduce_nonblocking",
     "neighbor_allreduce_nonblocking_",
+    "out_neighbor_machine_ranks",
     "out_neighbor_ranks",
     "pair_gossip",
     "pair_gossip_",
@@ -195,6 +216,7 @@ __all__ = [
     "reducescatter_async",
     "remove_process_set",
     "rocm_built",
+    "set_machine_topology",
     "set_topology",
     "shutdown",
     "size",
@@ -202,6 +224,9 @@ __all__ = [
     "start_timeline",
     "stop_timeline",
     "synchronize",
+    "wait",
 ]
 
+# Type checkers would take every name for granted if they saw this.
+globals()["__getattr__"] = refuse_name
 keep_old_names(__name__)

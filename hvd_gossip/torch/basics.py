@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from hvd_gossip.comm.collectives import timeline
 from hvd_gossip.comm.collectives.global_set import prepare_global_set
-from hvd_gossip.comm.collectives.process_set_table import add_process_set
+from hvd_gossip.comm.collectives.process_set_table import add_process_sets
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.progress_thread import is_allowed
 from hvd_gossip.comm.transport import horovod
+from hvd_gossip.torch.neighbor_ops.context import operations
+from hvd_gossip.torch.neighbor_ops.topology import set_topology
 from hvd_gossip.torch.overlap import finish_exchanges
+from hvd_gossip.torch.replacements import warn_of_variables
 
 __all__ = [
     "ccl_built",
@@ -40,13 +43,22 @@ __all__ = [
 ]
 
 
-def init(comm: Any = None, process_sets: Any = None, on_failure: str = "abort") -> None:
+def init(
+    comm: Any = None,
+    process_sets: Any = None,
+    on_failure: str = "abort",
+    *,
+    topology_fn: Callable[[int], Any] | None = None,
+    is_weighted: bool | None = None,
+) -> None:
     """Initialize on all ranks of a communicator; from now on an uncaught error on one rank ends the whole job.
 
     Args:
         comm: an mpi4py communicator, which is duplicated, or a list of ranks of the job; all processes when left out.
         process_sets: sets of ranks that are made usable, a list of `ProcessSet`; "dynamic" is accepted as Horovod does.
         on_failure: "continue" lets the other ranks train on when one dies; then `rank()` and `size()` change.
+        topology_fn: as in BlueFog, returns the graph for `set_topology`, given the number of ranks.
+        is_weighted: as for `set_topology`.
 
     Raises:
         RuntimeError: the launcher started several processes, but MPI sees one.
@@ -55,14 +67,23 @@ def init(comm: Any = None, process_sets: Any = None, on_failure: str = "abort") 
     """
     if on_failure == "replace":
         raise ValueError("got on_failure = 'replace', which only hvd-gossip train can do: use 'continue'")
+    if callable(comm):
+        raise ValueError("got a function as comm: expected a communicator; for a graph write init(topology_fn=...)")
     is_list = isinstance(comm, Iterable) and not hasattr(comm, "Dup")
     if is_list and (ranks := list(comm)):
         world.start_on(ranks, on_failure)
     else:
         world.start(None if is_list else comm, on_failure)
     prepare_global_set()
-    for process_set in [] if process_sets is None or process_sets == "dynamic" else process_sets:
-        add_process_set(process_set)
+    if world.current().recovery is None:
+        # All ranks are here now; later one may ask for its neighbors, or two may gossip, without the others.
+        operations()
+    if process_sets is not None and process_sets != "dynamic":
+        add_process_sets(process_sets)
+    if topology_fn is not None:
+        set_topology(topology_fn(size()), is_weighted)
+    if rank() == 0:
+        warn_of_variables()
 
 
 def shutdown() -> None:

@@ -8,11 +8,12 @@ from typing import Any
 import torch
 from torch import nn
 
+from hvd_gossip.torch.basics import cross_rank, cross_size
 from hvd_gossip.torch.collective_ops.allgather import allgather_async
 from hvd_gossip.torch.collective_ops.allreduce import allreduce_async, allreduce_async_
 from hvd_gossip.torch.collective_ops.broadcast import broadcast_async, broadcast_async_
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
-from hvd_gossip.torch.neighbor_ops.context import load_topology
+from hvd_gossip.torch.neighbor_ops.context import operations, synchronize
 from hvd_gossip.torch.optimizer import DistributedOptimizer
 
 __all__ = [
@@ -29,8 +30,12 @@ __all__ = [
     "allreduce_nonblocking_",
     "broadcast_nonblocking",
     "broadcast_nonblocking_",
+    "machine_rank",
+    "machine_size",
+    "wait",
 ]
 
+machine_rank, machine_size, wait = cross_rank, cross_size, synchronize
 allgather_nonblocking = allgather_async
 allreduce_nonblocking, allreduce_nonblocking_ = allreduce_async, allreduce_async_
 broadcast_nonblocking, broadcast_nonblocking_ = broadcast_async, broadcast_async_
@@ -133,7 +138,7 @@ def DistributedWinPutOptimizer(
         raise ValueError(
             "got num_steps_per_communication: ranks average whenever they can; use algorithm='adpsgd:rate='"
         )
-    return DistributedOptimizer(optimizer, model.named_parameters(), graph=load_topology(), algorithm="adpsgd")
+    return DistributedOptimizer(optimizer, model.named_parameters(), graph=operations().topology, algorithm="adpsgd")
 
 
 def distribute(
@@ -146,7 +151,7 @@ def distribute(
     if period != 1:
         algorithm = f"periodic_gossip:period={period},base=({algorithm})"
     options: dict[CommunicationType, dict[str, Any]] = {
-        CommunicationType.neighbor_allreduce: {"graph": load_topology()},
+        CommunicationType.neighbor_allreduce: {"graph": operations().topology},
         CommunicationType.hierarchical_neighbor_allreduce: {"group_size": "node"},
         CommunicationType.allreduce: {"graph": "complete"},
     }

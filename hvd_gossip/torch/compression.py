@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from inspect import getattr_static
 from typing import Any, ClassVar
 
 import torch
@@ -75,6 +76,11 @@ def sent_as(compression: Any) -> torch.dtype | None:
     if compression is None or isinstance(compression, torch.dtype):
         return compression
     if isinstance(compression, type) and issubclass(compression, Compressor):
+        if any(getattr_static(compression, name) is not vars(Compressor)[name] for name in ("compress", "decompress")):
+            raise ValueError(
+                f"got compression = {compression.__name__}, whose methods the optimizer would not call: write "
+                "compression=Compression.fp16, or algorithm='choco' with a compressor of hvd_gossip.compression"
+            )
         return compression.dtype
     raise ValueError(f"got compression = {compression!r}: expected Compression.none, fp16 or bf16")
 

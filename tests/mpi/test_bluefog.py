@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import warnings
+
+import networkx as nx
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -58,6 +62,9 @@ def test_machines_average_their_means(here, monkeypatch, machines):
     weighted = hvd.hierarchical_neighbor_allreduce(x, own, weights, list(weights))
     expected = own * means[machine] + sum(weight * means[other] for other, weight in weights.items())
     torch.testing.assert_close(weighted, torch.tensor([expected, 1.0]))
+    halves = {other: weight / 2 for other, weight in weights.items()}
+    edges = {"src_machine_weights": halves, "dst_machine_weights": dict.fromkeys(weights, 2.0)}
+    torch.testing.assert_close(hvd.hierarchical_neighbor_allreduce(x, self_weight=own, **edges), weighted)
     with pytest.raises(ValueError, match="give both, or none"):
         hvd.hierarchical_neighbor_allreduce(x, 1.0)
 
@@ -99,3 +106,59 @@ def test_local_steps_and_ranks_without_a_common_clock(here):
     assert train(here, hvd.DistributedWinPutOptimizer).isfinite().all()
     with pytest.raises(ValueError, match="use the optimizer as it is"):
         train(here, lambda o, m: hvd.DistributedAdaptThenCombineOptimizer(o, m, hvd.CommunicationType.empty))
+
+
+def lazy_cycle(n: int) -> np.ndarray:
+    """W in which each rank keeps 3/4 and takes 1/4 from the one before it."""
+    return 0.75 * np.eye(n) + 0.25 * np.roll(np.eye(n), 1, axis=0)
+
+
+def test_graphs_of_networkx_keep_their_loops_and_weights(here):
+    W, x = lazy_cycle(here.size), torch.eye(here.size, dtype=torch.float64)[here.rank]
+    graph = nx.DiGraph(W.T)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        assert hvd.set_topology(topology=graph, is_weighted=False)
+        np.testing.assert_allclose(hvd.neighbor_allreduce(x), (W[here.rank] > 0) / min(2, here.size))
+        for is_weighted in (True, None, None):
+            hvd.set_topology(graph, is_weighted)
+            np.testing.assert_allclose(hvd.neighbor_allreduce(x), W[here.rank])
+    assert sum("is_weighted" in str(warning.message) for warning in caught) == (here.rank == 0 and here.size > 1)
+    for loaded in (hvd.load_topology(), hvd.load_topology().to_networkx()):
+        np.testing.assert_allclose(nx.to_numpy_array(loaded), W.T)
+        assert set(loaded.predecessors(0)) == {0, here.size - 1}
+        if here.size > 1:
+            assert hvd.GetRecvWeights(loaded, 1) == (0.75, {0: 0.25})
+            assert hvd.GetSendWeights(loaded, 0) == (0.75, {1: 0.25})
+
+
+def test_one_end_of_edges_follows_from_the_other(here):
+    above, below = list(range(here.rank + 1, here.size)), list(range(here.rank))
+    assert hvd.InferSourceFromDestinationRanks(above) == below
+    destinations, matrix = hvd.InferDestinationFromSourceRanks(below, construct_adjacency_matrix=True)
+    assert destinations == above
+    np.testing.assert_allclose(matrix, np.tri(here.size).T / np.arange(1, here.size + 1))
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for _ in range(2):
+            assert (
+                hvd.neighbor_allgather(torch.tensor(here.rank), src_ranks=below[::-1], dst_ranks=above).tolist()
+                == below
+            )
+    assert len(caught) == (here.rank > 1)
+
+
+def test_one_rank_may_ask_for_its_neighbors_alone(here):
+    hvd.init()
+    if here.rank == 0:
+        assert hvd.load_topology().name == "exponential"
+        assert hvd.in_neighbor_machine_ranks() == []
+    hvd.init(topology_fn=nx.complete_graph)
+    assert len(hvd.in_neighbor_ranks()) == here.size - 1
+
+
+def test_what_is_missing_names_its_replacement(here):
+    with pytest.raises(AttributeError, match="algorithm='adpsgd'"):
+        hvd.win_create(torch.ones(1), "x")
+    with pytest.raises(TypeError, match="write process_set="):
+        hvd.allreduce(torch.ones(1), is_hierarchical_local=True)

@@ -174,3 +174,25 @@ def test_ranks_and_nodes(here, theirs):
             assert getattr(hvd, name)() == getattr(theirs, name)()
     assert hvd.mpi_threads_supported() == theirs.mpi_threads_supported()
     assert (hvd.global_process_set.size(), hvd.global_process_set.rank()) == (here.size, here.rank)
+
+
+def test_a_refused_init_leaves_no_process_set_behind(here):
+    nobody = hvd.ProcessSet([])
+    with pytest.raises(ValueError, match="in a process set"):
+        hvd.init(process_sets=[hvd.ProcessSet([]), hvd.ProcessSet([here.size])])
+    for _ in range(2):
+        hvd.init(process_sets=[nobody])
+        assert nobody.size() == 0
+
+
+def test_settings_without_an_effect_name_their_replacement(here):
+    class Signs(hvd.Compression.none):
+        compress = staticmethod(lambda tensor: (tensor.sign(), None))
+
+    optimizer = torch.optim.SGD([torch.ones(1, requires_grad=True)])
+    with pytest.raises(ValueError, match="write op=hvd.Average"):
+        hvd.DistributedOptimizer(optimizer, op=hvd.mpi_ops.Adasum)
+    with pytest.raises(ValueError, match="would not call"):
+        hvd.DistributedOptimizer(optimizer, compression=Signs)
+    with pytest.raises(ValueError, match="write op=Sum"):
+        hvd.allreduce(torch.ones(1), hvd.Sum)

@@ -258,10 +258,10 @@ def test_a_handle_that_nobody_holds_keeps_nothing_from_changing(here):
     hvd.set_topology("complete")
     torch.testing.assert_close(hvd.neighbor_allreduce(x[here.rank]), x.mean(0))
     handle = hvd.neighbor_allreduce_nonblocking(x[here.rank])
-    for graph in (None, "nope"):
-        with pytest.raises(ValueError, match=r"got graph of type NoneType|unknown graph 'nope'"):
-            hvd.set_topology(graph)
     hvd.synchronize(handle)
+    for graph in (3, "nope"):
+        with pytest.raises(ValueError, match=r"got graph of type int|unknown graph 'nope'"):
+            hvd.set_topology(graph)
 
 
 def test_operations_with_names_may_begin_in_any_order(here):

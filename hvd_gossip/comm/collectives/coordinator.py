@@ -117,6 +117,8 @@ class Coordinator:
         if name is None:
             self._unnamed += 1
             return f"unnamed.{self._unnamed}"
+        if isinstance(name, bool):
+            raise ValueError(f"got name = {name}: expected a text; for is_hierarchical_local write process_set=...")
         earlier = self._pending.get(f"{kind}.{name}")
         if earlier and earlier.cause is None:
             raise ValueError(f"got name = {name!r}, which another {kind} under way has: synchronize its handle first")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, cast
 
 from hvd_gossip.comm.collectives.coordinator import Coordinator, InterruptibleChecks
@@ -17,7 +18,7 @@ from hvd_gossip.comm.runtime.world import World
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-__all__ = ["add_process_set", "coordinator_of", "remove_process_set"]
+__all__ = ["add_process_set", "add_process_sets", "coordinator_of", "remove_process_set"]
 
 _sets: dict[int, tuple[ProcessSet, Coordinator | None]] = {}
 _ids = 0
@@ -81,6 +82,20 @@ def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
     _sets[_ids] = added, Coordinator(InterruptibleChecks(comm, name), is_allowed()) if comm else None
     ranks.register_cleanup(lambda: free(added))
     return added
+
+
+def add_process_sets(process_sets: Iterable[ProcessSet | Iterable[int]]) -> None:
+    """Make all these sets usable, or none of them if one is refused; those that are usable stay so.
+
+    Raises:
+        ValueError: as for `add_process_set`, or this is no list.
+    """
+    if isinstance(process_sets, str) or not isinstance(process_sets, Iterable):
+        raise ValueError(f"got process_sets = {process_sets}: expected a list of ProcessSet, or 'dynamic'")
+    with ExitStack() as undo:
+        for process_set in [other for other in process_sets if getattr(other, "process_set_id", None) is None]:
+            undo.callback(free, add_process_set(process_set))
+        undo.pop_all()
 
 
 def duplicate(process_set: ProcessSet, ranks: World) -> Intracomm:

@@ -14,6 +14,7 @@ from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp
 from hvd_gossip.torch.collective_ops.submission import of_one, run, start
 from hvd_gossip.torch.compression import Compression, compress
 from hvd_gossip.torch.neighbor_ops.context import Handle
+from hvd_gossip.torch.replacements import refuses_keywords
 
 __all__ = ["allreduce", "allreduce_", "allreduce_async", "allreduce_async_"]
 
@@ -33,6 +34,7 @@ class _Allreduce(torch.autograd.Function):
         return _Allreduce.apply(gradients[0], ctx.options, None, ctx.process_set), None, None, None
 
 
+@refuses_keywords
 def allreduce(
     tensor: Tensor,
     average: bool | None = None,
@@ -70,6 +72,7 @@ def allreduce(
     return restore(_Allreduce.apply(sent, (op, average, prescale_factor, postscale_factor), name, process_set))
 
 
+@refuses_keywords
 def allreduce_(
     tensor: Tensor,
     average: bool | None = None,
@@ -84,6 +87,7 @@ def allreduce_(
     return run(process_set, KIND, name, lambda: _plan(tensor, options, in_place=True))
 
 
+@refuses_keywords
 def allreduce_async(
     tensor: Tensor,
     average: bool | None = None,
@@ -98,6 +102,7 @@ def allreduce_async(
     return start(process_set, KIND, name, lambda: _plan(tensor, options))
 
 
+@refuses_keywords
 def allreduce_async_(
     tensor: Tensor,
     average: bool | None = None,

@@ -36,8 +36,16 @@ def reduction(op: ReduceOp | None, average: bool | None = None) -> ReduceOp:
     """
     if op is not None and average is not None:
         raise ValueError("got both op and average: give op alone")
+    if isinstance(average, ReduceOp | str):
+        keyword = "name" if isinstance(average, str) else "op"
+        raise ValueError(f"got average = {average!r}: expected True or False; write {keyword}={average!r}")
     if op is None:
-        return Sum if average is False else Average
+        return Average if average is None or average else Sum
+    if op is Adasum:
+        raise ValueError(
+            "got op = Adasum: expected Average or Sum; write op=hvd.Average, and in training multiply the learning "
+            "rate by hvd.size()"
+        )
     if op not in (Average, Sum):
         raise ValueError(f"got op = {op!r}: expected Average or Sum")
     return op
@@ -51,8 +59,6 @@ def parse_reduction(
     Raises:
         ValueError: both `op` and `average` are given, the operation is none of Horovod's, or a factor is no number.
     """
-    if op is Adasum:
-        raise ValueError("got op = Adasum: expected Average or Sum; only horovod.torch.allreduce does it")
     name = op.name if average is None and op in (Min, Max, Product) else reduction(op, average).name
     return Reduction(
         name, parse_factor("prescale_factor", prescale_factor), parse_factor("postscale_factor", postscale_factor)

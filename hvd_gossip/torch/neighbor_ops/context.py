@@ -27,6 +27,8 @@ from hvd_gossip.comm.transport.neighbor import NeighborAverage
 from hvd_gossip.comm.transport.operation_signature import OperationSignature
 from hvd_gossip.comm.transport.point_to_point import PointToPointAverage
 from hvd_gossip.graphs import Topology, from_networkx, schedule
+from hvd_gossip.graphs.topologies.networkx_view import NetworkxView
+from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [
     "Channel",
@@ -35,12 +37,8 @@ __all__ = [
     "Pending",
     "PreparedOperation",
     "fingerprint_of",
-    "in_neighbor_ranks",
-    "load_topology",
     "operations",
-    "out_neighbor_ranks",
     "poll",
-    "set_topology",
     "static_topology",
     "synchronize",
 ]
@@ -119,12 +117,15 @@ class NeighborContext:
 
     Attributes:
         topology: the graph of operations that name none.
+        machine_topology: that of machines, once it has been set.
         pending: handles that somebody holds and has not synchronized.
     """
 
     def __init__(self, ranks: World) -> None:
         self.world = ranks
         self.topology: Topology = static_topology("exponential", ranks.size)
+        self.machine_topology: Topology | None = None
+        self._warnings: set[str] = set()
         self.pending: weakref.WeakSet[Handle] = weakref.WeakSet()
         size = chunk_bytes(ranks)
         # Operations with names take place when all ranks have asked for them, whatever those without wait for.
@@ -228,6 +229,12 @@ class NeighborContext:
         self.pending.add(handle)
         return handle
 
+    def warn_once(self, message: str) -> None:
+        """Warn, unless this has been said before."""
+        if message not in self._warnings:
+            self._warnings.add(message)
+            warn_user(message)
+
     def waiting_for_peer(self, rank: int, where: str) -> StallContext:
         """Return the stall context of an operation with one other rank."""
         pair = f"pair {sorted((rank, self.world.rank))}"
@@ -256,20 +263,23 @@ def static_topology(graph: Any, n: int) -> Topology:
     Raises:
         ValueError: a schedule that changes, or no graph.
     """
-    import networkx as nx
+    if isinstance(graph, NetworkxView):
+        graph = graph.topology
+    ranks = world.current()
+    if not isinstance(graph, str | Topology):
+        import networkx as nx
 
-    if not isinstance(graph, str | Topology | nx.Graph):
-        raise ValueError(
-            f"got graph of type {type(graph).__name__}: expected a name as 'ring', a Topology, or a graph of networkx; "
-            "of a mixing matrix W, MatrixTopology('name', W) makes one"
-        )
-    graph_schedule = world.current().warn_on_rank_0(
-        lambda: schedule(from_networkx(graph) if isinstance(graph, nx.Graph) else graph, n)
-    )
+        if not isinstance(graph, nx.Graph):
+            raise ValueError(
+                f"got graph of type {type(graph).__name__}: expected a name as 'ring', a Topology, or a graph of "
+                "networkx; of a mixing matrix W, MatrixTopology('name', W) makes one"
+            )
+        graph = ranks.warn_on_rank_0(lambda: from_networkx(graph))
+    graph_schedule = ranks.warn_on_rank_0(lambda: schedule(graph, n))
     if graph_schedule.period != 1:
         raise ValueError(
             f"graph {graph_schedule.name!r} changes with the round: give the graph of one round, "
-            f"hvd_gossip.graphs.schedules({graph_schedule.name!r}, {n})(round, epoch)"
+            f"hvd_gossip.graphs.schedule({graph_schedule.name!r}, {n})(round, epoch)"
         )
     return graph_schedule(0, 0)
 
@@ -278,46 +288,6 @@ def static_topology(graph: Any, n: int) -> Topology:
 def fingerprint_of(topology: Topology) -> bytes:
     """Return the digest that tells edges and weights of a graph from others."""
     return topology.fingerprint()
-
-
-def set_topology(graph: Any = "exponential") -> None:
-    """Set the graph of neighbor operations that name none; every rank has to call it.
-
-    Args:
-        graph: a name as "ring", a `Topology`, or a graph of networkx.
-
-    Raises:
-        ValueError: no graph, or an operation is under way whose handle is held and has not been synchronized.
-    """
-    context = operations()
-    ranks = context.world
-
-    def check() -> Topology:
-        topology = static_topology(graph, ranks.size)
-        if context.pending:
-            raise ValueError(
-                f"{len(context.pending)} operations are under way: synchronize their handles before the graph changes"
-            )
-        return topology
-
-    topology = ranks.run_collectively(check)
-    ranks.check_same("the graph", (topology.name, fingerprint_of(topology)))
-    context.topology = topology
-
-
-def load_topology() -> Topology:
-    """Return the graph of neighbor operations that name none."""
-    return operations().topology
-
-
-def in_neighbor_ranks() -> list[int]:
-    """Return the ranks that this rank receives from in that graph."""
-    return operations().topology.row(world.current().rank).sources.tolist()
-
-
-def out_neighbor_ranks() -> list[int]:
-    """Return the ranks that this rank sends to in that graph."""
-    return operations().topology.row(world.current().rank).destinations.tolist()
 
 
 def poll(handle: Handle) -> bool:

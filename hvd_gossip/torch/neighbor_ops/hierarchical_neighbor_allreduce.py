@@ -5,24 +5,23 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-import numpy as np
 from torch import Tensor
 
 from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer, ranks_of_node
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.operation_signature import OperationSignature, check_operation
-from hvd_gossip.graphs import MatrixTopology, StaticSchedule, Topology
-from hvd_gossip.torch.neighbor_ops.context import fingerprint_of, static_topology
-from hvd_gossip.torch.neighbor_ops.neighbor_allreduce import Weights
+from hvd_gossip.graphs import StaticSchedule, Topology
+from hvd_gossip.torch.neighbor_ops.context import fingerprint_of, operations, static_topology
+from hvd_gossip.torch.neighbor_ops.neighbor_allreduce import Scales, Weights
 from hvd_gossip.torch.neighbor_ops.operands import (
     apply_to_vector,
     check_averageable,
     describe,
     describe_name,
-    parse_weight,
-    parse_weights,
+    one_of,
 )
+from hvd_gossip.torch.neighbor_ops.topology import GivenWeights, parse_given_weights, topology_of
 
 __all__ = ["hierarchical_neighbor_allreduce"]
 
@@ -38,7 +37,9 @@ def hierarchical_neighbor_allreduce(
     enable_topo_check: bool = False,
     name: str | None = None,
     *,
-    graph: Any = "exponential",
+    src_machine_weights: Weights | None = None,
+    dst_machine_weights: Scales | None = None,
+    graph: Any = None,
 ) -> Tensor:
     """Return the weighted average of the means of this machine and its neighbors; the tensor stays as it is.
 
@@ -46,12 +47,14 @@ def hierarchical_neighbor_allreduce(
 
     Args:
         tensor: any shape, floating-point or complex, the same on every rank.
-        self_weight: w_a, the same on all ranks of a machine; given together with neighbor_machine_weights, or neither.
-        neighbor_machine_weights: w_ab by machine; with w_a they sum to 1. Machines are numbered from 0.
-        send_neighbor_machines: accepted as BlueFog does; it follows from the weights of the others.
+        self_weight: w_a, the same on all ranks of a machine; given together with src_machine_weights, or neither.
+        neighbor_machine_weights: BlueFog's older word for src_machine_weights.
+        send_neighbor_machines: its older word for dst_machine_weights.
         enable_topo_check: accepted as BlueFog does; ranks always compare what they ask for.
         name: the same on all ranks.
-        graph: of machines, where no weights are given: a name, a `Topology`, a graph of networkx.
+        src_machine_weights: w_ab by machine; with w_a they sum to 1. Machines are numbered from 0.
+        dst_machine_weights: the machines that this one sends to, or by machine a factor of their weight for it.
+        graph: of machines, where no weights are given (default: that of `set_machine_topology`).
 
     Raises:
         ValueError: on every rank, when machines have different numbers of ranks, or an argument is impossible.
@@ -66,20 +69,17 @@ def hierarchical_neighbor_allreduce(
     per_machine = ranks_of_node(ranks)
     machines = ranks.size // per_machine
 
-    def parse() -> tuple[float, dict[int, float]] | None:
-        check_averageable(tensor)
-        if (self_weight is None) != (neighbor_machine_weights is None):
-            raise ValueError("got one of self_weight and neighbor_machine_weights: give both, or none")
-        if self_weight is None:
-            return None
-        weights = parse_weights("neighbor_machine_weights", neighbor_machine_weights)
-        if unknown := [machine for machine in weights if not 0 <= machine < machines]:
-            raise ValueError(f"neighbor_machine_weights names machine {unknown[0]}: expected 0 to {machines - 1}")
-        return parse_weight("self_weight", self_weight), weights
+    default = operations().machine_topology or "exponential"
 
-    rows = ranks.allgather(ranks.run_collectively(parse))[::per_machine]
+    def parse() -> GivenWeights | None:
+        check_averageable(tensor)
+        sources = one_of(src_machine_weights=src_machine_weights, neighbor_machine_weights=neighbor_machine_weights)
+        destinations = one_of(dst_machine_weights=dst_machine_weights, send_neighbor_machines=send_neighbor_machines)
+        return parse_given_weights(machines, self_weight, sources, destinations, of_machines=True)
+
+    rows, graph = ranks.allgather(ranks.run_collectively(parse)), default if graph is None else graph
     topology = ranks.run_collectively(
-        lambda: static_topology(graph, machines) if None in rows else topology_of(machines, rows)
+        lambda: topology_of(rows, per_machine) if any(rows) else static_topology(graph, machines)
     )
     check_operation(
         ranks,
@@ -92,16 +92,6 @@ def hierarchical_neighbor_allreduce(
     mixer = mixer_of(ranks, topology, per_machine)
     mixer.set_round(0, 0)
     return apply_to_vector(tensor, False, lambda vector: mixer.mix([vector]))
-
-
-def topology_of(machines: int, rows: list[tuple[float, dict[int, float]]]) -> Topology:
-    """Return the graph of machines with these weights: of each its own, and those of its neighbors."""
-    matrix = np.zeros((machines, machines))
-    for machine, (own, weights) in enumerate(rows):
-        for other, weight in weights.items():
-            matrix[machine, other] = weight
-        matrix[machine, machine] += own
-    return MatrixTopology("of this call", matrix)
 
 
 def mixer_of(ranks: World, topology: Topology, per_machine: int) -> HierarchicalMixer:

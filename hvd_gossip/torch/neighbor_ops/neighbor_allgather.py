@@ -9,13 +9,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import neighbor_allgather as transport
 from hvd_gossip.comm.transport.operation_signature import OperationSignature
 from hvd_gossip.graphs import Row
 from hvd_gossip.torch.neighbor_ops.context import (
     Channel,
     Handle,
+    NeighborContext,
     PreparedOperation,
     fingerprint_of,
     operations,
@@ -88,7 +88,7 @@ def _allgather(
         sent = torch.atleast_1d(contiguous_values(tensor)).to("cpu", copy=nonblocking)
         text, rank = f"neighbor_allgather of {describe_rows(tensor)}", context.world.rank
         if src_ranks is not None or dst_ranks is not None:
-            row = build_row(context.world, src_ranks, dst_ranks)
+            row = build_row(context, src_ranks, dst_ranks)
 
             def gather_once(channel: Channel) -> Tensor:
                 waiting_for = channel.waiting_for(row.sources.tolist(), "in neighbor_allgather")
@@ -111,7 +111,7 @@ def _allgather(
     return context.run_collectively("neighbor_allgather", name, prepare, nonblocking)
 
 
-def build_row(world: World, src_ranks: Any, dst_ranks: Any) -> Row:
+def build_row(context: NeighborContext, src_ranks: Any, dst_ranks: Any) -> Row:
     """Return the neighbors that a call names, in the order of their ranks.
 
     Raises:
@@ -119,9 +119,15 @@ def build_row(world: World, src_ranks: Any, dst_ranks: Any) -> Row:
     """
     if src_ranks is None or dst_ranks is None:
         raise ValueError("got one of src_ranks and dst_ranks: give both, or none for the graph's neighbors")
-    sides = [sorted(parse_scales(name, ranks)) for name, ranks in (("src_ranks", src_ranks), ("dst_ranks", dst_ranks))]
+    world = context.world
+    sides = [list(parse_scales(name, ranks)) for name, ranks in (("src_ranks", src_ranks), ("dst_ranks", dst_ranks))]
     for rank in (*sides[0], *sides[1]):
         if rank == world.rank or not 0 <= rank < world.size:
             raise ValueError(f"got rank {rank} as a neighbor of rank {world.rank}: expected others of {world.size}")
-    sources, destinations = (np.array(side, dtype=np.int64) for side in sides)
+    if sides[0] != sorted(sides[0]):
+        context.warn_once(
+            "neighbor_allgather joins tensors in the order of their ranks, while BlueFog keeps that of src_ranks: "
+            "write src_ranks=sorted(src_ranks), and read the result in that order"
+        )
+    sources, destinations = (np.array(sorted(side), dtype=np.int64) for side in sides)
     return Row(0.0, sources, np.zeros(len(sources)), destinations)

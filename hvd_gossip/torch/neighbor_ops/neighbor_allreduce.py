@@ -28,6 +28,7 @@ from hvd_gossip.torch.neighbor_ops.operands import (
     parse_weight,
     parse_weights,
 )
+from hvd_gossip.torch.replacements import refuses_keywords
 
 __all__ = [
     "neighbor_allreduce",
@@ -40,6 +41,7 @@ Weights = Mapping[int, float]
 Scales = Mapping[int, float] | Sequence[int]
 
 
+@refuses_keywords
 def neighbor_allreduce(
     tensor: Tensor,
     *,
@@ -77,6 +79,7 @@ def neighbor_allreduce(
     return _allreduce(tensor, False, False, graph, self_weight, src_weights, dst_weights, enable_topo_check, name)
 
 
+@refuses_keywords
 def neighbor_allreduce_(
     tensor: Tensor,
     *,
@@ -91,6 +94,7 @@ def neighbor_allreduce_(
     return _allreduce(tensor, True, False, graph, self_weight, src_weights, dst_weights, enable_topo_check, name)
 
 
+@refuses_keywords
 def neighbor_allreduce_nonblocking(
     tensor: Tensor,
     *,
@@ -105,6 +109,7 @@ def neighbor_allreduce_nonblocking(
     return _allreduce(tensor, False, True, graph, self_weight, src_weights, dst_weights, enable_topo_check, name)
 
 
+@refuses_keywords
 def neighbor_allreduce_nonblocking_(
     tensor: Tensor,
     *,

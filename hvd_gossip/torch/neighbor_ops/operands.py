@@ -22,6 +22,7 @@ __all__ = [
     "describe",
     "describe_name",
     "describe_rows",
+    "one_of",
     "overwrite",
     "parse_rank",
     "parse_scales",
@@ -125,6 +126,18 @@ def apply_to_vector(tensor: Tensor, in_place: bool, function: Callable[[Tensor],
     if values.data_ptr() != out.data_ptr():
         overwrite(out, values)
     return tensor if in_place else out
+
+
+def one_of(**words: Any) -> Any:
+    """Return the value that is given under one of several words for the same thing, or None.
+
+    Raises:
+        ValueError: more than one is given.
+    """
+    given = [word for word, value in words.items() if value is not None]
+    if len(given) > 1:
+        raise ValueError(f"got both {given[0]} and {given[1]}: give {given[0]} alone")
+    return words[given[0]] if given else None
 
 
 def parse_weight(name: str, value: Any) -> float:

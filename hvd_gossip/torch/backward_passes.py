@@ -75,10 +75,14 @@ class BackwardPasses:
                 f"gradients were computed more than backward_passes_per_step = {self.allowed} times before step(): "
                 "give DistributedOptimizer the number of backward passes that you add up"
             )
-        self._in_this_pass[key] = parameter
         if is_first:
             self.stage = Stage.OWN
+            # Compiled autograd calls nobody at the end of a pass.
+            if torch.compiler.is_compiling() or torch._C._current_graph_task_id() < 0:
+                self._counts[key] += 1
+                return
             after_backward(self._end_pass)
+        self._in_this_pass[key] = parameter
 
     def _end_pass(self) -> None:
         parameters = list(self._in_this_pass.values())

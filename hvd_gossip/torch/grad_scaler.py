@@ -12,7 +12,7 @@ from torch import Tensor
 
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["ScalerState", "SharedOverflow", "gradients_of", "unscale"]
+__all__ = ["ScalerState", "SharedOverflow", "unscale"]
 
 
 class ScalerState(NamedTuple):
@@ -91,7 +91,7 @@ def correct_scaler(optimizer: torch.optim.Optimizer, overflow: bool) -> None:
     while frame := frame and frame.f_back:
         scaler = frame.f_locals.get("self") if frame.f_code.co_name == "step" else None
         if isinstance(scaler, torch.amp.GradScaler) and id(optimizer) in scaler._per_optimizer_states:
-            findings = scaler._found_inf_per_device(optimizer)
+            findings: dict[Any, Tensor] = scaler._found_inf_per_device(optimizer)
             findings.clear()
             findings[torch.device("cpu")] = torch.tensor(float(overflow))
             return

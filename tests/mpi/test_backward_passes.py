@@ -182,3 +182,16 @@ def test_a_layer_in_several_reentrant_checkpoints_is_in_one_pass(here, depths):
     if here.size > 1:
         with pytest.raises(AssertionError, match="more than backward_passes_per_step = 2 times"):
             one_pass()
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_compiled_autograd_gives_the_same_step(here):
+    if here.size != 2:
+        pytest.skip("two ranks show it, and compiling takes long")
+    (module, optimizer), (plain, reference) = distributed(), distributed()
+    with torch._dynamo.config.patch(compiled_autograd=True):
+        torch.compile(backward, backend="eager")(module)
+    backward(plain)
+    optimizer.step()
+    reference.step()
+    torch.testing.assert_close(module.weight, plain.weight)

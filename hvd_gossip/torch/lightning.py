@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import sys
+from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.amp.grad_scaler import OptState
 
 try:
     from lightning.fabric.plugins.environments import MPIEnvironment
@@ -18,8 +20,19 @@ except ImportError as error:
     raise ImportError("hvd_gossip.torch.lightning needs Lightning 2: pip install lightning") from error
 
 import hvd_gossip.torch as hvd
+from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
+from hvd_gossip.utils import spec_string
 
 __all__ = ["GossipStrategy"]
+
+REDUCTIONS = {
+    "mean": hvd.Average,
+    "avg": hvd.Average,
+    "sum": hvd.Sum,
+    "min": hvd.Min,
+    "max": hvd.Max,
+    "product": hvd.Product,
+}
 
 
 class GossipStrategy(ParallelStrategy):
@@ -89,19 +102,57 @@ class GossipStrategy(ParallelStrategy):
         assert self.lightning_module is not None
         super().setup_optimizers(trainer)
         hvd.broadcast_parameters(self.lightning_module.state_dict(), root_rank=0)
-        # Lightning itself counts the backward passes of a step.
-        options = {"backward_passes_per_step": sys.maxsize, **self._options}
-        self.optimizers = [hvd.DistributedOptimizer(optimizer, **options) for optimizer in self.optimizers]
+        optimizers = [hvd.DistributedOptimizer(optimizer, **self._options) for optimizer in self.optimizers]
+        for optimizer in optimizers:
+            # Lightning itself counts the backward passes of a step, and lets a GAN discard gradients.
+            optimizer.gossip.backward_passes.is_strict = "backward_passes_per_step" in self._options
+        self.optimizers = list(optimizers)
+        # A module clips through the plugin, which is the user's choice, and no hook of a strategy comes before.
+        plugin = self.precision_plugin
+        vars(plugin)["clip_gradients"] = partial(clip_mean, partial(type(plugin).clip_gradients, plugin))
+
+    def optimizer_step(
+        self, optimizer: torch.optim.Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any
+    ) -> Any:
+        """Take a step whose hooks and clipping see the gradients that it uses: unscaled, and averaged if they are."""
+        if isinstance(optimizer, GossipOptimizer):
+            closure = partial(self._evaluate, optimizer, closure)
+        return super().optimizer_step(optimizer, closure, model, **kwargs)
+
+    def _evaluate(self, optimizer: GossipOptimizer, closure: Callable[[], Any]) -> Any:
+        """Return the loss of a closure, and make its gradients ready for clipping."""
+        assert self.lightning_module is not None
+        loss = closure()
+        if optimizer.gossip.shares_gradients:
+            optimizer.gossip.backward_passes.warn_if_changed()
+        optimizer.gossip.synchronize_once()
+        scaler = getattr(self.precision_plugin, "scaler", None)
+        is_skipped = loss is None and self.lightning_module.automatic_optimization
+        if scaler is None or not scaler.is_enabled() or is_skipped:
+            return loss
+        if scaler._per_optimizer_states[id(optimizer)]["stage"] is OptState.READY:
+            scaler.unscale_(optimizer)
+        return loss
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
-        """Return the sum or mean of a tensor over all ranks; other values as they are."""
+        """Return the mean, sum, minimum, maximum or product of a tensor over all ranks; other values as they are.
+
+        Raises:
+            ValueError: another reduction is asked for.
+        """
         if not isinstance(tensor, Tensor):
             return tensor
-        return hvd.allreduce(tensor, op=hvd.Sum if str(reduce_op).lower().endswith("sum") else hvd.Average)
+        name = "sum" if reduce_op is None else str(reduce_op).lower().rpartition(".")[2]
+        spec_string.check_choice("reduce_op", name, tuple(REDUCTIONS))
+        return hvd.allreduce(tensor, op=REDUCTIONS[name])
 
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
-        """Return the tensors of all ranks, stacked along a new first dimension."""
-        return hvd.allgather((tensor if sync_grads else tensor.detach()).unsqueeze(0))
+        """Return the tensors of all ranks, stacked along a new first dimension; their gradients add up, as in DDP."""
+        own = (tensor if sync_grads else tensor.detach()).unsqueeze(0)
+        if own.requires_grad:
+            # Horovod's allgather averages them.
+            own.register_hook(lambda gradient: gradient * hvd.size())
+        return hvd.allgather(own)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return the object of one rank on all."""
@@ -141,3 +192,19 @@ class GossipStrategy(ParallelStrategy):
     def on_exception(self, exception: BaseException) -> None:
         """Give each rank its own replica back."""
         self._restore()
+
+
+def clip_mean(
+    clip: Callable[..., None], optimizer: Any, clip_val: float = 0.0, *arguments: Any, **options: Any
+) -> None:
+    """Clip by the method of a precision plugin, after gradients are averaged."""
+    if clip_val <= 0 or not isinstance(optimizer, GossipOptimizer):
+        clip(optimizer, clip_val, *arguments, **options)
+        return
+    optimizer.gossip.synchronize_once()
+    # Lightning refuses an optimizer that can unscale by itself, though the strategy leaves it nothing to unscale.
+    optimizer._step_supports_amp_scaling = False
+    try:
+        clip(optimizer, clip_val, *arguments, **options)
+    finally:
+        optimizer._step_supports_amp_scaling = True

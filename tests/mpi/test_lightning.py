@@ -55,3 +55,83 @@ def test_replicas_differ_in_training_and_not_in_validation(here, example):
     training, validation = ({tuple(values) for values in here.comm.allgather(seen[kind])} for kind in seen)
     assert len(validation) == 1
     assert len(training) == here.size
+
+
+def fit_line(algorithm, precision, slopes, manual=False, **options):
+    """Fit a weight whose gradients are `slopes`; return it, what a hook saw of them, and the trainer."""
+    import lightning.pytorch as pl
+
+    from hvd_gossip.torch.lightning import GossipStrategy
+
+    class Line(pl.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.w, self.automatic_optimization = torch.nn.Parameter(torch.zeros(())), not manual
+
+        def training_step(self, batch, index):
+            for name in ("min", "max", "sum", "mean"):
+                self.log(name, hvd.rank() + 1.0, reduce_fx=name, sync_dist=True, on_step=False, on_epoch=True)
+            if not manual:
+                return self.w * slopes[index]
+            optimizer = self.optimizers()
+            self.manual_backward(self.w * 7)  # discarded, as by the discriminator of a GAN
+            optimizer.zero_grad()
+            self.manual_backward(self.w * slopes[index])
+            self.clip_gradients(optimizer, 1.0, "norm")
+            optimizer.step()
+            return None
+
+        def on_before_optimizer_step(self, optimizer):
+            seen.append(self.w.grad.item())
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=1.0)
+
+    if precision == "16-mixed":
+        options["plugins"] = pl.plugins.MixedPrecision(precision, "cpu", torch.amp.GradScaler("cpu", init_scale=64.0))
+    else:
+        options["precision"] = precision
+    model, seen = Line(), []
+    trainer = pl.Trainer(
+        strategy=GossipStrategy(algorithm=algorithm, allreduce_backend="mpi"), accelerator="cpu", max_epochs=1,
+        gradient_clip_val=None if manual else 1.0, logger=False, enable_progress_bar=False, enable_checkpointing=False,
+        enable_model_summary=False, **options,
+    )  # fmt: skip
+    trainer.fit(model, torch.utils.data.DataLoader(torch.zeros(len(slopes) * hvd.size(), 1)))
+    return model.w.item(), seen, trainer
+
+
+@pytest.mark.parametrize("precision", ["32-true", "bf16-mixed", "16-mixed"])
+@pytest.mark.parametrize("algorithm", ["allreduce", "dpsgd", "gradient_tracking"])
+def test_clipping_and_hooks_get_the_mean_gradient_where_ranks_step_with_it(here, algorithm, precision):
+    n, own = here.size, -2.0 if here.rank else 40.0
+    weight, seen, _ = fit_line(algorithm, precision, [own] * 3, accumulate_grad_batches=2)
+    gradient, clipped = ((42 - 2 * n) / n, 1) if algorithm == "allreduce" else (own, (2 - n) / n)
+    assert seen == pytest.approx([gradient, gradient / 2])
+    assert weight == pytest.approx(-2 * clipped, abs=1e-5)
+
+
+@pytest.mark.parametrize("precision", ["32-true", "bf16-mixed"])
+def test_manual_optimization_clips_the_mean_and_may_discard_gradients(here, precision):
+    assert fit_line("allreduce", precision, [-2.0 if here.rank else 40.0] * 2, manual=True)[0] == pytest.approx(-2)
+
+
+@pytest.mark.parametrize("algorithm", ["allreduce", "dpsgd"])
+def test_one_rank_overflows_under_a_scaler(here, algorithm):
+    weight, _, trainer = fit_line(algorithm, "16-mixed", [0.5 if here.rank else float("inf"), 0.5])
+    shared = algorithm == "allreduce"
+    assert weight == pytest.approx(-0.5 if shared else 0.5 / here.size - 1)
+    assert trainer.precision_plugin.scaler.get_scale() == (32 if shared or here.rank == 0 else 64)
+
+
+def test_reductions_and_gathered_gradients_are_those_of_ddp(here):
+    n, trainer = here.size, fit_line("dpsgd", "32-true", [1.0])[2]
+    logged = {name: float(value) for name, value in trainer.callback_metrics.items()}
+    assert logged == pytest.approx({"min": 1, "max": n, "sum": n * (n + 1) / 2, "mean": (n + 1) / 2})
+    assert trainer.strategy.reduce(torch.tensor(here.rank), reduce_op=torch.distributed.ReduceOp.MAX) == n - 1
+    assert trainer.strategy.reduce_boolean_decision(here.rank == 0, all=False)
+    with pytest.raises(ValueError, match="median"):
+        trainer.strategy.reduce(torch.ones(1), reduce_op="median")
+    own = torch.ones((), requires_grad=True)
+    (trainer.strategy.all_gather(own, sync_grads=True).sum() * (here.rank + 1)).backward()
+    assert own.grad.item() == pytest.approx(n * (n + 1) / 2)

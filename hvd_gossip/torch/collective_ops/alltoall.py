@@ -25,7 +25,7 @@ class _Alltoall(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, tensor: Tensor, splits: Any, name: str | None, process_set: ProcessSet) -> Any:
         received, received_splits = run(process_set, KIND, name, lambda: _plan(tensor, splits, process_set))
-        ctx.received_splits, ctx.process_set = received_splits, process_set
+        ctx.received_splits, ctx.process_set = received_splits.tolist(), process_set
         if splits is None:
             return received
         ctx.mark_non_differentiable(received_splits)
@@ -85,7 +85,8 @@ def _plan(tensor: Tensor, splits: Any, process_set: ProcessSet) -> Plan:
 
     def finish(result: tuple[Tensor, list[int]]) -> tuple[Tensor, Tensor]:
         device = splits.device if isinstance(splits, Tensor) else "cpu"
-        return deliver(result[0], tensor, False), torch.tensor(result[1], dtype=torch.int32, device=device)
+        dtype = torch.int32 if max(result[1]) < 2**31 else torch.int64
+        return deliver(result[0], tensor, False), torch.tensor(result[1], dtype=dtype, device=device)
 
     text = f"{KIND} of {describe_rows(tensor)}"
     return Plan(text, lambda comm: transport(comm, values()[: sum(rows)], rows), finish)

@@ -12,6 +12,7 @@ from torch import nn
 
 from hvd_gossip.comm.mixers.pairwise import PairwiseMixer
 from hvd_gossip.comm.mixers.super_learners import SuperLearnerMixer
+from hvd_gossip.comm.runtime.shutdown import takes_part
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner
@@ -109,7 +110,7 @@ def active_entries() -> list[AsynchronousEntry]:
 
 def finish_exchanges() -> None:
     """Finish the averages that steps have left running, before the ranks are freed."""
-    for runner in _runners:
+    for runner in _runners if takes_part() else ():
         runner.finish()
 
 

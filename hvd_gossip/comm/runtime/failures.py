@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
 
 __all__ = [
+    "RankEndsError",
     "RankFailedError",
     "check_support",
     "failed_ranks",
@@ -24,6 +25,10 @@ __all__ = [
 
 class RankFailedError(RuntimeError):
     """Another rank has died, or a rank that noticed it has told this one."""
+
+
+class RankEndsError(RuntimeError):
+    """This rank ends, for a reason that has been printed, and waits for no other one."""
 
 
 def check_support() -> str | None:
@@ -47,7 +52,7 @@ def is_failure_on(comm: Intracomm, error: Exception) -> bool:
     Collectives of Open MPI give it other names too, or none: then mpi4py fails in any way on what has not arrived. An
     error that all ranks raise alike has another reason.
     """
-    if getattr(error, "is_collective", False):
+    if getattr(error, "is_collective", False) or isinstance(error, RankEndsError):
         return False
     return is_rank_failure(error) or bool(comm.Is_revoked() or failed_ranks(comm))
 

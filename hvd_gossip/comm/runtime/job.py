@@ -52,7 +52,8 @@ def comm() -> Intracomm:
     """Return the communicator of all ranks; some of them may be dead."""
     global _comm
     if _comm is None:
-        if REPLACES in os.environ:
+        # Programs that a new rank starts inherit the variable.
+        if REPLACES in os.environ and MPI.Comm.Get_parent():
             set_time_limit(START_SECONDS)
             join(MPI.Comm.Get_parent(), int(os.environ[REPLACES]))
         else:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, MutableMapping
+import tempfile
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
 
 __all__ = [
     "LOCAL_RANK",
@@ -50,6 +52,50 @@ LOCAL_RANK = (
 )
 FORWARDED = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "OMP_NUM_THREADS", "HVD_GOSSIP_")
 """Variables, or beginnings of their names, that ranks on other nodes need, and that no launcher gives them."""
+CONNECTION = ("PMIX_NAMESPACE", "PMIX_SERVER_URI", "PMI_FD", "PMI_PORT")
+"""Beginnings of the variables by which MPI finds its launcher; one process alone can use them."""
+TAKEN = "_HVD_GOSSIP_RANK_IS_TAKEN"
+"""Tells the programs that a rank starts that the launcher's variables do not mean them."""
+
+_is_rank = False
+
+
+def keep_rank_from_children() -> None:
+    """Let programs that this rank starts be processes of their own; MPI has started."""
+    global _is_rank
+    _is_rank = True
+    for name in [name for name in os.environ if name.startswith(CONNECTION)]:
+        del os.environ[name]
+        os.environ[TAKEN] = "1"
+
+
+def is_inherited(environment: Mapping[str, str] = os.environ) -> bool:
+    """Return whether a rank has started this program, with no other launcher between them."""
+    return not _is_rank and TAKEN in environment and not any(name.startswith(CONNECTION) for name in environment)
+
+
+def forget_inherited_rank() -> None:
+    """Remove what a launcher has told the rank that has started this program."""
+    if is_inherited():
+        told = (*SIZE, *RANK, *LOCAL_RANK, FAULT_TOLERANCE, "OMPI_COMM_WORLD_", "PMI_", "PMIX_")
+        for name in [name for name in os.environ if name.startswith(told) and not name.startswith("PMIX_MCA_")]:
+            del os.environ[name]
+
+
+@contextmanager
+def writable_temporary_folder() -> Iterator[None]:
+    """Pass over folders for temporary files that take none, as Python does: Open MPI crashes on them."""
+    useless = {}
+    for name in {"TMPDIR", "TEMP", "TMP"}.intersection(os.environ):
+        try:
+            tempfile.TemporaryFile(dir=os.environ[name]).close()
+        except OSError:
+            useless[name] = os.environ[name]
+            os.environ[name] = tempfile.gettempdir()
+    try:
+        yield
+    finally:
+        os.environ.update(useless)
 
 
 def read_variable(names: Iterable[str], environment: Mapping[str, str] = os.environ) -> tuple[str, int] | None:
@@ -59,7 +105,7 @@ def read_variable(names: Iterable[str], environment: Mapping[str, str] = os.envi
         >>> read_variable(SIZE, {"PMI_SIZE": "4"})
         ('PMI_SIZE', 4)
     """
-    for name in names:
+    for name in () if is_inherited(environment) else names:
         if environment.get(name, "").isdecimal():
             return name, int(environment[name])
     return None

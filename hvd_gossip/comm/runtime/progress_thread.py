@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import queue
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -16,8 +17,10 @@ from hvd_gossip.comm.runtime import mpi as MPI
 __all__ = [
     "BufferProgress",
     "ProgressThread",
+    "are_others_resting",
     "check_allowed",
     "delegated",
+    "end_all",
     "is_allowed",
     "is_at_rest",
     "note_caller",
@@ -67,6 +70,7 @@ def result_of(task: Any) -> Any:
 def note_caller() -> None:
     """Remember whether the user's own threads do operations with other ranks, beside the main one."""
     global _has_other_callers
+    MPI.check_not_forked()
     if threading.get_ident() != _main:
         _has_other_callers = True
 
@@ -76,7 +80,20 @@ def is_at_rest() -> bool:
     current = threading.current_thread()
     if _has_other_callers or (current is not threading.main_thread() and not _delegations):
         return False
+    return are_others_resting()
+
+
+def are_others_resting() -> bool:
+    """Return whether no thread but the calling one does anything now."""
+    current = threading.current_thread()
     return all(thread.is_resting or thread.runs_in(current) for thread in list(_threads))
+
+
+def end_all(seconds: float) -> None:
+    """End all threads after their tasks, within a time: one that Python ends inside PyTorch aborts the process."""
+    deadline = time.monotonic() + seconds
+    for thread in list(_threads):
+        thread.free(max(0.0, deadline - time.monotonic()))
 
 
 class BufferProgress:
@@ -171,9 +188,9 @@ class ProgressThread:
             # The thread would keep the last task's tensors until the next one.
             del task, future, function, arguments
 
-    def free(self) -> None:
-        """Wait for what is under way and end the thread; calling it again does nothing."""
+    def free(self, seconds: float | None = None) -> None:
+        """Wait for what is under way, at most so long, and end the thread; calling it again does nothing."""
         if self._thread is not None:
             self._tasks.put(None)
-            self._thread.join()
+            self._thread.join(seconds)
             self._thread = None

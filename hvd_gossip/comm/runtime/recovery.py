@@ -15,19 +15,26 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable
-from typing import NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from hvd_gossip.comm.runtime import mpi as MPI, stall
 from hvd_gossip.comm.runtime.agreement import agree, shrink
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.failures import RankFailedError, failed_ranks, is_failure_on
-from hvd_gossip.comm.runtime.stall import rank_list
+from hvd_gossip.comm.runtime.progress_thread import are_others_resting
+from hvd_gossip.comm.runtime.stall import StallContext, rank_list
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Request
 
 __all__ = ["ON_FAILURE", "Loss", "Recovery"]
 
 T = TypeVar("T")
 ON_FAILURE = ("abort", "continue", "replace")
 """What the other ranks do when one dies: end too, go on without it, or also start another one in its place later."""
+TO_REST = StallContext(lambda rank: "its exchanges in the background to end")
+EXIT_TAG = stall.TAG - 1
+"""Of the messages by which ranks wait for each other at the end."""
 
 
 class Loss(NamedTuple):
@@ -138,11 +145,17 @@ class Recovery:
     def wait_at_exit(self) -> None:
         """Wait until all ranks that are left are here, and recover with them until then."""
 
-        def wait() -> None:
-            barrier = self._world.comm.Ibarrier()
-            while not barrier.Test():
+        def complete(requests: list[Request]) -> None:
+            while not MPI.Request.Testall(requests):
                 time.sleep(1e-3)
                 self.check()
+
+        def wait() -> None:
+            # A barrier of a rank that has failed would be taken for one that the others have in their program.
+            comm, nothing = self._world.comm, bytearray()
+            others = [0] if self._world.rank else range(1, self._world.size)
+            for call in (comm.Isend, comm.Irecv) if self._world.rank else (comm.Irecv, comm.Isend):
+                complete([call(nothing, rank, EXIT_TAG) for rank in others])
 
         self.attempt(wait)
 
@@ -159,11 +172,14 @@ class Recovery:
         """Go on with the ranks that are left; more of them may die meanwhile."""
         start, world, before = time.monotonic(), self._world, self.numbers
         self._is_nested, self._has_failed = True, False
+        number = self.numbers[world.rank]
         while True:
-            number = self.numbers[world.rank]
-            world.comm.Revoke()
-            world.adopt(shrink(world.comm))
+            world.revoke()
+            # Exchanges in the background learn of the failure from this communicator alone.
+            stall.wait(are_others_resting, TO_REST, needs_all=False)
+            left = shrink(world.comm)
             try:
+                world.adopt(left)
                 self.numbers = world.comm.allgather(number)
                 for callback in self._callbacks:
                     callback()

@@ -1,4 +1,8 @@
-"""The end of a job: ranks leave together, or all at once when one fails, so that none waits for one that is gone."""
+"""The end of a job: ranks leave together, or within seconds when one fails, so that none waits for one that is gone.
+
+A rank that fails tells the others, whose waits end with an error then. Each ends as any Python process does, with
+handlers, finalizers and open files, and only after that lets MPI abort the job. A thread sees to it that this is soon.
+"""
 
 from __future__ import annotations
 
@@ -10,28 +14,38 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, NoReturn, Protocol
 
-from hvd_gossip.comm.runtime import job, mpi as MPI
+from hvd_gossip.comm.runtime import job, mpi as MPI, process, progress_thread
 from hvd_gossip.comm.runtime.error_text import format_error
+from hvd_gossip.comm.runtime.failures import RankEndsError
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
 
 EXIT_GRACE_SECONDS = 5.0
-"""How long a rank that leaves by `sys.exit` with an error status waits for the others to leave too, or for an abort."""
+"""How long a rank that leaves with an error status waits for the others to leave too, or for an abort."""
 ERROR_GRACE_SECONDS = 1.0
-"""How long a rank that fails waits for others that fail too, where they can go on without it."""
+"""How long a rank that fails waits for others that fail too, and one that ends for operations that nobody awaits."""
+THREAD_SECONDS, HANDLER_SECONDS = 3.0, 10.0
+"""Time from a failure to the end of the rank's threads, and to that of its handlers and finalizers."""
+FINALIZER_SECONDS = 0.3
+"""How much longer than this rank others may need for their finalizers, when it can no longer ask them."""
 
 __all__ = [
     "abort",
     "barrier_at_exit",
+    "check_takes_part",
+    "check_wait",
     "end_alone",
     "end_job_on_uncaught_error",
     "exit_comm",
     "register_service",
     "remove_service",
+    "takes_part",
 ]
 
 
@@ -44,10 +58,20 @@ class Service(Protocol):
 
 
 _services: list[Service] = []
-_status: Any = None
 _exit_comms: list[Intracomm] = []
 """One for each set of ranks that has waited for each other; every rank of a set has it."""
-_exit_limit = math.inf
+_failure_comms: list[Intracomm] = []
+"""The same ranks, which tell each other here that the job ends."""
+_notices: list[Request] = []
+_failure = 0
+"""The exit status, once this rank has failed or heard that the job ends."""
+_ending: Callable[[], None] | None = None
+"""Ends the process of this rank at once then."""
+_handlers_run = threading.Event()
+_exit_limit = _ended_at = math.inf
+_has_hooks = _is_meeting = False
+_die = partial(signal.raise_signal, int(signal.SIGKILL))
+"""Open MPI tells the others of a rank that a signal has ended, but not of one that exits."""
 _wait_for_survivors: Callable[[], None] | None = None
 inspect_end: Callable[[bool], None] | None = None
 """Called now and then by a rank that waits at the end of the program, to find out whether others need it."""
@@ -59,39 +83,87 @@ def end_alone(wait: Callable[[], None]) -> None:
     """Let a rank that fails end alone, and the others go on.
 
     Args:
-        wait: wait for the ranks that are left, at the end of the program.
+        wait: wait for the ranks that are left, at the end of the program. Each rank calls it twice, one that
+            fails before and after its handlers.
     """
     global _wait_for_survivors
     _wait_for_survivors = wait
 
 
+def takes_part() -> bool:
+    """Return whether this process still works with other ranks: it has not failed, and is no fork."""
+    return not (_failure or MPI.is_fork)
+
+
+def check_takes_part() -> None:
+    """Check that this process still works with other ranks.
+
+    Raises:
+        RuntimeError: it does not.
+    """
+    MPI.check_not_forked()
+    if _failure and not _is_meeting:
+        raise RankEndsError("a rank has failed, and this one ends")
+
+
+def check_wait(waited: float) -> None:
+    """Check that a wait for other ranks, which has taken so many seconds, is still of use.
+
+    Raises:
+        RuntimeError: the job ends, or the program has.
+    """
+    _hear_of_failure()
+    check_takes_part()
+    if min(waited, time.monotonic() - _ended_at) > ERROR_GRACE_SECONDS:
+        raise RankEndsError("the program has ended")
+
+
 def end_job_on_uncaught_error() -> None:
     """Let an uncaught error on one rank, in any thread, print its traceback and end the whole job from now on."""
-    if job.comm().Get_size() == 1 or sys.excepthook is _end_job:
+    global _has_hooks
+    size = job.comm().Get_size()
+    process.after_exit_handlers(_leave)
+    if size == 1 or _has_hooks:
         return
-    sys.excepthook = _end_job
-    threading.excepthook = lambda args: _end_job(args.exc_type, args.exc_value, args.exc_traceback)
+    _has_hooks, main_hook, thread_hook = True, sys.excepthook, threading.excepthook
+
+    def in_main_thread(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        _end_by_error(kind, error, trace)
+        if MPI.is_fork or main_hook is not sys.__excepthook__:
+            main_hook(kind, error, trace)
+
+    def in_other_thread(args: threading.ExceptHookArgs) -> None:
+        if MPI.is_fork or thread_hook is not threading.__excepthook__:
+            thread_hook(args)
+        _end_by_error(args.exc_type, args.exc_value, args.exc_traceback)
+
+    sys.excepthook, threading.excepthook = in_main_thread, in_other_thread
 
 
-def _end_job(kind: type[BaseException], error: BaseException | None, trace: TracebackType | None) -> None:
-    if kind is SystemExit:
+def _end_by_error(kind: type[BaseException], error: BaseException | None, trace: TracebackType | None) -> None:
+    if kind is SystemExit or not takes_part():
+        return
+    if MPI.Is_finalized():
+        _write(format_error(kind, error, trace))
         return
     rank, size = job.comm().Get_rank(), job.comm().Get_size()
-    if rank and getattr(error, "is_collective", False):
-        # Rank 0 writes the same, and ends the job.
-        time.sleep(ERROR_GRACE_SECONDS)
-    # The launcher kills the other ranks within milliseconds of Abort: this has to be written first.
-    text = format_error(kind, error, trace)
-    # One write, so that the tracebacks of several ranks do not mix.
-    sys.stdout.flush()
-    sys.stderr.write(
-        f"\nRank {rank} of {size} failed; {'the others go on' if _wait_for_survivors else 'the job ends'}.\n{text}"
+    # Rank 0 writes the same, and ends the job.
+    is_common = rank and getattr(error, "is_collective", False) and not _wait_for_survivors
+    if is_common and _wait_until(_hear_of_failure, ERROR_GRACE_SECONDS):
+        return
+    _write(
+        f"\nRank {rank} of {size} failed; {'the others go on' if _wait_for_survivors else 'the job ends'}.\n"
+        f"{format_error(kind, error, trace)}"
         f"{_explain_failure() if _wait_for_survivors and isinstance(error, MPI.Exception) else ''}"
     )
-    sys.stderr.flush()
     if _wait_for_survivors:
-        _leave_survivors(_wait_for_survivors, 1, ERROR_GRACE_SECONDS)
-    abort(130 if kind is KeyboardInterrupt else 1)
+        _fail_alone(1, ERROR_GRACE_SECONDS)
+    else:
+        _fail_job(130 if kind is KeyboardInterrupt else 1)
+    main = threading.main_thread()
+    is_interruptible = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    if not _is_main_thread() and main.ident and main.is_alive() and is_interruptible:
+        signal.pthread_kill(main.ident, signal.SIGINT)
 
 
 def _explain_failure() -> str:
@@ -106,18 +178,108 @@ def _explain_failure() -> str:
     )
 
 
-def abort(status: int) -> None:
-    """End all processes of the job at once with this exit status."""
-    # Where another rank hangs, MPI_Abort has been seen to wait for it without end: the system then ends this process.
-    signal.setitimer(signal.ITIMER_REAL, EXIT_GRACE_SECONDS)
-    MPI.COMM_WORLD.Abort(status)
-    os._exit(status)
+def abort(status: int) -> NoReturn:
+    """End all processes of the job with this exit status, for a reason that has been printed.
+
+    Raises:
+        RankEndsError: always; the job ends also if it is caught.
+    """
+    _fail_job(status)
+    raise RankEndsError("the job ends")
+
+
+def _fail_job(status: int) -> None:
+    """Begin the end of all ranks."""
+    if _failure:
+        return
+    _fail(status, _abort_now)
+    for comm in _usable_failure_comms():
+        rank, size = comm.Get_rank(), comm.Get_size()
+        # Each rank that hears of it tells as few others.
+        _notices.extend(comm.isend(status, (rank + 2**power) % size) for power in range((size - 1).bit_length()))
+
+
+def _hear_of_failure() -> bool:
+    """Return whether this rank has to end, of which another one may have told it."""
+    for comm in _usable_failure_comms():
+        if not _failure and (message := comm.improbe()) is not None:
+            _fail_job(message.recv())
+    return bool(_failure)
+
+
+def _usable_failure_comms() -> list[Intracomm]:
+    if not _failure_comms or _wait_for_survivors or MPI.is_fork or MPI.Is_finalized():
+        return []
+    return _failure_comms if _is_main_thread() or progress_thread.is_allowed() else []
+
+
+def _fail_alone(status: int, seconds: float) -> bool:
+    """Begin the end of this rank; return whether all others have come to their ends too within so many seconds."""
+    is_together = _meets_survivors_within(seconds)
+    _fail(status, partial(os._exit, status) if is_together else _die)
+    return is_together
+
+
+def _meets_survivors_within(seconds: float) -> bool:
+    global _is_meeting
+
+    def give_up(*_: object) -> None:
+        raise RankEndsError("the others go on")
+
+    if not _is_main_thread():
+        return False
+    _is_meeting = True
+    signal.signal(signal.SIGALRM, give_up)
+    try:
+        signal.setitimer(signal.ITIMER_REAL, seconds)
+        _meet_survivors()
+        signal.setitimer(signal.ITIMER_REAL, 0)
+    except RankEndsError:
+        return False
+    finally:
+        _is_meeting = False
+    return True
+
+
+def _meet_survivors() -> None:
+    assert _wait_for_survivors
+    for service in _services:
+        service.leave()
+    _wait_until(lambda: all(service.is_idle() for service in _services), math.inf)
+    _wait_for_survivors()
+
+
+def _fail(status: int, ending: Callable[[], None]) -> None:
+    """Let this rank take part in nothing any more, and give its process some seconds to end."""
+    global _failure, _ending
+    _failure, _ending = status, ending
+
+    def supervise() -> None:
+        time.sleep(THREAD_SECONDS)
+        if _handlers_run.is_set():
+            time.sleep(HANDLER_SECONDS - THREAD_SECONDS)
+        else:
+            # Python waits for a thread that does not end.
+            atexit._run_exitfuncs()
+        process.flush_files()
+        ending()
+
+    # No thread of Python runs beside finalizers, and MPI_Abort has been seen to wait for a rank that hangs.
+    _limit_by_system(HANDLER_SECONDS + EXIT_GRACE_SECONDS)
+    atexit.register(_handlers_run.set)
+    # Python 3.12 starts no thread once the program has ended.
+    with suppress(RuntimeError):
+        threading.Thread(target=supervise, name="hvd_gossip end", daemon=True).start()
+
+
+def _abort_now() -> None:
+    if not MPI.Is_finalized():
+        MPI.COMM_WORLD.Abort(_failure)
+    os._exit(_failure)
 
 
 def barrier_at_exit(comm: Intracomm, limit: float) -> None:
     """Wait for the other ranks at the end of the program; a rank that `sys.exit` ended with an error waits briefly.
-
-    No hook sees an uncaught SystemExit, so the status is noted where it is raised.
 
     Args:
         comm: the ranks; it is duplicated.
@@ -127,8 +289,9 @@ def barrier_at_exit(comm: Intracomm, limit: float) -> None:
     if comm.Get_size() == 1 or exit_comm(comm):
         return
     _exit_comms.append(comm.Dup())
+    _failure_comms.append(comm.Dup())
     _exit_limit = limit
-    sys.exit = _exit
+    process.note_exit_codes()
     atexit.unregister(_wait_at_exit)
     atexit.register(_wait_at_exit)
 
@@ -148,54 +311,23 @@ def remove_service(service: Service) -> None:
     _services[:] = [other for other in _services if other is not service]
 
 
-def _exit(status: Any = None, /) -> NoReturn:
-    global _status
-    _status = status
-    raise SystemExit(status)
-
-
-def _leave_survivors(wait: Callable[[], None], status: int, seconds: float, message: str = "") -> NoReturn:
-    """End this process together with the other ranks that are left; MPI_Finalize would wait for dead ranks too.
-
-    Args:
-        wait: wait for these ranks.
-        status: the exit status.
-        seconds: after so many, a process with an error status ends alone, and the others go on.
-        message: what it writes then.
-    """
-
-    def leave_alone(*_: object) -> None:
-        sys.stderr.write(message)
-        sys.stderr.flush()
-        # Open MPI tells the others of a rank that a signal has ended, but not of one that exits.
-        os.kill(os.getpid(), signal.SIGKILL)
-
-    if status:
-        if threading.current_thread() is not threading.main_thread():
-            leave_alone()
-        signal.signal(signal.SIGALRM, leave_alone)
-        signal.setitimer(signal.ITIMER_REAL, seconds)
-    for service in _services:
-        service.leave()
-    while not all(service.is_idle() for service in _services):
-        time.sleep(1e-3)
-    wait()
-    sys.stdout.flush()
-    sys.stderr.flush()
-    os._exit(status)
-
-
 def _wait_at_exit() -> None:
-    if MPI.Is_finalized() or not _exit_comms:
+    _handlers_run.set()
+    if not takes_part() or MPI.Is_finalized():
         return
     if math.isfinite(_exit_limit):
         # MPI_Finalize waits for all ranks too, after Python has ended: only the system can end this process there.
-        signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.setitimer(signal.ITIMER_REAL, _exit_limit)
-    if _wait_for_survivors:
-        status = _status if isinstance(_status, int) else int(_status is not None)
-        message = f"\nA rank left by sys.exit({_status!r}); the others go on.\n"
-        _leave_survivors(_wait_for_survivors, status, EXIT_GRACE_SECONDS, message)
+        _limit_by_system(_exit_limit)
+    status = process.exit_status()
+    reason = "an error" if process.has_uncaught_error() else f"sys.exit({process.exit_code!r})"
+    if not _wait_for_survivors:
+        with suppress(RankEndsError):
+            _wait_for_all(status, reason)
+    elif status and not _fail_alone(status, EXIT_GRACE_SECONDS):
+        _write(f"\nA rank left by {reason}; the others go on.\n")
+
+
+def _wait_for_all(status: int, reason: str) -> None:
     for service in _services:
         service.leave()
     barriers: list[Request] = []
@@ -206,12 +338,12 @@ def _wait_at_exit() -> None:
             barriers = [comm.Ibarrier() for comm in _exit_comms]
         if barriers and MPI.Request.Testall(barriers):
             break
-        if _status not in (None, 0) and time.monotonic() - start > EXIT_GRACE_SECONDS:
+        check_wait(0.0)
+        if status and time.monotonic() - start > EXIT_GRACE_SECONDS:
             rank, size = job.comm().Get_rank(), job.comm().Get_size()
-            sys.stderr.write(f"\nRank {rank} of {size} left by sys.exit({_status!r}), others go on; the job ends.\n")
-            sys.stderr.flush()
-            abort(_status if isinstance(_status, int) else 1)
-        if inspect_end is not None and _status in (None, 0) and time.monotonic() > next_inspection:
+            _write(f"\nRank {rank} of {size} left by {reason}, others go on; the job ends.\n")
+            abort(status)
+        if inspect_end is not None and not status and time.monotonic() > next_inspection:
             next_inspection = time.monotonic() + INSPECT_INTERVAL
             inspect_end(True)
         time.sleep(1e-3)
@@ -220,3 +352,72 @@ def _wait_at_exit() -> None:
         inspect_end(False)
     for service in list(_services):
         service.free()
+
+
+def _leave() -> None:
+    """Do the last things with other ranks, after all of the user's handlers, and choose how the process ends."""
+    if MPI.is_fork or MPI.Is_finalized():
+        return
+    if _failure:
+        process.flush_files()
+    elif _wait_for_survivors:
+        with suppress(RankEndsError):
+            _meet_survivors()
+            _wait_for_survivors()
+    if _failure and _ending is not _die:
+        _wait_for_handlers()
+    _end_threads(ERROR_GRACE_SECONDS if _failure else HANDLER_SECONDS)
+    if _ending is _abort_now:
+        MPI.abort_at_exit(_failure)
+    elif _wait_for_survivors:
+        # MPI_Finalize would wait for dead ranks too.
+        MPI.leave_running(_ending)
+
+
+def _wait_for_handlers() -> None:
+    """Let the other ranks get as far as this one: the launcher kills them when it leaves with an error status."""
+    if _ending is _abort_now:
+        barriers = [comm.Ibarrier() for comm in _usable_failure_comms()]
+        _wait_until(lambda: MPI.Request.Testall(barriers), EXIT_GRACE_SECONDS)
+    else:
+        _meets_survivors_within(EXIT_GRACE_SECONDS)
+    _limit_by_system(HANDLER_SECONDS)
+    process.after_finalizers(partial(time.sleep, FINALIZER_SECONDS))
+
+
+def _end_threads(seconds: float) -> None:
+    """End the threads of this package, which would keep the user's objects from their finalizers."""
+    global _ended_at
+    _ended_at = time.monotonic()
+    progress_thread.end_all(seconds)
+    for service in list(_services):
+        with suppress(RankEndsError):
+            service.free()
+
+
+def _limit_by_system(seconds: float) -> None:
+    """Let the system end this process after so many seconds, wherever it is then."""
+    if _is_main_thread():
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.setitimer(signal.ITIMER_REAL, seconds)
+
+
+def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
+    """Return whether a condition comes to hold in time."""
+    deadline = time.monotonic() + seconds
+    while not (holds := condition()) and time.monotonic() < deadline:
+        time.sleep(1e-3)
+    return holds
+
+
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
+
+
+def _write(text: str) -> None:
+    """Write to standard error in one piece, so that the texts of several ranks do not mix."""
+    with suppress(OSError, ValueError):
+        sys.stdout.flush()
+    with suppress(OSError, ValueError):
+        sys.stderr.write(text)
+        sys.stderr.flush()

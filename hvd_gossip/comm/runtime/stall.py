@@ -85,9 +85,11 @@ def wait(done: Callable[[], bool], waiting_for: StallContext, rank: int | None =
         waited = time.monotonic() - start
         # A long wait is looked at rarely: the core belongs to whoever computes.
         nap = min(max(MIN_NAP_SECONDS, waited / 8), MAX_NAP_SECONDS)
-        if needs_all and watch is not None and waited > next_look:
+        if waited > next_look:
             next_look = waited + WATCH_SECONDS
-            watch()
+            shutdown.check_wait(waited)
+            if needs_all and watch is not None:
+                watch()
         if inspect is not None and waited > next_inspection:
             next_inspection = waited + INSPECT_INTERVAL
             inspect(waiting_for, rank, False)

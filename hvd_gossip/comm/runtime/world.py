@@ -97,6 +97,7 @@ class World(CollectiveChecks):
         Raises:
             ValueError: they have, by `hvd.shutdown()`.
         """
+        shutdown.check_takes_part()
         if self.is_freed:
             raise ValueError(
                 "hvd.shutdown() has been called since this optimizer or mixer was made: call hvd.init(), and then "
@@ -146,7 +147,7 @@ class World(CollectiveChecks):
 
     def free(self) -> None:
         """Give the communicators back to MPI; calling it again, or after MPI has ended, does nothing."""
-        if MPI.Is_finalized():
+        if MPI.Is_finalized() or not shutdown.takes_part():
             return
         while self._cleanups:
             self._cleanups.pop()()
@@ -291,6 +292,10 @@ def started() -> bool:
 def stop() -> None:
     """Free the world that `start` created; MPI itself stays up until the process ends."""
     global _current, _has_stopped
+    if not shutdown.takes_part():
+        return
+    # As often as a rank that ends without this call.
+    wait_for_survivors()
     wait_for_survivors()
     if _current is not None:
         _current.free()

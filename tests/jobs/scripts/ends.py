@@ -1,0 +1,59 @@
+"""Rank 1 ends in some way while all train; each rank leaves traces in a folder if it ends as Python does."""
+
+import atexit
+import os
+import sys
+import threading
+import time
+from pathlib import Path
+
+import torch
+
+import hvd_gossip.torch as hvd
+
+folder, on_failure, algorithm, *ways = sys.argv[1:]
+rank = int(os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ["PMI_RANK"])
+
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        return super().forward(x).sum()
+
+
+class Finalized:
+    def __del__(self, make=os.mkdir, path=f"{folder}/finalizer{rank}"):
+        make(path)
+
+
+def fail():
+    raise ArithmeticError("no more")
+
+
+if "mpi4py" in ways:
+    from mpi4py import MPI  # noqa: F401
+atexit.register(Path(folder, f"handler{rank}").touch)
+atexit.register(time.sleep, 0.5 * (rank == 0))
+atexit.register(hvd.shutdown)
+hvd.init(on_failure=on_failure)
+finalized, log = Finalized(), Path(folder, f"log{rank}").open("w")
+log.write("written")
+model = Model(3, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+hvd.DistributedOptimizer(optimizer, graph="ring", algorithm=algorithm, overlap=model if "overlap" in ways else None)
+for step in range(5):
+    if step == 3 and (rank == 1 or "all" in ways):
+        if "endless" in ways:
+            threading.Thread(target=threading.Event().wait).start()
+        if "thread" in ways:
+            threading.Thread(target=fail).start()
+            threading.Event().wait()
+        if "exit" in ways:
+            sys.exit(3)
+        if "early" in ways:
+            break
+        if "error" in ways:
+            fail()
+    model(torch.ones(3)).backward()
+    optimizer.step()
+else:
+    hvd.barrier()

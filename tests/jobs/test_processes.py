@@ -1,0 +1,46 @@
+"""A rank is an ordinary Python process: it ends as one, also when it fails, and may have children."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from conftest import finish, start
+
+SCRIPTS = Path(__file__).with_name("scripts")
+
+
+@pytest.mark.parametrize(
+    ("case", "status"),
+    [
+        ("abort dpsgd error overlap", 1),
+        ("abort adpsgd error mpi4py", 1),
+        ("abort dpsgd error all", 1),
+        ("abort dpsgd error endless", 1),
+        ("abort dpsgd thread", 1),
+        ("continue dpsgd error overlap", 0),
+        ("continue adpsgd error mpi4py", 0),
+        ("continue dpsgd exit all", 3),
+    ],
+)
+def test_all_ranks_run_handlers_and_finalizers_and_write_their_files(python, tmp_path, case, status):
+    options = ("--with-ft", "ulfm") if "continue" in case else ()
+    job = finish(start(2, *options, *python, SCRIPTS / "ends.py", tmp_path, *case.split()))
+    assert job.status == status, job.text
+    assert "all" in case or job.err.count("Traceback") == 1, job.text
+    for rank in range(2):
+        assert (tmp_path / f"log{rank}").read_text() == "written"
+        assert (tmp_path / f"handler{rank}").exists()
+        # Python drops no objects while a thread goes on.
+        assert (tmp_path / f"finalizer{rank}").exists() or "endless" in case
+
+
+@pytest.mark.parametrize(("n", "starter"), [(2, "package"), (2, "mpi4py"), (2, "nobody"), (0, "package")])
+def test_children_of_a_rank_are_no_ranks_whoever_starts_mpi(run, python, tmp_path, n, starter):
+    job = run(n, SCRIPTS / "children.py", tmp_path, starter, *python).check()
+    assert job.err.count("Traceback") == job.err.count("RuntimeError: a fork of a rank") == 1, job.err
+
+
+def test_a_folder_for_temporary_files_that_takes_none_is_passed_over(run):
+    program = "import os, hvd_gossip.torch as hvd; hvd.init(); print(os.environ['TMPDIR'])"
+    assert run(0, "-c", program, TMPDIR="/proc").check().out == "/proc\n"

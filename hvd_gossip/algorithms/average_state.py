@@ -20,6 +20,7 @@ import torch
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Buffers, DelegatingMixer, Mixer, mean_scalar
+from hvd_gossip.mixing.writes import Write
 
 __all__ = ["AverageState"]
 
@@ -60,6 +61,12 @@ class AverageState(Algorithm):
 
     def init(self, x: Buffers) -> State:
         return self.base.init(x)
+
+    def keeps_parameters(self, state: State) -> bool:
+        return self.base.keeps_parameters(state)
+
+    def follow(self, write: Write, state: State) -> None:
+        self.base.follow(write, state)
 
     def transform_gradient(self, x: Buffers, g: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         return self.base.transform_gradient(x, g, local, mixer, state)

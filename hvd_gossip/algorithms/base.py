@@ -17,6 +17,7 @@ from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.requirements import Capabilities, Requirements, check_schedule
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.writes import Write
 
 __all__ = ["Algorithm", "LearningRates", "LocalOptimizer", "State", "assign", "copies"]
 
@@ -35,12 +36,15 @@ class LocalOptimizer:
         step_index: steps taken before this one, the same on all replicas.
         learning_rates: return the optimizer's learning rates.
         state_tensors: return the optimizer's state; tensors changed in place change the optimizer.
+        is_replaced: return whether the scripts of all replicas have replaced parameters since the last call; all
+            replicas call it in the same steps. For methods that keep parameters, and can only start anew together.
     """
 
     update: Callable[[], None]
     step_index: int = 0
     learning_rates: Callable[[], LearningRates] = lambda: ()
     state_tensors: Callable[[], StateTensors] = StateTensors
+    is_replaced: Callable[[], bool] = lambda: False
 
 
 class Algorithm(ABC):
@@ -80,6 +84,13 @@ class Algorithm(ABC):
     def init(self, x: Buffers) -> State:
         """Return the state before the first step."""
         return None
+
+    def keeps_parameters(self, state: State) -> bool:
+        """Return whether the state holds versions of x, so that what a script writes into x has to be looked for."""
+        return False
+
+    def follow(self, write: Write, state: State) -> None:  # noqa: B027
+        """Let the state follow, in place, what the script of this replica has written into x since the last step."""
 
     def transform_gradient(self, x: Buffers, g: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         """Replace g in place by the direction that the local optimizer shall use; return the new state."""

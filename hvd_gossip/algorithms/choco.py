@@ -16,7 +16,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer
+from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign
 from hvd_gossip.algorithms.option_checks import check_number
 from hvd_gossip.algorithms.requirements import Capabilities, Requirements
 from hvd_gossip.compression import Compressor, compressor as build_compressor
@@ -61,7 +61,15 @@ class Choco(Algorithm):
     def init(self, x: Buffers) -> State:
         return State([torch.zeros_like(b) for b in x], [torch.zeros_like(b) for b in x])
 
+    def keeps_parameters(self, state: State) -> bool:
+        return True
+
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
+        if local.is_replaced():
+            # Compressed differences would take many steps to tell the new x, and pull at it meanwhile.
+            assign(state.public, x)
+            assign(state.neighbor_average, x)
+            mixer.mix(state.neighbor_average)
         local.update()
         differences = [b - v for b, v in zip(x, state.public, strict=True)]
         seed = local.step_index * len(x)

@@ -15,11 +15,12 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, copies
+from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign, copies
 from hvd_gossip.algorithms.requirements import Capabilities, Requirements
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.analysis.spectral import smallest_eigenvalue
 from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.writes import Write
 
 __all__ = ["D2"]
 
@@ -57,11 +58,20 @@ class D2(Algorithm):
     def init(self, x: Buffers) -> State:
         return State(copies(x))
 
+    def keeps_parameters(self, state: State) -> bool:
+        return True
+
+    def follow(self, write: Write, state: State) -> None:
+        # The corrections x - h sum to zero over all replicas; else the mean would move by their sum in every step.
+        write.shift(state.updated)
+
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
-        before = copies(x)
+        if local.is_replaced():
+            assign(state.updated, x)
+        corrections = [b - last for b, last in zip(x, state.updated, strict=True)]
         local.update()
-        updated = copies(x)
-        for b, old, last in zip(x, before, state.updated, strict=True):
-            b.add_(old).sub_(last)
+        assign(state.updated, x)
+        for b, correction in zip(x, corrections, strict=True):
+            b.add_(correction)
         mixer.mix(x)
-        return State(updated)
+        return state

@@ -18,6 +18,7 @@ from torch import Tensor
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, copies
 from hvd_gossip.algorithms.option_checks import check_count, check_number
 from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.writes import Write
 
 __all__ = ["DaSGD"]
 
@@ -57,6 +58,12 @@ class DaSGD(Algorithm):
 
     def init(self, x: Buffers) -> State:
         return State([])
+
+    def keeps_parameters(self, state: State) -> bool:
+        return bool(state.pending_average)
+
+    def follow(self, write: Write, state: State) -> None:
+        write.apply(state.pending_average)
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         local.update()

@@ -20,6 +20,7 @@ from torch import Tensor
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign, copies
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.writes import Write
 from hvd_gossip.utils import spec_string
 
 __all__ = ["Delayed"]
@@ -58,6 +59,12 @@ class Delayed(Algorithm):
 
     def init(self, x: Buffers) -> State:
         return State(copies(x))
+
+    def keeps_parameters(self, state: State) -> bool:
+        return True
+
+    def follow(self, write: Write, state: State) -> None:
+        write.apply(state.newest)
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         previous = copies(state.newest)

@@ -18,6 +18,7 @@ from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
 from hvd_gossip.algorithms.option_checks import check_count
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.writes import Write
 
 __all__ = ["PeriodicGlobalAverage", "PeriodicGossip"]
 
@@ -48,6 +49,12 @@ class Periodic(Algorithm):
 
     def init(self, x: Buffers) -> State:
         return self.base.init(x)
+
+    def keeps_parameters(self, state: State) -> bool:
+        return self.base.keeps_parameters(state)
+
+    def follow(self, write: Write, state: State) -> None:
+        self.base.follow(write, state)
 
     def ends_period(self, step_index: int) -> bool:
         """Return whether the period ends with this step."""

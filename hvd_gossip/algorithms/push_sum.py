@@ -28,6 +28,7 @@ from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.reweighting import column_stochastic_schedule
 from hvd_gossip.mixing.base import Buffers, Mixer, require_neighborhood
+from hvd_gossip.mixing.writes import Write
 
 __all__ = ["PushSum", "State"]
 
@@ -67,6 +68,12 @@ class PushSum(Algorithm):
     def init(self, x: Buffers) -> State:
         weight = torch.ones(*x[0].shape[:-1], 1, dtype=torch.float64, device=x[0].device)
         return State(weight, [torch.zeros_like(b) for b in (*x, weight)] if self.stale else [])
+
+    def keeps_parameters(self, state: State) -> bool:
+        return self.stale
+
+    def follow(self, write: Write, state: State) -> None:
+        write.apply(state.in_flight[:-1], scale=state.in_flight[-1])
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         before = copies(x)

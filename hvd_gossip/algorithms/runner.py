@@ -71,15 +71,14 @@ class Runner(ABC):
     def begin_step(self) -> None:
         """Set the mixer's round, and make or restore the algorithm's state where there is none."""
         if not self._has_state:
-            self._state, self._has_state = self.algorithm.init(self.buffers), True
-            if self._packed_state is not None:
-                self._state, self._packed_state = unpack_state(self._state, self._packed_state), None
-            self._state = self._bind_state(self._state)
+            self._make_state()
         self.mixer.set_round(self.algorithm.round_of(self.step_count), self.epoch)
 
-    def _bind_state(self, state: State) -> State:
-        """Return the algorithm's state, with what it mixes where the mixer averages it at the least cost."""
-        return state
+    def _make_state(self) -> None:
+        """Make the algorithm's state, or restore it from what was saved."""
+        self._state, self._has_state = self.algorithm.init(self.buffers), True
+        if self._packed_state is not None:
+            self._state, self._packed_state = unpack_state(self._state, self._packed_state), None
 
     def transform_gradient(self, g: Buffers) -> None:
         """Do the gradient half of the step: replace g by the direction that the local optimizer shall use."""
@@ -98,6 +97,7 @@ class Runner(ABC):
             self.step_count,
             self.learning_rates,
             self.state_tensors,
+            self._is_replaced,
         )
         state = self.algorithm.step(self.buffers, local, mixer or self.mixer, self._state)
         if state is None and self._state is not None:
@@ -106,6 +106,10 @@ class Runner(ABC):
             )
         self._state = state
         self.step_count += 1
+
+    def _is_replaced(self) -> bool:
+        """Return whether the scripts of all replicas have replaced parameters since the last call."""
+        return False
 
     def _observed(self, update: Callable[[], None]) -> Callable[[], None]:
         def observed_update() -> None:

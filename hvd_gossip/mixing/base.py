@@ -61,17 +61,17 @@ class OverlappingMixer(Mixer, Protocol):
     def bind(self, parameters: FlatParameters, overlap: bool = False) -> None:
         """Move parameters to where they are mixed at the least cost; `start_mix` needs `overlap`."""
 
-    def start_mix(self, buffers: Buffers) -> None:
-        """Start `mix` of these buffers in the background: until it is called they can be read, but not changed."""
+    def start_mix(self, buffers: Buffers, in_place: bool = False) -> None:
+        """Start `mix` of these buffers in the background; in place, they must not be used until it is called."""
 
     def wait_ready(self, buffer: int, length: int) -> bool:
-        """Wait until the first `length` values of a buffer are mixed; return False if no mix was started.
-
-        Until `mix` is called they lie in the back buffer.
-        """
+        """Wait until the first `length` values of a buffer are mixed; return False if no mix was started."""
 
     def cancel(self) -> None:
-        """Discard what `start_mix` has started, on every rank alike."""
+        """Discard what `start_mix` has started aside, on every rank alike."""
+
+    def unbind(self) -> None:
+        """Let go of the parameters and of their copies; a rank may call it alone."""
 
 
 class Compressor(Protocol):

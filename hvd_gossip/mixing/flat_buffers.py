@@ -1,91 +1,169 @@
-"""Parameters and gradients as views of flat buffers, one buffer for each dtype and device: averaging packs nothing."""
+"""Parameters and gradients in flat buffers, one buffer for each dtype and device: averaging packs nothing."""
 
 from __future__ import annotations
 
+import weakref
+from collections import Counter
 from collections.abc import Iterable, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
 
-from hvd_gossip.mixing.layout import Layout
+from hvd_gossip.mixing.layout import Layout, Slot
 
 __all__ = ["FlatGradients", "FlatParameters"]
 
 
-class FlatParameters:
-    """Parameters moved into flat buffers, of which they become views; values, shapes and strides stay.
+_owners: Any = WeakIdKeyDictionary()
+"""Of several optimizers that train a parameter, the last one has it in its buffers."""
 
-    With double buffering each buffer has a front, which the parameters view, and a back, which the next average is
-    written to; `swap` exchanges them.
+
+def count_tensors(storage: torch.UntypedStorage) -> int:
+    """Return how many tensors use a storage; PyTorch has no public name for this."""
+    return torch._C._storage_Use_Count(storage._cdata) - 1
+
+
+def unaliased(parameters: Sequence[Tensor]) -> list[bool]:
+    """Return for each parameter whether it can move: neither another tensor than these nor a process has its memory."""
+    storages = [parameter.untyped_storage() for parameter in parameters]
+    users = Counter(map(id, storages))
+    return [count_tensors(s) <= users[id(s)] and not (s.device.type == "cpu" and s.is_shared()) for s in storages]
+
+
+class FlatParameters:
+    """Parameters in flat buffers, each with a storage of its own there; values, shapes and strides stay.
+
+    A parameter can also be *outside*: a script has replaced its `.data`, or has kept a tensor over its memory, which
+    would not follow it. Between `gather` and `scatter` the buffers hold those too.
 
     Args:
         parameters: what the optimizer updates; tied ones once or several times.
+        keeps_aliases: whether parameters stay outside as long as other tensors have their memory.
 
     Attributes:
-        buffers: one contiguous vector for each dtype and device; gaps between parameters hold zeros. These tensors stay
-            the same objects, but their memory changes with `swap`.
-        front_index: which vector of each pair is the front, 0 or 1; all ranks swap alike.
+        buffers: one contiguous vector for each dtype and device; gaps between parameters start as zeros.
     """
 
-    def __init__(self, parameters: Sequence[Tensor]) -> None:
-        self.parameters = list(parameters)
-        self._layout = layout = Layout(self.parameters)
-        self.buffers = layout.allocate()
-        for parameter, slot in zip(self.parameters, layout.slots, strict=True):
-            view = slot.view(self.buffers)
-            view.copy_(parameter.detach())
-            parameter.data = view
-        self.front_index = 0
-        self._pairs: tuple[Sequence[Tensor], ...] = (self.buffers,)
-        self._views = [[parameter.data for parameter in self.parameters]]
-        self._remember_addresses()
-
-    def _remember_addresses(self) -> None:
-        self._addresses = [list(map(Tensor.data_ptr, views)) for views in self._views]
+    def __init__(self, parameters: Sequence[Tensor], keeps_aliases: bool = False) -> None:
+        self.parameters, self._keeps_aliases = list(parameters), keeps_aliases
+        self._layout, self._ids = Layout(self.parameters), list(map(id, self.parameters))
+        self._users = Counter(self._layout.slots)
+        self._outside: list[int] = []
+        self._borrowed: list[tuple[Tensor, Tensor]] = []
+        for parameter in self.parameters:
+            _owners[parameter] = weakref.ref(self)
+        self.buffers = self._layout.allocate()
+        self.move_to(self.buffers)
 
     @property
     def kinds(self) -> list[tuple[torch.dtype, int]]:
         """Dtype and length of each buffer."""
         return [(buffer.dtype, buffer.numel()) for buffer in self.buffers]
 
-    def use_double_buffers(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
-        """Move each buffer to the first vector of its pair; `swap` alternates between the two."""
-        for buffer, (first, _) in zip(self.buffers, pairs, strict=True):
-            first.copy_(buffer)
-        self._pairs = tuple(zip(*pairs, strict=True))
-        self._views = [[slot.view(side) for slot in self._layout.slots] for side in self._pairs]
-        self.front_index = 1
-        self._remember_addresses()
-        self.swap()
-
-    def swap(self) -> None:
-        """Exchange front and back: buffers and parameters become what was written to the back."""
-        self.front_index = 1 - self.front_index
-        # `.data` is replaced rather than copied: optimizers and modules keep their tensor objects.
-        for buffer, vector in zip(self.buffers, self._pairs[self.front_index], strict=True):
+    def move_to(self, vectors: Sequence[Tensor]) -> None:
+        """Let the buffers, which stay the same objects, and the parameters lie in these vectors of zeros."""
+        for buffer, vector in zip(self.buffers, vectors, strict=True):
             buffer.data = vector
-        for parameter, view in zip(self.parameters, self._views[self.front_index], strict=True):
-            parameter.data = view
+        self._views = [slot.view(self.buffers) for slot in self._layout.slots]
+        self._addresses = list(map(Tensor.data_ptr, self._views))
+        self._storages: dict[Slot, torch.UntypedStorage] = {}
+        self._move_in(self._find_outside())
 
-    def swap_some(self, indices: Iterable[int]) -> None:
-        """Let these parameters view the back already, ahead of `swap`."""
-        for index in indices:
-            self.parameters[index].data = self._views[1 - self.front_index][index]
+    def _find_outside(self) -> list[int]:
+        addresses = list(map(Tensor.data_ptr, self.parameters))
+        if addresses == self._addresses:
+            return []
+        return [index for index, address in enumerate(addresses) if address != self._addresses[index]]
 
-    def show_front(self) -> None:
-        """Let all parameters view the front again, after `swap_some` without `swap`."""
-        for parameter, view in zip(self.parameters, self._views[self.front_index], strict=True):
-            parameter.data = view
+    def _fits(self, index: int) -> bool:
+        parameter, view = self.parameters[index], self._views[index]
+        return (parameter.shape, parameter.dtype, parameter.device) == (view.shape, view.dtype, view.device)
+
+    def _is_taken(self, index: int) -> bool:
+        """Return whether a script still has the slot of a parameter that is outside, as after `old = p.data`."""
+        storage = self._storages.get(self._layout.slots[index])
+        return storage is not None and count_tensors(storage) > 0
+
+    @torch.inference_mode(False)
+    def _move_in(self, indices: list[int]) -> list[int]:
+        """Move parameters into their slots where nobody can notice that; return the others."""
+        moving = indices
+        if self._keeps_aliases:
+            free = zip(indices, unaliased([self.parameters[index] for index in indices]), strict=True)
+            moving = [index for index, is_free in free if is_free and self._may_move(index)]
+        made: dict[Slot, Tensor] = {}
+        for index in moving:
+            if (slot := self._layout.slots[index]) not in made:
+                # A view would have the storage of the whole buffer, and savers take such tensors for tied ones.
+                values = self.buffers[slot.buffer][slot.offset : slot.end]
+                made[slot] = torch.from_dlpack(values).as_strided(slot.shape, slot.stride)
+                self._storages[slot] = made[slot].copy_(self.parameters[index].detach()).untyped_storage()
+            self.parameters[index].data = made[slot]
+        return sorted(set(indices) - set(moving))
+
+    def _may_move(self, index: int) -> bool:
+        parameter = self.parameters[index]
+        if _owners[parameter]() not in (self, None) or self._is_taken(index):
+            return False
+        return not self._storages or parameter.stride() == self._views[index].stride()
+
+    def gather(self) -> None:
+        """Let the buffers hold all parameters, until `scatter`."""
+        if outside := self._find_outside():
+            outside = self._move_in(list(filter(self._fits, outside)))
+            self._borrowed = [(self._views[i], self._views[i].clone()) for i in outside if self._is_taken(i)]
+            self._copy([self._views[i] for i in outside], [self.parameters[i].data for i in outside])
+        self._outside = outside
+
+    def scatter(self) -> None:
+        """Write the buffers' values into the parameters that are outside."""
+        if outside := self._outside:
+            pairs = [*self._borrowed, *((self.parameters[i].data, self._views[i]) for i in outside)]
+            self._copy(*zip(*pairs, strict=True))
+            self._outside, self._borrowed = [], []
+
+    def _copy(self, targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+        # One parameter may lie in the slot of another.
+        for target, source in zip(targets, [s.clone() for s in sources] if self._borrowed else sources, strict=True):
+            target.copy_(source)
+
+    def __enter__(self) -> list[Tensor]:
+        self.gather()
+        return self.buffers
+
+    def __exit__(self, *exception: object) -> None:
+        self.scatter()
 
     @property
-    def front(self) -> Sequence[Tensor]:
-        """The vectors that the parameters view."""
-        return self._pairs[self.front_index]
+    def has_aliases(self) -> bool:
+        """Whether a gathered parameter is outside, or other tensors than the parameters have their memory."""
+        return bool(self._outside) or any(count_tensors(s) > self._users[slot] for slot, s in self._storages.items())
 
     @property
-    def back(self) -> Sequence[Tensor]:
-        """The vectors that the next average is written to."""
-        return self._pairs[1 - self.front_index]
+    def is_superseded(self) -> bool:
+        """Whether a later optimizer has taken parameters away."""
+        return any(_owners[self.parameters[index]]() is not self for index in self._find_outside())
+
+    def move_out(self) -> None:
+        """Give the parameters that are still here other memory, so that a frozen layer keeps no whole buffer alive."""
+        for parameter, address in zip(self.parameters, self._addresses, strict=True):
+            if parameter.data_ptr() == address and unaliased([parameter])[0]:
+                parameter.data = parameter.data.clone()
+
+    def fill_gaps(self, vectors: Sequence[Tensor]) -> None:
+        """Copy what lies between the parameters; a compressor of low rank puts values there, and reads them again."""
+        filled = [vector.clone() for vector in vectors]
+        for slot, view in zip(self._layout.slots, self._views, strict=True):
+            slot.view(filled).copy_(view)
+        self._copy(self.buffers, filled)
+
+    def slots_of(self, tensors: Iterable[Tensor]) -> list[Slot]:
+        """Return the slots of the parameters that have the memory of these tensors."""
+        places = {(tensor.data_ptr(), tensor.numel()) for tensor in tensors if tensor.layout == torch.strided}
+        pairs = zip(self.parameters, self._layout.slots, strict=True)
+        return [slot for parameter, slot in pairs if (parameter.data_ptr(), parameter.numel()) in places]
 
     def end_of(self, index: int) -> tuple[int, int]:
         """Return the buffer of a parameter, and the index behind its last value there."""
@@ -97,10 +175,12 @@ class FlatParameters:
         return self._layout.spread(values)
 
     def is_intact(self, parameters: Sequence[Tensor]) -> bool:
-        """Return whether exactly these parameters still are the views: `module.to(…)` and the like replace them."""
-        if list(map(id, parameters)) != list(map(id, self.parameters)):
-            return False
-        return list(map(Tensor.data_ptr, parameters)) == self._addresses[self.front_index]
+        """Return whether exactly these parameters lie in the buffers."""
+        return list(map(id, parameters)) == self._ids and not self._find_outside()
+
+    def has_room_for(self, parameters: Sequence[Tensor]) -> bool:
+        """Return whether these are the parameters, with the shapes, dtypes and devices that they had."""
+        return list(map(id, parameters)) == self._ids and all(map(self._fits, self._find_outside()))
 
 
 class FlatGradients:

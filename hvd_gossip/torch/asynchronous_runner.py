@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+
+from torch import Tensor
 
 from hvd_gossip.algorithms.adpsgd import ADPSGD, decayed_for
 from hvd_gossip.comm.mixers.pairwise import PairwiseMixer
 from hvd_gossip.comm.mixers.super_learners import SuperLearnerMixer
+from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
 
@@ -27,28 +30,17 @@ class AsynchronousRunner(OptimizerRunner):
         """Return True: the gradient belongs to the model as it was, not to what exchanges have made of it."""
         return True
 
-    def _flatten(self) -> None:
-        super()._flatten()
-        self.mixer.bind(self.flat)
-        self.remember()
+    def _bind(self) -> None:
+        with self.flat:
+            self.mixer.bind(self.flat)
 
-    def remember(self) -> None:
-        """Take the parameters as they are for those of the last step: whoever has changed them has restored them."""
-        self._versions = self._read_versions()
+    def declare_replaced(self, tensors: Sequence[Tensor]) -> None:
+        self.mixer.declare(self.flat.slots_of(tensors))
 
-    def _read_versions(self) -> list[int]:
-        """Return the counters by which PyTorch notices changes in place."""
-        return [parameter._version for parameter in self.flat.parameters]
-
-    def begin_step(self) -> None:
-        """Prepare the step."""
-        super().begin_step()
-        self._adopt_changes()
-
-    def _adopt_changes(self) -> None:
-        """Let what somebody has written to the parameters since the last step count, not what exchanges have made."""
-        if self._read_versions() != self._versions:
-            self.mixer.adopt()
+    def set_schedule(self, schedule: Schedule) -> None:
+        method = self.requested_algorithm
+        assert isinstance(method, ADPSGD)
+        self.mixer.set_schedule(schedule, method.mixing_momentum(schedule))
 
     def step(self, update: Callable[[], None]) -> None:
         """Take one whole step; `update` is the optimizer's own."""
@@ -59,13 +51,11 @@ class AsynchronousRunner(OptimizerRunner):
 
         has_global_momentum = isinstance(self.algorithm, ADPSGD) and self.algorithm.has_global_momentum
         super().step(decayed_update if has_global_momentum else update)
-        self.remember()
 
     def cancel_pending(self) -> None:
         """Complete all exchanges, on all ranks together, and make the newest parameters visible."""
-        self._adopt_changes()
-        self.mixer.flush(self.flat.buffers)
-        self.remember()
+        with self.flat as x:
+            self.mixer.flush(x)
 
 
 class SuperLearnerRunner(AsynchronousRunner):

@@ -14,7 +14,7 @@ from hvd_gossip.comm.transport.operation_signature import OperationSignature, ch
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.torch import batch_norm
 from hvd_gossip.torch.neighbor_ops.operands import describe
-from hvd_gossip.torch.overlap import cancel_exchanges, parameters_restored
+from hvd_gossip.torch.runners import cancel_exchanges, parameters_restored
 
 __all__ = ["averageable", "averaged", "check_averageable", "consensus_distance"]
 

@@ -13,8 +13,8 @@ from hvd_gossip.comm.runtime.progress_thread import is_allowed
 from hvd_gossip.comm.transport import horovod
 from hvd_gossip.torch.neighbor_ops.context import operations
 from hvd_gossip.torch.neighbor_ops.topology import set_topology
-from hvd_gossip.torch.overlap import finish_exchanges
 from hvd_gossip.torch.replacements import warn_of_variables
+from hvd_gossip.torch.runners import finish_exchanges
 
 __all__ = [
     "ccl_built",

@@ -12,10 +12,12 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.collectives.process_set import ProcessSet
+from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.torch.accelerate import synchronize_before_clipping
 from hvd_gossip.torch.backward_passes import Stage
 from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp, Sum
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
+from hvd_gossip.torch.runners import set_graph
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["GossipOptimizer", "check_closure", "check_optimizer", "make_distributed"]
@@ -160,6 +162,17 @@ class GossipOptimizer(torch.optim.Optimizer):
     def set_epoch(self, epoch: int) -> None:
         """Set the epoch of the graph schedule, as one does for a DistributedSampler."""
         self.gossip.epoch = int(epoch)
+
+    def set_graph(self, graph: str | Topology | Schedule) -> None:
+        """Average on another graph from the next step on; all ranks call it, and rounds go on counting.
+
+        Args:
+            graph: as for `DistributedOptimizer`. It is no part of `state_dict`.
+
+        Raises:
+            ValueError: on every rank, when it differs between ranks or does not fit the algorithm; the old one stays.
+        """
+        set_graph(self.gossip, graph)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """Refuse copies: communicators belong to this process and this object."""

@@ -11,6 +11,7 @@ from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.torch import batch_norm
 from hvd_gossip.torch.averaging import check_averageable
+from hvd_gossip.torch.runners import declare_replaced
 
 __all__ = ["merge"]
 
@@ -23,7 +24,7 @@ def merge(model: nn.Module, batches: Iterable[Tensor] | None = None) -> nn.Modul
     with cumulative statistics, and those of all ranks are pooled: `m = sum_i c_i m_i/c`,
     `v = sum_i c_i (v_i + m_i^2)/c - m^2`, with c_i the number of batches of rank i and c the sum of them.
 
-    Every rank has to call it. Do not continue training with a method that has a state of its own, such as d2.
+    Every rank has to call it.
 
     Args:
         model: the same kind of model on every rank.
@@ -47,7 +48,9 @@ def merge(model: nn.Module, batches: Iterable[Tensor] | None = None) -> nn.Modul
     Better Generalization (2018), arXiv:1803.05407 (the statistics).
     """
     ranks = world.current()
-    for tensor in check_averageable(model, "hvd.merge"):
+    tensors = check_averageable(model, "hvd.merge")
+    for tensor in tensors:
         allreduce.mean_(ranks, tensor)
+    declare_replaced(tensors)
     batch_norm.recalibrate(model, batches)
     return model

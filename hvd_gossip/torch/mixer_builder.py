@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -62,24 +64,37 @@ class MixerBuilder:
         ranks, method = self._ranks, self._method
         if method.centralized:
             return AllreduceMixer(ranks, self._allreduce_backend, self._compression)
-        graph, groups = self._remaining()
-        prepared = ranks.run_collectively(
-            lambda: ranks.warn_on_rank_0(lambda: prepare_schedule(method, graph, len(groups)))
-        )
+        prepared, groups = self._prepare(self._graph)
         if isinstance(method, ADPSGD):
             return self._build_pairwise(method, prepared, groups)
         if max(groups) == 1:
             return NeighborMixer(ranks, prepared, self._compression)
         return HierarchicalMixer(ranks, prepared, groups, self._compression)
 
-    def _remaining(self) -> tuple[str | Topology | Schedule, list[int]]:
+    def set_graph(self, graph: str | Topology | Schedule, use: Callable[[Schedule], None]) -> None:
+        """Hand the schedule of another graph to `use`, and build mixers of that graph from now on.
+
+        Raises:
+            ValueError: on every rank, as for `build`, or when the algorithm has no graph.
+        """
+        if self._method.centralized:
+            raise ValueError(f"algorithm {self._method.name!r} averages over all ranks: leave set_graph out")
+        self._ranks.attempt(lambda: use(self._prepare(graph)[0]))
+        self._graph = graph
+
+    def _prepare(self, graph: str | Topology | Schedule) -> tuple[Schedule, list[int]]:
+        """Return the schedule that the algorithm mixes with, and the number of ranks in each group."""
+        ranks, (left, groups) = self._ranks, self._remaining(graph)
+        prepare = partial(prepare_schedule, self._method, left, len(groups))
+        return ranks.run_collectively(lambda: ranks.warn_on_rank_0(prepare)), groups
+
+    def _remaining(self, graph: str | Topology | Schedule) -> tuple[str | Topology | Schedule, list[int]]:
         """Return the graph of the groups that are left, and the number of ranks in each; 1 without groups."""
         count, ranks = len(self._members) // self._group_size, self._ranks
         if ranks.recovery is None or ranks.size == len(self._members):
-            return self._graph, [self._group_size] * count
+            return graph, [self._group_size] * count
         left = remaining_groups([self._members.index(number) for number in ranks.recovery.numbers], self._group_size)
-        graph = ranks.warn_on_rank_0(lambda: resized(schedule(self._graph, count), list(left)))
-        return graph, list(left.values())
+        return ranks.warn_on_rank_0(lambda: resized(schedule(graph, count), list(left))), list(left.values())
 
     def _build_pairwise(self, method: ADPSGD, graph: Schedule, groups: list[int]) -> PairwiseMixer | SuperLearnerMixer:
         options: dict[str, Any] = {name: getattr(method, name) for name in ("rate", "weight", "staleness")}

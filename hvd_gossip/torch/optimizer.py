@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Iterable, Iterator, Sequence
-from functools import partial
 from typing import Any
 
 import torch
@@ -17,7 +15,7 @@ from hvd_gossip.comm.collectives.process_set_world import world_of
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
 from hvd_gossip.comm.mixers.pairwise import PairwiseMixer
 from hvd_gossip.comm.mixers.super_learners import SuperLearnerMixer
-from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.torch.arguments import (
     check_can_continue,
@@ -33,7 +31,8 @@ from hvd_gossip.torch.compression import Compression, sent_as
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer, check_closure, check_optimizer, make_distributed
 from hvd_gossip.torch.mixer_builder import MixerBuilder
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
-from hvd_gossip.torch.overlap import overlap_exchanges, register_runner
+from hvd_gossip.torch.overlap import overlap_exchanges
+from hvd_gossip.torch.runners import make_way_for, register_runner
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -70,7 +69,7 @@ def DistributedOptimizer(
     D-PSGD: `x_i <- sum_j W[i, j] (x_j + u(x_j, g_j))`, u the wrapped optimizer's own update.
 
     Args:
-        optimizer: any `torch.optim.Optimizer`; its parameters become views of flat buffers.
+        optimizer: any `torch.optim.Optimizer`; its parameters move into flat buffers, each with a storage of its own.
         named_parameters: `model.named_parameters()`; names appear in messages.
         compression: `Compression.fp16` or `Compression.bf16` sends 16 bits for each number: parameters, or with
             `algorithm="allreduce"` gradients (fp16 only).
@@ -87,12 +86,8 @@ def DistributedOptimizer(
         algorithm: "dpsgd" (update, then mix), "dpsgd:order=awc" (mix, then update), "allreduce", another name of
             `hvd_gossip.algorithms`, or an `Algorithm`.
         allreduce_backend: what carries `algorithm="allreduce"`: "horovod", or "mpi" where Horovod is not installed.
-        overlap: the model, to run averages in the background of its forward and backward passes. Then only `step` and
-            loading a state may change its parameters, and what `step` has done shows at the next forward pass,
-            `state_dict()`, or function of this module. Memory: a second copy of the parameters.
+        overlap: the model, to run averages in the background of its forward and backward passes.
         parts: modules of that model, so that after an update each waits only for its own average, when it is called.
-            For modules whose parameters nobody uses before they are called: layers one after the other, but not, say,
-            the `out_proj` of `nn.MultiheadAttention`.
         group_size: ranks that follow each other and hold the mean of their group, while groups gossip with groups on
             `graph`, which is one of groups then; "node" for the ranks of a node (default: no groups).
 
@@ -158,28 +153,21 @@ def DistributedOptimizer(
         }
     )
     mixers = MixerBuilder(ranks, method, graph, allreduce_backend, dtype, group_size)
+    make_way_for(optimizer, ranks)
+    resources, overlaps = Resources(ranks), overlap is not None
 
     def create_runner() -> OptimizerRunner:
-        mixer, scale = mixers.build(), ranks.size if reduction(op) is Sum else 1
+        with resources.collect():
+            mixer, scale = mixers.build(), ranks.size if reduction(op) is Sum else 1
         kind = RUNNERS.get(type(mixer), OptimizerRunner)
-        return kind(optimizer, method, mixer, ranks, names, scale, overlap is not None, backward_passes_per_step)
+        return kind(optimizer, method, mixer, resources, names, scale, overlaps, backward_passes_per_step)
 
     # A rank that dies meanwhile lets the others begin again.
     runner = ranks.attempt(create_runner)
     if overlap is not None:
         overlap_exchanges(overlap, runner, parts)
-    if isinstance(runner, AsynchronousRunner):
-        register_runner(runner, ranks)
-    elif ranks.recovery:
-        ranks.recovery.register(partial(recover, weakref.ref(runner), ranks, mixers))
+    register_runner(optimizer, runner, mixers, ranks)
     distributed = make_distributed(optimizer, runner)
     distributed.op, distributed.process_set = op, process_set
     distributed.gradient_predivide_factor, distributed.sparse_as_dense = gradient_predivide_factor, sparse_as_dense
     return distributed
-
-
-def recover(reference: weakref.ref[OptimizerRunner], ranks: World, mixers: MixerBuilder) -> None:
-    """Let an optimizer go on with the ranks that are left, unless one of them has dropped it."""
-    runner = reference()
-    if all(ranks.allgather(runner is not None)) and runner:
-        runner.recover(mixers.build())

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+import weakref
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 from operator import attrgetter, itemgetter
 from typing import Any
@@ -11,18 +12,24 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.base import LearningRates, State
+from hvd_gossip.algorithms.base import LearningRates
 from hvd_gossip.algorithms.optimizer_state import StateTensors, state_tensors
 from hvd_gossip.algorithms.runner import Runner
 from hvd_gossip.comm.collectives.joined_steps import announce_step, register_steps
-from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer
+from hvd_gossip.comm.mixers.neighbor import NeighborMixer
+from hvd_gossip.comm.runtime.world import Resources
+from hvd_gossip.comm.transport.votes import Votes
+from hvd_gossip.graphs import Schedule
+from hvd_gossip.graphs.schedules import fingerprint
 from hvd_gossip.mixing.base import Buffers, Mixer, OverlappingMixer
 from hvd_gossip.mixing.flat_buffers import FlatGradients, FlatParameters
 from hvd_gossip.mixing.identity import IdentityMixer
 from hvd_gossip.mixing.layout import check_tensors
+from hvd_gossip.mixing.writes import WriteDetector
 from hvd_gossip.torch.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.copy_replica import copy_replica
-from hvd_gossip.torch.deferred_mixer import DeferredMixer
+from hvd_gossip.torch.deferred_average import DeferredAverage
 from hvd_gossip.torch.finite_check import FiniteCheck
 from hvd_gossip.torch.grad_scaler import SharedOverflow, unscale
 
@@ -36,14 +43,14 @@ class OptimizerRunner(Runner):
         optimizer: whose parameters move; its own update is given to `step`.
         algorithm: what is run.
         mixer: averages the replicas.
-        world: the ranks.
+        resources: of the mixer, in the world of the ranks.
         names: the parameters' names by id.
         scale: factor of exchanged gradients (n for a sum, else 1).
         overlap: whether `start` is called before gradients are computed, and `finish` before parameters are used.
         passes: the number of backward passes before a step.
 
     Attributes:
-        flat: the trained parameters as views of flat buffers.
+        flat: the trained parameters in flat buffers.
         backward_passes: counts those since the last step, where there are other ranks.
         warns_of_nan: whether a rank whose gradient is not finite says so.
         rejoin_step: the first step in which all ranks average again after one has died; 0 once they do.
@@ -57,7 +64,7 @@ class OptimizerRunner(Runner):
         optimizer: torch.optim.Optimizer,
         algorithm: Algorithm,
         mixer: Mixer,
-        world: World,
+        resources: Resources,
         names: Mapping[int, str],
         scale: int = 1,
         overlap: bool = False,
@@ -66,10 +73,15 @@ class OptimizerRunner(Runner):
         super().__init__(algorithm, mixer)
         # A single replica takes plain steps, but its user is held to the same rules.
         self.capabilities = algorithm.capabilities
-        self._optimizer, self._world, self.names, self._scale = optimizer, world, names, scale
+        # Without a cycle, an optimizer that is dropped gives its memory back at once.
+        self._optimizer_reference, world = weakref.ref(optimizer), resources.world
+        self.resources, self._world, self.names, self._scale = resources, world, names, scale
         self._overlap = overlap
-        self._is_deferred = False
-        self._ready: set[int] = set()
+        self._deferred: DeferredAverage | None = None
+        self._votes: Votes | None = None
+        self.reset_state()
+        if self._overlapping:
+            weakref.finalize(self, self._overlapping.unbind).atexit = False
         self._flat_gradients: FlatGradients | None = None
         self._flat_state: FlatParameters | None = None
         self._survivors, self.rejoin_step = mixer, 0
@@ -82,6 +94,12 @@ class OptimizerRunner(Runner):
 
     waits_for_neighbors = True
     """Whether a step may need steps of other ranks."""
+
+    @property
+    def _optimizer(self) -> torch.optim.Optimizer:
+        optimizer = self._optimizer_reference()
+        assert optimizer is not None
+        return optimizer
 
     @property
     def buffers(self) -> Buffers:
@@ -110,7 +128,7 @@ class OptimizerRunner(Runner):
     @property
     def _overlapping(self) -> OverlappingMixer | None:
         """The mixer, if it can average in the background."""
-        return self.mixer if isinstance(self.mixer, OverlappingMixer) else None
+        return self.mixer if isinstance(self.mixer, NeighborMixer) else None
 
     def _trained(self) -> list[Tensor]:
         """Return the parameters that are trained now, each once; frozen ones are neither moved nor averaged."""
@@ -126,36 +144,53 @@ class OptimizerRunner(Runner):
         # A rank that lacks a parameter would average other values than its neighbors, and nobody would notice.
         described = [(self.names.get(id(p), name), tuple(p.shape), str(p.dtype)) for p in parameters]
         self._world.check_same("the list of trained parameters (name, shape, dtype)", described)
-        self.flat = FlatParameters(parameters)
-        self._index = {id(p): index for index, p in enumerate(parameters)}
-        if self._overlapping and not self.algorithm.capabilities.mixes_copy:
-            self._overlapping.bind(self.flat, self._overlap)
-        self._mixed = self.flat
+        self.flat = self._mixed = FlatParameters(parameters, keeps_aliases=True)
+        with self.resources.collect():
+            self._bind()
         self._flat_gradients = None
         watched = parameters if self._world.size > 1 else []
         self.backward_passes.watch(watched)
         self._finite_check = FiniteCheck(self._world.rank, watched)
 
-    def _bind_state(self, state: State) -> State:
-        if self._overlapping is None or not self.algorithm.capabilities.mixes_copy:
-            return state
-        self._mixed = FlatParameters(state.newest)
-        self._overlapping.bind(self._mixed, self._overlap)
-        return state._replace(newest=self._mixed.buffers)
+    def _bind(self) -> None:
+        """Let the mixer know the parameters, unless the algorithm mixes a copy of them."""
+        can, mixer = self.algorithm.capabilities, self._overlapping
+        if mixer and not can.mixes_copy:
+            mixer.bind(self.flat, self._overlap)
+            # Only an average at the end of a step can run on into the next forward pass.
+            self._deferred = DeferredAverage(mixer, self.flat) if self._overlap and can.overlaps_forward else None
+
+    def _make_state(self) -> None:
+        saved, self._saved_writes = self._saved_writes, None
+        with self.flat as x:
+            super()._make_state()
+            if saved:
+                self._writes.load_state_dict(saved, x)
+                self._has_replaced |= saved["has_replaced"]
+                self.flat.fill_gaps(self._writes.memory or x)
+            elif self.algorithm.keeps_parameters(self._state):
+                self._writes.remember(x)
+        if self._overlapping and self.algorithm.capabilities.mixes_copy:
+            self._mixed = FlatParameters(self._state.newest)
+            with self.resources.collect():
+                self._overlapping.bind(self._mixed, self._overlap)
+            self._state = self._state._replace(newest=self._mixed.buffers)
 
     def begin_step(self) -> None:
         """Prepare the step; parameters may have been replaced, added, frozen or freed, on all ranks alike."""
         self._world.check_in_use()
         if self._number is not None:
             announce_step(self._number, self.step_count + 1)
-        if self._is_deferred:
-            self.finish()
+        self.finish()
         if self.rejoin_step:
             self._rejoin()
         # `module.to(device)`, unfreezing layers, or `add_param_group` between two steps.
-        if not self.flat.is_intact(self._trained()):
+        if not self.flat.has_room_for(self._trained()):
+            self.cancel_pending()
+            old = self.flat
             self._flatten()
-            self._has_state = False
+            old.move_out()
+            self._has_state, self._writes = False, WriteDetector()
         super().begin_step()
 
     def step(self, update: Callable[[], None]) -> None:
@@ -181,16 +216,69 @@ class OptimizerRunner(Runner):
         if recovery and recovery.has_failed and shares_gradients:
             # The gradient was not averaged everywhere.
             overflow = True
-        # Only an average at the end of a step can run on into the next forward pass.
-        defers = self._overlap and self.algorithm.capabilities.overlaps_forward and self._overlapping is not None
-        mixer = DeferredMixer(self.mixer) if defers else None
         with torch.no_grad():
-            self.finish_step((lambda: None) if overflow else update, mixer)
+            self._update_and_mix((lambda: None) if overflow else update)
             if self.warns_of_nan:
                 self._finite_check.finish(self.step_count)
-        self._is_deferred = defers
         if recovery:
             recovery.repair()
+
+    def transform_gradient(self, g: Buffers) -> None:
+        with self.flat:
+            super().transform_gradient(g)
+
+    def _update_and_mix(self, update: Callable[[], None]) -> None:
+        """Do the second half of the step, with whatever has been written into the parameters."""
+
+        def update_parameters() -> None:
+            # Closures and optimizers may replace `.data` too.
+            self.flat.scatter()
+            update()
+            self.flat.gather()
+
+        with self.flat as x:
+            self._follow_writes()
+            defers = not self.rejoin_step and not self.algorithm.keeps_parameters(self._state)
+            self.finish_step(update_parameters, self._deferred if defers else None)
+            self._writes.is_watching = self.algorithm.keeps_parameters(self._state)
+            if self._writes.is_watching:
+                self._writes.remember(x)
+
+    def _follow_writes(self) -> None:
+        """Let the algorithm's state follow what the script has written into the gathered parameters."""
+        if write := self._writes.find(self.buffers):
+            self.algorithm.follow(write, self._state)
+            self._has_replaced |= write.replaces
+            self._writes.remember(self.buffers)
+
+    def _is_replaced(self) -> bool:
+        has_replaced, self._has_replaced = self._has_replaced, False
+
+        def vote() -> bool:
+            if self._votes is None:
+                with self.resources.collect():
+                    self._votes = Votes(self._world)
+            return self._votes.is_unanimous(has_replaced)
+
+        return not self.rejoin_step and bool(self._world.exchange(vote))
+
+    def declare_replaced(self, tensors: Sequence[Tensor]) -> None:
+        """Let the parameters among these tensors count as replaced, whatever their values."""
+        self._writes.declare(self.flat.slots_of(tensors))
+
+    def set_schedule(self, schedule: Schedule) -> None:
+        """Follow another schedule from the next step on, on all ranks alike."""
+        assert isinstance(self._survivors, NeighborMixer | HierarchicalMixer)
+        old = self._survivors.schedule
+        self._survivors.set_schedule(schedule)
+        if self.algorithm.requirements.static and self.step_count and fingerprint(old) != fingerprint(schedule):
+            # The state holds products with the old W.
+            self._has_replaced = True
+
+    def reset_state(self, packed: Any = None) -> None:
+        super().reset_state(packed)
+        self._writes, self._has_replaced = WriteDetector(), False
+        self._saved_writes: Mapping[str, Any] | None = None
 
     def step_without_gradients(self) -> None:
         """Take a step for the sake of other ranks, whose replicas are averaged with this one."""
@@ -207,13 +295,14 @@ class OptimizerRunner(Runner):
             mixer: of the ranks that are left.
         """
         # An average that was under way is dropped, on all ranks alike.
-        self._is_deferred = False
-        self._ready.clear()
-        self.flat.show_front()
+        if self._deferred:
+            self._deferred.forget()
+        self._votes = None
         steps = self._world.allgather(self.step_count)
         self.rejoin_step, self._survivors = max(steps), mixer
         if self.shares_gradients:
-            copy_replica(self._world, self._optimizer, self.flat.buffers, steps.index(max(steps)))
+            with self.flat as x:
+                copy_replica(self._world, self._optimizer, x, steps.index(max(steps)))
         self.replace_mixer(mixer)
         self._flatten()
 
@@ -263,37 +352,25 @@ class OptimizerRunner(Runner):
 
     @torch.no_grad()
     def start(self) -> None:
-        """Start the average that the step begins with; parameters must not change until the step."""
-        if self._overlap and self.algorithm.capabilities.overlaps_backward:
+        """Start the average that the step begins with, unless parameters have changed their optimizer or their kind."""
+        if not self.algorithm.capabilities.overlaps_backward or self.flat.is_superseded:
+            return
+        if self.flat.has_room_for(self._trained()):
             self.begin_step()
-            if self._overlapping:
-                self._overlapping.start_mix(self._mixed.buffers)
+            with self.flat:
+                self._follow_writes()
+                if self._overlapping:
+                    self._overlapping.start_mix(self._mixed.buffers)
 
-    @torch.no_grad()
     def finish(self) -> None:
         """Finish the average that the last step has left running."""
-        if self._is_deferred:
-            self._is_deferred = False
-            self._ready.clear()
-            self.mixer.mix(self.flat.buffers)
+        if self._deferred:
+            self._deferred.finish()
 
-    @torch.no_grad()
     def wait_for(self, parameters: Iterable[Tensor]) -> None:
         """Wait for the average that the last step has left running, as far as these parameters need it."""
-        if not self._is_deferred:
-            return
-        assert self._overlapping
-        indices = {self._index[id(p)] for p in parameters if id(p) in self._index} - self._ready
-        if all(self._overlapping.wait_ready(*self.flat.end_of(index)) for index in indices):
-            self.flat.swap_some(indices)
-            self._ready |= indices
-        else:
-            self.finish()
-
-    @property
-    def is_partly_ready(self) -> bool:
-        """Whether some parameters are averaged already, and others not yet."""
-        return bool(self._ready)
+        if self._deferred:
+            self._deferred.wait_for(parameters)
 
     def cancel_pending(self) -> None:
         """Finish what the last step left, and discard what was started for the next: the parameters will change."""
@@ -315,7 +392,10 @@ class OptimizerRunner(Runner):
     def state_dict(self) -> dict[str, Any]:
         """Return what has to be saved besides the parameters and the optimizer's state."""
         self.finish()
-        return super().state_dict()
+        state, writes = super().state_dict(), self._saved_writes
+        if self._has_state and self._writes.memory:
+            writes = {**self._writes.state_dict(), "has_replaced": self._has_replaced}
+        return state | {"writes": writes} if writes else state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken; a rank may call it alone."""
@@ -323,3 +403,4 @@ class OptimizerRunner(Runner):
             self.cancel_pending()
         self.backward_passes.reset(Stage.OWN)
         super().load_state_dict(state)
+        self._saved_writes = state.get("writes")

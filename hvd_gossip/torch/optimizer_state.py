@@ -40,7 +40,8 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
     )
     if ranks.rank == root_rank:
         state_dict = optimizer.state_dict()
-        state_dict.get("hvd_gossip", {}).pop("algorithm", None)
+        for name in ("algorithm", "writes"):
+            state_dict.get("hvd_gossip", {}).pop(name, None)
     state_dict = broadcast_object(state_dict, root_rank)
     if ranks.rank != root_rank:
         optimizer.load_state_dict(state_dict)

@@ -15,7 +15,7 @@ from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.comm.transport.operation_signature import OperationSignature, check_operation
 from hvd_gossip.mixing.dtypes import accumulation_dtype
-from hvd_gossip.torch.overlap import active_entries
+from hvd_gossip.torch.runners import has_own_pace
 
 __all__ = ["SyncBatchNorm", "local_statistics"]
 
@@ -78,7 +78,7 @@ class SyncBatchNorm(_BatchNorm):
     def _prepare(self, input: Tensor) -> OperationSignature:
         """Check an input, and return what all ranks have in common."""
         self._check_input_dim(input)
-        if active_entries():
+        if has_own_pace():
             raise ValueError("SyncBatchNorm needs ranks that take their steps together: use torch.nn.BatchNorm")
         return OperationSignature(f"SyncBatchNorm of {input.shape[1]} channels in {input.dtype}")
 

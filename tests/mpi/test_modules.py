@@ -85,7 +85,7 @@ def test_replicas_on_different_data_agree_on_the_complete_graph(here, algorithm)
                 assert abs(a - b).max(initial=0) <= (1e-6 if algorithm == "dpsgd" else 0)
 
 
-def test_parameters_are_views_of_one_buffer_for_each_dtype(here):
+def test_parameters_lie_in_one_buffer_for_each_dtype(here):
     module = Zoo()
     optimizer = hvd.DistributedOptimizer(sgd(module), graph="ring")
     buffers = optimizer.gossip.flat.buffers
@@ -95,11 +95,10 @@ def test_parameters_are_views_of_one_buffer_for_each_dtype(here):
         "torch.float32",
         "torch.float64",
     ]
-    storages = {b.untyped_storage().data_ptr() for b in buffers}
     for name, p in module.named_parameters():
         if p.requires_grad and p.numel():
-            assert p.untyped_storage().data_ptr() in storages, name
-    assert module.frozen.untyped_storage().data_ptr() not in storages
+            assert any(0 <= p.data_ptr() - b.data_ptr() < b.nbytes for b in buffers), name
+    assert not any(0 <= module.frozen.data_ptr() - b.data_ptr() < b.nbytes for b in buffers)
 
 
 def test_what_changes_between_steps_is_noticed(here):

@@ -121,7 +121,7 @@ def test_a_part_is_used_while_the_average_of_a_later_one_goes_on(here, monkeypat
     mixer, reach, seen = optimizer.gossip.mixer, threading.Event(), []
     mix = mixer._bound.mix
 
-    def slow(waiting_for, progress):
+    def slow(waiting_for, progress, aside):
         messages = mix(waiting_for)
         progress.report(0, end)
         assert reach.wait(60)
@@ -223,10 +223,10 @@ def test_memory_beyond_the_model_is_one_copy_whatever_the_degree(here, path, gra
     mixer.bind(flat, overlap)
     for round in range(3):
         mixer.set_round(round, 0)
-        mixer.start_mix(flat.buffers)
+        mixer.start_mix(flat.buffers, in_place=True)
         mixer.mix(flat.buffers)
     copies = 1 if mixer._bound else 0
     # What neighbors hold in shared memory is counted as held by each who reads it.
-    read = 2 * (here.size - 1) if mixer._bound and mixer._bound._memory else 0
+    read = here.size - 1 if mixer._bound and mixer._bound._memory else 0
     assert memory() - before < (copies + read) * size + here.size * (2 << 20) + 20_000_000
     mixer.free()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import itertools
 import os
 import time
 import warnings
@@ -17,7 +16,8 @@ from test_neighbor import stacked
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import stall
-from hvd_gossip.comm.transport import double_buffer, shared_average, shared_memory
+from hvd_gossip.comm.runtime.world import Resources
+from hvd_gossip.comm.transport import binding, shared_memory
 from hvd_gossip.graphs import FunctionSchedule, MatrixTopology, ring, schedule
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.kernels import matrix_average
@@ -56,8 +56,7 @@ def nodes(here, size):
 @pytest.fixture
 def sliced(monkeypatch):
     """Small vectors are averaged slice by slice too, on any graph, in small pieces."""
-    monkeypatch.setattr(shared_average, "slices_pay", lambda matrix, min_weights: True)
-    monkeypatch.setattr(double_buffer, "MIN_SLICED_BYTES", {True: 0, False: 0})
+    monkeypatch.setattr(binding, "MIN_SLICED_BYTES", {True: 0, False: 0})
     monkeypatch.setattr(matrix_average, "CACHE_BYTES", 4000)
     monkeypatch.setattr(matrix_average, "MIN_PIECE_BYTES", 64)
 
@@ -86,12 +85,12 @@ def test_slices_give_what_messages_give_bit_for_bit(here, sliced, text, compress
     assert (ways[0][0].traffic.bytes, ways[0][0].traffic.messages) == (ways[1][0].traffic.bytes, 0)
 
 
-def test_rounds_by_slices_and_by_rows_take_turns(here, monkeypatch):
+@pytest.mark.parametrize("least", [0, 1 << 30], ids=["slices", "rows"])
+def test_graphs_take_turns(here, monkeypatch, least):
     """Whoever is late: each round each rank holds one number everywhere, that of the dense product."""
-    turns = itertools.cycle((True, False, False, True, True, False))
-    monkeypatch.setattr(shared_average, "slices_pay", lambda matrix, min_weights: next(turns))
-    monkeypatch.setattr(double_buffer, "MIN_SLICED_BYTES", {True: 0, False: 0})
+    monkeypatch.setattr(binding, "MIN_SLICED_BYTES", {True: least, False: least})
     graphs = [schedule(text, here.size)(0, 0) for text in ("complete", "star", "ring", "binary_tree")]
+    graphs.append(MatrixTopology("apart", np.eye(here.size)))
     made = FunctionSchedule("turns", here.size, lambda round, epoch: graphs[round % len(graphs)])
     mixer, flat = NeighborMixer(here, made), FlatParameters([torch.nn.Parameter(torch.zeros(50_000))])
     mixer.bind(flat)
@@ -107,17 +106,6 @@ def test_rounds_by_slices_and_by_rows_take_turns(here, monkeypatch):
         values = made(round, 0).matrix() @ values
         assert flat.parameters[0].min() == flat.parameters[0].max()
         assert float(flat.parameters[0].detach()[0]) == pytest.approx(values[here.rank], rel=1e-4, abs=1e-4)
-
-
-@pytest.mark.parametrize(("compiled", "least"), [(True, "one_peer_exponential"), (False, "ring")])
-def test_slices_pay_where_others_read(compiled, least):
-    def pay(topology):
-        matrix = matrix_average.MatrixAverage(topology, None)
-        return shared_average.slices_pay(matrix, double_buffer.MIN_SLICED_WEIGHTS[compiled])
-
-    assert pay(schedule(least, 8)(0, 0)) and pay(schedule("complete", 8)(0, 0))
-    assert not pay(MatrixTopology("apart", np.eye(8)))
-    assert compiled or not pay(schedule("one_peer_exponential", 8)(0, 0))
 
 
 @pytest.mark.parametrize("text", GRAPHS)
@@ -321,7 +309,9 @@ def test_parameters_that_come_later_are_settled_anew(here):
 
     first, second = (torch.nn.Parameter(torch.full((1000,), float(here.rank))) for _ in range(2))
     optimizer = torch.optim.SGD([first], lr=0.0)
-    engine = OptimizerRunner(optimizer, Update(), NeighborMixer(here, schedule("complete", here.size)), here, {})
+    engine = OptimizerRunner(
+        optimizer, Update(), NeighborMixer(here, schedule("complete", here.size)), Resources(here), {}
+    )
     engine.step(lambda: None)
     optimizer.add_param_group({"params": [second]})
     engine.step(lambda: None)

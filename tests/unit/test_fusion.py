@@ -49,9 +49,8 @@ def check_fused(parameters: list[nn.Parameter], fuse: Callable[[], FlatParameter
         ] == described
         assert torch.equal(parameter.detach(), value)
         if parameter.numel():
-            (home,) = [
-                b for b in flat.buffers if b.untyped_storage().data_ptr() == parameter.untyped_storage().data_ptr()
-            ]
+            (home,) = [b for b in flat.buffers if 0 <= parameter.data_ptr() - b.data_ptr() < b.nbytes]
+            assert parameter.untyped_storage().nbytes() == parameter.nbytes
             assert home.dtype == parameter.dtype
             assert parameter.data_ptr() % ALIGNMENT == 0
     for buffer in flat.buffers:

@@ -27,42 +27,36 @@ def learner(value: float, kinds=KINDS) -> Learner:
     return made
 
 
-def test_the_model_reads_on_until_its_owner_updates() -> None:
+def newest(one: Learner) -> list[torch.Tensor]:
+    x = [buffer.pair[0].clone() for buffer in one.buffers]
+    one.copy_moved(x)
+    return x
+
+
+def test_exchanges_keep_what_the_owner_has_left() -> None:
     a, b = learner(1.0), learner(3.0)
     PairwiseAverage(0.5).average(a, b)
-    assert (a.side, b.side) == (0, 0)
-    assert bool((a.buffers[0].pair[0] == 1).all()) and bool((b.buffers[1].pair[0] == 3).all())
-    for one in (a, b):
-        assert one.gather()
-        assert all(bool((buffer.pair[one.side] == 2).all()) for buffer in one.buffers)
-        assert not one.gather()
+    assert torch.cat([*newest(a), *newest(b)]).unique().tolist() == [2]
+    a.adopt()
+    assert torch.cat(newest(a)).unique().tolist() == [1]
 
 
 def test_only_slices_that_moved_are_new() -> None:
-    """One slice was averaged: the others are copied, once, when the owner updates."""
     a = learner(1.0)
     a.newest(0, slice(1, 2)).fill_(5.0)
     assert a.buffers[0].moved.tolist() == [0, 1, 0]
-    a.gather()
-    length = SLICE_BYTES // 8
-    values = a.buffers[0].pair[a.side]
-    assert values[:length].unique().tolist() == [1.0]
-    assert values[length : 2 * length].unique().tolist() == [5.0]
-    assert values[2 * length :].unique().tolist() == [1.0]
+    assert [part.unique().tolist() for part in newest(a)[0].split(SLICE_BYTES // 8)] == [[1], [5], [1]]
 
 
-def test_a_copy_takes_the_exchanges_while_the_owner_looks_at_something_else() -> None:
+def test_a_replacement_ends_an_exchange_and_puts_others_behind_until_they_pass_its_step() -> None:
     a, b = learner(1.0), learner(3.0)
-    a.detach()
-    a.buffers[0].pair[a.side].fill_(99.0)  # an evaluation with other parameters
-    PairwiseAverage(0.5).average(a, b)
-    b.gather()
-    assert b.buffers[0].pair[b.side].unique().tolist() == [2.0]
-    a.gather()
-    assert a.buffers[0].pair[a.side].unique().tolist() == [2.0]
-    a.buffers[0].pair[a.side].fill_(7.0)
-    a.adopt()
-    assert a.newest(0, slice(0, 3)).unique().tolist() == [7.0]
+    a.advance()
+    a.mark_replaced()
+    PairwiseAverage(0.5).average(a, b, replaced=(0, 0))
+    assert torch.cat(newest(a)).unique().tolist() == [1]
+    for is_behind in (True, True, False):
+        assert (b.stamp.is_behind(a.stamp), a.stamp.is_behind(b.stamp)) == (is_behind, False)
+        b.advance()
 
 
 @pytest.mark.parametrize("lock", ["hold", "x"])

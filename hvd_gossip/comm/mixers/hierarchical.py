@@ -95,6 +95,11 @@ class HierarchicalMixer:
         self._waiting_for_owners = context(lambda: self._describe({*self._row.sources, *self._row.destinations}))
         world.register_cleanup(self.free)
 
+    def set_schedule(self, schedule: Schedule) -> None:
+        """Follow another schedule from the next `set_round` on, on all ranks alike."""
+        check_schedule(self._world, schedule, len(self._sizes))
+        self.schedule = schedule
+
     def set_round(self, round: int, epoch: int) -> None:
         """Make W(t) the mixing matrix of groups in this round."""
         self._round, self._mixes = round, self._mixes + 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
@@ -16,9 +16,10 @@ from hvd_gossip.comm.runtime.progress_thread import BufferProgress, ProgressThre
 from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce, chunks
+from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
+from hvd_gossip.comm.transport.bound_average import BoundAverage
 from hvd_gossip.comm.transport.compressed import CompressedAverage
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
-from hvd_gossip.comm.transport.double_buffer import DoubleBufferedParameters, bind_parameters, use_shared_memory
 from hvd_gossip.comm.transport.neighbor import NeighborAverage
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.schedules import fingerprint
@@ -70,10 +71,11 @@ class NeighborMixer:
         self._compressed = CompressedAverage(chunk_bytes)
         shared = world.run_collectively(lambda: use_shared_memory(shared_memory))
         self._node = (node or world.node) if shared else None
-        self._bound: DoubleBufferedParameters | None = None
+        self._bound: BoundAverage | None = None
         self.graphs = DistGraphs(world)
         self._thread, self._has_thread = ProgressThread(), progress_thread.is_allowed()
         self._pending: Future | None = None
+        self._overlaps = self._is_aside = False
         self._progress = BufferProgress()
         self._next_graph: Future | None = None
         # Schedules with a period use the same few graphs again and again.
@@ -93,8 +95,21 @@ class NeighborMixer:
             self._join()
             self._free_bound()
             self._bound = bind_parameters(self._world, parameters, self._average, self._node, overlap)
+            self._overlaps = overlap
             if self._bound and self._topology:
                 self._bound.prepare(self._topology, self._row)
+
+    def unbind(self) -> None:
+        """Let go of the parameters and of their copies; a rank may call it alone."""
+        # Requests that a failure has left behind go on using their memory.
+        if not (self._world.recovery and self._world.recovery.has_failed):
+            self._bound = None
+
+    def set_schedule(self, schedule: Schedule) -> None:
+        """Follow another schedule from the next `set_round` on, on all ranks alike."""
+        self._join()
+        check_schedule(self._world, schedule)
+        self.schedule = schedule
 
     def set_round(self, round: int, epoch: int) -> None:
         """Make W(t) the mixing matrix of this round.
@@ -116,16 +131,23 @@ class NeighborMixer:
                 self._bound.prepare(topology, self._row)
         self.traffic.seconds += time.perf_counter() - start
 
-    def start_mix(self, buffers: Buffers) -> None:
-        """Start `mix` of bound parameters in the background: until it is called they can be read, but not changed.
+    def start_mix(self, buffers: Buffers, in_place: bool = False) -> None:
+        """Start `mix` of bound parameters in the background; in place, they must not be used until it is called.
 
         Of other buffers, or where MPI may not be called from a second thread, `mix` does everything.
         """
-        bound = self._bound
-        if self._pending is None and bound and buffers is bound.parameters.buffers and self._has_thread:
-            self._join()
-            self._progress = progress = BufferProgress()
-            self._pending = self._thread.submit(progress.run, bound.mix, self._waiting_for, progress)
+        bound, can_start = self._bound, self._overlaps and self._has_thread and self._pending is None
+        if can_start and bound and buffers is bound.parameters.buffers:
+            self._world.exchange(partial(self._start, bound, not in_place))
+
+    def _start(self, bound: BoundAverage, aside: bool) -> None:
+        self._join()
+        if aside:
+            with self.traffic.timed():
+                bound.publish(self._waiting_for)
+        self._progress = progress = BufferProgress()
+        self._is_aside = aside
+        self._pending = self._thread.submit(progress.run, bound.mix, self._waiting_for, progress, aside)
 
     def wait_ready(self, buffer: int, length: int) -> bool:
         """Wait until the first `length` values of a buffer are mixed; return False if no mix was started."""
@@ -133,18 +155,19 @@ class NeighborMixer:
             return self._pending is not None and self._progress.wait(buffer, length)
 
     def cancel(self) -> None:
-        """Let what `start_mix` has started end, here and where this rank is read, and change nothing."""
+        """Let what `start_mix` has started end; what it has written aside is not used."""
         pending, self._pending = self._pending, None
-        if pending is not None and self._bound:
+        if pending is not None:
             self._world.exchange(partial(result_of, pending))
-            # Neighbors may still read this rank: its parameters can change only after that.
-            bound = self._bound
-            self._world.exchange(lambda: bound.wait(self._waiting_for))
+            # After a failure nothing above has waited, and the thread may still write to the parameters.
+            wait([pending])
 
     def mix(self, buffers: Buffers) -> None:
         """Replace x by `W(t) x` in place, for each buffer."""
         if self.size > 1 and self._topology is not None:
             self._world.exchange(lambda: self._mix(buffers))
+            if self._pending is not None and self._bound and buffers is self._bound.parameters.buffers:
+                self.cancel()
 
     def _mix(self, buffers: Buffers) -> None:
         start, bound = time.perf_counter(), self._bound
@@ -153,7 +176,8 @@ class NeighborMixer:
             # Both ways run the same code: overlap changes no bit of the result.
             pending, self._pending = self._pending, None
             messages = bound.mix(self._waiting_for) if pending is None else result_of(pending)
-            bound.parameters.swap()
+            if pending is not None and self._is_aside:
+                bound.take()
             graphs = bound.graphs
         else:
             messages, graphs = self._mix_messages(buffers), self.graphs

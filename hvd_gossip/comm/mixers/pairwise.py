@@ -19,7 +19,7 @@ from hvd_gossip.comm.runtime.progress_thread import check_allowed
 from hvd_gossip.comm.runtime.stall import StallContext
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce, chunks
-from hvd_gossip.comm.transport.double_buffer import use_shared_memory
+from hvd_gossip.comm.transport.binding import use_shared_memory
 from hvd_gossip.comm.transport.pairwise_average import PairwiseAverage
 from hvd_gossip.comm.transport.pairwise_exchange import PairwiseExchanger
 from hvd_gossip.comm.transport.pairwise_memory import Kinds, Learner, library, map_learners
@@ -30,6 +30,7 @@ from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.resized import resized
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.flat_buffers import FlatParameters
+from hvd_gossip.mixing.layout import Slot
 from hvd_gossip.mixing.traffic import Traffic
 
 __all__ = ["PairwiseMixer"]
@@ -102,11 +103,10 @@ class PairwiseMixer:
         self.elapsed, self.is_freed = 1.0, False
 
     def bind(self, parameters: FlatParameters) -> None:
-        """Move parameters to where this rank and others average them."""
+        """Copy parameters to where this rank and others average them; `flush` those that were bound before."""
         if self.size == 1:
             return
         if self._thread:
-            self.flush()
             self._thread.free()
         node = self._world.attempt(lambda: self._map_learners(parameters.kinds))
         self._own, self._recorded = node[self._rank], (0, 0.0)
@@ -141,6 +141,17 @@ class PairwiseMixer:
         if self._comm is None:
             self._comm = self._world.duplicate()
 
+    def set_schedule(self, schedule: Schedule, momentum: Momentum | None) -> None:
+        """Choose partners by another schedule of the learners that are left, on all ranks alike."""
+        learners = list(self._steps.learners)
+        check_schedule(self._world, schedule, len(learners))
+        self._average.set_momentum(momentum)
+        self._connect(learners, schedule)
+        if not self._dead:
+            self.schedule = schedule
+        if self._thread:
+            self._thread.go_on_without(self._dead, self._partners, self.is_learner)
+
     def set_round(self, round: int, epoch: int) -> None:
         """Set this rank's own step and epoch."""
         self._round, self._epoch = round, epoch
@@ -157,17 +168,22 @@ class PairwiseMixer:
         staleness = self._steps.count(self.is_learner)
         if not self.is_learner:
             self._pace.steps[0] += 1
+            self._own.advance()
             yield
             return
         self.elapsed = (staleness + 1) / len(self._steps.learners)
         self._pace.count_step(0, staleness)
+        self._parameters.follow()
         with self._own.locked(is_owner=True):
             self._pace.wait_seconds[0] += time.perf_counter() - start
             if self._momentum:
                 self._average.flow_all(self._own)
             self._parameters.take()
-            yield
-            self._parameters.put()
+            try:
+                yield
+            finally:
+                self._parameters.put()
+                self._own.advance()
         # A rank that computes faster than it can exchange leaves exchanges out.
         if len(self._thread.rounds) < MAX_ROUNDS_LATE * max(1, self._rate):
             self._thread.begin(rounds_of_step(self._round, self._rate), self._epoch)
@@ -224,13 +240,11 @@ class PairwiseMixer:
         allreduce.mean_buffers(self._world, buffers, self.traffic)
 
     def flush(self, buffers: Buffers = ()) -> None:
-        """Complete all exchanges, on all ranks together; then x is the newest.
-
-        Ranks that train on average with a copy of it. Call `adopt` after changing x for good.
-        """
+        """Complete all exchanges, on all ranks together; then x is the newest."""
         if self._thread is None:
             return
         start = time.perf_counter()
+        self.follow()
         self.leave()
         with self.traffic.timed():
             stall.wait(self.is_idle, self._waiting_for, needs_all=False)
@@ -242,10 +256,26 @@ class PairwiseMixer:
         if self.is_learner:
             with self._own.locked(is_owner=True):
                 self._parameters.take()
-                self._own.detach()
+                self._parameters.put()
+        self.meet()
+
+    def follow(self) -> None:
+        """Let exchanges go on with what the script has written into x."""
+        if self._thread and self.is_learner:
+            self._parameters.follow()
+
+    def declare(self, slots: Sequence[Slot]) -> None:
+        """Let these parameters count as replaced, whatever their values."""
+        if self._thread:
+            self._parameters.writes.declare(slots)
+
+    def meet(self) -> None:
+        """Tell that all ranks have called `follow` at the same place of their script."""
+        if self._thread:
+            self._own.advance(has_met=True)
 
     def adopt(self) -> None:
-        """Make x as it is now the newest: something else than a step has changed it."""
+        """Make x as it is now the newest, whatever exchanges have made."""
         if self._thread:
             with self._own.locked(is_owner=True):
                 self._parameters.put()

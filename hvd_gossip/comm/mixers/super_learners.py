@@ -15,7 +15,9 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from hvd_gossip.asynchronous.momentum import Momentum
 from hvd_gossip.asynchronous.pace import Pace
+from hvd_gossip.comm.mixers.neighbor import check_schedule
 from hvd_gossip.comm.mixers.pairwise import PairwiseMixer
 from hvd_gossip.comm.runtime.failures import is_failure_on
 from hvd_gossip.comm.runtime.world import World
@@ -24,7 +26,9 @@ from hvd_gossip.comm.transport.broadcast import broadcast_
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.flat_buffers import FlatParameters
+from hvd_gossip.mixing.layout import Slot
 from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.mixing.writes import WriteDetector
 
 T = TypeVar("T")
 
@@ -56,7 +60,7 @@ class SuperLearnerMixer:
             firsts = world.split(min(self._group.rank, 1))
             self._learner = PairwiseMixer(firsts, schedule, **options) if self._group.rank == 0 else None
         self.traffic = self._learner.traffic if self._learner else Traffic()
-        self.is_freed = False
+        self.is_freed, self._writes = False, WriteDetector()
         world.register_cleanup(self.free)
 
     def _in_group(self, operation: Callable[[World], T]) -> T | None:
@@ -74,9 +78,18 @@ class SuperLearnerMixer:
             return None
 
     def bind(self, parameters: FlatParameters) -> None:
-        """Move the parameters of ranks that exchange to where others average them."""
+        """Copy the parameters of ranks that exchange to where others average them."""
+        self._writes = WriteDetector()
+        self._writes.remember(parameters.buffers)
         if self._learner:
             self._learner.bind(parameters)
+
+    def set_schedule(self, schedule: Schedule, momentum: Momentum | None) -> None:
+        """Let groups choose partners by another schedule, on all ranks alike."""
+        check_schedule(self._world, schedule, schedule.n)
+        if self._learner:
+            self._learner.set_schedule(schedule, momentum)
+        self.schedule = schedule
 
     def set_round(self, round: int, epoch: int) -> None:
         """Set the group's own step and epoch."""
@@ -91,9 +104,16 @@ class SuperLearnerMixer:
     def newest(self, buffers: Buffers) -> Iterator[None]:
         """Make x what the exchanges have made of the group's x; inside, it belongs to the group alone."""
         self._pace.steps[0] += 1
+        self._share_writes(buffers)
         with self._learner.newest(buffers) if self._learner else nullcontext():
             self._spread(buffers)
             yield
+        self._writes.remember(buffers)
+
+    def _share_writes(self, buffers: Buffers) -> None:
+        """Make x the mean of the group if any of its scripts has written there: only the first rank's x goes on."""
+        if self.any_of_group(self._writes.find(buffers) is not None):
+            self._in_group(lambda group: allreduce.mean_buffers(group, buffers, self.traffic))
 
     def _spread(self, buffers: Buffers) -> None:
         """Send the first rank's x to the group, and count it."""
@@ -125,9 +145,11 @@ class SuperLearnerMixer:
 
     def flush(self, buffers: Buffers) -> None:
         """Complete all exchanges, on all ranks together; then x is the newest on every rank of a group."""
+        self._share_writes(buffers)
         if self._learner:
             self._learner.flush(buffers)
         self._spread(buffers)
+        self._writes.remember(buffers)
 
     @property
     def elapsed(self) -> float:
@@ -135,10 +157,20 @@ class SuperLearnerMixer:
         own = self._learner.elapsed if self._learner else 1.0
         return self._in_group(lambda group: float(group.bcast(own))) or own
 
-    def adopt(self) -> None:
-        """Make x as it is now the newest: something else than a step has changed it."""
+    def follow(self) -> None:
+        """Let exchanges go on with what the script of the group's first rank has written into x."""
         if self._learner:
-            self._learner.adopt()
+            self._learner.follow()
+
+    def declare(self, slots: Sequence[Slot]) -> None:
+        """Let these parameters count as replaced, whatever their values."""
+        if self._learner:
+            self._learner.declare(slots)
+
+    def meet(self) -> None:
+        """Tell that all ranks have called `follow` at the same place of their script."""
+        if self._learner:
+            self._learner.meet()
 
     def free(self) -> None:
         """End the exchanges between groups."""
@@ -148,7 +180,7 @@ class SuperLearnerMixer:
 
     def any_of_group(self, value: bool) -> bool:
         """Return whether any rank of the group says so."""
-        total = self._in_group(lambda group: group.allreduce_sum([value], "tell whether it has data")[0])
+        total = self._in_group(lambda group: group.allreduce_sum([value], "take a step with its group")[0])
         return value if total is None else total > 0
 
     def record(self) -> dict[str, list[Any]]:

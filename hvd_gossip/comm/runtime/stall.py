@@ -167,7 +167,7 @@ class StallReporter:
         self.comm, self.name = comm, name
         self._sent: list[Request] = []
         self._numbers: dict[tuple[int, str], int] = {}
-        self._counts: dict[str, Callable[[], int]] = {}
+        self.counts: dict[str, Callable[[], int]] = {}
         if name is not None:
             reporters.append(self)
 
@@ -188,12 +188,12 @@ class StallReporter:
         def announce() -> None:
             self._sent += [self.comm.isend((operation, count()), rank, TAG) for rank in waiting().ranks]
 
-        self._counts[operation] = count
+        self.counts[operation] = count
         return StallContext(describe, announce, ReportedOperation(self, operation, count, waiting))
 
     def begun(self) -> dict[str, int]:
         """Return how often this rank has begun each operation, by the names of reporter and operation."""
-        return {f"{self.name} {operation}": count() for operation, count in self._counts.items()}
+        return {f"{self.name} {operation}": count() for operation, count in self.counts.items()}
 
     def missing(self, operation: str, number: int, ranks: Iterable[int]) -> list[int]:
         """Return the ranks that have not announced to wait in this operation, or in a later one of its kind."""

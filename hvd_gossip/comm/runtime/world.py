@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from hvd_gossip.comm.runtime import job, launcher, mpi as MPI, shutdown, stall
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 __all__ = [
+    "Resources",
     "World",
     "current",
     "node_allgather",
@@ -161,6 +163,47 @@ class World(CollectiveChecks):
 
     def __exit__(self, *exception: object) -> None:
         self.free()
+
+
+class Resources:
+    """What one optimizer has registered with a world, so that it can be freed before the world is.
+
+    Args:
+        world: frees what is left when it ends.
+    """
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self._cleanups: list[Callable[[], None]] = []
+        self._reported: set[str] = set()
+        self._reporters: list[stall.StallReporter] = []
+        world.register_cleanup(self._free)
+
+    @contextmanager
+    def collect(self) -> Iterator[None]:
+        """Take over what is registered inside."""
+        world = self.world
+        outer, world._cleanups = world._cleanups, self._cleanups
+        reported, reporters = set(world.stall_reporter.counts), len(stall.reporters)
+        try:
+            yield
+        finally:
+            world._cleanups = outer
+            self._reported |= world.stall_reporter.counts.keys() - reported
+            self._reporters += stall.reporters[reporters:]
+
+    def release(self) -> None:
+        """Free all of it, on all ranks together."""
+        self.world.barrier("free an optimizer")
+        self._free()
+        self.world._cleanups.remove(self._free)
+        for operation in self._reported:
+            self.world.stall_reporter.counts.pop(operation, None)
+        stall.reporters[:] = [reporter for reporter in stall.reporters if reporter not in self._reporters]
+
+    def _free(self) -> None:
+        while self._cleanups:
+            self._cleanups.pop()()
 
 
 def node_allgather(value: Any) -> list[Any]:

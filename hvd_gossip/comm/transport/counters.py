@@ -8,8 +8,8 @@ import numpy as np
 
 from hvd_gossip.comm.runtime.progress_thread import check_allowed
 from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.binding import use_shared_memory
 from hvd_gossip.comm.transport.counter_keeper import CounterKeeper
-from hvd_gossip.comm.transport.double_buffer import use_shared_memory
 from hvd_gossip.comm.transport.pairwise_memory import library
 from hvd_gossip.comm.transport.shared_memory import PAGE_BYTES, map_all
 

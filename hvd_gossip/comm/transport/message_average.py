@@ -6,6 +6,7 @@ from functools import partial
 
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.runtime.stall import StallContext
+from hvd_gossip.comm.transport.bound_average import BoundAverage
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.neighbor import NeighborAverage
 from hvd_gossip.comm.transport.shared_average import fingerprint_of
@@ -16,12 +17,12 @@ from hvd_gossip.mixing.flat_buffers import FlatParameters
 __all__ = ["MessageAverage"]
 
 
-class MessageAverage:
+class MessageAverage(BoundAverage):
     """The average where some neighbors are remote: messages for them, shared memory, if there is any, for the others.
 
     Args:
         graphs: communicators with the neighbors that `memory` does not reach.
-        parameters: in double buffers.
+        parameters: x.
         memory: shared by the ranks of this node, or None.
         average: how vectors are averaged.
     """
@@ -29,23 +30,16 @@ class MessageAverage:
     def __init__(
         self, graphs: DistGraphs, parameters: FlatParameters, memory: SharedBuffers | None, average: NeighborAverage
     ) -> None:
-        self.parameters = parameters
-        self.graphs: DistGraphs | None = graphs
-        self._graphs = graphs
-        self._memory, self._average = memory, average
+        super().__init__(parameters, memory)
+        self.graphs = self._graphs = graphs
+        self._average = average
         self._topology: Topology
         self._row: Row
         self._sources: list[int] = []
         self._destinations: list[int] = []
         self._peers = memory.peers((), ()) if memory else None
 
-    @property
-    def waited(self) -> float:
-        """Seconds spent waiting for ranks of this node so far."""
-        return self._memory.waited if self._memory else 0.0
-
     def prepare(self, topology: Topology, row: Row) -> None:
-        """Prepare the averages of a graph, of which this rank has `row`."""
         near = self._memory.segments if self._memory else {}
         self._topology, self._row = topology, row
         self._sources = [rank for rank in row.sources.tolist() if rank in near]
@@ -53,23 +47,18 @@ class MessageAverage:
         if self._memory:
             self._peers = self._memory.peers(self._sources, self._destinations)
 
-    def mix(self, waiting_for: StallContext, progress: BufferProgress | None = None) -> int:
-        """Write W x to the back buffers; return how many messages left this rank."""
+    def mix(self, waiting_for: StallContext, progress: BufferProgress | None = None, aside: bool = False) -> int:
         # Building a communicator is collective: it waits until a round that really mixes.
         graph, memory = self._graphs[self._topology], self._memory
         if memory and self._peers:
+            self.publish(waiting_for) if self._destinations and not aside else memory.wait(waiting_for)
             memory.post_and_start(self._peers, fingerprint_of(self._topology), waiting_for)
-        side, chunks = self.parameters.front_index, 0
-        for index, (front, back) in enumerate(zip(self.parameters.front, self.parameters.back, strict=True)):
-            shared = {rank: memory.segments[rank].pairs[index][side] for rank in self._sources} if memory else {}
+        chunks = 0
+        for index, (own, out) in enumerate(self._operands(aside)):
+            shared = {rank: memory.segments[rank].vectors[index] for rank in self._sources} if memory else {}
             on_progress = partial(progress.report, index) if progress else lambda length: None
-            chunks += self._average.average(graph, self._row, front, back, shared, waiting_for, on_progress)
-            on_progress(len(front))
+            chunks += self._average.average(graph, self._row, own, out, shared, waiting_for, on_progress)
+            on_progress(len(own))
         if memory:
             memory.complete()
         return chunks * (len(self._row.destinations) - len(self._destinations))
-
-    def wait(self, waiting_for: StallContext) -> None:
-        """Wait until no rank reads this rank's front buffers any more."""
-        if self._memory:
-            self._memory.wait(waiting_for)

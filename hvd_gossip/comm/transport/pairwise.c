@@ -16,11 +16,12 @@
 
 struct learner {
     int64_t owner_waits; /* whether the owner wants its parameters */
-    int64_t side;        /* which of its two vectors the model reads */
+    int64_t replaced;    /* the position at which its script last replaced parameters */
     int64_t exchanges;   /* in which this learner took part */
     int64_t event;       /* nanoseconds on the node's clock when its momentum last acted */
     int64_t step;        /* nanoseconds of a step of its owner */
-    int64_t reserved[3];
+    int64_t position;    /* how far its script has come */
+    int64_t reserved[2];
     union { pthread_mutex_t mutex; char bytes[MUTEX_BYTES]; } hold, x;
 };
 
@@ -127,7 +128,8 @@ unlock_pair(struct learner *a, struct learner *b)
 
 /* Both learners move towards each other, slice by slice: x_a, x_b <- x_a + weight (x_b - x_a), x_b - weight (x_b - x_a).
 
-   A slice that is still where the model reads it is written to the other vector, and marked as moved. With a momentum z,
+   A slice that is still as its owner has left it is written to the second vector, and marked as moved. The exchange
+   ends early when a script replaces the parameters of either. With a momentum z,
    x first takes flow z, z keeps 1 - 2 flow of itself, and z moves by ratio times what x moves. */
 #define AVERAGE(NAME, SLICE, WITH_MOMENTUM, REAL)                                                                      \
     CLONES static void SLICE(const REAL *a, const REAL *b, REAL *new_a, REAL *new_b, size_t length, REAL weight)       \
@@ -154,14 +156,17 @@ unlock_pair(struct learner *a, struct learner *b)
     }                                                                                                                  \
     void NAME(struct learner *a, struct learner *b, REAL *const *x_a, REAL *const *x_b, uint8_t *moved_a,              \
               uint8_t *moved_b, size_t length, size_t slice, double weight, REAL *z_a, REAL *z_b, double flow_a,       \
-              double flow_b, double ratio)                                                                             \
+              double flow_b, double ratio, int64_t replaced_a, int64_t replaced_b)                                     \
     {                                                                                                                  \
         for (size_t start = 0, s = 0; start < length; start += slice, s++) {                                           \
             const size_t count = length - start < slice ? length - start : slice;                                      \
             lock_pair(a, b);                                                                                           \
-            REAL *new_a = x_a[1 - a->side] + start, *new_b = x_b[1 - b->side] + start;                                 \
-            const REAL *from_a = moved_a[s] ? new_a : x_a[a->side] + start;                                            \
-            const REAL *from_b = moved_b[s] ? new_b : x_b[b->side] + start;                                            \
+            if (a->replaced != replaced_a || b->replaced != replaced_b) {                                              \
+                unlock_pair(a, b);                                                                                     \
+                return;                                                                                                \
+            }                                                                                                          \
+            REAL *new_a = x_a[1] + start, *new_b = x_b[1] + start;                                                     \
+            const REAL *from_a = x_a[moved_a[s]] + start, *from_b = x_b[moved_b[s]] + start;                           \
             if (z_a)                                                                                                   \
                 WITH_MOMENTUM(from_a, from_b, new_a, new_b, z_a + start, z_b + start, count, (REAL)weight,             \
                               (REAL)flow_a, (REAL)flow_b, (REAL)ratio);                                                \

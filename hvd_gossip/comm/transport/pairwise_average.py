@@ -25,23 +25,30 @@ class PairwiseAverage:
     """
 
     def __init__(self, weight: float, momentum: Momentum | None = None) -> None:
-        self._weight, self._momentum = weight, momentum
-        self._ratio = momentum.ratio(weight) if momentum else 0.0
+        self._weight = weight
+        self.set_momentum(momentum)
+
+    def set_momentum(self, momentum: Momentum | None) -> None:
+        """Use the constants of another graph."""
+        self._momentum = momentum
+        self._ratio = momentum.ratio(self._weight) if momentum else 0.0
 
     def take_flow(self, learner: Learner) -> float:
         """Return the part of its momentum that a learner takes in this exchange, for the time since the last one."""
         return self._momentum.flow(learner.take_steps()) if self._momentum else 0.0
 
-    def average(self, a: Learner, b: Learner) -> None:
-        """Average two learners that are held."""
+    def average(self, a: Learner, b: Learner, replaced: tuple[int, int] = (0, 0)) -> None:
+        """Average two learners that are held, as long as their stamps tell these replacements."""
         flows = self.take_flow(a), self.take_flow(b)
         for index, buffer in enumerate(a.buffers):
             if buffer.pair[0].dtype.to_real() in FUNCTIONS:
-                self._average_compiled(a, b, index, flows)
+                self._average_compiled(a, b, index, flows, replaced)
             else:
-                self._average_by_torch(a, b, index, flows)
+                self._average_by_torch(a, b, index, flows, replaced)
 
-    def _average_compiled(self, a: Learner, b: Learner, index: int, flows: tuple[float, float]) -> None:
+    def _average_compiled(
+        self, a: Learner, b: Learner, index: int, flows: tuple[float, float], replaced: tuple[int, int]
+    ) -> None:
         x, y = a.buffers[index], b.buffers[index]
         real = as_real(x.pair[0])
         function = getattr(library(), FUNCTIONS[real.dtype])
@@ -55,14 +62,19 @@ class PairwiseAverage:
             ctypes.c_double(self._weight),
             *[ctypes.c_void_p(b.momentum.data_ptr() if b.momentum is not None else None) for b in (x, y)],
             *map(ctypes.c_double, (*flows, self._ratio)),
+            *map(ctypes.c_int64, replaced),
         )
 
-    def _average_by_torch(self, a: Learner, b: Learner, index: int, flows: tuple[float, float]) -> None:
+    def _average_by_torch(
+        self, a: Learner, b: Learner, index: int, flows: tuple[float, float], replaced: tuple[int, int]
+    ) -> None:
         """Do the same where the compiled functions lack the dtype."""
         for number in range(len(a.buffers[index].moved)):
             slices = slice(number, number + 1)
             library().lock_pair(a.address, b.address)
             try:
+                if (a.stamp.replaced, b.stamp.replaced) != replaced:
+                    return
                 x, y = self.flow(a, index, slices, flows[0]), self.flow(b, index, slices, flows[1])
                 move = self.difference(x, y)
                 self.move(a, index, slices, move)

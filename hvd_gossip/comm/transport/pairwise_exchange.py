@@ -3,10 +3,15 @@
 Between nodes the lower rank offers its x in parts, the higher rank averages each with its own and answers by how far
 the two move, and both directions of the link are in use at once. Whatever owners do to x meanwhile stays: an answer is
 a difference, which is added.
+
+A learner whose script has replaced parameters does not average with one that has yet to reach that place of the script:
+the old values would come back.
 """
 
 from __future__ import annotations
 
+import time
+import warnings
 from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
@@ -20,7 +25,7 @@ from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.failures import failures_ignored, is_complete, is_rank_failure
 from hvd_gossip.comm.transport.mpi_buffer import mpi_buffer
 from hvd_gossip.comm.transport.pairwise_average import PairwiseAverage
-from hvd_gossip.comm.transport.pairwise_memory import Learner
+from hvd_gossip.comm.transport.pairwise_memory import Learner, Stamp
 from hvd_gossip.mixing.traffic import Traffic
 
 if TYPE_CHECKING:
@@ -34,6 +39,8 @@ SLICES_OF_PART = 8
 """Slices that are averaged at once between nodes, where Python's own time for a single one would count."""
 WINDOW = 5
 """Parts on their way to a partner before its answers are waited for: about 2 MiB."""
+MAX_SECONDS_APART, MAX_EXCHANGES_APART = 5.0, 20
+"""After both, learners average although one is behind: a rank that is always slower must not train alone."""
 
 
 class Part(NamedTuple):
@@ -75,6 +82,9 @@ class PairwiseExchanger:
         self._under_way: Iterator[None] | None = None
         self._requests: deque[Request] = deque()
         self._receives: list[Request] = []  # of the exchange under way
+        self._rank = rank
+        self._offered: dict[int, Stamp] = {}
+        self._apart: dict[int, tuple[float, int]] = {}
 
     @property
     def has_messages(self) -> bool:
@@ -96,13 +106,33 @@ class PairwiseExchanger:
         self._node[rank].release()
 
     def ask(self, rank: int) -> None:
-        self._send(np.zeros(1, np.uint8), rank, ASK)
+        self._send(np.zeros(3, np.int64).view(np.uint8), rank, ASK)
 
     def average(self, lower: int, higher: int) -> bool:
-        self._average.average(self._node[lower], self._node[higher])
+        a, b = self._node[lower].stamp, self._node[higher].stamp
+        if not self._may_average(lower + higher - self._rank, a, b):
+            return True
+        self._average.average(self._node[lower], self._node[higher], (a.replaced, b.replaced))
         self._node[lower].count_exchange()
         self._node[higher].count_exchange()
         self._count(0)
+        return True
+
+    def _may_average(self, partner: int, a: Stamp, b: Stamp) -> bool:
+        """Return whether neither learner is behind the other, or they have stayed apart for too long."""
+        if not a.is_behind(b) and not b.is_behind(a):
+            self._apart.pop(partner, None)
+            return True
+        since, count = self._apart.get(partner, (time.monotonic(), 0))
+        self._apart[partner] = since, count + 1
+        if count < MAX_EXCHANGES_APART or time.monotonic() < since + MAX_SECONDS_APART:
+            return False
+        warnings.warn(
+            "parameters were written in a step that a slower rank has not reached, and are averaged with its old "
+            "ones: if all ranks write, call hvd.barrier() after that",
+            RuntimeWarning,
+            stacklevel=1,
+        )
         return True
 
     def offer(self, rank: int, is_requested: bool) -> bool:
@@ -135,15 +165,16 @@ class PairwiseExchanger:
         """Hand requests and offers that have arrived to the agent; return whether there were any."""
         if self._comm is None:
             return False
-        status, flag = MPI.Status(), np.zeros(1, np.uint8)
+        status, header = MPI.Status(), np.zeros(3, np.int64)
         arrived = False
         while self._requests and is_complete(self._requests[0]):
             self._requests.popleft()
         try:
             for tag, wishes in ((ASK, agent.wishes), (OFFER, agent.offers)):
                 while self._comm.Iprobe(tag=tag, status=status):
-                    self._comm.Recv(flag, status.Get_source(), tag)
-                    wishes.append(Wish(status.Get_source(), tag == ASK or bool(flag[0])))
+                    self._comm.Recv(header.view(np.uint8), status.Get_source(), tag)
+                    wishes.append(Wish(status.Get_source(), tag == ASK or bool(header[0])))
+                    self._offered[status.Get_source()] = Stamp(*header[1:].tolist())
                     arrived = True
         except MPI.Exception as error:
             if not is_rank_failure(error):
@@ -155,9 +186,10 @@ class PairwiseExchanger:
     def _send(self, data: np.ndarray, rank: int, tag: int) -> None:
         """Send in chunks without waiting; the requests keep the data alive. What is sent to a dead rank is lost."""
         assert self._comm is not None
+        size = len(data) if tag in (ASK, OFFER) else self._chunk_bytes
         with failures_ignored():
-            for start in range(0, len(data), self._chunk_bytes):
-                self._requests.append(self._comm.Isend(data[start : start + self._chunk_bytes], rank, tag))
+            for start in range(0, len(data), size):
+                self._requests.append(self._comm.Isend(data[start : start + size], rank, tag))
 
     def _receive(self, vector: Tensor, rank: int, tag: int) -> deque[Request]:
         """Return the requests by which a vector arrives."""
@@ -170,7 +202,8 @@ class PairwiseExchanger:
 
     def _offering(self, rank: int, is_requested: bool) -> Iterator[None]:
         """Send x part by part, and add what comes back; yield whenever there is something to wait for."""
-        self._send(np.array([is_requested], np.uint8), rank, OFFER)
+        stamp = self._own.stamp
+        self._send(np.array([is_requested, *stamp], np.int64).view(np.uint8), rank, OFFER)
         waiting: deque[tuple[Part, Tensor, deque[Request]]] = deque()
         flow = self._average.take_flow(self._own)
         for part in [*self._parts, None]:
@@ -178,7 +211,8 @@ class PairwiseExchanger:
                 done, difference, requests = waiting[0]
                 if has_arrived(requests):
                     with self._own.locked():
-                        self._average.move(self._own, *done, difference)
+                        if self._own.stamp.replaced == stamp.replaced:
+                            self._average.move(self._own, *done, difference)
                     waiting.popleft()
                 else:
                     yield
@@ -193,6 +227,8 @@ class PairwiseExchanger:
         """Average what arrives part by part, and send back how far the other learner has to move."""
         arriving: deque[tuple[Tensor, deque[Request]]] = deque()
         parts, flow = iter(self._parts), self._average.take_flow(self._own)
+        stamp = self._own.stamp
+        may_average = self._may_average(rank, stamp, self._offered[rank])
         for part in self._parts:
             while len(arriving) < WINDOW and (ahead := next(parts, None)):
                 buffer = self._own.buffers[ahead.buffer]
@@ -205,6 +241,8 @@ class PairwiseExchanger:
                 own = self._average.flow(self._own, *part, flow)
                 # Rounded before it is used, so that both move by the same.
                 difference = self._average.difference(values, own).to(own.dtype)
+                if not may_average or self._own.stamp.replaced != stamp.replaced:
+                    difference.zero_()
                 self._average.move(self._own, *part, -difference)
             self._send(mpi_buffer(difference), rank, ANSWER)
 

@@ -1,8 +1,7 @@
 """Parameters of learners that average in pairs: locks, and two vectors between which the newest values move.
 
-The model reads one vector, which nobody changes while it computes. The first exchange of a slice after an update writes
-to the other vector and marks the slice as moved, so that nothing is ever copied only to keep what the model reads. An
-update gathers the newest values in one vector, changes them there, and from then on the model reads that one.
+The first vector holds x as the last update has left it, which also tells what a script has written since. The first
+exchange of a slice after an update writes to the second vector, and marks the slice as moved.
 """
 
 from __future__ import annotations
@@ -26,13 +25,13 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 from hvd_gossip.utils.compiled import load_library
 
-__all__ = ["SLICE_BYTES", "Kinds", "Learner", "SlicedBuffer", "library", "map_learners"]
+__all__ = ["SLICE_BYTES", "Kinds", "Learner", "SlicedBuffer", "Stamp", "library", "map_learners"]
 
 SLICE_BYTES = 59_904
 """An exchange locks the parameters for as long as it takes to average so many bytes, which are some microseconds.
 
 Open MPI sends as many at once over TCP; 64 divides them, so that slices of any dtype are aligned."""
-SIDE, EXCHANGES, EVENT, STEP = 1, 2, 3, 4
+REPLACED, EXCHANGES, EVENT, STEP, POSITION = 1, 2, 3, 4, 5
 """Indices of the numbers at the start of a learner's memory; `pairwise.c` tells what they are."""
 
 Kinds = Sequence[tuple[torch.dtype, int]]
@@ -65,8 +64,8 @@ class SlicedBuffer(NamedTuple):
     """One buffer of a learner.
 
     Attributes:
-        pair: the vector that the model reads, and the other one, or the other way round.
-        moved: a mark for each slice: 1 where the newest values are in the vector that the model does not read.
+        pair: x as the owner has left it, and what exchanges have made of it.
+        moved: a mark for each slice: 1 where the newest values are in the second vector.
         momentum: the vector z of A²CiD², or None.
     """
 
@@ -83,13 +82,29 @@ class SlicedBuffer(NamedTuple):
         """Return the place of the values of some slices, given by their numbers."""
         return slice(slices.start * self.slice_length, min(slices.stop * self.slice_length, len(self.pair[0])))
 
-    def gather(self, side: int, slices: slice) -> None:
-        """Copy what has not moved of these slices to the vector that the model, reading `side`, does not read."""
+    def gather(self, slices: slice) -> None:
+        """Copy what has not moved of these slices to the second vector."""
         marks = self.moved[slices]
         for start, end in runs_of_zeros(marks):
             place = self.values(slice(slices.start + start, slices.start + end))
-            self.pair[1 - side][place] = self.pair[side][place]
+            self.pair[1][place] = self.pair[0][place]
         marks[:] = 1
+
+
+class Stamp(NamedTuple):
+    """How far the script of a learner has come, in numbers that grow alike on all ranks.
+
+    Attributes:
+        position: now.
+        replaced: when it last replaced parameters; 0 for never.
+    """
+
+    position: int
+    replaced: int
+
+    def is_behind(self, other: Stamp) -> bool:
+        """Return whether this learner has yet to reach the place where the other one has replaced parameters."""
+        return self.position <= other.replaced != self.replaced
 
 
 class Learner:
@@ -127,9 +142,18 @@ class Learner:
             raise OSError("this system has no mutexes between processes")
 
     @property
-    def side(self) -> int:
-        """Which vector of each pair the model reads."""
-        return int(self._numbers[SIDE])
+    def stamp(self) -> Stamp:
+        """How far the owner has come."""
+        return Stamp(int(self._numbers[POSITION]), int(self._numbers[REPLACED]))
+
+    def advance(self, has_met: bool = False) -> None:
+        """Count a step of the owner, or a meeting of all ranks, from which they count their steps anew."""
+        position = self._numbers[POSITION]
+        self._numbers[POSITION] = (position | 0xFFFF_FFFF if has_met else position) + 1
+
+    def mark_replaced(self) -> None:
+        """Tell that the owner, who has locked its values, replaces them; exchanges under way change them no more."""
+        self._numbers[REPLACED] = self._numbers[POSITION]
 
     @property
     def exchanges(self) -> int:
@@ -164,35 +188,26 @@ class Learner:
         finally:
             functions.unlock_x(self.address)
 
-    def gather(self) -> bool:
-        """Gather the newest values in one vector, and let the model read that; return whether it is the other one now.
-
-        The owner calls it with its values locked.
-        """
-        side = self.side
-        if not any(buffer.moved.any() for buffer in self.buffers):
-            return False
-        for buffer in self.buffers:
-            buffer.gather(side, slice(0, len(buffer.moved)))
-        self._numbers[SIDE] = 1 - side
-        self.adopt()
-        return True
-
-    def detach(self) -> None:
-        """Let exchanges go on with a copy, so that the owner may change for a while what the model reads."""
-        for buffer in self.buffers:
-            buffer.gather(self.side, slice(0, len(buffer.moved)))
+    def copy_moved(self, x: Sequence[Tensor]) -> None:
+        """Write the slices that have moved, which are locked, into x."""
+        for own, buffer in zip(x, self.buffers, strict=True):
+            if buffer.moved.all():
+                own.copy_(buffer.pair[1])
+            elif buffer.moved.any():
+                for run in runs_of_zeros(1 - buffer.moved):
+                    place = buffer.values(slice(*run))
+                    own[place] = buffer.pair[1][place]
 
     def adopt(self) -> None:
-        """Make what the model reads the newest values, whatever exchanges have made of the copy."""
+        """Make the first vector the newest values, whatever exchanges have made of the second."""
         for buffer in self.buffers:
             buffer.moved[:] = 0
 
     def newest(self, index: int, slices: slice) -> Tensor:
         """Return the newest values of some slices of a buffer, which are locked; what is written to them counts."""
         buffer = self.buffers[index]
-        buffer.gather(self.side, slices)
-        return buffer.pair[1 - self.side][buffer.values(slices)]
+        buffer.gather(slices)
+        return buffer.pair[1][buffer.values(slices)]
 
     def take_steps(self) -> float:
         """Return the time since the last call, here or in another process, in steps of the owner."""

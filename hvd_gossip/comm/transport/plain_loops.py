@@ -61,12 +61,12 @@ def message_ring(world: World, buffer: Tensor) -> Callable[[], None]:
 def shared_ring(world: World, buffer: Tensor) -> Callable[[], None]:
     """Return a function that averages a float32 vector over a ring in shared memory, with one barrier."""
     row = ring(world.size).row(world.rank)
-    buffers = SharedBuffers(world, world.node, [(torch.float32, len(buffer))])
-    for vector in buffers.own.pairs[0]:
+    buffers = SharedBuffers(world, world.node, [(torch.float32, len(buffer))] * 2)
+    for vector in buffers.own.vectors:
         vector.copy_(buffer)
     ranks = (world.rank, *row.sources.tolist())
     chunks = {
-        (rank, side): buffers.segments[rank].pairs[0][side].split(CHUNK_BYTES // 4) for rank in ranks for side in (0, 1)
+        (rank, side): buffers.segments[rank].vectors[side].split(CHUNK_BYTES // 4) for rank in ranks for side in (0, 1)
     }
     fronts = itertools.cycle((0, 1))
 

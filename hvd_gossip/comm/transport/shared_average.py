@@ -11,16 +11,18 @@ from torch import Tensor
 
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.runtime.stall import StallContext
+from hvd_gossip.comm.transport import forks
+from hvd_gossip.comm.transport.bound_average import BoundAverage
 from hvd_gossip.comm.transport.chunks import CHUNK_BYTES
-from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.neighbor import NeighborAverage, split
 from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.mixing.dtypes import as_real, round_to, sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.kernels import compiled_mean
-from hvd_gossip.mixing.kernels.matrix_average import MatrixAverage, matrix_average
+from hvd_gossip.mixing.kernels.matrix_average import matrix_average
 from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage
+from hvd_gossip.mixing.layout import ALIGNMENT
 
 __all__ = ["SharedAverage", "fingerprint_of"]
 
@@ -45,35 +47,33 @@ class PreparedGraph(NamedTuple):
     Attributes:
         peers: ranks that are waited for.
         fingerprint: tells edges and weights from others.
-        computes_slices: whether each rank computes one slice for all ranks, rather than its own row.
-        prepare_kernels: return the kernels that read the vectors of one side and write the other.
-        kernels: by side, as far as they were needed.
+        prepare_kernels: return the kernels that average in place, or with True aside.
+        kernels: those that were needed so far.
     """
 
     peers: Peers
     fingerprint: int
-    computes_slices: bool
-    prepare_kernels: Callable[[int], list[Kernel]]
-    kernels: dict[int, list[Kernel]]
+    prepare_kernels: Callable[[SharedAverage, bool], list[Kernel]]
+    kernels: dict[bool, list[Kernel]]
 
 
-class SharedAverage:
+class SharedAverage(BoundAverage):
     """The average where all ranks of the job share memory.
 
-    A rank computes its own row, or, of large vectors, one slice for all ranks: `X[:, slice] <- W X[:, slice]`. Then
-    every value is read from memory once, whatever the degree, where rows read one vector more for each neighbor; in
-    exchange all ranks wait for all others. The results are equal bit for bit.
+    A rank publishes a copy of x and computes its own row. Of large vectors, which lie in shared memory themselves, it
+    computes one slice for all ranks: `X[:, slice] <- W X[:, slice]`. Then every value is read and written once,
+    whatever the degree; in exchange all ranks wait for all others. The results are equal bit for bit.
 
     Args:
         rank: this rank.
-        parameters: in the double buffers of `memory`.
+        parameters: x.
         memory: shared by all ranks of the job.
         average: how vectors are averaged.
         piece_bytes: pieces in which rows are computed, or 0 for whole vectors.
-        min_sliced_weights: weights of an average row of W from which slices are computed; None for never.
+        is_sliced: whether slices are computed, which is never done aside.
     """
 
-    graphs: DistGraphs | None = None
+    _memory: SharedBuffers
 
     def __init__(
         self,
@@ -82,97 +82,78 @@ class SharedAverage:
         memory: SharedBuffers,
         average: NeighborAverage,
         piece_bytes: int = 0,
-        min_sliced_weights: int | None = None,
+        is_sliced: bool = False,
     ) -> None:
-        self.parameters = parameters
-        self._rank, self._memory, self._min_weights = rank, memory, min_sliced_weights
+        super().__init__(parameters, memory)
+        self._rank, self._is_sliced = rank, is_sliced
         self._compression, self._piece_bytes = average.compression, piece_bytes
-        self._prepare = lru_cache(maxsize=16)(self._prepare_graph)
+        # The cache must not refer to this object, whose memory would then wait for the garbage collector.
+        self._prepare = lru_cache(maxsize=16)(partial(prepare_graph, memory, rank, is_sliced))
         self._graph: PreparedGraph
-
-    @property
-    def waited(self) -> float:
-        """Seconds spent waiting for other ranks so far."""
-        return self._memory.waited
+        if is_sliced:
+            parameters.move_to(memory.own.vectors)
+            forks.keep_private(memory.own.memory, memory.own.flags.address)
 
     def prepare(self, topology: Topology, row: Row) -> None:
-        """Prepare the averages of a graph, of which this rank has `row`."""
         self._graph = self._prepare(topology)
 
-    def _prepare_graph(self, topology: Topology) -> PreparedGraph:
-        buffers = range(len(self._memory.own.pairs))
-        matrix = None if self._min_weights is None else matrix_average(topology, self._compression)
-        if matrix and slices_pay(matrix, self._min_weights or 0):
-            others = [rank for rank in range(topology.n) if rank != self._rank]
-            peers = self._memory.peers(others, others)
-            return PreparedGraph(
-                peers, fingerprint_of(topology), True, lambda side: [self._slice(matrix, side, i) for i in buffers], {}
-            )
-        row = topology.row(self._rank)
-        peers = self._memory.peers(row.sources.tolist(), row.destinations.tolist())
-        return PreparedGraph(
-            peers,
-            fingerprint_of(topology),
-            False,
-            lambda side: [k for i in buffers for k in self._row(row, side, i)],
-            {},
-        )
-
-    def mix(self, waiting_for: StallContext, progress: BufferProgress | None = None) -> int:
-        """Write W x to the back buffers; return how many messages left this rank, which is none."""
-        memory, graph, front = self._memory, self._graph, self.parameters.front_index
-        if front not in graph.kernels:
-            # A graph that is used once needs the kernels of one side only.
-            graph.kernels[front] = graph.prepare_kernels(front)
+    def mix(self, waiting_for: StallContext, progress: BufferProgress | None = None, aside: bool = False) -> int:
+        memory, graph = self._memory, self._graph
+        if aside not in graph.kernels:
+            graph.kernels[aside] = graph.prepare_kernels(self, aside)
+        if not (aside or self._is_sliced):
+            self.publish(waiting_for) if graph.peers.destinations else memory.wait(waiting_for)
         memory.post_and_start(graph.peers, graph.fingerprint, waiting_for)
-        for kernel in graph.kernels[front]:
+        for kernel in graph.kernels[aside]:
             kernel.compute()
             if progress is not None:
                 progress.report(kernel.buffer, kernel.end)
         memory.complete()
-        if graph.computes_slices:
-            # Other ranks write parts of this rank's back buffers, which the model uses from now on.
+        if self._is_sliced:
+            forks.drop_copies()
+            # Other ranks write parts of this rank's parameters.
             memory.wait(waiting_for)
         return 0
 
-    def wait(self, waiting_for: StallContext) -> None:
-        """Wait until no rank reads this rank's front buffers any more."""
-        self._memory.wait(waiting_for)
+    def row_kernels(self, aside: bool, row: Row) -> list[Kernel]:
+        """Return the pieces of this rank's row."""
+        kernels = []
+        for index, (vector, result) in enumerate(self._operands(aside)):
+            dtype = sent_dtype(vector.dtype, self._compression)
+            # The compiled functions need no temporaries; others stay in cache piece by piece.
+            is_compiled = dtype == vector.dtype and compiled_mean.can_average(vector)
+            piece_bytes = self._piece_bytes or (vector.nbytes if is_compiled else CHUNK_BYTES)
+            length = max(1, piece_bytes // dtype.itemsize)
+            weighted, numbers = WeightedAverage(row, dtype), 2 if vector.is_complex() else 1
+            neighbors = [self._memory.segments[rank].vectors[index] for rank in row.sources.tolist()]
+            pieces = zip(*(split(v, length) for v in (result, vector, *neighbors)), strict=True)
+            for i, (out, own, *parts) in enumerate(pieces):
+                end = min(len(vector), (i + 1) * length // numbers)
+                kernels.append(Kernel(prepared_average(weighted, out, own, parts, dtype), index, end))
+        return kernels
 
-    def _row(self, row: Row, side: int, index: int) -> list[Kernel]:
-        """Return the pieces of this rank's row, reading the vectors of one side and writing the other."""
-        pairs = {rank: self._memory.segments[rank].pairs[index] for rank in (self._rank, *row.sources.tolist())}
-        vector, back = pairs[self._rank][side], pairs[self._rank][1 - side]
-        dtype = sent_dtype(vector.dtype, self._compression)
-        # The compiled functions need no temporaries; others stay in cache piece by piece.
-        is_compiled = dtype == vector.dtype and compiled_mean.can_average(vector)
-        piece_bytes = self._piece_bytes or (vector.nbytes if is_compiled else CHUNK_BYTES)
-        length = max(1, piece_bytes // dtype.itemsize)
-        weighted, numbers = WeightedAverage(row, dtype), 2 if vector.is_complex() else 1
-        own = split(vector, length)
-        neighbors = [split(pairs[rank][side], length) for rank in row.sources.tolist()]
-        return [
-            Kernel(
-                prepared_average(weighted, out, own[i], [pieces[i] for pieces in neighbors], dtype),
-                index,
-                min(len(vector), (i + 1) * length // numbers),
-            )
-            for i, out in enumerate(split(back, length))
-        ]
-
-    def _slice(self, matrix: MatrixAverage, side: int, index: int) -> Kernel:
+    def slice_kernels(self, aside: bool, topology: Topology) -> list[Kernel]:
         """Return this rank's slice of `W x` for all ranks."""
-        pairs = [self._memory.segments[rank].pairs[index] for rank in range(matrix.size)]
-        length, n = len(pairs[0][0]), matrix.size
-        part = slice(length * self._rank // n, length * (self._rank + 1) // n)
-        vectors = [as_real(pair[side][part]) for pair in pairs]
-        outs = [as_real(pair[1 - side][part]) for pair in pairs]
-        return Kernel(partial(matrix.compute, outs, vectors), index, length)
+        matrix, n, kernels = matrix_average(topology, self._compression), topology.n, []
+        for index, length in enumerate(map(len, self.parameters.buffers)):
+            # Slices begin where lines of the cache do.
+            share = -(-length // (n * ALIGNMENT)) * ALIGNMENT
+            part = slice(share * self._rank, share * (self._rank + 1))
+            vectors = [as_real(self._memory.segments[rank].vectors[index][part]) for rank in range(n)]
+            kernels.append(Kernel(matrix.prepare(vectors), index, length))
+        return kernels
 
 
-def slices_pay(matrix: MatrixAverage, min_weights: int) -> bool:
-    """Return whether an average row of W has so many weights, from which slices are quicker than rows."""
-    return matrix.entries >= min_weights * matrix.size
+def prepare_graph(memory: SharedBuffers, rank: int, is_sliced: bool, topology: Topology) -> PreparedGraph:
+    """Return whom a rank waits for in the rounds of a graph, and what it computes."""
+    if is_sliced and topology.degree:
+        others = [other for other in range(topology.n) if other != rank]
+        peers, kernels = memory.peers(others, others), partial(SharedAverage.slice_kernels, topology=topology)
+    else:
+        row = topology.row(rank)
+        peers = memory.peers(row.sources.tolist(), row.destinations.tolist())
+        kernels = partial(SharedAverage.row_kernels, row=row)
+    return PreparedGraph(peers, fingerprint_of(topology), kernels, {})
 
 
 def prepared_average(

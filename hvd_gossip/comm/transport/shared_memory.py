@@ -1,9 +1,8 @@
-"""Vectors in memory that the ranks of a node share: neighbors read them directly, nothing is copied or sent.
+"""Vectors in memory that the ranks of a node share: neighbors read them directly, nothing is sent.
 
-Each vector has a front and a back. In a round a rank reads its own and its neighbors' fronts and writes the average to
-a back; then all swap. As with MPI's one-sided epochs, a rank *posts* its front and *starts* once its sources have
-posted theirs, and *completes* when it has read them; before a back is written again, its rank *waits* for those that
-read it as a front. There is no barrier, and a new graph in every round costs nothing.
+As with MPI's one-sided epochs, a rank *posts* its vectors and *starts* once its sources have posted theirs, and
+*completes* when it has read them; before it writes its vectors again, it *waits* for those that read them. There is no
+barrier, and a new graph in every round costs nothing.
 
 The memory is a file in /dev/shm that has no name any more once all have mapped it: its pages are reserved at the
 start, so that a /dev/shm that is too small is noticed there, and it lasts as long as a tensor refers to it, MPI or not.
@@ -39,7 +38,7 @@ POSTED, COMPLETED, FINGERPRINT = range(3)
 
 
 class Segment:
-    """The memory of one rank: three numbers, and a front and a back for each vector.
+    """The memory of one rank: three numbers, and the vectors.
 
     Args:
         memory: mapped.
@@ -47,13 +46,12 @@ class Segment:
     """
 
     def __init__(self, memory: mmap.mmap, kinds: Sequence[tuple[torch.dtype, int]]) -> None:
-        self.flags = Flags(memory, 3)
-        self.pairs: list[tuple[Tensor, Tensor]] = []
+        self.memory, self.flags = memory, Flags(memory, 3)
+        self.vectors: list[Tensor] = []
         start = PAGE_BYTES
         for dtype, length in kinds:
-            size = paged_bytes(dtype, length)
-            self.pairs.append((view(memory, dtype, length, start), view(memory, dtype, length, start + size)))
-            start += 2 * size
+            self.vectors.append(view(memory, dtype, length, start))
+            start += paged_bytes(dtype, length)
 
 
 def view(memory: mmap.mmap, dtype: torch.dtype, length: int, offset: int) -> Tensor:
@@ -103,7 +101,7 @@ class SharedBuffers:
     """
 
     def __init__(self, world: World, node: Intracomm, kinds: Sequence[tuple[torch.dtype, int]]) -> None:
-        size = PAGE_BYTES + sum(2 * paged_bytes(dtype, length) for dtype, length in kinds)
+        size = PAGE_BYTES + sum(paged_bytes(dtype, length) for dtype, length in kinds)
         ranks: list[int] = node.allgather(world.rank)
         memories = map_all(node, size)
         # Every rank maps the memory of all others of its node: any graph finds its neighbors.
@@ -120,7 +118,7 @@ class SharedBuffers:
         return Peers(self.segments, sources, destinations)
 
     def post_and_start(self, peers: Peers, fingerprint: int, waiting_for: StallContext) -> None:
-        """Let others read the front, and wait until the sources can be read and the back can be written.
+        """Let others read the vectors, after `wait`, and wait until the sources can be read.
 
         Args:
             peers: of this round.
@@ -131,8 +129,6 @@ class SharedBuffers:
             ValueError: a source has another graph in this round.
         """
         start, flags, number = time.perf_counter(), self.own.flags.values, self._rounds + 1
-        if self._peers.wait_completed(self._rounds, stall.SPINS) < len(self._peers.destinations):
-            self._wait_for(self._peers.destinations, COMPLETED, self._rounds, waiting_for)
         # The fingerprint has to be visible before the number that announces it.
         flags[FINGERPRINT] = fingerprint
         self._fence()
@@ -156,8 +152,10 @@ class SharedBuffers:
 
     def wait(self, waiting_for: StallContext) -> None:
         """Wait until all destinations have read this rank."""
+        start = time.perf_counter()
         if self._peers.wait_completed(self._rounds, stall.SPINS) < len(self._peers.destinations):
             self._wait_for(self._peers.destinations, COMPLETED, self._rounds, waiting_for)
+        self.waited += time.perf_counter() - start
 
     def _wait_for(self, ranks: Sequence[int], flag: int, number: int, waiting_for: StallContext) -> None:
         """Wait for ranks that are not there within microseconds."""

@@ -19,6 +19,8 @@ from hvd_gossip.utils.compiled import load_library
 __all__ = ["CompiledMeans", "addresses_of", "can_average", "library"]
 
 FUNCTIONS = {torch.float32: "means_float32", torch.float64: "means_float64"}
+BLOCK_BYTES = 2048
+"""As in `mean.c`."""
 
 
 @lru_cache(maxsize=1)
@@ -71,6 +73,13 @@ class CompiledMeans:
         terms = vectors if self._terms is None else vectors[self._terms]
         function = getattr(library(), FUNCTIONS[dtype])
         return partial(function, pointer(outs), pointer(terms), *self._rows, ctypes.c_size_t(length))
+
+    def prepare_in_place(self, vectors: Sequence[Tensor]) -> Callable[[], object]:
+        """Return a function that replaces each vector by the mean of its row."""
+        outs, space = addresses_of(vectors), torch.empty(len(vectors) * BLOCK_BYTES, dtype=torch.uint8).numpy()
+        function, length = getattr(library(), f"{FUNCTIONS[vectors[0].dtype]}_in_place"), len(vectors[0])
+        terms = pointer(outs[self._terms])
+        return partial(function, pointer(outs), terms, *self._rows, ctypes.c_size_t(length), pointer(space))
 
 
 def addresses_of(vectors: Sequence[Tensor]) -> np.ndarray:

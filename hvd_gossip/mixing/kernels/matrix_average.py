@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 
 import numpy as np
@@ -33,7 +33,7 @@ def matrix_average(topology: Topology, compression: torch.dtype | None) -> Matri
 
 
 class MatrixAverage:
-    """`out_i <- sum_j W[i, j] x_j` for all i; each is bit for bit what a rank computes that holds row i alone.
+    """`x_i <- sum_j W[i, j] x_j` for all i; each is bit for bit what a rank computes that holds row i alone.
 
     Args:
         topology: W.
@@ -52,23 +52,22 @@ class MatrixAverage:
         self.entries = int(matrix.nnz)
         self.means = compiled_means(matrix)
 
-    def compute(self, outs: Sequence[Tensor], vectors: Sequence[Tensor]) -> None:
-        """Write W x for contiguous vectors of one length, complex ones as real numbers."""
+    def prepare(self, vectors: Sequence[Tensor]) -> Callable[[], object]:
+        """Return a function that computes `X <- W X` in place, for contiguous real vectors of one length."""
         dtype = sent_dtype(vectors[0].dtype, self._compression)
         if self.means and dtype == vectors[0].dtype and compiled_mean.can_average(vectors[0]):
-            self.means.compute(outs, vectors)
-        else:
-            self._compute_by_torch(outs, vectors, dtype)
+            return self.means.prepare_in_place(vectors)
+        return lambda: self._compute_by_torch(vectors, dtype)
 
-    def _compute_by_torch(self, outs: Sequence[Tensor], vectors: Sequence[Tensor], dtype: torch.dtype) -> None:
+    def _compute_by_torch(self, vectors: Sequence[Tensor], dtype: torch.dtype) -> None:
         length = max(MIN_PIECE_BYTES, CACHE_BYTES // (self.size + 1)) // vectors[0].element_size()
         rows = [self._topology.row(rank) for rank in range(self.size)]
         averages = [(WeightedAverage(row, dtype), row.sources.tolist()) for row in rows]
         for start in range(0, len(vectors[0]), length):
             pieces = [vector[start : start + length] for vector in vectors]
-            rounded = [round_to(piece, dtype) for piece in pieces]
+            rounded = [piece.clone() if dtype == piece.dtype else round_to(piece, dtype) for piece in pieces]
             for rank, (average, sources) in enumerate(averages):
-                average.compute(outs[rank][start : start + length], pieces[rank], [rounded[j] for j in sources])
+                average.compute(pieces[rank], pieces[rank], [rounded[j] for j in sources])
 
 
 def compiled_means(matrix: sp.csr_array) -> CompiledMeans | None:

@@ -15,13 +15,16 @@
 
 #define REAL float
 #define MEANS means_float32
+#define MEANS_IN_PLACE means_float32_in_place
 #define MEAN_OF_BLOCK mean_of_block_float32
 #include "mean.h"
 #undef REAL
 #undef MEANS
+#undef MEANS_IN_PLACE
 #undef MEAN_OF_BLOCK
 
 #define REAL double
 #define MEANS means_float64
+#define MEANS_IN_PLACE means_float64_in_place
 #define MEAN_OF_BLOCK mean_of_block_float64
 #include "mean.h"

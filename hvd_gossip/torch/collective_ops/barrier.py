@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set
 from hvd_gossip.torch.collective_ops.submission import run
+from hvd_gossip.torch.runners import meeting
 
 __all__ = ["barrier"]
 
@@ -19,7 +21,8 @@ def barrier(process_set: ProcessSet = global_process_set) -> None:
         >>> hvd.init()
         >>> hvd.barrier()
     """
-    run(process_set, "barrier", "barrier", lambda: Plan("barrier", do_nothing, substitute=do_nothing))
+    with meeting() if process_set is global_process_set else nullcontext():
+        run(process_set, "barrier", "barrier", lambda: Plan("barrier", do_nothing, substitute=do_nothing))
 
 
 def do_nothing(comm: Any) -> None:

@@ -12,7 +12,7 @@ from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import global_process_set, place_of
 from hvd_gossip.torch.collective_ops.submission import capture, deliver_all, run
 from hvd_gossip.torch.neighbor_ops.operands import describe
-from hvd_gossip.torch.overlap import cancel_exchanges
+from hvd_gossip.torch.runners import cancel_exchanges, declare_replaced
 
 __all__ = ["broadcast_parameters", "named_tensors"]
 
@@ -32,11 +32,12 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
         >>> hvd.init()
         >>> hvd.broadcast_parameters(torch.nn.Linear(2, 3).state_dict(), root_rank=0)
     """
+    tensors: list[Tensor] = []
 
     def prepare() -> Plan:
         root = place_of("root_rank", root_rank, global_process_set)
         pairs = named_tensors(params)
-        tensors = [tensor for _, tensor in pairs]
+        tensors[:] = [tensor for _, tensor in pairs]
         values = [capture(tensor) for tensor in tensors]
         parameters = ", ".join(f"{name} ({describe(tensor)})" for name, tensor in pairs)
         text = f"a broadcast from root_rank = {root_rank} of the parameters {parameters}"
@@ -46,6 +47,7 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
 
     cancel_exchanges()
     run(global_process_set, "broadcast_parameters", None, prepare)
+    declare_replaced(tensors)
 
 
 def named_tensors(params: Mapping[str, Any] | Iterable[Any]) -> list[tuple[str, Tensor]]:

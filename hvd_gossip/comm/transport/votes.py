@@ -1,0 +1,60 @@
+"""Votes of all ranks in each step, for which only those wait that say yes."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
+from hvd_gossip.comm.runtime.failures import is_complete
+from hvd_gossip.comm.runtime.world import World
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Request
+
+__all__ = ["Votes"]
+
+MAX_OPEN = 64
+"""Votes that a rank may be ahead of the slowest one."""
+
+
+class Votes:
+    """Finds out whether all ranks say yes; one that says no knows the answer, so steps get no barrier.
+
+    Args:
+        world: the ranks, which create it together.
+    """
+
+    def __init__(self, world: World) -> None:
+        world.barrier("take its first step")
+        self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("votes"))
+        # The last votes may still be open when Python frees its own memory.
+        self._memory = MPI.Alloc_mem(4 * MAX_OPEN)
+        self._answers = deque(np.frombuffer(self._memory, np.int32).reshape(MAX_OPEN, 1))
+        self._open: deque[Request] = deque()
+        world.register_cleanup(self._free)
+
+    def is_unanimous(self, says_yes: bool) -> bool:
+        """Cast this rank's vote, and return whether all ranks say yes."""
+        self._answers.rotate()
+        answer = self._answers[0]
+        answer[0] = says_yes
+        self._open.append(self._ranks.comm.Iallreduce(MPI.IN_PLACE, answer, op=MPI.MIN))
+        limit = 1 if says_yes else MAX_OPEN
+        self._ranks.wait(lambda: self._count_open(limit) < limit, "tell whether its parameters were replaced")
+        return says_yes and bool(answer[0])
+
+    def _count_open(self, limit: int) -> int:
+        # A test that fails yields the core, so none is made before it is needed.
+        while len(self._open) >= limit and self._open[0].Test():
+            self._open.popleft()
+        if len(self._open) > 2 and self._open[0].Test():
+            self._open.popleft()
+        return len(self._open)
+
+    def _free(self) -> None:
+        if all(map(is_complete, self._open)):
+            MPI.Free_mem(self._memory)

@@ -1,0 +1,108 @@
+"""The average at the end of a step, which goes on in the background until somebody uses the parameters.
+
+It is written into the parameters themselves. Meanwhile these have a subclass whose `__torch_function__` waits for it,
+so that a script reads and writes what it would without overlap.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor, nn
+
+from hvd_gossip.mixing.base import Buffers, DelegatingMixer, OverlappingMixer
+from hvd_gossip.mixing.flat_buffers import FlatParameters
+from hvd_gossip.utils.user_warning import warn_user
+
+__all__ = ["DeferredAverage"]
+
+ATTRIBUTES = ("grad", "requires_grad", "is_leaf", "shape", "ndim", "dtype", "device", "layout", "is_cuda", "is_sparse")
+WITHOUT_VALUES = {
+    *(getattr(getattr(Tensor, name), access) for name in ATTRIBUTES for access in ("__get__", "__set__")),
+    *(Tensor.numel, Tensor.size, Tensor.dim, Tensor.is_floating_point),
+}
+"""What `zero_grad` and frameworks ask of a parameter in each step, and need not wait for."""
+MAX_STEPS_UNTOLD = 20
+"""So many steps in a row may be unable to overlap before a warning says so."""
+
+
+class PendingParameter(nn.Parameter):
+    """A parameter whose average is under way; each optimizer has a subclass."""
+
+    average: ClassVar[DeferredAverage | None] = None
+
+    def __new__(cls, *arguments: Any, **options: Any) -> Any:
+        """Return a plain parameter: `deepcopy` calls the class of the original."""
+        return nn.Parameter(*arguments, **options)
+
+    @classmethod
+    @torch._disable_dynamo
+    def __torch_function__(cls, function: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if function in WITHOUT_VALUES or (average := cls.average) is None:
+            return nn.Parameter.__torch_function__(function, types, args, kwargs or {})
+        average.finish()
+        return function(*args, **(kwargs or {}))
+
+
+class DeferredAverage(DelegatingMixer):
+    """A mixer whose `mix` of the parameters, the last thing in a step, only starts.
+
+    Args:
+        mixer: to which the parameters are bound.
+        flat: the parameters.
+    """
+
+    _mixer: OverlappingMixer
+
+    def __init__(self, mixer: OverlappingMixer, flat: FlatParameters) -> None:
+        super().__init__(mixer)
+        self._flat, self._index = flat, {id(p): index for index, p in enumerate(flat.parameters)}
+        self._class: Any = type("Parameter", (PendingParameter,), {})
+        self._are_plain = all(type(parameter) is nn.Parameter for parameter in flat.parameters)
+        self._lock, self._steps_without = threading.RLock(), 0
+
+    def mix(self, buffers: Buffers) -> None:
+        if buffers is not self._flat.buffers or not self._can_defer():
+            self._mixer.mix(buffers)
+            return
+        self._class.average = self
+        for parameter in self._flat.parameters:
+            parameter.__class__ = self._class
+        self._mixer.start_mix(buffers, in_place=True)
+
+    def _can_defer(self) -> bool:
+        """Return whether every use of the parameters' memory would be noticed."""
+        self._steps_without = 0 if self._are_plain and not self._flat.has_aliases else self._steps_without + 1
+        if self._steps_without == MAX_STEPS_UNTOLD:
+            cause = "other tensors have the memory of parameters, as those of a kept state_dict(): clone or delete them"
+            if not self._are_plain:
+                cause = "parameters have another class than nn.Parameter: use algorithm='dpsgd:order=awc'"
+            warn_user(f"averages do not overlap the passes of the model while {cause}", RuntimeWarning)
+        return not self._steps_without
+
+    def wait_for(self, parameters: Iterable[Tensor]) -> None:
+        """Wait for the average as far as these parameters need it."""
+        pending = [parameter for parameter in parameters if type(parameter) is self._class]
+        if not all(self._mixer.wait_ready(*self._flat.end_of(self._index[id(p)])) for p in pending):
+            self.finish()
+        for parameter in pending:
+            parameter.__class__ = nn.Parameter
+
+    def finish(self) -> None:
+        """Wait for the whole average, if one is under way."""
+        with self._lock:
+            if self._class.average is not None:
+                try:
+                    self._mixer.mix(self._flat.buffers)
+                finally:
+                    self.forget()
+
+    def forget(self) -> None:
+        """Let the parameters be plain ones again."""
+        for parameter in self._flat.parameters:
+            if type(parameter) is self._class:
+                parameter.__class__ = nn.Parameter
+        self._class.average = None

@@ -1,0 +1,168 @@
+"""The distributed optimizers of this process, and what all ranks do to them together.
+
+Each rank's garbage collector finds a dropped optimizer at a time of its own. So its communicators and threads are freed
+when the next optimizer is made, once all ranks have dropped it.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from hvd_gossip.comm.runtime.shutdown import takes_part
+from hvd_gossip.comm.runtime.world import Resources, World
+from hvd_gossip.graphs import Schedule, Topology
+from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner
+from hvd_gossip.torch.mixer_builder import MixerBuilder
+from hvd_gossip.torch.optimizer_runner import OptimizerRunner
+
+__all__ = [
+    "cancel_exchanges",
+    "declare_replaced",
+    "finish_exchanges",
+    "has_own_pace",
+    "make_way_for",
+    "meeting",
+    "parameters_restored",
+    "register_runner",
+    "set_graph",
+]
+
+COLLECTED_EVERY = 4
+"""Optimizers from one garbage collection to the next: Python sees no hurry in a few objects, however large."""
+
+
+class Entry:
+    """An optimizer, which may be gone already.
+
+    Args:
+        optimizer: the user's.
+        runner: takes its steps.
+        mixers: builds its mixer.
+
+    Attributes:
+        runner: returns it, or None; an asynchronous one stays, for other ranks still average with it.
+        has_recovered: whether ranks have died; requests that were under way then never let go of their memory.
+    """
+
+    def __init__(self, optimizer: torch.optim.Optimizer, runner: OptimizerRunner, mixers: MixerBuilder) -> None:
+        self.optimizer, self.mixers, self.has_recovered = weakref.ref(optimizer), mixers, False
+        self.resources: Resources = runner.resources
+        self.runner: Callable[[], OptimizerRunner | None] = weakref.ref(runner)
+        if isinstance(runner, AsynchronousRunner):
+            self.runner = lambda: runner
+
+
+_entries: dict[World, list[Entry]] = {}
+_is_restored = False
+
+
+def register_runner(
+    optimizer: torch.optim.Optimizer, runner: OptimizerRunner, mixers: MixerBuilder, ranks: World
+) -> None:
+    """Let the functions of this module reach an optimizer."""
+    if ranks not in _entries:
+        _entries[ranks] = []
+        ranks.register_cleanup(partial(_entries.__delitem__, ranks))
+        if ranks.recovery:
+            ranks.recovery.register(partial(recover, ranks))
+    _entries[ranks].append(Entry(optimizer, runner, mixers))
+
+
+def make_way_for(optimizer: torch.optim.Optimizer, ranks: World) -> None:
+    """End the exchanges of optimizers that train parameters of a new one; free those that all ranks have dropped."""
+    if not (entries := _entries.get(ranks)):
+        return
+    if len(entries) % COLLECTED_EVERY == 0:
+        gc.collect()
+    taken = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    runners = [entry.runner() for entry in entries]
+    facts = [entry.optimizer() is None for entry in entries]
+    facts += [runner is not None and not taken.isdisjoint(map(id, runner.flat.parameters)) for runner in runners]
+    counts = ranks.allreduce_sum(facts, "create its optimizer")
+    for entry, runner, dropped, shared in zip(entries.copy(), runners, counts, counts[len(runners) :], strict=False):
+        is_unused = dropped == ranks.size and not entry.has_recovered
+        if runner and (is_unused or shared):
+            runner.cancel_pending()
+        if is_unused:
+            entry.resources.release()
+            entries.remove(entry)
+
+
+def recover(ranks: World) -> None:
+    """Let optimizers go on with the ranks that are left, unless one of these has dropped them."""
+    for entry in _entries[ranks]:
+        optimizer, runner, entry.has_recovered = entry.optimizer(), entry.runner(), True
+        if not isinstance(runner, AsynchronousRunner) and all(ranks.allgather(optimizer is not None)) and runner:
+            runner.recover(entry.mixers.build())
+
+
+def set_graph(runner: OptimizerRunner, graph: str | Topology | Schedule) -> None:
+    """Let an optimizer average on another graph from its next step on."""
+    runner.resources.world.check_in_use()
+    entry = next(entry for entry in _entries[runner.resources.world] if entry.runner() is runner)
+    runner.cancel_pending()
+    entry.mixers.set_graph(graph, runner.set_schedule)
+
+
+def active_runners() -> list[OptimizerRunner]:
+    """Return the runners that have to know what happens to parameters now, in the same order on all ranks."""
+    runners = [runner for entries in _entries.values() for entry in entries if (runner := entry.runner())]
+    return [runner for runner in runners if runner.waits_for_neighbors or not _is_restored]
+
+
+def has_own_pace() -> bool:
+    """Return whether there is an asynchronous optimizer."""
+    return any(isinstance(entry.runner(), AsynchronousRunner) for entries in _entries.values() for entry in entries)
+
+
+def finish_exchanges() -> None:
+    """Finish the averages that steps have left running, before the ranks are freed."""
+    for runner in active_runners() if takes_part() else ():
+        runner.finish()
+
+
+# A child has no thread that would finish them.
+os.register_at_fork(before=finish_exchanges)
+
+
+def cancel_exchanges() -> None:
+    """End all exchanges in the background: then parameters are those without overlap, and the newest."""
+    for runner in active_runners():
+        runner.cancel_pending()
+
+
+def declare_replaced(tensors: Sequence[Tensor]) -> None:
+    """Tell that all ranks have overwritten these tensors, even if the values of some ranks have stayed."""
+    for runner in [] if _is_restored else active_runners():
+        runner.declare_replaced(tensors)
+
+
+@contextmanager
+def meeting() -> Iterator[None]:
+    """Wait for all ranks inside; afterwards none averages with values that another one has overwritten before."""
+    runners = [runner for runner in active_runners() if isinstance(runner, AsynchronousRunner)]
+    for runner in runners:
+        with runner.flat:
+            runner.mixer.follow()
+    yield
+    for runner in runners:
+        runner.mixer.meet()
+
+
+@contextmanager
+def parameters_restored() -> Iterator[None]:
+    """Let asynchronous exchanges ignore what happens to parameters inside: the caller restores them before the end."""
+    global _is_restored
+    previous, _is_restored = _is_restored, True
+    try:
+        yield
+    finally:
+        _is_restored = previous

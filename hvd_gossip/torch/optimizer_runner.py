@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain
 from operator import attrgetter, itemgetter
 from typing import Any
@@ -12,6 +13,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms.algorithm_state import unpack_state
 from hvd_gossip.algorithms.base import LearningRates
 from hvd_gossip.algorithms.optimizer_state import StateTensors, state_tensors
 from hvd_gossip.algorithms.runner import Runner
@@ -79,7 +81,8 @@ class OptimizerRunner(Runner):
         self._overlap = overlap
         self._deferred: DeferredAverage | None = None
         self._votes: Votes | None = None
-        self.reset_state()
+        self._writes, self._has_replaced = WriteDetector(), False
+        self._saved_writes: Mapping[str, Any] | None = None
         if self._overlapping:
             weakref.finalize(self, self._overlapping.unbind).atexit = False
         self._flat_gradients: FlatGradients | None = None
@@ -186,12 +189,22 @@ class OptimizerRunner(Runner):
             self._rejoin()
         # `module.to(device)`, unfreezing layers, or `add_param_group` between two steps.
         if not self.flat.has_room_for(self._trained()):
-            self.cancel_pending()
-            old = self.flat
-            self._flatten()
-            old.move_out()
-            self._has_state, self._writes = False, WriteDetector()
+            self._flatten_again()
         super().begin_step()
+
+    def _flatten_again(self) -> None:
+        """Go on with other parameters; the algorithm's state is made anew, unless one was loaded for these."""
+        self.cancel_pending()
+        old = self.flat
+        self._flatten()
+        old.move_out()
+        if self._has_state:
+            self.reset_state()
+        elif self._packed_state is not None and list(map(len, old.buffers)) != list(map(len, self.buffers)):
+            with suppress(ValueError):
+                # Where this succeeds, the state was saved before the change.
+                unpack_state(self.algorithm.init(old.buffers), self._packed_state)
+                self.reset_state()
 
     def step(self, update: Callable[[], None]) -> None:
         """Take one whole step; `update` is the optimizer's own."""
@@ -278,7 +291,7 @@ class OptimizerRunner(Runner):
     def reset_state(self, packed: Any = None) -> None:
         super().reset_state(packed)
         self._writes, self._has_replaced = WriteDetector(), False
-        self._saved_writes: Mapping[str, Any] | None = None
+        self._saved_writes = None
 
     def step_without_gradients(self) -> None:
         """Take a step for the sake of other ranks, whose replicas are averaged with this one."""

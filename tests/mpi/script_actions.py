@@ -1,0 +1,176 @@
+"""Models, optimizers, and what scripts do to them between steps; each is a function of a seed."""
+
+import copy
+import io
+import random
+
+import torch
+from torch import nn
+from torch.nn.utils import clip_grad_norm_, parameters_to_vector, vector_to_parameters
+
+from hvd_gossip import torch as hvd
+
+
+class ReplacingSGD(torch.optim.SGD):
+    """As optimizers of research code often are."""
+
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for p in group["params"]:
+                if p.grad is not None:
+                    p.data = p.data - group["lr"] * p.grad
+
+
+def tied():
+    model = nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 4))
+    model[2].weight = model[0].weight
+    return model
+
+
+def convolution():
+    layers = nn.Unflatten(1, (2, 2, 1)), nn.Conv2d(2, 3, (2, 1)), nn.Flatten(), nn.Linear(3, 1)
+    return nn.Sequential(*layers).to(memory_format=torch.channels_last)
+
+
+MODELS = [tied, convolution, lambda: nn.Sequential(nn.Linear(4, 5), nn.LayerNorm(5), nn.Linear(5, 2))]
+OPTIMIZERS = [
+    lambda parameters: torch.optim.SGD(parameters, 0.05, momentum=0.9, weight_decay=0.01),
+    lambda parameters: torch.optim.AdamW(parameters, 0.01, eps=1e-3),
+    lambda parameters: torch.optim.SGD(parameters, 0.05, foreach=True),
+    lambda parameters: ReplacingSGD(parameters, 0.05),
+]
+
+
+class Script:
+    """A model with its optimizer, and the tensors that the script has kept of it."""
+
+    def __init__(self, seed, allows_momentum):
+        draw = random.Random(seed)
+        torch.manual_seed(seed)
+        self.model = draw.choice(MODELS)().double()
+        self.parameters = list(self.model.parameters())
+        self.optimizer = draw.choice(OPTIMIZERS[not allows_momentum :])(self.parameters)
+        self.kept = list(self.model.state_dict().values()) if draw.random() < 0.2 else []
+
+    @property
+    def is_distributed(self):
+        return isinstance(self.optimizer, hvd.GossipOptimizer)
+
+    def values(self):
+        return torch.cat([p.detach().flatten() for p in self.parameters])
+
+    def backward(self, factor=1.0):
+        (factor * self.model(torch.randn(3, 4, dtype=torch.float64)).square().mean()).backward()
+
+
+def plain_step(script):
+    script.backward()
+    script.optimizer.step()
+
+
+def accumulated_step(script):
+    script.backward()
+    plain_step(script)
+
+
+def clipped_step(script):
+    script.backward(factor=64)
+    if script.is_distributed:
+        script.optimizer.synchronize()
+    torch._foreach_div_([p.grad for p in script.parameters if p.grad is not None], 64)
+    clip_grad_norm_(script.parameters, 0.1)
+    with script.optimizer.skip_synchronize() if script.is_distributed else torch.no_grad():
+        script.optimizer.step()
+
+
+def load(script):
+    script.model.load_state_dict({name: torch.randn(v.shape) for name, v in script.model.state_dict().items()})
+
+
+def initialize(script):
+    for p in script.parameters:
+        nn.init.uniform_(p)
+
+
+def write_through_data(script):
+    for p in script.parameters:
+        p.data.copy_(torch.randn(p.shape))
+
+
+def write_through_numpy(script):
+    for p in script.parameters:
+        p.detach().numpy()[...] = torch.randn(p.shape).numpy()
+
+
+def replace_data(script):
+    for p in script.parameters:
+        p.data = torch.rand_like(p)
+
+
+def load_vector(script):
+    vector_to_parameters(torch.randn_like(script.values()), script.parameters)
+
+
+def broadcast(script):
+    hvd.broadcast_parameters(script.model.state_dict(), root_rank=0)
+
+
+def merge(script):
+    hvd.merge(script.model)
+
+
+def clamp(script):
+    script.parameters[0].data.clamp_(-0.2, 0.2)
+
+
+def keep_state_dict(script):
+    script.kept = list(script.model.state_dict().values())
+
+
+def write_into_kept(script):
+    for value in script.kept[-1:]:
+        value.mul_(0.5)
+
+
+def read(script):
+    script.kept = [parameters_to_vector(script.parameters[-1:]).detach()]
+
+
+def evaluate_other_weights(script):
+    own = [p.data for p in script.parameters]
+    replace_data(script)
+    with torch.inference_mode():
+        script.model(torch.ones(1, 4, dtype=torch.float64))
+    for p, data in zip(script.parameters, own, strict=True):
+        p.data = data
+
+
+def evaluate_mean(script):
+    if script.is_distributed:
+        with hvd.averaged(script.model):
+            hvd.barrier()
+
+
+def copy_model(script):
+    script.kept = [p.detach() for p in copy.deepcopy(script.model).parameters() if type(p) is nn.Parameter]
+
+
+def save_model(script):
+    torch.save(script.model, file := io.BytesIO())
+    assert b"hvd_gossip" not in file.getvalue()
+    loaded = torch.load(io.BytesIO(file.getvalue()), weights_only=False)
+    script.kept = [loaded(torch.ones(1, 4, dtype=torch.float64)).detach()]
+
+
+def reload_optimizer(script):
+    script.optimizer.load_state_dict(copy.deepcopy(script.optimizer.state_dict()))
+
+
+def freeze_or_thaw(script):
+    script.parameters[-1].requires_grad ^= True
+
+
+STEPS = [plain_step, accumulated_step, clipped_step]
+REPLACEMENTS = [load, initialize, write_through_data, write_through_numpy, replace_data, load_vector]
+OTHERS = [clamp, keep_state_dict, write_into_kept, read, evaluate_other_weights, evaluate_mean]
+OTHERS += [copy_model, save_model, reload_optimizer]

@@ -1,0 +1,136 @@
+"""A distributed model is an ordinary one: random scripts, with every algorithm of the table on every path."""
+
+import inspect
+import os
+import random
+import zlib
+
+import pytest
+import script_actions as actions
+import torch
+from script_actions import Script
+
+from hvd_gossip import torch as hvd
+from hvd_gossip.algorithms import ALGORITHMS, LocalOptimizer, algorithm
+from hvd_gossip.comm.transport import binding
+from hvd_gossip.mixing.identity import IdentityMixer
+from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.mixing.writes import WriteDetector
+
+SPECS = [name + ":period=2" * ("period" in inspect.signature(build).parameters) for name, build in ALGORITHMS.items()]
+SPECS += ["dpsgd:order=awc", "push_sum:stale=true", "average_state:base=d2", "periodic_gossip:period=2,base=choco"]
+UNLIKE_PLAIN = ("delayed", "dasgd", "quasi_global", "push_sum:stale")
+"""Methods whose equal replicas take other steps than their optimizer would alone."""
+SEEDS = range(int(os.environ.get("HVD_GOSSIP_TEST_SEEDS", "1")))
+
+
+def paths(spec):
+    method = algorithm(spec)
+    can = method.capabilities
+    overlaps = ["overlap", "overlap by messages"] * (can.overlaps_forward or can.overlaps_backward)
+    return ["rows"] + (["slices", "messages"] + overlaps + ["groups"] * can.supports_groups) * (not method.centralized)
+
+
+@pytest.fixture(params=[(s, path, i) for s in SPECS for path in paths(s) for i in SEEDS], ids=str)
+def case(request, here, monkeypatch):
+    """The spec of an algorithm, a seed, and a distributed script."""
+    spec, path, _ = request.param
+    monkeypatch.setenv("HVD_GOSSIP_SHARED_MEMORY", "0" if "messages" in path else "1")
+    if path == "slices":
+        monkeypatch.setattr(binding, "MIN_SLICED_BYTES", {True: 0, False: 0})
+    method, seed = algorithm(spec), zlib.crc32(f"{request.node.name} {here.size}".encode())
+    script = Script(seed, not method.capabilities.has_own_momentum)
+    hvd.DistributedOptimizer(
+        script.optimizer,
+        backward_passes_per_step=2,
+        algorithm=spec,
+        allreduce_backend="mpi",
+        graph=None if method.centralized else "ring:weights=lazy",
+        overlap=script.model if "overlap" in path else None,
+        group_size=2 if path == "groups" and here.size == 4 else None,
+    )
+    return spec, seed, script
+
+
+class DenseReference:
+    """The steps of a method on one vector, which stands for all of the equal replicas."""
+
+    def __init__(self, script, method, self_weight):
+        self.script, self.method, self.update = script, method, script.optimizer.step
+        self.mixer, self.writes, self.steps = IdentityMixer(2, Traffic()), WriteDetector(), 0
+        self.mixer.self_weight = lambda: self_weight
+
+    def step(self):
+        script = self.script
+        x, g = [script.values()], [torch.cat([p.grad.flatten() for p in script.parameters])]
+
+        def update():
+            self.spread(x, "data"), self.spread(g, "grad"), self.update()
+            x[0].copy_(script.values())
+
+        self.state = self.state if self.steps else self.method.init(x)
+        if self.method.keeps_parameters(self.state) and (write := self.writes.find(x)):
+            self.method.follow(write, self.state)
+        local = LocalOptimizer(update, self.steps, lambda: [script.optimizer.param_groups[0]["lr"]])
+        self.state = self.method.transform_gradient(x, g, local, self.mixer, self.state)
+        self.state, self.steps = self.method.step(x, local, self.mixer, self.state), self.steps + 1
+        self.spread(x, "data"), self.writes.remember(x)
+
+    def spread(self, buffers, name):
+        parameters = self.script.parameters
+        for p, values in zip(parameters, buffers[0].split([p.numel() for p in parameters]), strict=True):
+            getattr(p, name).copy_(values.view(p.shape))
+
+
+def do(action, seed, *scripts):
+    for script in scripts:
+        torch.manual_seed(seed)
+        script.optimizer.zero_grad()
+        action(script)
+
+
+def addresses(script):
+    return [p.data_ptr() for p in script.parameters]
+
+
+def test_with_equal_data_a_script_gets_what_it_gets_alone(here, case):
+    spec, seed, script = case
+    method, draw = algorithm(spec), random.Random(seed)
+    twin, choices = Script(seed, not method.capabilities.has_own_momentum), actions.REPLACEMENTS + 2 * actions.OTHERS
+    if spec.startswith(UNLIKE_PLAIN) and here.size > 1:
+        twin.optimizer.step = DenseReference(twin, method, 1 / min(3, here.size)).step
+    else:
+        choices += [actions.freeze_or_thaw, actions.broadcast]
+    if method.asynchronous:
+        # With updates, their pace would decide the result.
+        script.optimizer.param_groups[0]["lr"] = twin.optimizer.param_groups[0]["lr"] = 0.0
+    done, seen = [], []
+    for number in range(8):
+        done += [draw.choice(actions.STEPS), *draw.sample(choices, 2)]
+        for action in done[-3:]:
+            do(action, seed + number, script, twin)
+        seen.append([[one.values(), *map(torch.clone, one.kept)] for one in (script, twin)])
+    for got, expected in seen:
+        torch.testing.assert_close(got, expected, msg=lambda text: f"{text}\n{[action.__name__ for action in done]}")
+
+
+def test_parameters_stay_where_they_are_and_at_a_rate_of_zero_as_they_were_written(here, case):
+    _, seed, script = case
+    draw, seen = random.Random(seed), []
+    for write in draw.sample([*actions.REPLACEMENTS, actions.broadcast, actions.merge], 3):
+        script.optimizer.param_groups[0]["lr"] = 0.02
+        for _ in range(draw.randint(1, 3)):
+            do(draw.choice(actions.STEPS), draw.randrange(1000) + here.rank, script)
+        script.optimizer.param_groups[0]["lr"] = 0.0
+        do(write, draw.randrange(1000), script)
+        written, places = script.values(), []
+        for _ in range(3):
+            do(actions.plain_step, here.rank, script)
+            places.append(addresses(script))
+        hvd.consensus_distance(script.model)
+        seen.append((write, written, script.values(), places))
+    for write, written, values, places in seen:
+        assert (values - written).abs().max() < 1e-12, write.__name__
+        assert places[0] == places[1] == places[2] or isinstance(script.optimizer, actions.ReplacingSGD)
+    if all(write is not actions.load_vector for write, *_ in seen):
+        assert [p.untyped_storage().nbytes() for p in script.parameters] == [p.nbytes for p in script.parameters]

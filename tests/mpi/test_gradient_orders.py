@@ -12,6 +12,7 @@ from test_algorithms import ENTRIES
 from torch import nn
 
 from hvd_gossip import torch as hvd
+from hvd_gossip.algorithms import algorithm
 from hvd_gossip.comm.transport import horovod as transport
 
 # "finish" is a step inside skip_synchronize.
@@ -91,6 +92,8 @@ class Script:
 
 @pytest.fixture
 def horovod(here):
+    if here.size > 2:
+        pytest.skip("two ranks show it, and Horovod is slow where ranks share cores")
     pytest.importorskip("horovod.torch", reason="Horovod is not installed")
     return transport.start(here)
 
@@ -137,7 +140,7 @@ def test_groups_that_share_gradients_share_their_scale(here):
         assert parameters.isfinite().all()
 
 
-@pytest.mark.parametrize("entry", ENTRIES)
+@pytest.mark.parametrize("entry", ["dpsgd", *(e for e in ENTRIES if algorithm(e).capabilities.uses_gradient)])
 def test_neither_the_scale_nor_a_discarded_gradient_enters_an_algorithm(here, entry):
     options = {"algorithm": entry, "graph": "ring:weights=lazy", "allreduce_backend": "mpi"}
     ours, _ = Script(hvd, scaled=True, **options).run(

@@ -1,6 +1,6 @@
 """A²CiD²: AD-PSGD with a continuous momentum, by which pairs mix as if they met more often.
 
-The equations are those of `hvd_gossip.asynchronous.momentum`. Sends what AD-PSGD sends. Memory: two copies of the
+The equations are those of `hvd_gossip.asynchronous.momentum`. Sends what AD-PSGD sends. Memory: three copies of the
 model. Source: Nabli, Belilovsky and Oyallon, A²CiD²: Accelerating Asynchronous Communication in Decentralized Deep
 Learning (2023), arXiv:2306.08289.
 """

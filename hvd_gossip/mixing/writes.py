@@ -21,6 +21,8 @@ __all__ = ["Write", "WriteDetector", "has_same_bits"]
 
 REGULAR_WRITES, REGULAR_STEPS, REGULAR_GROWTH = 8, 100, 10
 """Writes are regular after so many, each at most so many steps after the last, and at most so many times as large."""
+REGULAR_PART = 0.25
+"""A write is never regular that is larger than this part of the norm of x."""
 
 _memcmp = ctypes.CDLL(None).memcmp
 _memcmp.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
@@ -109,7 +111,8 @@ class WriteDetector:
         size = math.hypot(*(float(torch.dist(after, before)) for after, before in zip(x, self.memory, strict=True)))
         if self._quiet_steps >= REGULAR_STEPS:
             self._writes, self._largest = 0, 0.0
-        is_regular = self._writes >= REGULAR_WRITES and size <= REGULAR_GROWTH * self._largest
+        limit = min(REGULAR_GROWTH * self._largest, REGULAR_PART * math.hypot(*(float(b.norm()) for b in x)))
+        is_regular = self._writes >= REGULAR_WRITES and size <= limit
         # A large write is forgotten by and by, so that the next one stands out too.
         self._largest = max(self._largest / 2, size) if math.isfinite(size) else 0.0
         self._writes, self._quiet_steps = self._writes + 1, 0

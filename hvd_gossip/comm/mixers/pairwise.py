@@ -260,9 +260,9 @@ class PairwiseMixer:
         self.meet()
 
     def follow(self) -> None:
-        """Let exchanges go on with what the script has written into x."""
+        """Let exchanges go on with what the script has written into x; it now waits for all ranks."""
         if self._thread and self.is_learner:
-            self._parameters.follow()
+            self._parameters.follow(meets=True)
 
     def declare(self, slots: Sequence[Slot]) -> None:
         """Let these parameters count as replaced, whatever their values."""

@@ -25,7 +25,7 @@ from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.failures import failures_ignored, is_complete, is_rank_failure
 from hvd_gossip.comm.transport.mpi_buffer import mpi_buffer
 from hvd_gossip.comm.transport.pairwise_average import PairwiseAverage
-from hvd_gossip.comm.transport.pairwise_memory import Learner, Stamp
+from hvd_gossip.comm.transport.pairwise_memory import MEETING, Learner, Stamp
 from hvd_gossip.mixing.traffic import Traffic
 
 if TYPE_CHECKING:
@@ -123,6 +123,9 @@ class PairwiseExchanger:
         if not a.is_behind(b) and not b.is_behind(a):
             self._apart.pop(partner, None)
             return True
+        if max(a.replaced, b.replaced) & MEETING == MEETING:
+            # The one that is ahead does not train, but waits for the other.
+            return False
         since, count = self._apart.get(partner, (time.monotonic(), 0))
         self._apart[partner] = since, count + 1
         if count < MAX_EXCHANGES_APART or time.monotonic() < since + MAX_SECONDS_APART:

@@ -33,6 +33,8 @@ SLICE_BYTES = 59_904
 Open MPI sends as many at once over TCP; 64 divides them, so that slices of any dtype are aligned."""
 REPLACED, EXCHANGES, EVENT, STEP, POSITION = 1, 2, 3, 4, 5
 """Indices of the numbers at the start of a learner's memory; `pairwise.c` tells what they are."""
+MEETING = 0xFFFF_FFFF
+"""These bits of a position count steps since all ranks have last met; where all are set, it is their next meeting."""
 
 Kinds = Sequence[tuple[torch.dtype, int]]
 """Dtype and length of each buffer."""
@@ -149,11 +151,11 @@ class Learner:
     def advance(self, has_met: bool = False) -> None:
         """Count a step of the owner, or a meeting of all ranks, from which they count their steps anew."""
         position = self._numbers[POSITION]
-        self._numbers[POSITION] = (position | 0xFFFF_FFFF if has_met else position) + 1
+        self._numbers[POSITION] = (position | MEETING if has_met else position) + 1
 
-    def mark_replaced(self) -> None:
+    def mark_replaced(self, meets: bool = False) -> None:
         """Tell that the owner, who has locked its values, replaces them; exchanges under way change them no more."""
-        self._numbers[REPLACED] = self._numbers[POSITION]
+        self._numbers[REPLACED] = self._numbers[POSITION] | (MEETING if meets else 0)
 
     @property
     def exchanges(self) -> int:

@@ -28,8 +28,8 @@ class PairwiseParameters:
         learner.advance(has_met=True)
         self.put()
 
-    def follow(self) -> None:
-        """Write into the newest values what the script has written into x."""
+    def follow(self, meets: bool = False) -> None:
+        """Write into the newest values what the script has written into x, before a step or a meeting."""
         if (write := self.writes.find(self._x)) is None:
             return
         learner = self._learner
@@ -37,7 +37,7 @@ class PairwiseParameters:
             write.apply([learner.newest(i, slice(0, len(buffer.moved))) for i, buffer in enumerate(learner.buffers)])
             self.writes.remember(self._x)
             if write.replaces:
-                learner.mark_replaced()
+                learner.mark_replaced(meets)
                 for buffer, mask in zip(learner.buffers, write.masks, strict=True):
                     if buffer.momentum is not None:
                         buffer.momentum.masked_fill_(mask.cpu(), 0)

@@ -23,7 +23,7 @@ CHUNK_BYTES = 64 << 20
 MAX_NONBLOCKING_BYTES = 64 << 10
 """Bytes up to which a nonblocking allreduce takes no longer than a blocking one."""
 
-_small_sums: WeakKeyDictionary[World, CollectiveChecks] = WeakKeyDictionary()
+_summing_ranks: WeakKeyDictionary[World, CollectiveChecks] = WeakKeyDictionary()
 
 
 def sum_(world: World, tensor: Tensor, chunk_bytes: int = CHUNK_BYTES) -> Tensor:
@@ -79,20 +79,21 @@ def sum_values(world: World, values: np.ndarray, operation: str) -> None:
     if world.may_lose_ranks:
         # Nothing may be left behind that writes to these values later.
         world.comm.Allreduce(MPI.IN_PLACE, values, op=MPI.SUM)
-    elif values.nbytes <= MAX_NONBLOCKING_BYTES:
-        ranks = small_sums(world, purpose)
+        return
+    ranks = summing_ranks(world, purpose)
+    if values.nbytes <= MAX_NONBLOCKING_BYTES:
         ranks.wait(ranks.comm.Iallreduce(MPI.IN_PLACE, values, op=MPI.SUM).Test, purpose)
     else:
-        world.barrier(purpose)
-        world.comm.Allreduce(MPI.IN_PLACE, values, op=MPI.SUM)
+        ranks.wait(ranks.comm.Ibarrier().Test, purpose)
+        ranks.comm.Allreduce(MPI.IN_PLACE, values, op=MPI.SUM)
 
 
-def small_sums(world: World, purpose: str) -> CollectiveChecks:
+def summing_ranks(world: World, purpose: str) -> CollectiveChecks:
     """Return the ranks on a communicator for sums that begin without a check, and so must meet no other operation."""
-    if world not in _small_sums:
+    if world not in _summing_ranks:
         world.barrier(purpose)
-        _small_sums[world] = CollectiveChecks(world.duplicate(), world.name and f"{world.name} sums")
-    return _small_sums[world]
+        _summing_ranks[world] = CollectiveChecks(world.duplicate(), world.name and f"{world.name} sums")
+    return _summing_ranks[world]
 
 
 def mean_buffers(

@@ -1,20 +1,29 @@
-"""BlueFog's names for what has another name here."""
+"""BlueFog's optimizers, and its names for what has another name here."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from enum import Enum
+from functools import cached_property
 from typing import Any
 
+import scipy
 import torch
-from torch import nn
+from torch import Tensor, nn
 
+from hvd_gossip.comm.mixers.hierarchical import ranks_of_node
+from hvd_gossip.comm.runtime import collective_checks
+from hvd_gossip.graphs import MatrixTopology, StaticSchedule, Topology
 from hvd_gossip.torch.basics import cross_rank, cross_size
 from hvd_gossip.torch.collective_ops.allgather import allgather_async
 from hvd_gossip.torch.collective_ops.allreduce import allreduce_async, allreduce_async_
 from hvd_gossip.torch.collective_ops.broadcast import broadcast_async, broadcast_async_
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
-from hvd_gossip.torch.neighbor_ops.context import operations, synchronize
+from hvd_gossip.torch.neighbor_ops.context import fingerprint_of, operations, synchronize
+from hvd_gossip.torch.neighbor_ops.operands import one_of
+from hvd_gossip.torch.neighbor_ops.topology import GivenWeights, parse_given_weights, topology_of
 from hvd_gossip.torch.optimizer import DistributedOptimizer
+from hvd_gossip.torch.replacements import MACHINE_WEIGHTS, RANK_WEIGHTS, FixedAttributes
 
 __all__ = [
     "CommunicationType",
@@ -40,6 +49,10 @@ allgather_nonblocking = allgather_async
 allreduce_nonblocking, allreduce_nonblocking_ = allreduce_async, allreduce_async_
 broadcast_nonblocking, broadcast_nonblocking_ = broadcast_async, broadcast_async_
 
+Models = nn.Module | Sequence[nn.Module]
+CACHED_GRAPHS = 64
+"""Graphs of given weights that an optimizer remembers: scripts go through the same few again and again."""
+
 
 class CommunicationType(Enum):
     """What an optimizer averages parameters by."""
@@ -52,16 +65,20 @@ class CommunicationType(Enum):
 
 def DistributedAdaptThenCombineOptimizer(
     optimizer: torch.optim.Optimizer,
-    model: nn.Module,
+    model: Models,
     communication_type: CommunicationType = CommunicationType.neighbor_allreduce,
     num_steps_per_communication: int = 1,
 ) -> GossipOptimizer:
     """Make an optimizer distributed that updates, then averages parameters on the graph of `set_topology`.
 
+    Each step follows the graph that is set then, and the optimizer's attributes `communication_type`, `self_weight`,
+    `src_weights` and `dst_weights`, or for machines `src_machine_weights` and `dst_machine_weights`.
+
     Args:
         optimizer: any torch optimizer.
-        model: whose parameters it trains.
-        communication_type: with `hierarchical_neighbor_allreduce` machines average on an exponential graph.
+        model: whose parameters it trains, or a list of such models.
+        communication_type: with `hierarchical_neighbor_allreduce` machines average on the graph of
+            `set_machine_topology`.
         num_steps_per_communication: the ranks average in every so many steps.
 
     Returns:
@@ -80,7 +97,7 @@ def DistributedAdaptThenCombineOptimizer(
 
 def DistributedAdaptWithCombineOptimizer(
     optimizer: torch.optim.Optimizer,
-    model: nn.Module,
+    model: Models,
     communication_type: CommunicationType = CommunicationType.neighbor_allreduce,
     num_steps_per_communication: int = 1,
 ) -> GossipOptimizer:
@@ -92,14 +109,14 @@ def DistributedAdaptWithCombineOptimizer(
 
 
 def DistributedNeighborAllreduceOptimizer(
-    optimizer: torch.optim.Optimizer, model: nn.Module, num_steps_per_communication: int = 1
+    optimizer: torch.optim.Optimizer, model: Models, num_steps_per_communication: int = 1
 ) -> GossipOptimizer:
     """Call `DistributedAdaptWithCombineOptimizer` to average with the neighbors."""
     return distribute(optimizer, model, "awc", CommunicationType.neighbor_allreduce, num_steps_per_communication)
 
 
 def DistributedHierarchicalNeighborAllreduceOptimizer(
-    optimizer: torch.optim.Optimizer, model: nn.Module, num_steps_per_communication: int = 1
+    optimizer: torch.optim.Optimizer, model: Models, num_steps_per_communication: int = 1
 ) -> GossipOptimizer:
     """Call `DistributedAdaptWithCombineOptimizer` to average with the neighbors of the machine."""
     kind = CommunicationType.hierarchical_neighbor_allreduce
@@ -107,19 +124,19 @@ def DistributedHierarchicalNeighborAllreduceOptimizer(
 
 
 def DistributedAllreduceOptimizer(
-    optimizer: torch.optim.Optimizer, model: nn.Module, num_steps_per_communication: int = 1
+    optimizer: torch.optim.Optimizer, model: Models, num_steps_per_communication: int = 1
 ) -> GossipOptimizer:
     """Call `DistributedAdaptWithCombineOptimizer` to average parameters over all ranks."""
     return distribute(optimizer, model, "awc", CommunicationType.allreduce, num_steps_per_communication)
 
 
 def DistributedGradientAllreduceOptimizer(
-    optimizer: torch.optim.Optimizer, model: nn.Module, num_steps_per_communication: int = 1
+    optimizer: torch.optim.Optimizer, model: Models, num_steps_per_communication: int = 1
 ) -> GossipOptimizer:
     """Make an optimizer distributed that averages gradients over all ranks, after so many backward passes."""
     return DistributedOptimizer(
         optimizer,
-        model.named_parameters(),
+        named_parameters(model),
         backward_passes_per_step=num_steps_per_communication,
         algorithm="allreduce",
         allreduce_backend="mpi",
@@ -127,9 +144,14 @@ def DistributedGradientAllreduceOptimizer(
 
 
 def DistributedWinPutOptimizer(
-    optimizer: torch.optim.Optimizer, model: nn.Module, num_steps_per_communication: int = 1
+    optimizer: torch.optim.Optimizer,
+    model: Models,
+    num_steps_per_communication: int = 1,
+    window_prefix: str | None = None,
 ) -> GossipOptimizer:
     """Make an optimizer distributed whose ranks keep their own pace and average in pairs (AD-PSGD).
+
+    Its graph is that of `set_topology` now; `set_graph` changes it. Optimizers are kept apart with any `window_prefix`.
 
     Raises:
         ValueError: another number of steps than 1.
@@ -138,21 +160,140 @@ def DistributedWinPutOptimizer(
         raise ValueError(
             "got num_steps_per_communication: ranks average whenever they can; use algorithm='adpsgd:rate='"
         )
-    return DistributedOptimizer(optimizer, model.named_parameters(), graph=operations().topology, algorithm="adpsgd")
+    context = operations()
+    distributed = DistributedOptimizer(optimizer, named_parameters(model), graph=context.topology, algorithm="adpsgd")
+    fingerprint, check_attributes = fingerprint_of(context.topology), distributed.gossip.before_step
+
+    def check(optimizer: GossipOptimizer) -> None:
+        check_attributes(optimizer)
+        # There is no step in which all ranks could change over together.
+        if fingerprint_of(context.topology) != fingerprint:
+            raise ValueError(
+                "DistributedWinPutOptimizer does not follow set_topology: write optimizer.set_graph(graph) instead"
+            )
+
+    distributed.gossip.before_step = check
+    return distributed
+
+
+def named_parameters(model: Models) -> Iterator[tuple[str, Tensor]]:
+    """Yield names and parameters of a model, or of a list of them.
+
+    Raises:
+        ValueError: it is something else.
+    """
+    if isinstance(model, Sequence) and all(isinstance(part, nn.Module) for part in model):
+        model = nn.ModuleList(model)
+    if not isinstance(model, nn.Module):
+        raise ValueError(f"got model of type {type(model).__name__}: expected a torch.nn.Module, or a list of them")
+    yield from model.named_parameters()
 
 
 def distribute(
-    optimizer: torch.optim.Optimizer, model: nn.Module, order: str, kind: CommunicationType, period: int
+    optimizer: torch.optim.Optimizer, model: Models, order: str, kind: CommunicationType, period: int
 ) -> GossipOptimizer:
     """Make an optimizer distributed that averages parameters by one of BlueFog's operations."""
-    if kind is CommunicationType.empty:
-        raise ValueError("got CommunicationType.empty, which averages nothing: use the optimizer as it is")
     algorithm = f"dpsgd:order={order}"
     if period != 1:
         algorithm = f"periodic_gossip:period={period},base=({algorithm})"
-    options: dict[CommunicationType, dict[str, Any]] = {
-        CommunicationType.neighbor_allreduce: {"graph": operations().topology},
-        CommunicationType.hierarchical_neighbor_allreduce: {"group_size": "node"},
-        CommunicationType.allreduce: {"graph": "complete"},
-    }
-    return DistributedOptimizer(optimizer, model.named_parameters(), algorithm=algorithm, **options[kind])
+    follower = GraphFollower(kind, period)
+    group_size = "node" if follower.of_machines else None
+    distributed = DistributedOptimizer(
+        optimizer, named_parameters(model), algorithm=algorithm, graph=follower.graph, group_size=group_size
+    )
+    settings = {**dict.fromkeys(follower.attributes), "communication_type": kind, "enable_topo_check": False}
+    vars(distributed).update(settings)
+    check_attributes = FixedAttributes(distributed, but=settings)
+
+    def prepare(optimizer: GossipOptimizer) -> None:
+        check_attributes(optimizer)
+        follower.follow(optimizer)
+
+    distributed.gossip.before_step = prepare
+    return distributed
+
+
+class GraphFollower:
+    """Gives an optimizer the graph that its script asks for in BlueFog's ways.
+
+    Args:
+        kind: what it averages by at first.
+        period: it does so in every so many steps.
+
+    Attributes:
+        of_machines: whether machines average, rather than ranks.
+        attributes: those of the optimizer that hold weights.
+        graph: what the script has asked for last.
+    """
+
+    def __init__(self, kind: CommunicationType, period: int) -> None:
+        self._context, self._period = operations(), period
+        self._world = self._context.world
+        self.of_machines = kind is CommunicationType.hierarchical_neighbor_allreduce
+        self._gossip = kind if self.of_machines else CommunicationType.neighbor_allreduce
+        self._group_size = ranks_of_node(self._world) if self.of_machines else 1
+        self._n = self._world.size // self._group_size
+        self._words = MACHINE_WEIGHTS if self.of_machines else RANK_WEIGHTS
+        self.attributes = ("self_weight", *self._words[0], *self._words[1])
+        self._graphs: dict[int, StaticSchedule] = {}
+        self._has_weights = False
+        self.graph = self._world.run_collectively(lambda: self._graph_of(kind))
+
+    def follow(self, optimizer: GossipOptimizer) -> None:
+        """Set the graph of the step that begins, if it is another; nothing is sent unless there are weights."""
+        if (optimizer.gossip.step_count + 1) % self._period:
+            return
+        settings = vars(optimizer)
+        kind = settings["communication_type"]
+        graph = self._graph_of(kind)
+        if kind is self._gossip and (self._has_weights or any(settings[name] is not None for name in self.attributes)):
+            graph = self._graph_of_weights(settings) or graph
+        if graph != self.graph:
+            optimizer.set_graph(graph)
+            self.graph = graph
+
+    def _graph_of(self, kind: Any) -> str | Topology | StaticSchedule:
+        if kind is self._gossip:
+            return (self._context.machine_topology or "exponential") if self.of_machines else self._context.topology
+        if kind is CommunicationType.allreduce:
+            return "complete"
+        if kind is CommunicationType.empty and not self.of_machines:
+            return self._no_edges
+        if isinstance(kind, CommunicationType):
+            raise ValueError(
+                f"an optimizer cannot change from {self._gossip} to {kind}: make a new one by "
+                f"DistributedAdaptThenCombineOptimizer(optimizer, model, {kind})"
+            )
+        raise ValueError(f"got communication_type = {kind!r}: expected one of CommunicationType")
+
+    @cached_property
+    def _no_edges(self) -> StaticSchedule:
+        return for_some_steps(MatrixTopology("empty", scipy.sparse.identity(self._n)))
+
+    def _graph_of_weights(self, settings: dict[str, Any]) -> StaticSchedule | None:
+        """Return the graph of the weights of all ranks, or None if all have taken theirs back."""
+        ranks = self._world
+
+        def parse() -> GivenWeights | None:
+            sources, destinations = (one_of(**{word: settings[word] for word in words}) for words in self._words)
+            return parse_given_weights(self._n, settings["self_weight"], sources, destinations, self.of_machines)
+
+        given, error, _ = collective_checks.run(parse)
+        # One sum names the weights of all ranks, which travel only when they are new.
+        numbers = [given is not None or error is not None, collective_checks.digest((ranks.rank, given, error))]
+        givers, key = ranks.allreduce_sum(numbers, "compare the weights set on its optimizer (optimizer.step)")
+        self._has_weights = givers > 0
+        if self._has_weights and key not in self._graphs:
+            ranks.raise_collectively(error)
+            rows = ranks.allgather(given)
+            self._graphs[key] = for_some_steps(ranks.run_collectively(lambda: topology_of(rows, self._group_size)))
+            if len(self._graphs) > CACHED_GRAPHS:
+                del self._graphs[next(iter(self._graphs))]
+        return self._graphs.get(key)
+
+
+def for_some_steps(topology: Topology) -> StaticSchedule:
+    """Return the schedule of a graph that others follow, so that it need not lead to consensus by itself."""
+    schedule = StaticSchedule(topology)
+    schedule.validated = True
+    return schedule

@@ -32,6 +32,7 @@ from hvd_gossip.torch.gossip_optimizer import GossipOptimizer, check_closure, ch
 from hvd_gossip.torch.mixer_builder import MixerBuilder
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
 from hvd_gossip.torch.overlap import overlap_exchanges
+from hvd_gossip.torch.replacements import FixedAttributes
 from hvd_gossip.torch.runners import make_way_for, register_runner
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.user_warning import warn_user
@@ -170,4 +171,5 @@ def DistributedOptimizer(
     distributed = make_distributed(optimizer, runner)
     distributed.op, distributed.process_set = op, process_set
     distributed.gradient_predivide_factor, distributed.sparse_as_dense = gradient_predivide_factor, sparse_as_dense
+    runner.before_step = FixedAttributes(distributed)
     return distributed

@@ -54,6 +54,7 @@ class OptimizerRunner(Runner):
     Attributes:
         flat: the trained parameters in flat buffers.
         backward_passes: counts those since the last step, where there are other ranks.
+        before_step: given the optimizer when a step begins, once ranks that have joined know of the step.
         warns_of_nan: whether a rank whose gradient is not finite says so.
         rejoin_step: the first step in which all ranks average again after one has died; 0 once they do.
 
@@ -79,6 +80,7 @@ class OptimizerRunner(Runner):
         self._optimizer_reference, world = weakref.ref(optimizer), resources.world
         self.resources, self._world, self.names, self._scale = resources, world, names, scale
         self._overlap = overlap
+        self.before_step: Callable[[Any], None] = lambda optimizer: None
         self._deferred: DeferredAverage | None = None
         self._votes: Votes | None = None
         self._writes, self._has_replaced = WriteDetector(), False
@@ -184,6 +186,7 @@ class OptimizerRunner(Runner):
         self._world.check_in_use()
         if self._number is not None:
             announce_step(self._number, self.step_count + 1)
+        self.before_step(self._optimizer)
         self.finish()
         if self.rejoin_step:
             self._rejoin()

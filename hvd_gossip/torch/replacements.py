@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import wraps
+from itertools import chain
 from typing import NoReturn, ParamSpec, TypeVar
 
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["refuse_name", "refuses_keywords", "warn_of_variables"]
+__all__ = ["MACHINE_WEIGHTS", "RANK_WEIGHTS", "FixedAttributes", "refuse_name", "refuses_keywords", "warn_of_variables"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -49,6 +50,41 @@ VARIABLES = {
     "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS": "set HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS",
 }
 """Those from which a user expects more than speed."""
+RANK_WEIGHTS = ("src_weights", "neighbor_weights"), ("dst_weights", "send_neighbors")
+MACHINE_WEIGHTS = ("src_machine_weights", "neighbor_machine_weights"), ("dst_machine_weights", "send_neighbor_machines")
+"""Attributes of BlueFog's optimizers for sources and destinations, each under its newer and its older word."""
+ATTRIBUTES = {
+    **dict.fromkeys(
+        chain(("self_weight", "communication_type"), *RANK_WEIGHTS, *MACHINE_WEIGHTS),
+        "call optimizer.set_graph(graph), or make it by DistributedAdaptThenCombineOptimizer(optimizer, model, "
+        "communication_type)",
+    ),
+    "op": "write DistributedOptimizer(optimizer, op=...)",
+    "process_set": "write DistributedOptimizer(optimizer, process_set=...)",
+    "_compression": "write DistributedOptimizer(optimizer, compression=...)",
+    "_num_steps_per_communication": "give num_steps_per_communication when it is made",
+}
+"""Those that the optimizers of BlueFog and Horovod read in each step."""
+
+
+class FixedAttributes:
+    """A check before each step that the script has set none of `ATTRIBUTES` on an optimizer that does not read it.
+
+    Args:
+        optimizer: with the values that stay; its own class may have a use for one of the names.
+        but: the attributes that are read.
+    """
+
+    def __init__(self, optimizer: object, but: Collection[str] = ()) -> None:
+        self._values = {name: vars(optimizer).get(name) for name in ATTRIBUTES if name not in but}
+
+    def __call__(self, optimizer: object) -> None:
+        attributes = vars(optimizer)
+        for name, value in self._values.items():
+            if attributes.get(name) is not value:
+                raise ValueError(
+                    f"optimizer.{name} has been set, which this optimizer does not read: {ATTRIBUTES[name]}"
+                )
 
 
 def refuse_name(name: str) -> NoReturn:

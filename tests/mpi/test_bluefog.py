@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from hvd_gossip import torch as hvd
+from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.torch.neighbor_ops import hierarchical_neighbor_allreduce as hierarchical
 
 
@@ -104,8 +105,8 @@ def test_local_steps_and_ranks_without_a_common_clock(here):
     alone = train(here, lambda optimizer, model: optimizer)
     assert torch.equal(local, alone)
     assert train(here, hvd.DistributedWinPutOptimizer).isfinite().all()
-    with pytest.raises(ValueError, match="use the optimizer as it is"):
-        train(here, lambda o, m: hvd.DistributedAdaptThenCombineOptimizer(o, m, hvd.CommunicationType.empty))
+    empty = train(here, lambda o, m: hvd.DistributedAdaptThenCombineOptimizer(o, [m], hvd.CommunicationType.empty))
+    assert torch.equal(empty, alone)
 
 
 def lazy_cycle(n: int) -> np.ndarray:
@@ -162,3 +163,64 @@ def test_what_is_missing_names_its_replacement(here):
         hvd.win_create(torch.ones(1), "x")
     with pytest.raises(TypeError, match="write process_set="):
         hvd.allreduce(torch.ones(1), is_hierarchical_local=True)
+
+
+def without_updates(here, wrap):
+    """Return an optimizer, and a function that takes a step and checks that it has mixed by a matrix."""
+    model = nn.Linear(here.size, 1, bias=False)
+    optimizer = wrap(torch.optim.SGD(model.parameters(), lr=0.0), model)
+
+    def check_step(matrix):
+        model.load_state_dict({"weight": torch.eye(here.size)[None, here.rank]})
+        optimizer.step()
+        np.testing.assert_allclose(model.weight.detach()[0], matrix[here.rank], atol=1e-6)
+
+    return optimizer, check_step
+
+
+@pytest.mark.parametrize("wrap", [hvd.DistributedAdaptThenCombineOptimizer, hvd.DistributedAdaptWithCombineOptimizer])
+def test_each_step_follows_what_the_script_has_set(here, wrap):
+    rank, n = here.rank, here.size
+    optimizer, check_step = without_updates(here, wrap)
+    hvd.set_topology(nx.DiGraph(lazy_cycle(n).T), is_weighted=True)
+    check_step(lazy_cycle(n))
+    optimizer.self_weight, optimizer.src_weights = 0.5, {}
+    for shift in (1, 2, 1, 2):
+        optimizer.src_weights.clear()
+        optimizer.src_weights[(rank - shift) % n] = 0.25
+        optimizer.dst_weights = {(rank + shift) % n: 2.0}
+        check_step((np.eye(n) + np.roll(np.eye(n), shift, axis=0)) / 2)
+    for kind, W in (("allreduce", np.full((n, n), 1 / n)), ("empty", np.eye(n))):
+        optimizer.communication_type = hvd.CommunicationType[kind]
+        check_step(W)
+    optimizer.communication_type = hvd.CommunicationType.neighbor_allreduce
+    for wrong, message in ((2.0, "row 0 sums to 2.5.*push_sum"), ("a", "expected a finite number")):
+        optimizer.self_weight = 0.5 if rank else wrong
+        with pytest.raises(ValueError, match=message):
+            optimizer.step()
+    optimizer.self_weight = optimizer.src_weights = optimizer.dst_weights = None
+    check_step(lazy_cycle(n))
+
+
+def test_machines_follow_their_graph_and_weights(here, monkeypatch):
+    if here.size % 2:
+        pytest.skip("needs two equal machines")
+    half = here.size // 2
+    monkeypatch.setattr(World, "nodes", lambda world: [rank // half * half for rank in range(world.size)])
+    optimizer, check_step = without_updates(here, hvd.DistributedHierarchicalNeighborAllreduceOptimizer)
+    mean, other = np.full((half, half), 1 / half), 1 - here.rank // half
+    hvd.set_machine_topology(nx.DiGraph(lazy_cycle(2)), is_weighted=True)
+    W = np.kron(lazy_cycle(2), mean)
+    check_step(W)
+    np.testing.assert_allclose(hvd.hierarchical_neighbor_allreduce(torch.eye(here.size)[here.rank]), W[here.rank])
+    optimizer.self_weight, optimizer.neighbor_machine_weights = 0.25, {other: 0.75}
+    optimizer.send_neighbor_machines = [other]
+    check_step(np.kron(1 - lazy_cycle(2), mean))
+
+
+@pytest.mark.parametrize("wrap", [hvd.DistributedWinPutOptimizer, lambda o, m: hvd.DistributedOptimizer(o)])
+def test_other_optimizers_refuse_weights(here, wrap):
+    optimizer, _ = without_updates(here, wrap)
+    optimizer.dst_weights = {0: 1.0}
+    with pytest.raises(ValueError, match="optimizer.dst_weights has been set.*optimizer.set_graph"):
+        optimizer.step()

@@ -85,3 +85,13 @@ def test_allreduce_clips_the_mean_gradient(here, folder, train):
         torch.nn.utils.clip_grad_norm_(plain.parameters(), 0.1)
         optimizer.step()
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), check_device=False)
+
+
+@pytest.mark.parametrize("train", [by_trainer, by_accelerate])
+def test_a_saved_model_has_the_logits_of_the_trained_one(here, folder, train):
+    model, tokens, path = tiny_gpt2(), tokens_of(here.rank), folder / str(here.rank)
+    save = train(model, distributed(model, "dpsgd"), tokens, path)
+    save()
+    logits = model.cpu().eval()(tokens).logits
+    torch.testing.assert_close(type(model).from_pretrained(path)(tokens).logits, logits)
+    assert not torch.allclose(tiny_gpt2()(tokens).logits, logits, atol=1e-3)

@@ -297,3 +297,10 @@ def test_a_mistake_in_an_operation_with_a_name_leaves_others_alone(here):
         hvd.synchronize(wrong)
     with pytest.raises(ValueError, match="different operations.*name '1'"):
         hvd.pair_gossip(x, here.rank ^ 1, name=str(here.rank % 2))
+
+
+def test_a_shutdown_completes_operations_with_names(here):
+    x = values(here.size)
+    handle = hvd.neighbor_allreduce_nonblocking(x[here.rank], graph="complete", name="last")
+    hvd.shutdown()
+    torch.testing.assert_close(hvd.synchronize(handle), x.mean(0))

@@ -35,6 +35,8 @@ __all__ = ["Coordinator", "InterruptibleChecks"]
 
 JOIN = "join"
 """The name of the operation that ends when all ranks have joined."""
+GRACE_SECONDS = 2.0
+"""Time at a shutdown in which other ranks may still submit the operations under way."""
 SHUT_DOWN = "hvd_gossip has been shut down, or the process set has been removed"
 
 
@@ -265,6 +267,10 @@ class Coordinator:
 
     def free(self) -> None:
         """End the thread, and let operations fail that not all ranks have submitted."""
+        # A rank that left in the middle of a round would let the others begin an exchange without it.
+        deadline = time.monotonic() + GRACE_SECONDS
+        while self._thread is not None and not self._thread.is_idle and time.monotonic() < deadline:
+            time.sleep(stall.MAX_NAP_SECONDS)
         if isinstance(self._ranks, InterruptibleChecks):
             self._ranks.interrupt()
         if self._thread is not None:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from hvd_gossip.comm.collectives.coordinator import Coordinator
-from hvd_gossip.comm.collectives.global_set import free_global_set, prepare_global_set
+from hvd_gossip.comm.collectives.global_set import prepare_global_set
 from hvd_gossip.comm.collectives.operation import Operation, Plan
 from hvd_gossip.comm.runtime import collective_checks, progress_thread, world
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
@@ -136,9 +136,15 @@ class NeighborContext:
         self.pair = PointToPointAverage(self.pair_comm, size)
         self._thread, self._has_thread = ProgressThread(), progress_thread.is_allowed()
         self._pairs = Counter[str]()
-        # Both threads end before the communicators that they use.
+        # Operations end before the communicators that they use.
         ranks.register_cleanup(self._thread.free)
-        ranks.register_cleanup(free_global_set)
+        ranks.register_cleanup(self._finish_named)
+
+    def _finish_named(self) -> None:
+        """Complete operations with names that nobody has waited for: neighbors may be in the middle of them."""
+        for operation in list(self._named.values()):
+            with suppress(ValueError):
+                self._coordinator.wait(operation)
 
     def run_collectively(
         self,

@@ -13,7 +13,7 @@ from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.comm.transport.operation_signature import OperationSignature, check_operation
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.torch import batch_norm
-from hvd_gossip.torch.neighbor_ops.operands import describe
+from hvd_gossip.torch.neighbor_ops.operands import describe, unexpanded
 from hvd_gossip.torch.runners import cancel_exchanges, parameters_restored
 
 __all__ = ["averageable", "averaged", "check_averageable", "consensus_distance"]
@@ -21,7 +21,7 @@ __all__ = ["averageable", "averaged", "check_averageable", "consensus_distance"]
 
 def averageable(model: nn.Module) -> list[Tensor]:
     """Return parameters and floating-point buffers, each once; counters and masks are not averaged."""
-    tensors = {id(t): t.detach() for t in (*model.parameters(), *model.buffers())}
+    tensors = {id(t): unexpanded(t.detach()) for t in (*model.parameters(), *model.buffers())}
     return [t for t in tensors.values() if is_inexact(t)]
 
 

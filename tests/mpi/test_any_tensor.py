@@ -107,3 +107,12 @@ def test_expanded_tensors_and_gradients_of_scalars(here):
     torch.testing.assert_close(hvd.neighbor_allreduce(x.expand(2, 3), graph="complete"), mean)
     hvd.allgather(x).square().sum().backward()
     assert x.grad.tolist() == 2 * here.rank
+
+
+def test_expanded_buffers_in_any_order(here):
+    model = torch.nn.Linear(1, 1)
+    model.register_buffer("grid", torch.full((1, 3), float(here.rank)).expand(2, 3))
+    with hvd.averaged(model):
+        assert model.grid.tolist() == [[(here.size - 1) / 2] * 3] * 2
+    hvd.broadcast_parameters(dict(sorted(model.state_dict().items(), reverse=here.rank > 0)), here.size - 1)
+    assert model.grid.tolist() == [[here.size - 1] * 3] * 2

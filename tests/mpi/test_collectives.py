@@ -65,7 +65,7 @@ def test_parameters_that_do_not_match_are_refused_on_every_rank(here):
     if here.size == 1:
         hvd.broadcast_parameters(module.state_dict())
         return
-    with pytest.raises(ValueError, match="rank 0 for .* parameters weight .*rank 1 for"):
+    with pytest.raises(ValueError, match="rank 0 for .* parameters bias .* weight .*rank 1 for"):
         hvd.broadcast_parameters(module.state_dict(), root_rank=0)
 
 

@@ -11,7 +11,7 @@ from hvd_gossip.comm.collectives.broadcast import broadcast
 from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import global_process_set, place_of
 from hvd_gossip.torch.collective_ops.submission import capture, deliver_all, run
-from hvd_gossip.torch.neighbor_ops.operands import describe
+from hvd_gossip.torch.neighbor_ops.operands import check_dense, describe, unexpanded
 from hvd_gossip.torch.runners import cancel_exchanges, declare_replaced
 
 __all__ = ["broadcast_parameters", "named_tensors"]
@@ -36,7 +36,12 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
 
     def prepare() -> Plan:
         root = place_of("root_rank", root_rank, global_process_set)
-        pairs = named_tensors(params)
+        pairs = [(name, unexpanded(tensor)) for name, tensor in named_tensors(params)]
+        if isinstance(params, Mapping):
+            # Ranks may have filled their dictionaries in different orders.
+            pairs.sort(key=lambda pair: str(pair[0]))
+        for _, tensor in pairs:
+            check_dense(tensor)
         tensors[:] = [tensor for _, tensor in pairs]
         values = [capture(tensor) for tensor in tensors]
         parameters = ", ".join(f"{name} ({describe(tensor)})" for name, tensor in pairs)

@@ -28,6 +28,7 @@ __all__ = [
     "parse_scales",
     "parse_weight",
     "parse_weights",
+    "unexpanded",
 ]
 
 
@@ -98,6 +99,13 @@ def describe_rows(tensor: Tensor) -> str:
 def contiguous_values(tensor: Tensor) -> Tensor:
     """Return the tensor's values in contiguous memory; lazy conjugates and negatives are computed."""
     return tensor.detach().resolve_conj().resolve_neg().contiguous()
+
+
+def unexpanded(tensor: Tensor) -> Tensor:
+    """Return a view that can be written, of one slice of each expanded dimension; other tensors as they are."""
+    if tensor.layout != torch.strided or 0 not in tensor.stride():
+        return tensor
+    return tensor[tuple(slice(None if step else 1) for step in tensor.stride())]
 
 
 def overwrite(tensor: Tensor, values: Tensor) -> None:

@@ -58,6 +58,10 @@ class Mixer(Protocol):
 class OverlappingMixer(Mixer, Protocol):
     """A mixer that can average parameters in the background."""
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether `start_mix` has started an average that `mix` has not finished."""
+
     def bind(self, parameters: FlatParameters, overlap: bool = False) -> None:
         """Move parameters to where they are mixed at the least cost; `start_mix` needs `overlap`."""
 

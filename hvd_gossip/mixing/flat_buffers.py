@@ -44,6 +44,7 @@ class FlatParameters:
 
     Attributes:
         buffers: one contiguous vector for each dtype and device; gaps between parameters start as zeros.
+        is_superseded: whether a later optimizer has any of the parameters.
     """
 
     def __init__(self, parameters: Sequence[Tensor], keeps_aliases: bool = False) -> None:
@@ -52,7 +53,10 @@ class FlatParameters:
         self._users = Counter(self._layout.slots)
         self._outside: list[int] = []
         self._borrowed: list[tuple[Tensor, Tensor]] = []
+        self.is_superseded = False
         for parameter in self.parameters:
+            if parameter in _owners and (owner := _owners[parameter]()) not in (self, None):
+                owner.is_superseded = True
             _owners[parameter] = weakref.ref(self)
         self.buffers = self._layout.allocate()
         self.move_to(self.buffers)
@@ -140,11 +144,6 @@ class FlatParameters:
     def has_aliases(self) -> bool:
         """Whether a gathered parameter is outside, or other tensors than the parameters have their memory."""
         return bool(self._outside) or any(count_tensors(s) > self._users[slot] for slot, s in self._storages.items())
-
-    @property
-    def is_superseded(self) -> bool:
-        """Whether a later optimizer has taken parameters away."""
-        return any(_owners[self.parameters[index]]() is not self for index in self._find_outside())
 
     def move_out(self) -> None:
         """Give the parameters that are still here other memory, so that a frozen layer keeps no whole buffer alive."""

@@ -373,9 +373,9 @@ class OptimizerRunner(Runner):
             return
         if self.flat.has_room_for(self._trained()):
             self.begin_step()
-            with self.flat:
-                self._follow_writes()
-                if self._overlapping:
+            if self._overlapping and not self._overlapping.is_pending:
+                with self.flat:
+                    self._follow_writes()
                     self._overlapping.start_mix(self._mixed.buffers)
 
     def finish(self) -> None:

@@ -88,6 +88,11 @@ class NeighborMixer:
         )
         world.register_cleanup(self.free)
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether `start_mix` has started an average that `mix` has not finished."""
+        return self._pending is not None
+
     def bind(self, parameters: FlatParameters, overlap: bool = False) -> None:
         """Move parameters to where they are mixed at the least cost; `start_mix` needs `overlap`."""
         if self.size > 1:

@@ -17,7 +17,7 @@ from hvd_gossip.mixing.base import Buffers, DelegatingMixer, OverlappingMixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["DeferredAverage"]
+__all__ = ["DeferredAverage", "finish_averages"]
 
 ATTRIBUTES = ("grad", "requires_grad", "is_leaf", "shape", "ndim", "dtype", "device", "layout", "is_cuda", "is_sparse")
 WITHOUT_VALUES = {
@@ -27,6 +27,9 @@ WITHOUT_VALUES = {
 """What `zero_grad` and frameworks ask of a parameter in each step, and need not wait for."""
 MAX_STEPS_UNTOLD = 20
 """So many steps in a row may be unable to overlap before a warning says so."""
+
+_under_way: set[DeferredAverage] = set()
+"""The last average of an optimizer may outlast it."""
 
 
 class PendingParameter(nn.Parameter):
@@ -72,6 +75,10 @@ class DeferredAverage(DelegatingMixer):
         for parameter in self._flat.parameters:
             parameter.__class__ = self._class
         self._mixer.start_mix(buffers, in_place=True)
+        _under_way.add(self)
+        if not self._mixer.is_pending:
+            # Without a second thread, neighbors would wait until this rank uses its parameters.
+            self.finish()
 
     def _can_defer(self) -> bool:
         """Return whether every use of the parameters' memory would be noticed."""
@@ -106,3 +113,10 @@ class DeferredAverage(DelegatingMixer):
             if type(parameter) is self._class:
                 parameter.__class__ = nn.Parameter
         self._class.average = None
+        _under_way.discard(self)
+
+
+def finish_averages() -> None:
+    """Wait for all averages that are under way."""
+    for average in list(_under_way):
+        average.finish()

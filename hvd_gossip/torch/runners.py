@@ -20,6 +20,7 @@ from hvd_gossip.comm.runtime.shutdown import takes_part
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner
+from hvd_gossip.torch.deferred_average import finish_averages
 from hvd_gossip.torch.mixer_builder import MixerBuilder
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
 
@@ -80,6 +81,7 @@ def make_way_for(optimizer: torch.optim.Optimizer, ranks: World) -> None:
     """End the exchanges of optimizers that train parameters of a new one; free those that all ranks have dropped."""
     if not (entries := _entries.get(ranks)):
         return
+    finish_averages()
     if len(entries) % COLLECTED_EVERY == 0:
         gc.collect()
     taken = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
@@ -125,8 +127,8 @@ def has_own_pace() -> bool:
 
 def finish_exchanges() -> None:
     """Finish the averages that steps have left running, before the ranks are freed."""
-    for runner in active_runners() if takes_part() else ():
-        runner.finish()
+    if takes_part():
+        finish_averages()
 
 
 # A child has no thread that would finish them.

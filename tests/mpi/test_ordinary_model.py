@@ -137,6 +137,13 @@ def test_two_optimizers_take_turns_on_one_model(here, path, options):
     assert model.weight.item() == pytest.approx(22 + (here.size - 1) / 2)
 
 
+def test_the_last_average_outlasts_its_optimizer(here, path):
+    model = line(here.rank)
+    train(model, distribute(model, overlap=True))
+    expected = schedule("ring:weights=lazy", here.size)(0).matrix() @ np.arange(here.size)
+    assert model.weight.item() == pytest.approx(expected[here.rank])
+
+
 def test_overlap_gives_way_to_a_kept_tensor_and_says_so(here, recwarn):
     optimizer = distribute(model := line(here.rank), 1.0, "complete", overlap=True)
     kept = model.weight.data

@@ -107,7 +107,7 @@ class NeighborMixer:
     def unbind(self) -> None:
         """Let go of the parameters and of their copies; a rank may call it alone."""
         # Requests that a failure has left behind go on using their memory.
-        if not (self._world.recovery and self._world.recovery.has_failed):
+        if not self.is_pending and not (self._world.recovery and self._world.recovery.has_failed):
             self._bound = None
 
     def set_schedule(self, schedule: Schedule) -> None:

@@ -73,7 +73,7 @@ def after_finalizers(function: Callable[[], object]) -> None:
     """Call a built-in function when Python has dropped its modules and their objects; the first one given first."""
     if not _last_calls:
         # Python keeps handlers of forks for longer than modules. A function written in Python would keep its module.
-        call_all = partial(list, map(methodcaller("__call__"), _last_calls))
+        call_all: Callable[[], object] = partial(list, map(methodcaller("__call__"), _last_calls))
         holder = type("Last", (), {"__call__": staticmethod(int), "__del__": staticmethod(call_all)})
         os.register_at_fork(before=holder())
     _last_calls.append(function)

@@ -34,6 +34,8 @@ THREAD_SECONDS, HANDLER_SECONDS = 3.0, 10.0
 """Time from a failure to the end of the rank's threads, and to that of its handlers and finalizers."""
 FINALIZER_SECONDS = 0.3
 """How much longer than this rank others may need for their finalizers, when it can no longer ask them."""
+FINALIZE_SECONDS = 60.0
+"""Time for finalizers and MPI_Finalize, which has no limit of its own, once all ranks have run their handlers."""
 
 __all__ = [
     "abort",
@@ -64,7 +66,7 @@ _failure_comms: list[Intracomm] = []
 """The same ranks, which tell each other here that the job ends."""
 _notices: list[Request] = []
 _failure = 0
-"""The exit status, once this rank has failed or heard that the job ends."""
+"""The exit status, once this rank has failed or learned that the job ends."""
 _ending: Callable[[], None] | None = None
 """Ends the process of this rank at once then."""
 _handlers_run = threading.Event()
@@ -112,7 +114,7 @@ def check_wait(waited: float) -> None:
     Raises:
         RuntimeError: the job ends, or the program has.
     """
-    _hear_of_failure()
+    _learn_of_failure()
     check_takes_part()
     if min(waited, time.monotonic() - _ended_at) > ERROR_GRACE_SECONDS:
         raise RankEndsError("the program has ended")
@@ -149,7 +151,7 @@ def _end_by_error(kind: type[BaseException], error: BaseException | None, trace:
     rank, size = job.comm().Get_rank(), job.comm().Get_size()
     # Rank 0 writes the same, and ends the job.
     is_common = rank and getattr(error, "is_collective", False) and not _wait_for_survivors
-    if is_common and _wait_until(_hear_of_failure, ERROR_GRACE_SECONDS):
+    if is_common and _wait_until(_learn_of_failure, ERROR_GRACE_SECONDS):
         return
     _write(
         f"\nRank {rank} of {size} failed; {'the others go on' if _wait_for_survivors else 'the job ends'}.\n"
@@ -195,11 +197,11 @@ def _fail_job(status: int) -> None:
     _fail(status, _abort_now)
     for comm in _usable_failure_comms():
         rank, size = comm.Get_rank(), comm.Get_size()
-        # Each rank that hears of it tells as few others.
+        # Each rank that learns of it tells as few others.
         _notices.extend(comm.isend(status, (rank + 2**power) % size) for power in range((size - 1).bit_length()))
 
 
-def _hear_of_failure() -> bool:
+def _learn_of_failure() -> bool:
     """Return whether this rank has to end, of which another one may have told it."""
     for comm in _usable_failure_comms():
         if not _failure and (message := comm.improbe()) is not None:
@@ -364,6 +366,10 @@ def _leave() -> None:
         with suppress(RankEndsError):
             _meet_survivors()
             _wait_for_survivors()
+    elif _exit_comms:
+        barriers = [comm.Ibarrier() for comm in _exit_comms]
+        _wait_until(lambda: MPI.Is_finalized() or MPI.Request.Testall(barriers) or _learn_of_failure(), math.inf)
+        _limit_by_system(min(_exit_limit, FINALIZE_SECONDS))
     if _failure and _ending is not _die:
         _wait_for_handlers()
     _end_threads(ERROR_GRACE_SECONDS if _failure else HANDLER_SECONDS)

@@ -16,7 +16,7 @@ from typing import NoReturn
 from hvd_gossip.cli import remote
 from hvd_gossip.cli.hosts import batch_hostfile, prepare_hostfile
 from hvd_gossip.cli.mpirun import mpi_family, mpirun_version
-from hvd_gossip.comm.runtime.launcher import forwarded
+from hvd_gossip.comm.runtime.launcher import forwarded, writable_temporary_folder
 
 __all__ = [
     "LAUNCHERS",
@@ -220,7 +220,8 @@ def flags(options: Mapping[str, object]) -> list[str]:
 def start(words: list[str], program: str) -> NoReturn:
     """Replace this process by a launcher, so that signals reach it; the arguments are those of `check_programs`."""
     check_programs(words, program)
-    os.execvp(words[0], words)
+    with writable_temporary_folder():
+        os.execvp(words[0], words)
 
 
 def check_programs(words: list[str], program: str) -> None:

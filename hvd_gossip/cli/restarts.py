@@ -15,6 +15,7 @@ from types import FrameType
 
 from hvd_gossip.cli.hosts import read_hosts
 from hvd_gossip.cli.launch import Ranks, command_line, goes_on, hostfile
+from hvd_gossip.comm.runtime.launcher import writable_temporary_folder
 from hvd_gossip.compat.spellings import read_variable
 from hvd_gossip.train.interruptions import DIVERGED_STATUS, EXIT_STATUS
 
@@ -54,7 +55,8 @@ class Supervisor:
         """Run a command, unless a signal has come before, and return its exit status as a shell does."""
         if self.signal:
             return EXIT_STATUS
-        self._process = subprocess.Popen(words)
+        with writable_temporary_folder():
+            self._process = subprocess.Popen(words)
         status = self._process.wait()
         return status if status >= 0 else 128 - status
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import threading
 import time
+import weakref
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, cast
@@ -25,22 +26,24 @@ if TYPE_CHECKING:
 
 __all__ = ["agree", "create_side_lock", "shrink", "side_calls_paused"]
 
-_side_locks: list[threading.Lock] = []
+_side_locks: set[weakref.ref[threading.Lock]] = set()
 
 
 def create_side_lock() -> threading.Lock:
     """Return a lock that a thread beside the main one holds while it calls MPI, one for each thread."""
-    _side_locks.append(threading.Lock())
-    return _side_locks[-1]
+    lock = threading.Lock()
+    _side_locks.add(weakref.ref(lock, _side_locks.discard))
+    return lock
 
 
 @contextmanager
 def side_calls_paused() -> Iterator[None]:
     """Wait until no other thread calls MPI, and let none do so inside."""
     while True:
+        locks = [lock for reference in _side_locks.copy() if (lock := reference())]
         with ExitStack() as stack:
             # A thread may have to answer another rank before the next one lets go of its lock: none is kept meanwhile.
-            if all(lock.acquire(blocking=False) and stack.callback(lock.release) for lock in _side_locks):
+            if all(lock.acquire(blocking=False) and stack.callback(lock.release) for lock in locks):
                 yield
                 return
         time.sleep(MIN_NAP_SECONDS)

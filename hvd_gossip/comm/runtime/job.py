@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 import numpy as np
 
 from hvd_gossip.comm.runtime import launcher, mpi as MPI
-from hvd_gossip.comm.runtime.time_limit import clear_time_limit, set_time_limit
+from hvd_gossip.comm.runtime.time_limit import set_time_limit
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intercomm, Intracomm
@@ -68,7 +68,6 @@ def share() -> None:
     facts = comm().allgather((replacement, MPI.Get_processor_name(), launched[1] if launched else 0))
     replacement = next((known for known, *_ in facts if known), None)
     _places[:] = [(host, local_rank) for _, host, local_rank in facts]
-    clear_time_limit()
     if replacement and comm().Get_rank() == 0:
         numbers = ", ".join(map(str, replacement.ranks))
         sys.stderr.write(f"hvd_gossip: new ranks {numbers} have joined; {replacement.size} ranks go on\n")

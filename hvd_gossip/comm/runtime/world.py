@@ -14,6 +14,7 @@ from hvd_gossip.comm.runtime.communicators import check_communicator, communicat
 from hvd_gossip.comm.runtime.failures import check_support
 from hvd_gossip.comm.runtime.recovery import ON_FAILURE, Recovery
 from hvd_gossip.comm.runtime.stall_inspector import StallInspector
+from hvd_gossip.comm.runtime.time_limit import clear_time_limit, set_time_limit
 from hvd_gossip.utils import spec_string
 
 if TYPE_CHECKING:
@@ -145,7 +146,7 @@ class World(CollectiveChecks):
 
     def nodes(self) -> list[int]:
         """Return the node of each rank, named by its first rank."""
-        return self.allgather(min(self.node.allgather(self.rank)))
+        return self.attempt(lambda: self.allgather(min(self.node.allgather(self.rank))))
 
     def free(self) -> None:
         """Give the communicators back to MPI; calling it again, or after MPI has ended, does nothing."""
@@ -245,14 +246,20 @@ def start(comm: Intracomm | None = None, on_failure: str = "abort") -> World:
             "call hvd.shutdown() before"
         )
     if _current is None:
+        if on_failure != "abort":
+            set_time_limit(job.JOIN_SECONDS if job.comm() != MPI.COMM_WORLD else MPI.START_SECONDS)
         stall.reporters = []
         _current = World(comm, on_failure, "world" if on_failure == "abort" else None)
         shutdown.barrier_at_exit(_current.comm, stall.STALL_SHUTDOWN_TIME_SECONDS)
         inspect_stalls(_current)
-        if _current.recovery:
-            shutdown.end_alone(wait_for_survivors)
         if on_failure == "replace":
             job.share()
+        if _current.recovery:
+            shutdown.end_alone(wait_for_survivors)
+            # Nothing above can be repeated: no rank may go on, and perhaps die, while another one is still there.
+            _current.barrier("start")
+        if on_failure != "abort":
+            clear_time_limit()
     return _current
 
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import itertools
 import warnings
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from hvd_gossip.graphs.families.networkx_graphs import from_networkx
 from hvd_gossip.graphs.registry import schedule
+from hvd_gossip.graphs.reweighting import lazy_schedule
 from hvd_gossip.graphs.schedules import Schedule
 from hvd_gossip.graphs.topologies.base import Topology
 
@@ -16,11 +17,13 @@ __all__ = ["remaining_groups", "resized"]
 
 NEAREST = {"hypercube": "hyper_hypercube", "torus": "ring_lattice:k=4"}
 """Graphs of any size in place of those that need a certain one."""
-OTHERWISE = "exponential"
-"""What replaces a schedule that was made for one number of replicas."""
+OTHERWISE = ("exponential", "ring")
+"""What replaces a schedule that was made for one number of replicas; some algorithms need a symmetric graph."""
 
 
-def resized(graph: Schedule, survivors: Sequence[int], seed: int = 0) -> Schedule:
+def resized(
+    graph: Schedule, survivors: Sequence[int], seed: int = 0, check: Callable[[Schedule], object] = lambda _: None
+) -> Schedule:
     """Return the graph of the replicas that are left: by the same spec string, or else the nearest that fits.
 
     A graph of your own, or from a file, loses the dead replicas with their edges. If it falls apart, an edge connects
@@ -30,6 +33,7 @@ def resized(graph: Schedule, survivors: Sequence[int], seed: int = 0) -> Schedul
         graph: that of all replicas.
         survivors: the replicas that are left, in ascending order.
         seed: the seed of a random graph whose spec string gives none.
+        check: raise ValueError for a graph that the algorithm cannot use.
 
     Warns:
         UserWarning: the graph does not exist for so many replicas; says which one is used.
@@ -39,12 +43,16 @@ def resized(graph: Schedule, survivors: Sequence[int], seed: int = 0) -> Schedul
         3
     """
     n = len(survivors)
-    for candidate in candidates(graph, survivors):
+    for candidate, is_lazy in ((c, is_lazy) for c in candidates(graph, survivors) for is_lazy in (False, True)):
         try:
             result = schedule(candidate, n, seed)
+            result = lazy_schedule(result) if is_lazy else result
+            check(result)
         except ValueError:
             continue
-        if candidate != graph.name:
+        if is_lazy:
+            warnings.warn(f"the algorithm needs other weights for {n} replicas: {result.name!r} is used", stacklevel=2)
+        elif candidate != graph.name:
             warnings.warn(
                 f"graph {graph.name!r} does not exist for {n} replicas: {result.name!r} is used", stacklevel=2
             )
@@ -74,7 +82,7 @@ def candidates(graph: Schedule, survivors: Sequence[int]) -> Iterator[str | Topo
         yield NEAREST[name]
     elif graph.period == 1 and len(survivors) > 1:
         yield remaining_graph(graph(0), survivors)
-    yield OTHERWISE
+    yield from OTHERWISE
 
 
 def remaining_graph(topology: Topology, survivors: Sequence[int]) -> Topology:

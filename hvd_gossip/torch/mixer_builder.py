@@ -52,8 +52,17 @@ class MixerBuilder:
     ) -> None:
         self._ranks, self._method, self._graph = ranks, method, graph
         self._allreduce_backend, self._compression = allreduce_backend, compression
-        self._members = ranks.recovery.numbers if ranks.recovery else list(range(ranks.size))
-        self._group_size = 1 if group_size is None else check_group_size(ranks, group_size)
+        self._members, self._group_size = ranks.attempt(lambda: self._find_members(group_size))
+
+    def _find_members(self, group_size: int | str | None) -> tuple[list[int], int]:
+        """Return the ranks that graph and groups are meant for, which may have died since, and the size of groups."""
+        ranks, size = self._ranks, 1 if group_size is None else group_size
+        if ranks.recovery and ranks.recovery.losses and isinstance(size, int) and size > 0:
+            at_first = ranks.size + sum(len(loss.ranks) for loss in ranks.recovery.losses)
+            if getattr(self._graph, "n", at_first // size if size > 1 else 0) * size == at_first:
+                return list(range(at_first)), size
+        members = ranks.recovery.numbers if ranks.recovery else list(range(ranks.size))
+        return members, 1 if group_size is None else check_group_size(ranks, group_size)
 
     def build(self) -> Mixer:
         """Build the mixer of the ranks that are left.
@@ -94,7 +103,8 @@ class MixerBuilder:
         if ranks.recovery is None or ranks.size == len(self._members):
             return graph, [self._group_size] * count
         left = remaining_groups([self._members.index(number) for number in ranks.recovery.numbers], self._group_size)
-        return ranks.warn_on_rank_0(lambda: resized(schedule(graph, count), list(left))), list(left.values())
+        resize = partial(resized, survivors=list(left), check=self._method.prepare)
+        return ranks.warn_on_rank_0(lambda: resize(schedule(graph, count))), list(left.values())
 
     def _build_pairwise(self, method: ADPSGD, graph: Schedule, groups: list[int]) -> PairwiseMixer | SuperLearnerMixer:
         options: dict[str, Any] = {name: getattr(method, name) for name in ("rate", "weight", "staleness")}

@@ -8,6 +8,7 @@ import pytest
 from graph_specs import STATIC
 
 from hvd_gossip import graphs
+from hvd_gossip.algorithms.d2 import D2
 from hvd_gossip.graphs.resized import resized
 
 
@@ -37,3 +38,10 @@ def test_a_graph_from_a_file_keeps_the_edges_that_are_left(tmp_path: Path) -> No
         schedule = resized(graphs.schedule(f"file:{path}", 5), [0, 1, 3, 4])
     edges = {tuple(sorted(edge)) for edge in schedule(0).to_networkx().edges if edge[0] != edge[1]}
     assert edges == {(0, 1), (2, 3), (0, 2)}
+
+
+def test_weights_become_lazy_where_the_algorithm_needs_that() -> None:
+    """D² takes a ring of five, but not one of four."""
+    with pytest.warns(UserWarning, match="needs other weights for 4 replicas"):
+        schedule = resized(graphs.schedule("ring", 5), range(4), check=D2().prepare)
+    assert schedule(0).row(0).self_weight == pytest.approx(2 / 3)

@@ -172,7 +172,8 @@ class SimulatedBackend:
         config, self.replicas = self._setup.config, len(rows)
         self._numbers = [self._numbers[row] for row in rows]
         groups = remaining_groups(self._numbers, int(config.group_size or 1))
-        graph, compression = resized(self._setup.schedule, list(groups)), COMPRESSION_DTYPES[config.compression]
+        graph = resized(self._setup.schedule, list(groups), check=self._setup.algorithm.prepare)
+        compression = COMPRESSION_DTYPES[config.compression]
         self.sim.keep(rows, build_mixer(self._setup.algorithm, graph, compression, list(groups.values())))
         self._batches.keep(rows)
 

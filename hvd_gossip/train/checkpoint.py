@@ -23,7 +23,7 @@ import torch
 
 from hvd_gossip.compat.runs import PARSER_TYPES, current_manifest, current_state
 from hvd_gossip.train import config as configuration
-from hvd_gossip.train.process_group import ProcessGroup
+from hvd_gossip.train.process_group import ProcessGroup, from_first
 from hvd_gossip.utils.files import digest, replace, write
 
 __all__ = ["Checkpoints", "Position", "Stage", "check_format", "complete_checkpoints", "read_files", "read_manifest"]
@@ -184,9 +184,11 @@ class Checkpoints:
         group: the processes of the run; each saves and loads its own file.
         folder: where `epoch_…` folders lie.
         identity: what must be the same when resuming: dotted configuration names and values.
+        size: the number of processes that the job began with, if some may have died since.
     """
 
-    def __init__(self, group: ProcessGroup, folder: Path, identity: Mapping[str, Any]) -> None:
+    def __init__(self, group: ProcessGroup, folder: Path, identity: Mapping[str, Any], size: int = 0) -> None:
+        self._size = size or group.size
         self.group, self.folder, self.identity = group, folder, dict(identity)
         self._writer = ThreadPoolExecutor(1, "checkpoint")
         self._pending: tuple[Position, Future[str], int] | None = None
@@ -208,7 +210,9 @@ class Checkpoints:
         self.finish()
         begin, place = time.perf_counter(), self.folder / position.folder
         if not self.group.bcast((place / MANIFEST).exists(), root=0):
-            written = self._writer.submit(self._write, place, copy_state(state) if copy else state)
+            # The number of this process may change while the thread writes.
+            path = file_of(place, self.group.rank)
+            written = self._writer.submit(self._write, path, copy_state(state) if copy else state)
             self._pending = position, written, self.group.size
         self._seconds += time.perf_counter() - begin
 
@@ -224,10 +228,10 @@ class Checkpoints:
         seconds, self._seconds = self._seconds, 0.0
         return seconds
 
-    def _write(self, place: Path, state: Mapping[str, Any]) -> str:
+    def _write(self, path: Path, state: Mapping[str, Any]) -> str:
         """Write this process's file, and return its digest."""
-        place.mkdir(parents=True, exist_ok=True)
-        with replace(file_of(place, self.group.rank)) as file:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with replace(path) as file:
             torch.save(state, file)
         return file.digest()
 
@@ -266,7 +270,7 @@ class Checkpoints:
         Raises:
             ValueError: on every rank, when it is damaged, or of another run; nothing is changed or removed.
         """
-        newest = self.group.bcast(complete_checkpoints(self.folder)[-1:] if self.group.rank == 0 else None, root=0)
+        newest = from_first(self.group, lambda: complete_checkpoints(self.folder)[-1:])
         if not newest:
             return None
         position, place = newest[0]
@@ -281,7 +285,7 @@ class Checkpoints:
         """Check that a manifest is of this run, epoch and number of processes."""
         size, digests, config = manifest["size"], manifest["digests"], manifest["config"]
         # Ranks may have died since the run began: as many as then go on from what the others have saved.
-        if not 0 < size <= self.group.size or len(digests) != size:
+        if not 0 < size <= self._size or len(digests) != size:
             raise ValueError(
                 f"checkpoint {place} is of {size} ranks, this job has {self.group.size}: start as many, or use another "
                 "run folder"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol
 
-__all__ = ["ProcessGroup", "SingleProcess"]
+__all__ = ["ProcessGroup", "SingleProcess", "from_first"]
 
 
 class ProcessGroup(Protocol):
@@ -49,3 +49,10 @@ class SingleProcess:
 
     def barrier(self) -> None:
         """Do nothing: there is nobody to wait for."""
+
+
+def from_first(group: ProcessGroup, action: Callable[[], Any]) -> Any:
+    """Return the value of an action of process 0 on all processes; if that one dies, the next one does it again."""
+    while (result := group.bcast(group.run_collectively(lambda: None if group.rank else [action()]))) is None:
+        pass
+    return result[0]

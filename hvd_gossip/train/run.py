@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+from functools import partial
 from pathlib import Path
 
 from hvd_gossip.comm.mixers.hierarchical import ranks_of_node
-from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.runtime import job, world
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs.analysis import placement
 from hvd_gossip.train import config as configuration, postponed_compiler, setup
@@ -16,6 +17,7 @@ from hvd_gossip.train.backends.simulated import SimulatedBackend
 from hvd_gossip.train.backends.simulated_asynchronous import AsynchronousSimulation
 from hvd_gossip.train.elastic import choose_part
 from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.train.trainer import Trainer
 
@@ -37,13 +39,15 @@ def train(config: TrainConfig) -> Path:
 
 def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
     """Build the trainer of this rank."""
+    # The run keeps its size if ranks die while it is built.
+    size = job.comm().Get_size() if ranks.recovery else ranks.size
     ranks.check_same("the configuration", configuration.nested(config))
     if config.elastic:
         # Rank 0 looks for the parts of the run: another rank may see its new folder already.
-        config = ranks.bcast(ranks.run_collectively(lambda: None if ranks.rank else choose_part(config, ranks.size)))
+        config = from_first(ranks, partial(choose_part, config, size))
     if config.group_size == "node":
         config = dataclasses.replace(config, group_size=str(ranks_of_node(ranks)))
-    parts = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: setup.build(config, ranks.size)))
+    parts = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: setup.build(config, size)))
     if config.placement == "auto" and not parts.algorithm.centralized and config.group_size is None:
         ranks = place_replicas(parts, ranks)
     backend = AsynchronousMPIBackend if parts.algorithm.asynchronous else MPIBackend
@@ -53,8 +57,10 @@ def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
 def place_replicas(parts: Setup, ranks: World) -> World:
     """Give ranks numbers with which neighbors share nodes, where the graph allows it; no result changes."""
     nodes = ranks.nodes()
+    if len(nodes) != parts.schedule.n:
+        return ranks
     placed = ranks.bcast(placement.place(parts.schedule, nodes).tolist() if ranks.rank == 0 else None)
-    if placed == list(range(ranks.size)):
+    if ranks.size < len(nodes) or placed == list(range(ranks.size)):
         return ranks
     if ranks.rank == 0 and parts.config.progress != "none":
         before, after = (

@@ -31,6 +31,7 @@ from hvd_gossip.train.failures import parse_failures, warn_of_late
 from hvd_gossip.train.graph_feedback import choose_graph
 from hvd_gossip.train.interruptions import DIVERGED_STATUS, EXIT_STATUS, Interruptions, Request, parse_interval
 from hvd_gossip.train.log import Log
+from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.train.state import EpochState, TrainState
 
@@ -246,15 +247,15 @@ class Trainer:
         # Files of edges and of data may be others by now.
         identity = {**configuration.identity(self.config), "edges and weights": fingerprint(self.state.schedule)}
         identity |= {"simulated": self.backend.is_simulated, "the number of training samples": len(self.task.train)}
-        checkpoints = Checkpoints(self.group, self.folder / "checkpoints", identity)
-        is_first = self.group.rank == 0
-        values = configuration.nested(self.config)
-        self._lock = self.group.run_collectively(lambda: run_folder.claim(self.folder, values) if is_first else None)
-        if is_first and self.config.progress != "none":
+        from_first(self.group, self._claim_folder)
+        size = 1 if self.backend.is_simulated else self.config.n or 0
+        return Checkpoints(self.group, self.folder / "checkpoints", identity, size)
+
+    def _claim_folder(self) -> None:
+        self._lock = run_folder.claim(self.folder, configuration.nested(self.config))
+        if self.config.progress != "none":
             print(f"{self.folder}: trains on {self.backend.device_text}", flush=True)
-        if is_first:
-            run_info.save(self.folder, run_info.collect(self.task, self.backend, self.config.n or 1))
-        return checkpoints
+        run_info.save(self.folder, run_info.collect(self.task, self.backend, self.config.n or 1))
 
     def _open_log(self) -> Log | None:
         """Open the records of the run on process 0."""
@@ -296,10 +297,8 @@ class Trainer:
 
     def _continue(self, run: Path) -> None:
         """Let the epochs of another run, from whose replicas these have started, count as epochs of this one."""
-        is_first = self.group.rank == 0
-        done = self.group.run_collectively(lambda: initial_model.epochs_done(run) if is_first else 0)
-        self._begin_epoch(min(self.epochs, self.group.bcast(done)))
-        if is_first:
+        self._begin_epoch(min(self.epochs, from_first(self.group, lambda: initial_model.epochs_done(run))))
+        if self.group.rank == 0:
             log.copy_records(run, self.folder, self.state.epoch)
             if self.config.progress != "none":
                 end = "" if self.state.epoch < self.epochs else ", which are all"

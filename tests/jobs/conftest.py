@@ -40,8 +40,6 @@ for words in json.loads(sys.argv[1]):
 """A script that runs commands of `hvd-gossip` one after the other."""
 LIMIT = 100
 """Seconds after which a job counts as hanging."""
-starts_new_ranks = pytest.mark.flaky(reruns=2, only_rerun="the job hangs")
-"""Marks tests in which jobs start new ranks: MPI then waits without end now and then, as docs/survivors.rst says."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

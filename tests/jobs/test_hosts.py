@@ -11,7 +11,7 @@ from pathlib import Path
 
 import nodes
 import pytest
-from conftest import LIMIT, Job, finish, records, start, starts_new_ranks
+from conftest import LIMIT, Job, finish, records, start
 
 from hvd_gossip.cli.launch import KEEP_REPLACEMENTS
 
@@ -116,7 +116,6 @@ def test_a_placement_changes_what_leaves_a_host_and_nothing_else(train, tmp_path
     assert sent[1] < 0.75 * sent[0]
 
 
-@starts_new_ranks
 def test_new_ranks_take_the_places_of_dead_ones_on_their_hosts(python, tmp_path):
     """No host has a place left for another rank."""
     path = tmp_path / "script.py"

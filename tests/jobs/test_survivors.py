@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from conftest import Job, finish, newest_checkpoint, ranks_of, records, start, starts_new_ranks
+from conftest import Job, finish, newest_checkpoint, ranks_of, records, start
 
 from hvd_gossip.cli.launch import KEEP_REPLACEMENTS
 from hvd_gossip.utils.compiled import load_library
@@ -145,6 +145,46 @@ def test_survivors_without_a_common_clock_go_on_averaging(survive, graph, group_
     assert "ranks 0, 2 died; the other 2 go on" in job.err
 
 
+DEATHS = Path(__file__).with_name("scripts") / "deaths.py"
+STAGES = "notice,adopt,agree,build,shrink,bind,confirm,resume,rejoin"
+PATHS = {
+    "overlap": {"graph": "one_peer_exponential", "overlap": True},
+    "slices": {"graph": "ring", "width": 150_000},
+    "messages": {"graph": "one_peer_exponential", "overlap": True, "algorithm": "dpsgd:order=awc", "width": 10_000},
+    "groups": {"graph": "ring", "group_size": 2},
+    "allreduce": {"algorithm": "allreduce", "allreduce_backend": "mpi"},
+    "d2": {"graph": "ring:weights=lazy", "algorithm": "d2"},
+    "adpsgd": {"graph": "ring", "algorithm": "adpsgd:staleness=2"},
+}
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_another_rank_dies_at_each_stage_of_a_recovery(python, path):
+    """The last two ranks are left, and reach the mean of their numbers. Pairs build nothing anew."""
+    stages, tolerance = ("notice,adopt,agree,confirm,shrink,resume", 0.45) if path == "adpsgd" else (STAGES, 1e-3)
+    n = len(stages.split(",")) + 3
+    command = ("--with-ft", "ulfm", *python, DEATHS, stages, json.dumps(PATHS[path]))
+    job = finish(start(n, *command, HVD_GOSSIP_SHARED_MEMORY=str(int(path != "messages")))).check()
+    results = [json.loads(line) for line in job.out.splitlines() if line.startswith("[")]
+    assert results == [pytest.approx([2, n - 1.5, n - 1.5], abs=tolerance)] * 2, job.text
+    assert "Traceback" not in job.err
+
+
+def test_samples_are_dealt_after_recoveries_that_follow_each_other_at_once(python, tmp_path):
+    """The first rank dies while the others write a checkpoint."""
+    options = ("--on_failure", "continue", "--graph", "one_peer_exponential", "--overlap", "true", "--epochs", "2")
+    options += ("--checkpoint_every", "6", "--run", str(tmp_path / "run"))
+    finish(start(0, *MPIRUN, *python, DEATHS, "resume", "train", *options)).check()
+    first, second = records(tmp_path / "run")
+    assert [failure["ranks"] for failure in first["failures"]] == [[0], [1]]
+    assert len(second["accuracy_replicas"]) == 2
+
+
+def test_an_operation_is_repeated_with_the_values_that_it_began_with(python):
+    job = finish(start(0, *MPIRUN, *python, DEATHS.with_name("repeats.py"))).check()
+    assert job.out.strip() == "[3, 2, 3]", job.text
+
+
 def check_values(job: Job, tolerance: float) -> None:
     """Check that ranks 1 and 3 are left, have new numbers, and have come to the mean of their targets."""
     lines = sorted(line for line in job.out.splitlines() if line)
@@ -244,7 +284,6 @@ def test_ranks_without_a_common_clock_share_all_samples_also_without_the_rank_th
     assert len(steps) == 2 and sum(steps) == -(-1437 // 32)
 
 
-@starts_new_ranks
 @pytest.mark.parametrize(
     ("algorithm", "options", "replicas"),
     [
@@ -276,7 +315,6 @@ def test_ranks_and_simulated_replicas_go_on_alike(python, simulate, tmp_path, al
     assert replacements == [[0, 2]] * (len(replicas) - 2)
 
 
-@starts_new_ranks
 def test_another_rank_takes_the_place_of_each_that_dies(python, tmp_path):
     """First the rank that keeps the records dies, and later the one that has taken its place."""
     run = tmp_path / "run"

@@ -59,7 +59,7 @@ class Recovery:
 
     Attributes:
         losses: all failures so far.
-        missing: the ranks that have died in the last one, as they were numbered before.
+        missing: the ranks that have died in each of them, as they were numbered before it.
         numbers: the ranks that are left, as they were numbered when the job began.
     """
 
@@ -69,7 +69,8 @@ class Recovery:
         self._callbacks: list[Callable[[], None]] = []
         self.numbers = list(range(world.size))
         self.losses: list[Loss] = []
-        self.missing: list[int] = []
+        self.missing: list[list[int]] = []
+        self._errors: list[Exception] = []
         stall.watch = self.check
 
     def register(self, callback: Callable[[], None]) -> None:
@@ -87,7 +88,10 @@ class Recovery:
 
     def _is_failure(self, error: Exception) -> bool:
         """Return whether an error is due to the death of a rank."""
-        return is_failure_on(self._world.comm, error)
+        if is_failure := is_failure_on(self._world.comm, error):
+            # Its frames hold the buffers of requests, to which MPI writes until it has given them up.
+            self._errors.append(error)
+        return is_failure
 
     def find_dead(self) -> set[int]:
         """Return all ranks that have died, as they were numbered when the job began; waits for nobody."""
@@ -101,7 +105,7 @@ class Recovery:
         while True:
             self._is_nested = True
             try:
-                result, succeeded = operation(), True
+                result, succeeded = operation(), not self._has_failed
             except Exception as error:
                 if not self._is_failure(error):
                     raise
@@ -117,7 +121,7 @@ class Recovery:
         """Return the result of an exchange with neighbors; from the death of a rank to `repair`, None without one."""
         if self._has_failed:
             return None
-        self._is_nested = True
+        was_nested, self._is_nested = self._is_nested, True
         try:
             if self._world.comm.Is_revoked():
                 raise RankFailedError("another rank has died")
@@ -129,7 +133,7 @@ class Recovery:
             self._world.revoke()
             return None
         finally:
-            self._is_nested = False
+            self._is_nested = was_nested
 
     @property
     def has_failed(self) -> bool:
@@ -171,19 +175,19 @@ class Recovery:
     def _recover(self) -> None:
         """Go on with the ranks that are left; more of them may die meanwhile."""
         start, world, before = time.monotonic(), self._world, self.numbers
-        self._is_nested, self._has_failed = True, False
+        self._is_nested = True
         number = self.numbers[world.rank]
         while True:
             world.revoke()
             # Exchanges in the background learn of the failure from this communicator alone.
             stall.wait(are_others_resting, TO_REST, needs_all=False)
-            left = shrink(world.comm)
+            left, self._has_failed = shrink(world.comm), False
             try:
                 world.adopt(left)
                 self.numbers = world.comm.allgather(number)
                 for callback in self._callbacks:
                     callback()
-                succeeded = True
+                succeeded = not self._has_failed
             except Exception as error:
                 if not self._is_failure(error):
                     raise
@@ -192,8 +196,9 @@ class Recovery:
             if self._agree(succeeded):
                 break
         self._is_nested = False
+        self._errors.clear()
         dead = sorted(set(before) - set(self.numbers))
-        self.missing = [rank for rank, number in enumerate(before) if number in dead]
+        self.missing.append([rank for rank, number in enumerate(before) if number in dead])
         self.losses.append(Loss(dead, world.size, time.monotonic() - start))
         if world.rank == 0:
             ranks = f"rank{'s' * (len(dead) > 1)} {rank_list(dead)}"

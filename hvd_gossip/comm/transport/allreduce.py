@@ -37,7 +37,7 @@ def sum_(world: World, tensor: Tensor, chunk_bytes: int = CHUNK_BYTES) -> Tensor
     Returns:
         The tensor given.
     """
-    return world.attempt(lambda: reduce_(world, tensor, 1, chunk_bytes, "a sum"))
+    return tensor.copy_(world.attempt(lambda: reduced(world, tensor, 1, chunk_bytes, "a sum")))
 
 
 def mean_(world: World, tensor: Tensor, chunk_bytes: int = CHUNK_BYTES, operation: str = "an average") -> Tensor:
@@ -54,11 +54,11 @@ def mean_(world: World, tensor: Tensor, chunk_bytes: int = CHUNK_BYTES, operatio
     Returns:
         The tensor given.
     """
-    return world.attempt(lambda: reduce_(world, tensor, world.size, chunk_bytes, operation))
+    return tensor.copy_(world.attempt(lambda: reduced(world, tensor, world.size, chunk_bytes, operation)))
 
 
-def reduce_(world: World, tensor: Tensor, divisor: int, chunk_bytes: int, operation: str) -> Tensor:
-    """Replace a tensor by `sum_i x_i / divisor`."""
+def reduced(world: World, tensor: Tensor, divisor: int, chunk_bytes: int, operation: str) -> Tensor:
+    """Return `sum_i x_i / divisor`; x stays as it is, for the ranks begin again if one of them dies."""
     if world.size == 1:
         return tensor
     # MPI has no 16-bit floats everywhere, and would round them in every step of the reduction.
@@ -70,7 +70,7 @@ def reduce_(world: World, tensor: Tensor, divisor: int, chunk_bytes: int, operat
         sum_values(world, chunk.numpy(), operation)
     if divisor != 1:
         work = work.div_(divisor) if work.dtype.is_floating_point or work.is_complex() else work // divisor
-    return tensor.copy_(work)
+    return work
 
 
 def sum_values(world: World, values: np.ndarray, operation: str) -> None:

@@ -48,7 +48,7 @@ class MPIBackend:
     def __init__(self, setup: Setup, ranks: World) -> None:
         config, self.group = setup.config, ranks
         self._device = ranks.run_collectively(lambda: devices.choose(config.device, ranks.local_rank, ranks.local_size))
-        used = list(zip(ranks.nodes(), ranks.allgather(devices.identify(self._device)), strict=True))
+        used = ranks.attempt(lambda: ranks.allgather((ranks.nodes()[ranks.rank], devices.identify(self._device))))
         self.device_text = devices.describe(self._device, used.count(used[ranks.rank]))
         devices.share_cores(ranks.local_size)
         self.model = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: build_model(setup, self._device)))
@@ -56,10 +56,7 @@ class MPIBackend:
         self._task = self._setup.task
         self._batches, self._shard = self._build_batches(setup)
         self.steps_per_epoch = self._count_steps()
-        state = ranks.run_collectively(
-            lambda: initial_model.load(self.model, config) if config.init_from and ranks.rank == 0 else {}
-        )
-        hvd.broadcast_parameters(self.model.state_dict())
+        state = self._share_initial_model()
         self.optimizer = self._distributed_optimizer(setup)
         # The trainer itself tells of a run that diverges.
         self.optimizer.gossip.warns_of_nan = False
@@ -74,9 +71,20 @@ class MPIBackend:
         self._loss: Loss | None = None
         self._losses: list[Tensor] = []
         self._epoch, self._steps_left, self._epoch_steps = 0, 0, self.steps_per_epoch
-        self._dealt, self._recorded_losses = self._deal(), 0
-        self._number, self._failures = ranks.rank, parse_failures(config.failures, ranks.size)
+        self._dealt, self._place, self._recorded_losses = self._deal(), ranks.rank, 0
+        self._number = ranks.recovery.numbers[ranks.rank] if ranks.recovery else ranks.rank
+        self._failures = parse_failures(config.failures, config.n or ranks.size)
         self._replacements = [job.replacement._asdict()] if job.replacement else []
+
+    def _share_initial_model(self) -> Any:
+        """Give all ranks the model of rank 0; return there the optimizer's state that was saved with it."""
+        config, ranks, size = self._setup.config, self.group, self.group.size
+        state = ranks.run_collectively(
+            lambda: initial_model.load(self.model, config) if config.init_from and ranks.rank == 0 else {}
+        )
+        hvd.broadcast_parameters(self.model.state_dict())
+        # Rank 0 may have died with what it had loaded.
+        return state if ranks.size == size else self._share_initial_model()
 
     def _seed(self) -> None:
         """Give this replica random numbers of its own, for dropout and for augmentation."""
@@ -133,15 +141,20 @@ class MPIBackend:
 
     def _take_over(self) -> None:
         """Take this replica's part of the batches that ranks have left in this epoch, if any have died."""
-        if self.group.recovery is None or self._dealt.replicas == self.group.size:
+        recovery = self.group.recovery
+        if recovery is None or self._dealt.replicas == self.group.size:
             return
         gossip = self.optimizer.gossip
         # Replicas that are behind take their missing steps alone; what is dealt begins after them.
         taken = self._epoch_steps - self._steps_left + max(0, gossip.rejoin_step - gossip.step_count)
-        parts = self._dealt.lose(self.group.recovery.missing, taken)
-        self._epoch_batches = chain(self._epoch_batches, self._batches.load(parts[self.group.rank]))
-        more = max(map(len, parts))
-        self._epoch_steps, self._steps_left = self._epoch_steps + more, self._steps_left + more
+        # One loss after the other: other ranks may have been here between two of them.
+        for loss, missing in zip(recovery.losses, recovery.missing, strict=True):
+            if loss.left < self._dealt.replicas:
+                parts = self._dealt.lose(missing, taken)
+                self._place -= sum(rank < self._place for rank in missing)
+                self._epoch_batches = chain(self._epoch_batches, self._batches.load(parts[self._place]))
+                more = max(map(len, parts))
+                self._epoch_steps, self._steps_left = self._epoch_steps + more, self._steps_left + more
 
     def _deal(self) -> DealtBatches:
         """Return what deals batches anew in this epoch when ranks die."""
@@ -151,12 +164,12 @@ class MPIBackend:
         """Start this replica's pass over its shard, or go on after so many steps of it."""
         self.model.train()
         self.optimizer.set_epoch(epoch)
-        if self._batches.replicas != self.group.size:
+        while self._batches.replicas != self.group.size:
             self._batches, self._shard = self._build_batches(self._setup)
             self._epoch_steps = self._count_steps()
         self._epoch_batches = self._batches.epoch(epoch, step)
         self._epoch = epoch
-        self._dealt = self._deal()
+        self._dealt, self._place = self._deal(), self.group.rank
         self._steps_left = self._epoch_steps - step
         if not step:
             self._losses = []
@@ -174,10 +187,11 @@ class MPIBackend:
         self.optimizer.gossip.step_count = steps
 
     def start_new_replicas(self, saved: int) -> bool:
-        """Let ranks from number `saved` on start with the mean of the others; return whether there are any."""
+        """Let ranks from number `saved` on start with the mean of the others; return whether the size is new."""
         if saved == self.group.size:
             return False
-        copy_mean(self.group, self.model, saved)
+        if saved < self.group.size:
+            copy_mean(self.group, self.model, saved)
         gossip = self.optimizer.gossip
         gossip.reset_state()
         self._failures = remaining(self._failures, gossip.step_count)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from hvd_gossip.asynchronous.pace import join_records
@@ -38,7 +39,7 @@ class AsynchronousMPIBackend(MPIBackend):
         self._is_dynamic = config.data.sharding == "dynamic"
         self._is_global = self._is_dynamic or config.lr.progress == "global"
         # The batches that all replicas together have taken of each epoch; behind them, how often each request was made.
-        self._counters = Counters(ranks, config.epochs + len(Request))
+        self._counters = ranks.attempt(partial(Counters, ranks, config.epochs + len(Request)))
         self._requests, self._known_requests = config.epochs, [0] * len(Request)
         self._epoch = self._taken = 0
         self._request = Request.NOTHING

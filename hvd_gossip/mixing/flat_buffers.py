@@ -111,7 +111,7 @@ class FlatParameters:
         parameter = self.parameters[index]
         if _owners[parameter]() not in (self, None) or self._is_taken(index):
             return False
-        return not self._storages or parameter.stride() == self._views[index].stride()
+        return torch.empty_like(parameter, device="meta").stride() == self._views[index].stride()
 
     def gather(self) -> None:
         """Let the buffers hold all parameters, until `scatter`."""
@@ -164,6 +164,10 @@ class FlatParameters:
         pairs = zip(self.parameters, self._layout.slots, strict=True)
         return [slot for parameter, slot in pairs if (parameter.data_ptr(), parameter.numel()) in places]
 
+    def build_gradients(self) -> FlatGradients:
+        """Return buffers for the gradients, with the order of values that these have."""
+        return FlatGradients(self.parameters, self._views)
+
     def end_of(self, index: int) -> tuple[int, int]:
         """Return the buffer of a parameter, and the index behind its last value there."""
         slot = self._layout.slots[index]
@@ -190,14 +194,15 @@ class FlatGradients:
 
     Args:
         parameters: whose gradients are meant.
+        like: tensors whose strides give the order of values (default: the parameters).
 
     Attributes:
         values: the buffers without their flags.
     """
 
-    def __init__(self, parameters: Sequence[Tensor]) -> None:
+    def __init__(self, parameters: Sequence[Tensor], like: Sequence[Tensor] = ()) -> None:
         self.parameters = list(parameters)
-        self._layout = Layout([torch.empty_like(p) for p in self.parameters], shared=False, extra=2)
+        self._layout = Layout([torch.empty_like(p) for p in like or self.parameters], shared=False, extra=2)
         self.buffers = self._layout.allocate()
         self._views = [slot.view(self.buffers) for slot in self._layout.slots]
         self.values = [b[:length] for b, length in zip(self.buffers, self._layout.lengths, strict=True)]
@@ -233,5 +238,8 @@ class FlatGradients:
             flags = buffer[length:].view(-1, 2).abs().gt(0).tolist()
             for i, (present, sparse) in zip(members, flags, strict=True):
                 view = self._views[i]
+                if self.parameters[i].stride() != view.stride():
+                    # Fused optimizers expect the memory format that a script has given the parameter since.
+                    view = torch.empty_like(self.parameters[i]).copy_(view)
                 present = present or (not shared and bool(view.any()))
                 self.parameters[i].grad = (view.to_sparse(1) if sparse else view) if present else None

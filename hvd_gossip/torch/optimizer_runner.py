@@ -356,7 +356,7 @@ class OptimizerRunner(Runner):
             self._finite_check.begin(self.exchanges_gradients)
         if self.exchanges_gradients:
             if self._flat_gradients is None:
-                self._flat_gradients = FlatGradients(self.flat.parameters)
+                self._flat_gradients = self.flat.build_gradients()
             buffers, shared = self._flat_gradients.gather(), self.shares_gradients
             self._shared_overflow.before_average(buffers, overflow)
             self.transform_gradient(buffers if shared else self._flat_gradients.values)

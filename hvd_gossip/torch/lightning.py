@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -179,6 +179,13 @@ class GossipStrategy(ParallelStrategy):
         """Make every replica the mean of all."""
         assert self.lightning_module is not None
         hvd.merge(self.lightning_module)
+
+    def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
+        """Load the optimizers' states; that of the algorithm belongs to the replica of rank 0, and starts anew."""
+        super().load_optimizer_state_dict(checkpoint)
+        for optimizer in self.optimizers:
+            if isinstance(optimizer, hvd.GossipOptimizer):
+                optimizer.gossip.reset_state()
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return the state of the averaged model, which checkpoints save."""

@@ -21,19 +21,19 @@ from hvd_gossip.comm.collectives.joined_steps import announce_step, register_ste
 from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime.world import Resources
-from hvd_gossip.comm.transport.votes import Votes
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint
 from hvd_gossip.mixing.base import Buffers, Mixer, OverlappingMixer
 from hvd_gossip.mixing.flat_buffers import FlatGradients, FlatParameters
 from hvd_gossip.mixing.identity import IdentityMixer
 from hvd_gossip.mixing.layout import check_tensors
-from hvd_gossip.mixing.writes import WriteDetector
 from hvd_gossip.torch.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.copy_replica import copy_replica
 from hvd_gossip.torch.deferred_average import DeferredAverage
 from hvd_gossip.torch.finite_check import FiniteCheck
 from hvd_gossip.torch.grad_scaler import SharedOverflow, unscale
+from hvd_gossip.torch.write_follower import WriteFollower
+from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["OptimizerRunner"]
 
@@ -82,9 +82,7 @@ class OptimizerRunner(Runner):
         self._overlap = overlap
         self.before_step: Callable[[Any], None] = lambda optimizer: None
         self._deferred: DeferredAverage | None = None
-        self._votes: Votes | None = None
-        self._writes, self._has_replaced = WriteDetector(), False
-        self._saved_writes: Mapping[str, Any] | None = None
+        self._writes, self._has_foreign_state = WriteFollower(self.algorithm, resources), False
         if self._overlapping:
             weakref.finalize(self, self._overlapping.unbind).atexit = False
         self._flat_gradients: FlatGradients | None = None
@@ -166,15 +164,14 @@ class OptimizerRunner(Runner):
             self._deferred = DeferredAverage(mixer, self.flat) if self._overlap and can.overlaps_forward else None
 
     def _make_state(self) -> None:
-        saved, self._saved_writes = self._saved_writes, None
-        with self.flat as x:
+        if self._has_foreign_state:
+            warn_user(
+                f"got the state of another rank, with which algorithm {self.algorithm.name!r} may drift: let each rank "
+                "load its own, or call hvd.broadcast_optimizer_state(optimizer) after loading"
+            )
+        with self.flat:
             super()._make_state()
-            if saved:
-                self._writes.load_state_dict(saved, x)
-                self._has_replaced |= saved["has_replaced"]
-                self.flat.fill_gaps(self._writes.memory or x)
-            elif self.algorithm.keeps_parameters(self._state):
-                self._writes.remember(x)
+            self._writes.start(self.flat, self._state)
         if self._overlapping and self.algorithm.capabilities.mixes_copy:
             self._mixed = FlatParameters(self._state.newest)
             with self.resources.collect():
@@ -253,34 +250,17 @@ class OptimizerRunner(Runner):
             self.flat.gather()
 
         with self.flat as x:
-            self._follow_writes()
+            self._writes.before_step(self.buffers, self._state)
             defers = not self.rejoin_step and not self.algorithm.keeps_parameters(self._state)
             self.finish_step(update_parameters, self._deferred if defers else None)
-            self._writes.is_watching = self.algorithm.keeps_parameters(self._state)
-            if self._writes.is_watching:
-                self._writes.remember(x)
-
-    def _follow_writes(self) -> None:
-        """Let the algorithm's state follow what the script has written into the gathered parameters."""
-        if write := self._writes.find(self.buffers):
-            self.algorithm.follow(write, self._state)
-            self._has_replaced |= write.replaces
-            self._writes.remember(self.buffers)
+            self._writes.after_step(x, self._state)
 
     def _is_replaced(self) -> bool:
-        has_replaced, self._has_replaced = self._has_replaced, False
-
-        def vote() -> bool:
-            if self._votes is None:
-                with self.resources.collect():
-                    self._votes = Votes(self._world)
-            return self._votes.is_unanimous(has_replaced)
-
-        return not self.rejoin_step and bool(self._world.exchange(vote))
+        return not self.rejoin_step and bool(self._world.exchange(self._writes.vote))
 
     def declare_replaced(self, tensors: Sequence[Tensor]) -> None:
         """Let the parameters among these tensors count as replaced, whatever their values."""
-        self._writes.declare(self.flat.slots_of(tensors))
+        self._writes.detector.declare(self.flat.slots_of(tensors))
 
     def set_schedule(self, schedule: Schedule) -> None:
         """Follow another schedule from the next step on, on all ranks alike."""
@@ -289,12 +269,12 @@ class OptimizerRunner(Runner):
         self._survivors.set_schedule(schedule)
         if self.algorithm.requirements.static and self.step_count and fingerprint(old) != fingerprint(schedule):
             # The state holds products with the old W.
-            self._has_replaced = True
+            self._writes.has_replaced = True
 
     def reset_state(self, packed: Any = None) -> None:
         super().reset_state(packed)
-        self._writes, self._has_replaced = WriteDetector(), False
-        self._saved_writes = None
+        self._writes.reset()
+        self._has_foreign_state = False
 
     def step_without_gradients(self) -> None:
         """Take a step for the sake of other ranks, whose replicas are averaged with this one."""
@@ -313,7 +293,7 @@ class OptimizerRunner(Runner):
         # An average that was under way is dropped, on all ranks alike.
         if self._deferred:
             self._deferred.forget()
-        self._votes = None
+        self._writes = WriteFollower(self.algorithm, self.resources)
         steps = self._world.allgather(self.step_count)
         self.rejoin_step, self._survivors = max(steps), mixer
         if self.shares_gradients:
@@ -375,7 +355,7 @@ class OptimizerRunner(Runner):
             self.begin_step()
             if self._overlapping and not self._overlapping.is_pending:
                 with self.flat:
-                    self._follow_writes()
+                    self._writes.before_step(self.buffers, self._state)
                     self._overlapping.start_mix(self._mixed.buffers)
 
     def finish(self) -> None:
@@ -408,10 +388,13 @@ class OptimizerRunner(Runner):
     def state_dict(self) -> dict[str, Any]:
         """Return what has to be saved besides the parameters and the optimizer's state."""
         self.finish()
-        state, writes = super().state_dict(), self._saved_writes
-        if self._has_state and self._writes.memory:
-            writes = {**self._writes.state_dict(), "has_replaced": self._has_replaced}
-        return state | {"writes": writes} if writes else state
+        state = super().state_dict()
+        if writes := self._writes.state_dict():
+            state["writes"] = writes
+        if state["algorithm"] and (self.algorithm.requirements.doubly_stochastic or self.exchanges_gradients):
+            # Such methods rely on a sum over the states of all ranks.
+            state["rank"] = self._world.rank
+        return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken; a rank may call it alone."""
@@ -419,4 +402,5 @@ class OptimizerRunner(Runner):
             self.cancel_pending()
         self.backward_passes.reset(Stage.OWN)
         super().load_state_dict(state)
-        self._saved_writes = state.get("writes")
+        self._writes.saved = state.get("writes")
+        self._has_foreign_state = state.get("rank", self._world.rank) != self._world.rank

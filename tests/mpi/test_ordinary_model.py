@@ -137,6 +137,15 @@ def test_two_optimizers_take_turns_on_one_model(here, path, options):
     assert model.weight.item() == pytest.approx(22 + (here.size - 1) / 2)
 
 
+@pytest.mark.parametrize("algorithm", ["d2", "gradient_tracking"])
+def test_the_state_of_another_rank_is_told(here, algorithm, recwarn):
+    optimizer = distribute(model := line(here.rank), algorithm=algorithm)
+    train(model, optimizer)
+    optimizer.load_state_dict(here.bcast(optimizer.state_dict()))
+    train(model, optimizer)
+    assert any("state of another rank" in str(warning.message) for warning in recwarn) == (here.rank > 0)
+
+
 def test_the_last_average_outlasts_its_optimizer(here, path):
     model = line(here.rank)
     train(model, distribute(model, overlap=True))

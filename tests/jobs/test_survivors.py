@@ -174,7 +174,8 @@ def test_samples_are_dealt_after_recoveries_that_follow_each_other_at_once(pytho
     """The first rank dies while the others write a checkpoint."""
     options = ("--on_failure", "continue", "--graph", "one_peer_exponential", "--overlap", "true", "--epochs", "2")
     options += ("--checkpoint_every", "6", "--run", str(tmp_path / "run"))
-    finish(start(0, *MPIRUN, *python, DEATHS, "resume", "train", *options)).check()
+    job = finish(start(0, *MPIRUN, *python, DEATHS, "resume", "train", *options)).check()
+    assert "do not overlap" not in job.err
     first, second = records(tmp_path / "run")
     assert [failure["ranks"] for failure in first["failures"]] == [[0], [1]]
     assert len(second["accuracy_replicas"]) == 2

@@ -46,9 +46,13 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
         values = [capture(tensor) for tensor in tensors]
         parameters = ", ".join(f"{name} ({describe(tensor)})" for name, tensor in pairs)
         text = f"a broadcast from root_rank = {root_rank} of the parameters {parameters}"
-        return Plan(
-            text, lambda comm: [broadcast(comm, value(), root) for value in values], deliver_all(tensors, in_place=True)
-        )
+        deliver = deliver_all(tensors, in_place=True)
+
+        def finish(results: list[Tensor]) -> None:
+            # The result of the last operation is kept, and no average overlaps while tensors of a state dict live.
+            deliver(results)
+
+        return Plan(text, lambda comm: [broadcast(comm, value(), root) for value in values], finish)
 
     cancel_exchanges()
     run(global_process_set, "broadcast_parameters", None, prepare)

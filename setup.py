@@ -29,7 +29,10 @@ PAIRWISE = Extension(
 )
 # Where ranks go on without others, one that MPI ends counts as dead; without a compiler the others may wait for it.
 FATAL_ERRORS = Extension(
-    "hvd_gossip.comm.runtime._fatal_errors", ["hvd_gossip/comm/runtime/fatal_errors.c"], optional=True
+    "hvd_gossip.comm.runtime._fatal_errors",
+    ["hvd_gossip/comm/runtime/fatal_errors.c"],
+    libraries=["dl", "pthread"],
+    optional=True,
 )
 
 

@@ -141,7 +141,12 @@ class Coordinator:
         # A thread that leads another operation does this one on the way.
         if not operation.done() and not self._lead(operation, blocking=self._thread is None):
             self.start(operation)
-        return operation.wait()
+        try:
+            return operation.wait()
+        finally:
+            # Its tensors may have the memory of parameters, whose averages do not overlap while these exist.
+            if self._awaited is operation:
+                self._awaited = None
 
     def poll(self, operation: Operation) -> bool:
         """Return whether an operation is done; without a thread nothing happens meanwhile, so that it is done now."""

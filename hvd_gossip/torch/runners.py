@@ -59,6 +59,7 @@ class Entry:
         self.runner: Callable[[], OptimizerRunner | None] = weakref.ref(runner)
         if isinstance(runner, AsynchronousRunner):
             self.runner = lambda: runner
+            weakref.finalize(optimizer, setattr, runner.backward_passes, "is_strict", False)
 
 
 _entries: dict[World, list[Entry]] = {}

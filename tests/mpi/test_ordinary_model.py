@@ -146,6 +146,13 @@ def test_the_state_of_another_rank_is_told(here, algorithm, recwarn):
     assert any("state of another rank" in str(warning.message) for warning in recwarn) == (here.rank > 0)
 
 
+def test_a_dropped_asynchronous_optimizer_counts_no_backward_passes(here):
+    distribute(model := line(), algorithm="adpsgd")
+    gc.collect()
+    train(model, torch.optim.SGD(model.parameters(), 1.0), 3)
+    assert model.weight.item() == 3
+
+
 def test_the_last_average_outlasts_its_optimizer(here, path):
     model = line(here.rank)
     train(model, distribute(model, overlap=True))

@@ -78,7 +78,8 @@ class DeferredAverage(DelegatingMixer):
         _under_way.add(self)
         if not self._mixer.is_pending:
             # Without a second thread, neighbors would wait until this rank uses its parameters.
-            self.finish()
+            self.forget()
+            self._mixer.mix(buffers)
 
     def _can_defer(self) -> bool:
         """Return whether every use of the parameters' memory would be noticed."""
@@ -103,7 +104,9 @@ class DeferredAverage(DelegatingMixer):
         with self._lock:
             if self._class.average is not None:
                 try:
-                    self._mixer.mix(self._flat.buffers)
+                    # A mixer that was freed has waited for it already.
+                    if self._mixer.is_pending:
+                        self._mixer.mix(self._flat.buffers)
                 finally:
                     self.forget()
 

@@ -235,7 +235,7 @@ def test_help_and_reports_are_printed_once(cli, train, tmp_path):
     assert "\x1b" not in job.out
     job = cli(2, "report", tmp_path / "none")
     assert job.status == 2
-    assert job.err.count("is no run folder") == 1
+    assert job.err.count("there is no folder") == 1
 
 
 def test_replicas_train_on_graphs_that_change(commands, tmp_path):

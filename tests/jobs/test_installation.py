@@ -54,7 +54,7 @@ def test_the_sdist_has_what_the_readme_names_and_its_wheel_knows_its_version(tmp
 
 def test_without_an_mpi_library_one_line_says_so_and_the_doctor_goes_on(tmp_path):
     (tmp_path / "mpi4py").mkdir()
-    (tmp_path / "mpi4py/__init__.py").touch()
+    (tmp_path / "mpi4py/__init__.py").write_text("class rc: initialize, finalize = True, None")
     (tmp_path / "mpi4py/MPI.py").write_text("raise RuntimeError('cannot load MPI library\\nlibmpi.so: not found')")
     done = call(tmp_path, *TRAIN, OMPI_COMM_WORLD_SIZE="2", OMPI_COMM_WORLD_RANK="0")
     assert done.returncode == 2

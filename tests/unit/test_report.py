@@ -166,7 +166,7 @@ def test_missing_parts_are_listed(tmp_path: Path) -> None:
     data = groups.load([whole, unfinished, silent, half, damaged, tmp_path / "nothing"])
     page.write(data, tmp_path / "out")
     text = check_page(tmp_path / "out")
-    for part in ("2 of 9 epochs are done", "no norms were recorded", "no epoch is done yet", "is no run folder",
+    for part in ("2 of 9 epochs are done", "no norms were recorded", "no epoch is done yet", "there is no folder",
                  "one seed only", "is damaged"):  # fmt: skip
         assert part in text, part
 
@@ -197,7 +197,7 @@ def test_the_command_leaves_out_folders_that_hold_no_run(tmp_path: Path, capsys)
     good = write_run(tmp_path / "good")
     cli.main(["report", str(good), str(tmp_path / "nothing"), "--out", str(tmp_path / "out")])
     shown = capsys.readouterr()
-    assert f"left out: {tmp_path / 'nothing'} is no run folder" in shown.err
+    assert f"left out: there is no folder {tmp_path / 'nothing'}" in shown.err
     assert "dpsgd, ring" in shown.out and check_page(tmp_path / "out")
 
 

@@ -41,7 +41,6 @@ class MatrixAverage:
 
     Attributes:
         size: the number of replicas.
-        entries: the number of weights in W.
         means: W for the compiled functions, or None where it has negative weights, rows that do not sum to 1, or too
             many weights.
     """
@@ -49,7 +48,6 @@ class MatrixAverage:
     def __init__(self, topology: Topology, compression: torch.dtype | None) -> None:
         self.size, self._compression, self._topology = topology.n, compression, topology
         matrix = topology.matrix()
-        self.entries = int(matrix.nnz)
         self.means = compiled_means(matrix)
 
     def prepare(self, vectors: Sequence[Tensor]) -> Callable[[], object]:

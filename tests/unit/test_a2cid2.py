@@ -54,8 +54,7 @@ def test_exchanges_are_those_of_a_dense_simulation(dtype: torch.dtype, monkeypat
         move = x[j] - x[i]
         x[i], x[j] = x[i] + move / 2, x[j] - move / 2
         copy[i], copy[j] = copy[i] + momentum.alpha * move, copy[j] - momentum.alpha * move
-        learners[i].gather()
-        learners[i].buffers[0].pair[learners[i].side].add_(0.125)
+        learners[i].newest(0, slice(0, len(learners[i].buffers[0].moved))).add_(0.125)
         x[i], copy[i] = x[i] + 0.125, copy[i] + 0.125
     tolerance = {torch.float64: 1e-12, torch.float32: 1e-5, torch.float16: 0.05}[dtype]
     for learner, values, others in zip(learners, x, copy, strict=True):

@@ -34,6 +34,8 @@ FATAL_ERRORS = Extension(
     libraries=["dl", "pthread"],
     optional=True,
 )
+# Keeps Open MPI's daemons alive when new ranks join on several hosts.
+GUARD = Extension("hvd_gossip.cli._daemon_guard", ["hvd_gossip/cli/daemon_guard.c"], libraries=["dl"], optional=True)
 
 
 def write_commit(folder: str) -> None:
@@ -65,6 +67,6 @@ class SourcesWithCommit(sdist):
 
 setup(
     version=VERSION["version"](),
-    ext_modules=[MEAN, FLAGS, PAIRWISE, FATAL_ERRORS],
+    ext_modules=[MEAN, FLAGS, PAIRWISE, FATAL_ERRORS, GUARD],
     cmdclass={"build_py": BuildWithCommit, "sdist": SourcesWithCommit},
 )

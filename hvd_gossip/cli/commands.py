@@ -54,7 +54,7 @@ def launch(arguments: Any) -> None:
         arguments.n, arguments.ranks_per_node, arguments.cores_per_rank, arguments.gpus_per_rank, arguments.hostfile
     )
     program = restarts.make_elastic(arguments.program) if arguments.max_restarts else arguments.program
-    name, *_ = launching.command_line(program, ranks, os.environ, arguments.launcher)
+    name = launching.launcher_of(launching.command_line(program, ranks, os.environ, arguments.launcher))
     ranks = launching.with_hostfile(ranks, os.environ, name)
     words = launching.command_line(program, ranks, os.environ, arguments.launcher)
     if arguments.dry_run:

@@ -5,6 +5,7 @@ The batch system tells by its environment variables which one fits. Nothing here
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import re
 import shutil
@@ -26,6 +27,7 @@ __all__ = [
     "choose_launcher",
     "command_line",
     "hostfile",
+    "launcher_of",
     "start",
     "with_hostfile",
 ]
@@ -113,12 +115,31 @@ def outlive_failures(
     """Return a command of mpirun that does not end the job with the first rank that dies, nor with a host if it can."""
     name, *options = command
     tolerant = [name, "--with-ft", "ulfm"]
+    has_hosts = hostfile(ranks, environment) or ranks.hosts or environment.get("SLURM_JOB_ID")
     if goes_on(program, "replace"):
         # MPI starts new ranks on the hosts of their daemons.
-        return [*tolerant, *KEEP_REPLACEMENTS, *options]
-    if hostfile(ranks, environment) or ranks.hosts or environment.get("SLURM_JOB_ID"):
+        return [*(guard_daemons(tolerant, environment) if has_hosts else tolerant), *KEEP_REPLACEMENTS, *options]
+    if has_hosts:
         return [*tolerant, *remote.daemon_options(environment), *options, *remote.RANK]
     return [*tolerant, *options]
+
+
+def guard_daemons(command: list[str], environment: Mapping[str, str]) -> list[str]:
+    """Return a command of mpirun with which it and its daemons load `daemon_guard.c`, or warn that they cannot."""
+    path = getattr(importlib.util.find_spec("hvd_gossip.cli._daemon_guard"), "origin", "")
+    # Neither the loader nor mpirun knows quotes.
+    if not re.fullmatch(r"[\w/.+@-]+", path):
+        cure = "in a folder without spaces or special characters" if path else "with a C compiler"
+        warnings.warn(f"Open MPI's daemons may crash when new ranks join: install hvd_gossip {cure}", stacklevel=1)
+        return command
+    preload = "LD_PRELOAD=" + ":".join([*environment.get("LD_PRELOAD", "").split(), path])
+    daemon = environment.get("PRTE_MCA_prte_launch_agent", "prted")
+    return ["env", preload, *command, "--prtemca", "prte_launch_agent", f"env {preload} {daemon}"]
+
+
+def launcher_of(words: Sequence[str]) -> str:
+    """Return the launcher that a command of `command_line` starts."""
+    return words[2] if words[0] == "env" else words[0]
 
 
 def srun(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
@@ -234,8 +255,8 @@ def check_programs(words: list[str], program: str) -> None:
     Raises:
         ValueError: the launcher or the program is not there.
     """
-    if shutil.which(words[0]) is None:
-        raise ValueError(f"{words[0]} is not on the PATH: load its module, or choose another one by --launcher")
+    if shutil.which(name := launcher_of(words)) is None:
+        raise ValueError(f"{name} is not on the PATH: load its module, or choose another one by --launcher")
     if program not in RANK_COMMANDS and shutil.which(program) is None:
         raise ValueError(f"unknown program '{program}': expected {', '.join(RANK_COMMANDS)}, or a program on the PATH")
 

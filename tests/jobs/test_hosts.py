@@ -13,7 +13,7 @@ import nodes
 import pytest
 from conftest import LIMIT, Job, finish, records, start
 
-from hvd_gossip.cli.launch import KEEP_REPLACEMENTS
+from hvd_gossip.cli.launch import Ranks, command_line
 
 TRAINS = """
 import hashlib, json, os, sys, torch, hvd_gossip.torch as hvd
@@ -120,10 +120,11 @@ def test_new_ranks_take_the_places_of_dead_ones_on_their_hosts(python, tmp_path)
     """No host has a place left for another rank."""
     path = tmp_path / "script.py"
     path.write_text(LOSES_RANKS)
-    launcher = ("mpirun", "--with-ft", "ulfm", *KEEP_REPLACEMENTS, "-n", "4")
+    program = [*python, str(path), "--on_failure", "replace"]
     with nodes.hosts(2, 2) as (settings, _):
-        job = finish(start(0, *launcher, *python, path, **settings, PRTE_MCA_rmaps_default_mapping_policy="slot"))
-    assert sorted(job.check().out.splitlines()) == ["0 host1 0 2", "1 host1 1 2", "2 host2 0 2", "3 host2 1 2"]
+        words = command_line(program, Ranks(4, hostfile=settings.pop("PRTE_MCA_prte_default_hostfile")), {})
+        job = finish(start(0, *words, **settings, PRTE_MCA_rmaps_default_mapping_policy="slot"))
+    assert sorted(job.check().out.splitlines()) == ["0 host1 0 2", "1 host1 1 2", "2 host2 0 2", "3 host2 1 2"], job.err
 
 
 def test_one_rank_for_each_node_of_pbs_lands_on_each_node(tmp_path):

@@ -14,6 +14,7 @@ from hvd_gossip.cli import main as cli, remote
 from hvd_gossip.cli.commands import COMMANDS, SINGLE_PROCESS_COMMANDS
 from hvd_gossip.cli.launch import KEEP_REPLACEMENTS, LAUNCHERS, RANK_COMMANDS, Ranks, command_line, start
 from hvd_gossip.comm.runtime.launcher import FORWARDED, RANK, SIZE
+from hvd_gossip.utils.compiled import load_library
 
 # Slurm's variables were recorded in jobs of Slurm 22.05; those of the others are what their manuals describe.
 SBATCH = {
@@ -261,3 +262,11 @@ def test_batch_scripts_start_their_launcher(stubs: dict[str, str], script: str, 
     assert [word for word in expected.split() if word != "…" and word not in words] == []
     if expected.endswith("env …"):
         assert f"PATH={stubs['HVD_GOSSIP_VENV']}/bin:{stubs['PATH']}" in launcher
+
+
+def test_daemons_of_several_hosts_load_their_guard_beside_what_the_user_preloads():
+    if (guard := load_library("hvd_gossip.cli._daemon_guard")) is None:
+        pytest.skip("the package was installed without a compiler")
+    words = command_line(["train", "--on_failure=replace"], Ranks(2, hosts=("a", "b")), {"LD_PRELOAD": "own.so"})
+    assert words[:3] == ["env", f"LD_PRELOAD=own.so:{guard._name}", "mpirun"]
+    assert words[words.index("prte_launch_agent") + 1] == f"env {words[1]} prted"

@@ -237,7 +237,8 @@ class FlatGradients:
         for buffer, members, length in zip(self.buffers, self._layout.members, self._layout.lengths, strict=True):
             flags = buffer[length:].view(-1, 2).abs().gt(0).tolist()
             for i, (present, sparse) in zip(members, flags, strict=True):
-                view = self._views[i]
+                # `module.to` replaces the data of the very tensor that a parameter has as its gradient.
+                view = self._views[i].detach()
                 if self.parameters[i].stride() != view.stride():
                     # Fused optimizers expect the memory format that a script has given the parameter since.
                     view = torch.empty_like(self.parameters[i]).copy_(view)

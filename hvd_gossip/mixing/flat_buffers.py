@@ -5,19 +5,19 @@ from __future__ import annotations
 import weakref
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils.weak import WeakIdKeyDictionary
 
 from hvd_gossip.mixing.layout import Layout, Slot
 
 __all__ = ["FlatGradients", "FlatParameters"]
 
 
-_owners: Any = WeakIdKeyDictionary()
-"""Of several optimizers that train a parameter, the last one has it in its buffers."""
+_owners: weakref.WeakValueDictionary[int, FlatParameters] = weakref.WeakValueDictionary()
+"""Of several optimizers that train a parameter, the last one has it in its buffers.
+
+The keys are ids: `torch.utils.swap_tensors` refuses a tensor to which there is a weak reference."""
 
 
 def count_tensors(storage: torch.UntypedStorage) -> int:
@@ -54,10 +54,10 @@ class FlatParameters:
         self._outside: list[int] = []
         self._borrowed: list[tuple[Tensor, Tensor]] = []
         self.is_superseded = False
-        for parameter in self.parameters:
-            if parameter in _owners and (owner := _owners[parameter]()) not in (self, None):
+        for key in self._ids:
+            if (owner := _owners.get(key, self)) is not self:
                 owner.is_superseded = True
-            _owners[parameter] = weakref.ref(self)
+            _owners[key] = self
         self.buffers = self._layout.allocate()
         self.move_to(self.buffers)
 
@@ -109,7 +109,7 @@ class FlatParameters:
 
     def _may_move(self, index: int) -> bool:
         parameter = self.parameters[index]
-        if _owners[parameter]() not in (self, None) or self._is_taken(index):
+        if _owners.get(id(parameter), self) is not self or self._is_taken(index):
             return False
         return torch.empty_like(parameter, device="meta").stride() == self._views[index].stride()
 

@@ -11,14 +11,14 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils.weak import WeakIdKeyDictionary
+from torch.utils.hooks import RemovableHandle
 
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["BackwardPasses", "Stage"]
 
-# Of several optimizers that were made for a parameter the last one counts.
-_hooks: Any = WeakIdKeyDictionary()
+_watchers: weakref.WeakValueDictionary[int, BackwardPasses] = weakref.WeakValueDictionary()
+"""By the id of a parameter: of several optimizers that were made for it the last one counts."""
 
 
 class Stage(Enum):
@@ -51,8 +51,10 @@ class BackwardPasses:
         self.stage, self.skips_synchronize, self.is_strict = Stage.OWN, False, True
         self._counts: Counter[int] = Counter()
         self._in_this_pass: dict[int, Tensor] = {}
-        self._samples: list[tuple[weakref.ref[Tensor], int]] = []
-        self._has_warned = False
+        self._samples: list[tuple[Tensor, int, int]] = []
+        self._has_warned = self._is_superseded = False
+        self._hooks: dict[int, RemovableHandle] = {}
+        weakref.finalize(self, remove_hooks, self._hooks).atexit = False
 
     def watch(self, parameters: Iterable[Tensor]) -> None:
         """Count the gradients of these parameters, and forget earlier counts."""
@@ -63,10 +65,13 @@ class BackwardPasses:
             if passes := reference():
                 passes._count(parameter)
 
+        remove_hooks(self._hooks)
         for parameter in parameters:
-            if parameter in _hooks:
-                _hooks[parameter].remove()
-            _hooks[parameter] = parameter.register_post_accumulate_grad_hook(count)
+            key = id(parameter)
+            if (earlier := _watchers.get(key)) and key in earlier._hooks:
+                earlier._hooks[key].remove()
+                earlier._is_superseded = True
+            _watchers[key], self._hooks[key] = self, parameter.register_post_accumulate_grad_hook(count)
 
     def _count(self, parameter: Tensor) -> None:
         key, is_first = id(parameter), not self._in_this_pass
@@ -88,14 +93,13 @@ class BackwardPasses:
         parameters = list(self._in_this_pass.values())
         self._counts.update(self._in_this_pass.keys())
         self._in_this_pass.clear()
-        gradients = [parameter.grad for parameter in parameters[:1] + parameters[-1:]]
-        self._samples = [(weakref.ref(gradient), gradient._version) for gradient in gradients if gradient is not None]
+        self._samples = [(p, id(g), g._version) for p in parameters[:1] + parameters[-1:] if (g := p.grad) is not None]
 
     def warn_if_changed(self) -> None:
         """Warn once if gradients were written to since the last pass; clipping writes to all, so two are looked at."""
         if not self._samples or self._has_warned:
             return
-        if all(getattr(reference(), "_version", version) != version for reference, version in self._samples):
+        if all(p.grad is not None and id(p.grad) == key and p.grad._version != old for p, key, old in self._samples):
             self._has_warned = True
             warn_user(
                 "gradients were changed before they were averaged: to clip their mean, call optimizer.synchronize() "
@@ -123,6 +127,10 @@ class BackwardPasses:
         self._counts.clear()
         self._in_this_pass.clear()
         self._samples, self.stage = [], stage or self.stage
+        if self._is_superseded:
+            # Optimizers may take turns on one model.
+            for key in self._hooks:
+                _watchers.get(key, self)._counts.pop(key, None)
 
     @contextmanager
     def step(self) -> Iterator[None]:
@@ -133,6 +141,12 @@ class BackwardPasses:
         finally:
             self.is_strict = was_strict
             self.reset(Stage.OWN)
+
+
+def remove_hooks(hooks: dict[int, RemovableHandle]) -> None:
+    """Take hooks off their parameters, and forget them."""
+    while hooks:
+        hooks.popitem()[1].remove()
 
 
 def after_backward(callback: Callable[[], None]) -> None:

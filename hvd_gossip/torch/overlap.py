@@ -56,7 +56,8 @@ def overlap_exchanges(model: nn.Module, runner: OptimizerRunner, parts: Sequence
 
     def before_forward(runner: OptimizerRunner, module: nn.Module) -> None:
         runner.finish() if rest is None else runner.wait_for(rest)
-        if module.training and torch.is_grad_enabled() and not _paused:
+        # `torch.func` lets nobody write to tensors from outside; the step then does the whole average.
+        if module.training and torch.is_grad_enabled() and not (_paused or torch._C._are_functorch_transforms_active()):
             runner.start()
 
     before_part = Hook(runner, lambda runner, part: runner.wait_for(part.parameters()))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from itertools import chain
 from operator import attrgetter, itemgetter
 from typing import Any
@@ -82,7 +81,8 @@ class OptimizerRunner(Runner):
         self._overlap = overlap
         self.before_step: Callable[[Any], None] = lambda optimizer: None
         self._deferred: DeferredAverage | None = None
-        self._writes, self._has_foreign_state = WriteFollower(self.algorithm, resources), False
+        self._writes = WriteFollower(self.algorithm, resources)
+        self._has_foreign_state = self._may_not_fit = False
         if self._overlapping:
             weakref.finalize(self, self._overlapping.unbind).atexit = False
         self._flat_gradients: FlatGradients | None = None
@@ -170,6 +170,9 @@ class OptimizerRunner(Runner):
                 "load its own, or call hvd.broadcast_optimizer_state(optimizer) after loading"
             )
         with self.flat:
+            if self._may_not_fit and not self._fits_saved_state(self.buffers):
+                self.reset_state()
+            self._may_not_fit = False
             super()._make_state()
             self._writes.start(self.flat, self._state)
         if self._overlapping and self.algorithm.capabilities.mixes_copy:
@@ -201,10 +204,15 @@ class OptimizerRunner(Runner):
         if self._has_state:
             self.reset_state()
         elif self._packed_state is not None and list(map(len, old.buffers)) != list(map(len, self.buffers)):
-            with suppress(ValueError):
-                # Where this succeeds, the state was saved before the change.
-                unpack_state(self.algorithm.init(old.buffers), self._packed_state)
-                self.reset_state()
+            self._may_not_fit |= self._fits_saved_state(old.buffers)
+
+    def _fits_saved_state(self, x: Buffers) -> bool:
+        """Return whether the state that waits to be restored is one for such parameters."""
+        try:
+            unpack_state(self.algorithm.init(x), self._packed_state)
+        except ValueError:
+            return False
+        return True
 
     def step(self, update: Callable[[], None]) -> None:
         """Take one whole step; `update` is the optimizer's own."""
@@ -274,7 +282,7 @@ class OptimizerRunner(Runner):
     def reset_state(self, packed: Any = None) -> None:
         super().reset_state(packed)
         self._writes.reset()
-        self._has_foreign_state = False
+        self._has_foreign_state = self._may_not_fit = False
 
     def step_without_gradients(self) -> None:
         """Take a step for the sake of other ranks, whose replicas are averaged with this one."""
@@ -394,6 +402,9 @@ class OptimizerRunner(Runner):
         if state["algorithm"] and (self.algorithm.requirements.doubly_stochastic or self.exchanges_gradients):
             # Such methods rely on a sum over the states of all ranks.
             state["rank"] = self._world.rank
+        if state["algorithm"] and (self._may_not_fit or not self.flat.has_room_for(self._trained())):
+            # The next step starts the state anew, unless the script takes its change back.
+            state["parameters_changed"] = True
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -403,4 +414,5 @@ class OptimizerRunner(Runner):
         self.backward_passes.reset(Stage.OWN)
         super().load_state_dict(state)
         self._writes.saved = state.get("writes")
+        self._may_not_fit = state.get("parameters_changed", False)
         self._has_foreign_state = state.get("rank", self._world.rank) != self._world.rank

@@ -38,6 +38,7 @@ class LocalOptimizer:
         state_tensors: return the optimizer's state; tensors changed in place change the optimizer.
         is_replaced: return whether the scripts of all replicas have replaced parameters since the last call; all
             replicas call it in the same steps. For methods that keep parameters, and can only start anew together.
+        keep_result: return a copy of the values that the step will leave in x. It also serves to find writes.
     """
 
     update: Callable[[], None]
@@ -45,6 +46,7 @@ class LocalOptimizer:
     learning_rates: Callable[[], LearningRates] = lambda: ()
     state_tensors: Callable[[], StateTensors] = StateTensors
     is_replaced: Callable[[], bool] = lambda: False
+    keep_result: Callable[[Buffers], Buffers] = lambda values: copies(values)
 
 
 class Algorithm(ABC):

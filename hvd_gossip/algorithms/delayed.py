@@ -67,7 +67,7 @@ class Delayed(Algorithm):
         write.apply(state.newest)
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
-        previous = copies(state.newest)
+        previous = local.keep_result(state.newest)
         if self.average == "global":
             mixer.allreduce_mean(state.newest)
         else:

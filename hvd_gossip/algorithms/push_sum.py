@@ -81,7 +81,7 @@ class PushSum(Algorithm):
         weight = state.weight.clone()
         # x + u becomes z + u: the update is added to z = w x.
         for b, old in zip(x, before, strict=True):
-            b.add_(old * (weight - 1).to(b.dtype))
+            b.add_(old.mul_((weight - 1).to(b.dtype)))
         del before
         state = self._push_stale(x, weight, mixer, state) if self.stale else self._push(x, weight, mixer)
         for b in x:

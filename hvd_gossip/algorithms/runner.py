@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from hvd_gossip.algorithms.algorithm_state import pack_state, unpack_state
-from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer, State
+from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer, State, copies
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.compat.states import upgrade_counters
@@ -98,6 +98,7 @@ class Runner(ABC):
             self.learning_rates,
             self.state_tensors,
             self._is_replaced,
+            self._keep_result,
         )
         state = self.algorithm.step(self.buffers, local, mixer or self.mixer, self._state)
         if state is None and self._state is not None:
@@ -110,6 +111,10 @@ class Runner(ABC):
     def _is_replaced(self) -> bool:
         """Return whether the scripts of all replicas have replaced parameters since the last call."""
         return False
+
+    def _keep_result(self, values: Buffers) -> Buffers:
+        """Return a copy of the values that the step will leave in x."""
+        return copies(values)
 
     def _observed(self, update: Callable[[], None]) -> Callable[[], None]:
         def observed_update() -> None:

@@ -266,6 +266,9 @@ class OptimizerRunner(Runner):
     def _is_replaced(self) -> bool:
         return not self.rejoin_step and bool(self._world.exchange(self._writes.vote))
 
+    def _keep_result(self, values: Buffers) -> Buffers:
+        return self._writes.keep_result(values)
+
     def declare_replaced(self, tensors: Sequence[Tensor]) -> None:
         """Let the parameters among these tensors count as replaced, whatever their values."""
         self._writes.detector.declare(self.flat.slots_of(tensors))

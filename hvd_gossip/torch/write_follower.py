@@ -36,6 +36,7 @@ class WriteFollower:
     def reset(self) -> None:
         """Forget the parameters, along with the algorithm's state."""
         self.detector, self.has_replaced = WriteDetector(), False
+        self._knows_result = False
         self.saved: Mapping[str, Any] | None = None
 
     def start(self, flat: FlatParameters, state: State) -> None:
@@ -54,10 +55,16 @@ class WriteFollower:
             self.has_replaced |= write.replaces
             self.detector.remember(x)
 
+    def keep_result(self, values: Buffers) -> Buffers:
+        """Remember now what the step will leave in x, and return that copy."""
+        self.detector.remember(values)
+        self._knows_result = True
+        return self.detector.memory
+
     def after_step(self, x: Buffers, state: State) -> None:
         """Remember x, if a write would concern the state."""
-        self.detector.is_watching = False
-        if self._algorithm.keeps_parameters(state):
+        self.detector.is_watching, self._knows_result = self._knows_result, False
+        if not self.detector.is_watching and self._algorithm.keeps_parameters(state):
             self.detector.remember(x)
 
     def vote(self) -> bool:

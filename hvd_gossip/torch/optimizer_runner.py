@@ -201,10 +201,9 @@ class OptimizerRunner(Runner):
         old = self.flat
         self._flatten()
         old.move_out()
-        if self._has_state:
+        is_resized = list(map(len, old.buffers)) != list(map(len, self.buffers))
+        if self._has_state or (is_resized and self._packed_state is not None and self._fits_saved_state(old.buffers)):
             self.reset_state()
-        elif self._packed_state is not None and list(map(len, old.buffers)) != list(map(len, self.buffers)):
-            self._may_not_fit |= self._fits_saved_state(old.buffers)
 
     def _fits_saved_state(self, x: Buffers) -> bool:
         """Return whether the state that waits to be restored is one for such parameters."""
@@ -212,7 +211,8 @@ class OptimizerRunner(Runner):
             unpack_state(self.algorithm.init(x), self._packed_state)
         except ValueError:
             return False
-        return True
+        left = self._writes.saved["left"] if self._writes.saved else ()
+        return not left or list(map(len, left)) == list(map(len, x))
 
     def step(self, update: Callable[[], None]) -> None:
         """Take one whole step; `update` is the optimizer's own."""

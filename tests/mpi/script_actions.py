@@ -111,6 +111,14 @@ def load_vector(script):
     vector_to_parameters(torch.randn_like(script.values()), script.parameters)
 
 
+def load_by_swapping(script):
+    torch.__future__.set_swap_module_params_on_conversion(True)
+    try:
+        load(script)
+    finally:
+        torch.__future__.set_swap_module_params_on_conversion(False)
+
+
 def broadcast(script):
     hvd.broadcast_parameters(script.model.state_dict(), root_rank=0)
 
@@ -145,6 +153,12 @@ def evaluate_other_weights(script):
         p.data = data
 
 
+def differentiate_as_function(script):
+    inputs = torch.ones(1, 4, dtype=torch.float64)
+    gradient = torch.func.grad(lambda values: torch.func.functional_call(script.model, values, inputs).sum())
+    script.kept = [g.detach() for g in gradient(dict(script.model.named_parameters())).values()]
+
+
 def evaluate_mean(script):
     if script.is_distributed:
         with hvd.averaged(script.model):
@@ -173,4 +187,4 @@ def freeze_or_thaw(script):
 STEPS = [plain_step, accumulated_step, clipped_step]
 REPLACEMENTS = [load, initialize, write_through_data, write_through_numpy, replace_data, load_vector]
 OTHERS = [clamp, keep_state_dict, write_into_kept, read, evaluate_other_weights, evaluate_mean]
-OTHERS += [copy_model, save_model, reload_optimizer]
+OTHERS += [copy_model, save_model, reload_optimizer, load_by_swapping, differentiate_as_function]

@@ -237,3 +237,32 @@ def test_what_is_dropped_is_freed(here, path, options):
         gc.collect()
     assert counts[-1] == counts[1]
     assert mean(model) == pytest.approx(6)
+
+
+def test_gradients_are_exchanged_after_a_model_had_another_dtype(here):
+    optimizer = distribute(model := line(), 1.0, graph=None, algorithm="allreduce", allreduce_backend="mpi")
+    train(model, optimizer)
+    model.float().double()
+    optimizer.zero_grad()
+    (-here.rank * model.weight.sum()).backward()
+    optimizer.step()
+    assert model.weight.item() == pytest.approx(1 + (here.size - 1) / 2)
+
+
+def test_two_optimizers_take_turns_on_one_model(here, path):
+    model = line()
+    for optimizer in [distribute(model, 1.0), distribute(model, 10.0)] * 2:
+        train(model, optimizer, 2)
+    assert model.weight.item() == 44
+
+
+@pytest.mark.parametrize("algorithm", ["gradient_tracking", "d2", "delayed", "dasgd:period=2"])
+def test_a_state_that_is_saved_right_after_freezing_goes_on_as_the_original(here, algorithm):
+    torch.manual_seed(here.rank)
+    optimizer = distribute(model := nn.Linear(3, 1).double(), 1.0, algorithm=algorithm)
+    train(model, optimizer, 2)
+    model.bias.requires_grad_(False)
+    resumed = distribute(twin := copy.deepcopy(model), 1.0, algorithm=algorithm)
+    resumed.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+    train(model, optimizer, 3), train(twin, resumed, 3)
+    assert torch.equal(twin.weight, model.weight)

@@ -9,7 +9,14 @@ from torch import Tensor
 from hvd_gossip.algorithms.base import State
 from hvd_gossip.compat.states import upgrade_fields
 
-__all__ = ["pack_state", "unpack_state"]
+__all__ = ["is_finite", "pack_state", "unpack_state"]
+
+
+def is_finite(state: State) -> bool:
+    """Return whether all tensors of a state are finite."""
+    if isinstance(state, Tensor):
+        return bool(state.isfinite().all())
+    return not isinstance(state, tuple | list) or all(map(is_finite, state))
 
 
 def pack_state(state: State) -> Any:

@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import cmath
+import ctypes
 from collections.abc import Iterable, Sequence
 
+import torch
 from torch import Tensor
 
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["FiniteCheck"]
+
+NUMBERS: dict[torch.dtype, type[ctypes.c_float | ctypes.c_double]] = {
+    torch.float32: ctypes.c_float,
+    torch.float64: ctypes.c_double,
+}
 
 
 class FiniteCheck:
@@ -36,6 +43,13 @@ class FiniteCheck:
             self._old_parameters = [first_number(parameter) for parameter in self._ends]
             self._gradients = self._look_at_gradients() if exchanges_gradients else None
 
+    def is_rolled_back(self) -> bool:
+        """Return True once when parameters that were not finite are so again, and watch them anew."""
+        if not (self._is_done and self._ends and are_finite(map(first_number, self._ends))):
+            return False
+        self._is_done = not all(bool(parameter.isfinite().all()) for parameter in self._parameters)
+        return not self._is_done
+
     def _look_at_gradients(self) -> list[Tensor | complex]:
         gradients = [parameter.grad for parameter in self._ends]
         return [first_number(gradient) for gradient in gradients if gradient is not None and not gradient.is_sparse]
@@ -61,6 +75,9 @@ class FiniteCheck:
 
 def first_number(tensor: Tensor) -> Tensor | complex:
     """Return a copy of the first number of a tensor, on a GPU as a tensor, for which nobody has to wait yet."""
+    if tensor.is_cpu and (kind := NUMBERS.get(tensor.dtype)) and (address := tensor.data_ptr()):
+        # Indexing would be some percent of the step of a small model.
+        return kind.from_address(address).value
     number = tensor[(0,) * tensor.dim()]
     return number.detach().clone() if number.is_cuda else number.item()
 

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.algorithm_state import unpack_state
+from hvd_gossip.algorithms.algorithm_state import is_finite, unpack_state
 from hvd_gossip.algorithms.base import LearningRates
 from hvd_gossip.algorithms.optimizer_state import StateTensors, state_tensors
 from hvd_gossip.algorithms.runner import Runner
@@ -344,6 +344,12 @@ class OptimizerRunner(Runner):
         """Begin the step, and do its gradient half if the algorithm has one."""
         self.begin_step()
         if self.warns_of_nan:
+            if self._finite_check.is_rolled_back() and self.exchanges_gradients and not is_finite(self._state):
+                warn_user(
+                    f"the parameters are finite again, but the state of algorithm {self.algorithm.name!r} is not, and "
+                    "spoils them in this step: load the state of the optimizer too, on all ranks",
+                    RuntimeWarning,
+                )
             self._finite_check.begin(self.exchanges_gradients)
         if self.exchanges_gradients:
             if self._flat_gradients is None:

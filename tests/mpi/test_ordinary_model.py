@@ -249,7 +249,7 @@ def test_gradients_are_exchanged_after_a_model_had_another_dtype(here):
     assert model.weight.item() == pytest.approx(1 + (here.size - 1) / 2)
 
 
-def test_two_optimizers_take_turns_on_one_model(here, path):
+def test_an_earlier_optimizer_takes_several_steps_in_a_row(here, path):
     model = line()
     for optimizer in [distribute(model, 1.0), distribute(model, 10.0)] * 2:
         train(model, optimizer, 2)
@@ -266,3 +266,17 @@ def test_a_state_that_is_saved_right_after_freezing_goes_on_as_the_original(here
     resumed.load_state_dict(copy.deepcopy(optimizer.state_dict()))
     train(model, optimizer, 3), train(twin, resumed, 3)
     assert torch.equal(twin.weight, model.weight)
+
+
+def test_a_rollback_that_leaves_nan_in_the_algorithm_is_told(here, recwarn):
+    optimizer = distribute(model := line(), 1.0, algorithm="gradient_tracking")
+    state = copy.deepcopy(optimizer.state_dict())
+    (np.nan * model.weight.sum()).backward()
+    optimizer.step()
+    model.weight.data.zero_()
+    train(model, optimizer)
+    model.weight.data.zero_()
+    optimizer.load_state_dict(state)
+    train(model, optimizer)
+    assert model.weight.item() == 1
+    assert sum("finite again" in str(warning.message) for warning in recwarn) == (here.size > 1)

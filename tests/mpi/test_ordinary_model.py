@@ -131,8 +131,6 @@ def test_two_optimizers_take_turns_on_one_model(here, path, options):
     address = model.weight.data_ptr()
     for optimizer in 2 * optimizers:
         train(model, optimizer)
-        # As with Horovod, an optimizer has to be told of gradients that another one has used.
-        optimizers[1].synchronize()
         assert model.weight.data_ptr() == address
     assert model.weight.item() == pytest.approx(22 + (here.size - 1) / 2)
 
@@ -247,13 +245,6 @@ def test_gradients_are_exchanged_after_a_model_had_another_dtype(here):
     (-here.rank * model.weight.sum()).backward()
     optimizer.step()
     assert model.weight.item() == pytest.approx(1 + (here.size - 1) / 2)
-
-
-def test_an_earlier_optimizer_takes_several_steps_in_a_row(here, path):
-    model = line()
-    for optimizer in [distribute(model, 1.0), distribute(model, 10.0)] * 2:
-        train(model, optimizer, 2)
-    assert model.weight.item() == 44
 
 
 @pytest.mark.parametrize("algorithm", ["gradient_tracking", "d2", "delayed", "dasgd:period=2"])

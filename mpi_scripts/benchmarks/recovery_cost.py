@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 import hvd_gossip.torch as hvd
-from hvd_gossip.comm.runtime import stall, world
+from hvd_gossip.comm.runtime import world
 from hvd_gossip.models import resnet20
 
 
@@ -63,7 +63,7 @@ def main() -> None:
     hvd.init(on_failure="continue")
     torch.set_num_threads(1)
     ranks = world.current()
-    ready = ranks.recovery, stall.watch
+    ready = ranks.recovery, ranks.monitor.duties
     for name, step in {
         "4 KB": vector_step(1000),
         "10 MB": vector_step(2_500_000),
@@ -75,11 +75,11 @@ def main() -> None:
             # Which kind comes first changes, so that a machine that becomes slower favors none.
             pair = {}
             for is_ready in (True, False) if turn % 2 else (False, True):
-                ranks.recovery, stall.watch = ready if is_ready else (None, None)
+                ranks.recovery, ranks.monitor.duties = ready if is_ready else (None, [])
                 pair[is_ready] = turn_seconds(step, steps)
             times.append(pair[True])
             ratios.append(pair[True] / pair[False])
-        ranks.recovery, stall.watch = ready
+        ranks.recovery, ranks.monitor.duties = ready
         if hvd.rank() == 0:
             lower, _, upper = quantiles(ratios, n=4)
             spread = f"({lower:.3f} to {upper:.3f})"

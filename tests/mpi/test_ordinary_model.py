@@ -14,7 +14,6 @@ import torch
 from torch import nn
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.transport import binding, pairwise_exchange
 from hvd_gossip.graphs import schedule
 
@@ -221,7 +220,7 @@ def test_what_is_dropped_is_freed(here, path, options):
         for probe in probes:
             probe.Free()
         maps = Path("/proc/self/maps").read_text().count("/dev/shm/hvd_gossip")
-        lists = model._forward_pre_hooks, stall.reporters, here._cleanups, mixers
+        lists = model._forward_pre_hooks, here.monitor.reporters, here._cleanups, mixers
         return communicators, maps, threading.active_count(), *map(len, lists)
 
     model, counts, mixers = line(), [], weakref.WeakSet()

@@ -121,8 +121,8 @@ def test_a_part_is_used_while_the_average_of_a_later_one_goes_on(here, monkeypat
     mixer, reach, seen = optimizer.gossip.mixer, threading.Event(), []
     mix = mixer._bound.mix
 
-    def slow(waiting_for, progress, aside):
-        messages = mix(waiting_for)
+    def slow(progress, aside):
+        messages = mix()
         progress.report(0, end)
         assert reach.wait(60)
         return messages

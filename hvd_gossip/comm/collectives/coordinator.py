@@ -57,9 +57,9 @@ class InterruptibleChecks(CollectiveChecks):
             while not self._is_interrupted and not done():
                 self.serve()
                 waited = time.monotonic() - start
-                if stall.inspect is not None and waited > next_inspection:
+                if stall.monitor.inspect is not None and waited > next_inspection:
                     next_inspection = waited + stall.INSPECT_INTERVAL
-                    stall.inspect(self._waiting_for, None, True)
+                    stall.monitor.inspect(self._waiting_for, None, True)
                 time.sleep(min(max(stall.MIN_NAP_SECONDS, waited / 8), stall.MAX_NAP_SECONDS))
         if self._is_interrupted:
             self._is_abandoned = True
@@ -190,7 +190,7 @@ class Coordinator:
                     time.sleep(stall.MIN_NAP_SECONDS)
             else:
                 waiting_for = StallContext(lambda rank: self._describe_missing(operation))
-                stall.wait(lambda: self._advance(operation), waiting_for, needs_all=False)
+                waiting_for.wait(lambda: self._advance(operation), needs_all=False)
         except Exception as error:
             self._fail_all(error)
         finally:

@@ -44,14 +44,16 @@ def prepare_requests(ranks: World) -> None:
     """Let ranks tell each other of their steps; all ranks call this."""
     global _requests
     _requests = StepRequests(CollectiveChecks(ranks.duplicate()))
-    stall.watch = _requests.look
+    stall.monitor.duties.append(_requests.look)
     ranks.register_cleanup(end_requests)
 
 
 def end_requests() -> None:
     """Take part in nobody's steps any longer."""
     global _requests
-    _requests = stall.watch = None
+    if _requests is not None:
+        stall.monitor.duties.remove(_requests.look)
+    _requests = None
 
 
 def requests() -> StepRequests | None:

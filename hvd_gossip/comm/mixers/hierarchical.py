@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.mixers.neighbor import check_schedule
-from hvd_gossip.comm.runtime import mpi as MPI, stall
+from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
@@ -164,7 +164,8 @@ class HierarchicalMixer:
             return
         # Owners of different slices are no neighbors, and may differ in the number of chunks that they exchange.
         graph, degree = self._graphs[self._owners], len(self._row.destinations)
-        messages = self._average.average(graph, self._row, mean, own, waiting_for=self._waiting_for_owners)
+        with self._waiting_for_owners:
+            messages = self._average.average(graph, self._row, mean, own)
         self.traffic.bytes += degree * len(own) * sent_dtype(own.dtype, self._compression).itemsize
         self.traffic.messages += degree * messages
 
@@ -172,7 +173,7 @@ class HierarchicalMixer:
         """Wait for the others of the group."""
         # A request that a failure leaves behind goes on reading and writing its memory, which must not be freed.
         self._memory = memory
-        self._waited += stall.wait(request.Test, self._waiting_for_group)
+        self._waited += self._waiting_for_group.wait(request.Test)
 
     def _describe(self, ranks: Iterable[int]) -> Waiting:
         others = sorted({int(rank) for rank in ranks} - {self._world.rank})

@@ -148,11 +148,15 @@ class NeighborMixer:
     def _start(self, bound: BoundAverage, aside: bool) -> None:
         self._join()
         if aside:
-            with self.traffic.timed():
-                bound.publish(self._waiting_for)
+            with self.traffic.timed(), self._waiting_for:
+                bound.publish()
         self._progress = progress = BufferProgress()
         self._is_aside = aside
-        self._pending = self._thread.submit(progress.run, bound.mix, self._waiting_for, progress, aside)
+        self._pending = self._thread.submit(progress.run, self._mix_in_background, bound, progress, aside)
+
+    def _mix_in_background(self, bound: BoundAverage, progress: BufferProgress, aside: bool) -> int:
+        with self._waiting_for:
+            return bound.mix(progress, aside)
 
     def wait_ready(self, buffer: int, length: int) -> bool:
         """Wait until the first `length` values of a buffer are mixed; return False if no mix was started."""
@@ -170,7 +174,8 @@ class NeighborMixer:
     def mix(self, buffers: Buffers) -> None:
         """Replace x by `W(t) x` in place, for each buffer."""
         if self.size > 1 and self._topology is not None:
-            self._world.exchange(lambda: self._mix(buffers))
+            with self._waiting_for:
+                self._world.exchange(lambda: self._mix(buffers))
             if self._pending is not None and self._bound and buffers is self._bound.parameters.buffers:
                 self.cancel()
 
@@ -180,7 +185,7 @@ class NeighborMixer:
         if bound is not None and buffers is bound.parameters.buffers:
             # Both ways run the same code: overlap changes no bit of the result.
             pending, self._pending = self._pending, None
-            messages = bound.mix(self._waiting_for) if pending is None else result_of(pending)
+            messages = bound.mix() if pending is None else result_of(pending)
             if pending is not None and self._is_aside:
                 bound.take()
             graphs = bound.graphs
@@ -207,12 +212,11 @@ class NeighborMixer:
 
     def _mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
         assert self._topology is not None
-        with self.traffic.timed():
+        with self.traffic.timed(), self._waiting_for:
             self._join()
             graph, row = self.graphs[self._topology], self._row
             results = [
-                self._compressed.average(graph, row, b.cpu(), compressor, seed + i, self._waiting_for)
-                for i, b in enumerate(buffers)
+                self._compressed.average(graph, row, b.cpu(), compressor, seed + i) for i, b in enumerate(buffers)
             ]
         sizes = [len(result.payload) for result in results]
         pieces = sum(-(-size // self._compressed.chunk_bytes) for size in sizes)
@@ -226,8 +230,8 @@ class NeighborMixer:
 
     def _mix_messages(self, buffers: Buffers) -> int:
         assert self._topology is not None
-        graph, waiting_for = self.graphs[self._topology], self._waiting_for
-        pieces = sum(self._average.average(graph, self._row, buffer, waiting_for=waiting_for) for buffer in buffers)
+        graph = self.graphs[self._topology]
+        pieces = sum(self._average.average(graph, self._row, buffer) for buffer in buffers)
         return pieces * len(self._row.destinations)
 
     def _count(self, nbytes: int, messages: int) -> None:

@@ -14,7 +14,7 @@ from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.asynchronous.partners import MAX_ROUNDS_LATE, Partners, remaining_learners, rounds_of_step
 from hvd_gossip.asynchronous.protocol import Agent
 from hvd_gossip.comm.mixers.neighbor import check_schedule
-from hvd_gossip.comm.runtime import shutdown, stall
+from hvd_gossip.comm.runtime import shutdown
 from hvd_gossip.comm.runtime.progress_thread import check_allowed
 from hvd_gossip.comm.runtime.stall import StallContext
 from hvd_gossip.comm.runtime.world import World
@@ -164,7 +164,7 @@ class PairwiseMixer:
             return
         start = time.perf_counter()
         self._measure_step(start)
-        stall.wait(self._may_step, self._waiting_for, needs_all=False)
+        self._waiting_for.wait(self._may_step, needs_all=False)
         staleness = self._steps.count(self.is_learner)
         if not self.is_learner:
             self._pace.steps[0] += 1
@@ -247,10 +247,10 @@ class PairwiseMixer:
         self.follow()
         self.leave()
         with self.traffic.timed():
-            stall.wait(self.is_idle, self._waiting_for, needs_all=False)
+            self._waiting_for.wait(self.is_idle, needs_all=False)
             # Others may still average with this rank; it answers until nobody has anything left to do.
             self._world.barrier("complete its exchanges")
-            stall.wait(self.is_idle, self._waiting_for, needs_all=False)
+            self._waiting_for.wait(self.is_idle, needs_all=False)
         self._pace.wait_seconds[0] += time.perf_counter() - start
         self._steps.come_back()
         if self.is_learner:

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
-from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.stall import MIN_NAP_SECONDS, StallContext
 
 if TYPE_CHECKING:
@@ -67,7 +66,7 @@ def agree(comm: Intracomm, value: bool) -> bool:
             return request.Test()
 
     # Ranks without a common clock may be late by an epoch, and need this one's threads until then.
-    stall.wait(is_complete, TO_AGREE, needs_all=False)
+    TO_AGREE.wait(is_complete, needs_all=False)
     return bool(result[0])
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
-from hvd_gossip.comm.runtime import mpi as MPI, stall
+from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.stall import StallReporter, Waiting, rank_list
 
 if TYPE_CHECKING:
@@ -138,7 +138,7 @@ class CollectiveChecks:
             purpose: what a missing rank should do, for the stall report.
         """
         self._calls, self._purpose = self._calls + 1, purpose
-        stall.wait(done, self._waiting_for, needs_all=self.needs_all)
+        self._waiting_for.wait(done, needs_all=self.needs_all)
 
     def barrier(self, purpose: str = "reach a barrier") -> None:
         """Wait until all ranks are here."""

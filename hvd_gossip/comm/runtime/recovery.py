@@ -71,7 +71,6 @@ class Recovery:
         self.losses: list[Loss] = []
         self.missing: list[list[int]] = []
         self._errors: list[Exception] = []
-        stall.watch = self.check
 
     def register(self, callback: Callable[[], None]) -> None:
         """Let the ranks that are left call this function together in each recovery, the first one registered first."""
@@ -180,7 +179,7 @@ class Recovery:
         while True:
             world.revoke()
             # Exchanges in the background learn of the failure from this communicator alone.
-            stall.wait(are_others_resting, TO_REST, needs_all=False)
+            TO_REST.wait(are_others_resting, needs_all=False)
             left, self._has_failed = shrink(world.comm), False
             try:
                 world.adopt(left)

@@ -1,10 +1,14 @@
-"""Waiting for other ranks: without taking the core from a rank that computes, and never forever in silence."""
+"""Waiting for other ranks: without taking the core from a rank that computes, and never forever in silence.
+
+An operation says once what it waits for, by `with StallContext(...):`. The transports below it only call `wait`.
+"""
 
 from __future__ import annotations
 
 import math
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
@@ -15,7 +19,7 @@ from hvd_gossip.compat.spellings import read_variable
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
 
-__all__ = ["ANY_NEIGHBOR", "StallContext", "StallReporter", "Waiting", "rank_list", "reporters", "wait"]
+__all__ = ["Monitor", "StallContext", "StallReporter", "Waiting", "describe", "monitor", "rank_list", "wait"]
 
 STALL_CHECK_TIME_SECONDS = float(read_variable("HVD_GOSSIP_STALL_CHECK_TIME_SECONDS", "60"))
 """Seconds after which a waiting rank reports which ranks are missing."""
@@ -27,14 +31,29 @@ MIN_NAP_SECONDS, MAX_NAP_SECONDS = 5e-5, 1e-3
 """Sleep between two looks: the first time, and at most."""
 
 
-watch: Callable[[], None] | None = None
-"""Called now and then by a waiting rank, to find out that another one has died."""
 WATCH_SECONDS = 0.02
-"""Seconds from one call to the next."""
-inspect: Callable[[StallContext, int | None, bool], None] | None = None
-"""Called by a rank that waits for long, to find out whether the wait can ever end; see `stall_inspector`."""
+"""Seconds from one call of `Monitor.duties` to the next."""
 INSPECT_SECONDS, INSPECT_INTERVAL = 2.0, 0.25
-"""Seconds of a wait after which this is done for the first time, and from then on."""
+"""Seconds of a wait after which it is inspected for the first time, and from then on."""
+
+
+class Monitor:
+    """What the waits of this process know of its world.
+
+    Attributes:
+        duties: called now and then in a wait for all ranks; one may find that a rank has died, and raise an error.
+        inspect: called in a long wait, to find out whether it can ever end; see `stall_inspector`.
+        reporters: those that have a name.
+    """
+
+    def __init__(self) -> None:
+        self.duties: list[Callable[[], None]] = []
+        self.inspect: Callable[[StallContext, int | None, bool], None] | None = None
+        self.reporters: list[StallReporter] = []
+
+
+monitor = Monitor()
+"""That of the current world, which alone replaces it."""
 
 
 class StallContext:
@@ -57,11 +76,32 @@ class StallContext:
     ) -> None:
         self.describe, self.announce, self.operation = describe, announce, operation
 
+    def __enter__(self) -> None:
+        _thread.contexts.append(self)
 
-ANY_NEIGHBOR = StallContext(lambda rank: "its neighbors")
+    def __exit__(self, *exception: object) -> None:
+        _thread.contexts.pop()
+
+    def wait(self, done: Callable[[], bool], rank: int | None = None, needs_all: bool = True) -> float:
+        """Wait once in this context."""
+        with self:
+            return wait(done, rank, needs_all)
 
 
-def wait(done: Callable[[], bool], waiting_for: StallContext, rank: int | None = None, needs_all: bool = True) -> float:
+class _Contexts(threading.local):
+    def __init__(self) -> None:
+        self.contexts = [StallContext(lambda rank: "its neighbors")]
+
+
+_thread = _Contexts()
+
+
+def describe(rank: int) -> str:
+    """Return another rank, and the operation that this thread is in, in words."""
+    return _thread.contexts[-1].describe(rank)
+
+
+def wait(done: Callable[[], bool], rank: int | None = None, needs_all: bool = True) -> float:
     """Wait until something is done, and return the seconds that it took.
 
     After `STALL_CHECK_TIME_SECONDS` the rank reports once and waits on; after `STALL_SHUTDOWN_TIME_SECONDS` it ends the
@@ -69,7 +109,6 @@ def wait(done: Callable[[], bool], waiting_for: StallContext, rank: int | None =
 
     Args:
         done: return whether the wait is over.
-        waiting_for: the operation, for the report.
         rank: the rank that is missing, where it is known.
         needs_all: whether the wait may never be over once any rank has died; then it ends with an error.
     """
@@ -78,6 +117,7 @@ def wait(done: Callable[[], bool], waiting_for: StallContext, rank: int | None =
         if done():
             return time.monotonic() - start
         os.sched_yield()
+    waiting_for = _thread.contexts[-1]
     limit, nap = min(STALL_CHECK_TIME_SECONDS, STALL_SHUTDOWN_TIME_SECONDS), MIN_NAP_SECONDS
     half, next_look, next_inspection = limit / 2, WATCH_SECONDS, INSPECT_SECONDS
     while not done():
@@ -88,11 +128,11 @@ def wait(done: Callable[[], bool], waiting_for: StallContext, rank: int | None =
         if waited > next_look:
             next_look = waited + WATCH_SECONDS
             shutdown.check_wait(waited)
-            if needs_all and watch is not None:
-                watch()
-        if inspect is not None and waited > next_inspection:
+            for duty in monitor.duties if needs_all else ():
+                duty()
+        if monitor.inspect is not None and waited > next_inspection:
             next_inspection = waited + INSPECT_INTERVAL
-            inspect(waiting_for, rank, False)
+            monitor.inspect(waiting_for, rank, False)
         if waited > half:
             half = math.inf
             waiting_for.announce()
@@ -169,7 +209,7 @@ class StallReporter:
         self._numbers: dict[tuple[int, str], int] = {}
         self.counts: dict[str, Callable[[], int]] = {}
         if name is not None:
-            reporters.append(self)
+            monitor.reporters.append(self)
 
     def context(self, operation: str, count: Callable[[], int], waiting: Callable[[], Waiting]) -> StallContext:
         """Return the context of an operation that all its ranks wait in.
@@ -204,10 +244,6 @@ class StallReporter:
             key = (status.Get_source(), name)
             self._numbers[key] = max(latest, self._numbers.get(key, latest))
         return [rank for rank in ranks if self._numbers.get((rank, operation), -1) < number]
-
-
-reporters: list[StallReporter] = []
-"""Those of the last world that have a name."""
 
 
 def missing_ranks(missing: Sequence[int], ranks: Sequence[int]) -> str:

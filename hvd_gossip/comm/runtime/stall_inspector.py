@@ -120,7 +120,7 @@ class StallInspector:
 
     def __init__(self, comm: Intracomm, world: int) -> None:
         self._comm, self._rank, self._world = comm, comm.Get_rank(), world
-        self._reporters = stall.reporters
+        self._reporters = stall.monitor.reporters
         self._inspectors = dict.fromkeys([0, comm.Get_size() - 1])
         self._statements: dict[int, Statement] = {}
         self._last: object = None

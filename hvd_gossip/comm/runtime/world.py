@@ -55,6 +55,7 @@ class World(CollectiveChecks):
         cross_size: the number of these nodes.
         is_homogeneous: whether all nodes have the same number of processes.
         recovery: lets the ranks go on when others die, or None.
+        monitor: what waits do and know; worlds within the current one share it.
         may_lose_ranks: whether the job goes on when ranks die.
         is_freed: whether `free` has been called.
 
@@ -72,6 +73,9 @@ class World(CollectiveChecks):
         super().__init__(user.Dup(), name)
         self.recovery = Recovery(self) if on_failure != "abort" and self.size > 1 else None
         self.may_lose_ranks = self.recovery is not None
+        self.monitor = stall.monitor
+        if self.recovery:
+            self.monitor.duties.append(self.recovery.check)
         if self.covers_all and (warning := launcher.check_local_rank(self.local_rank)):
             warnings.warn(warning, RuntimeWarning, stacklevel=2)
 
@@ -185,13 +189,13 @@ class Resources:
         """Take over what is registered inside."""
         world = self.world
         outer, world._cleanups = world._cleanups, self._cleanups
-        reported, reporters = set(world.stall_reporter.counts), len(stall.reporters)
+        reported, reporters = set(world.stall_reporter.counts), len(world.monitor.reporters)
         try:
             yield
         finally:
             world._cleanups = outer
             self._reported |= world.stall_reporter.counts.keys() - reported
-            self._reporters += stall.reporters[reporters:]
+            self._reporters += world.monitor.reporters[reporters:]
 
     def release(self) -> None:
         """Free all of it, on all ranks together."""
@@ -200,7 +204,8 @@ class Resources:
         self.world._cleanups.remove(self._free)
         for operation in self._reported:
             self.world.stall_reporter.counts.pop(operation, None)
-        stall.reporters[:] = [reporter for reporter in stall.reporters if reporter not in self._reporters]
+        reporters = self.world.monitor.reporters
+        reporters[:] = [reporter for reporter in reporters if reporter not in self._reporters]
 
     def _free(self) -> None:
         while self._cleanups:
@@ -248,7 +253,7 @@ def start(comm: Intracomm | None = None, on_failure: str = "abort") -> World:
     if _current is None:
         if on_failure != "abort":
             set_time_limit(job.JOIN_SECONDS if job.comm() != MPI.COMM_WORLD else MPI.START_SECONDS)
-        stall.reporters = []
+        stall.monitor = stall.Monitor()
         _current = World(comm, on_failure, "world" if on_failure == "abort" else None)
         shutdown.barrier_at_exit(_current.comm, stall.STALL_SHUTDOWN_TIME_SECONDS)
         inspect_stalls(_current)
@@ -271,7 +276,7 @@ def inspect_stalls(ranks: World) -> None:
         return
     _worlds = ranks.comm.allreduce(_worlds, op=MPI.MAX) + 1
     inspector = StallInspector(exit_comm, _worlds)
-    stall.inspect, shutdown.inspect_end = inspector.inspect, inspector.inspect_end
+    ranks.monitor.inspect, shutdown.inspect_end = inspector.inspect, inspector.inspect_end
 
 
 def start_on(ranks: Sequence[int], on_failure: str = "abort") -> World:
@@ -315,7 +320,7 @@ def reorder(ranks: Sequence[int]) -> World:
     previous = current()
     comm = cast("Intracomm", previous.comm.Split(0, list(ranks).index(previous.rank)))
     previous.free()
-    stall.reporters = []
+    stall.monitor = stall.Monitor()
     _current = World(comm, "abort" if previous.recovery is None else "continue", previous.name)
     inspect_stalls(_current)
     comm.Free()
@@ -350,7 +355,7 @@ def stop() -> None:
     if _current is not None:
         _current.free()
         _current, _has_stopped = None, True
-        if stall.inspect is not None and shutdown.inspect_end is not None:
+        if stall.monitor.inspect is not None and shutdown.inspect_end is not None:
             # Others may still need this rank.
             shutdown.inspect_end(True)
-        stall.inspect = None
+        stall.monitor = stall.Monitor()

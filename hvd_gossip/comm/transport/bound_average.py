@@ -8,7 +8,6 @@ from functools import cached_property
 import torch
 
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
-from hvd_gossip.comm.runtime.stall import StallContext
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
 from hvd_gossip.graphs import Row, Topology
@@ -50,13 +49,13 @@ class BoundAverage(ABC):
         """Prepare the averages of a graph, of which this rank has `row`."""
 
     @abstractmethod
-    def mix(self, waiting_for: StallContext, progress: BufferProgress | None = None, aside: bool = False) -> int:
+    def mix(self, progress: BufferProgress | None = None, aside: bool = False) -> int:
         """Average x, or aside what `publish` has copied; return how many messages left this rank."""
 
-    def publish(self, waiting_for: StallContext) -> None:
+    def publish(self) -> None:
         """Copy x to where it is read, once the last copy has been."""
         if self._memory:
-            self._memory.wait(waiting_for)
+            self._memory.wait()
         self._published.remember(self.parameters.buffers)
 
     def take(self) -> None:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.runtime.stall import StallContext
 from hvd_gossip.comm.transport.chunks import CHUNK_BYTES
 from hvd_gossip.comm.transport.exchange import NeighborExchange
 from hvd_gossip.graphs import Row
@@ -51,9 +50,7 @@ class CompressedAverage:
         """Seconds spent waiting for messages so far."""
         return self._exchange.waited
 
-    def average(
-        self, graph: Distgraphcomm, row: Row, x: Tensor, compressor: Compressor, seed: int, waiting_for: StallContext
-    ) -> CompressedResult:
+    def average(self, graph: Distgraphcomm, row: Row, x: Tensor, compressor: Compressor, seed: int) -> CompressedResult:
         """Return the average of the compressed vectors of this rank and its in-neighbors.
 
         Args:
@@ -62,24 +59,23 @@ class CompressedAverage:
             x: contiguous vector in main memory; stays as it is.
             compressor: C.
             seed: the same on all ranks for this round and vector.
-            waiting_for: the operation, for the stall report.
         """
         payload = compressor.encode(x, seed)
         own = compressor.decode(payload, torch.empty_like(x), seed)
         # A rank averages its own vector as the neighbors decode it: what is left out is left out everywhere.
         average = own.to(accumulation_dtype(x.dtype)) * row.self_weight
         decoded = torch.empty_like(x)
-        payloads = self._receive(graph, row, payload, waiting_for)
+        payloads = self._receive(graph, row, payload)
         for weight, received in zip(row.source_weights.tolist(), payloads, strict=True):
             average.add_(compressor.decode(received, decoded, seed).to(average.dtype), alpha=weight)
         return CompressedResult(payload, own, average)
 
-    def _receive(self, graph: Distgraphcomm, row: Row, payload: Tensor, waiting_for: StallContext) -> list[Tensor]:
+    def _receive(self, graph: Distgraphcomm, row: Row, payload: Tensor) -> list[Tensor]:
         """Return the payload of every in-neighbor."""
         degree, chunks = len(row.sources), payload.split(self.chunk_bytes) if len(payload) else ()
         payloads = torch.empty(degree, len(payload), dtype=torch.uint8)
         start = 0
-        for received in self._exchange.exchange(graph, degree, chunks, torch.uint8, waiting_for):
+        for received in self._exchange.exchange(graph, degree, chunks, torch.uint8):
             payloads[:, start : start + received.shape[1]] = received
             start += received.shape[1]
         return list(payloads)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hvd_gossip.comm.runtime import mpi as MPI, shutdown, stall
+from hvd_gossip.comm.runtime import mpi as MPI, shutdown
 from hvd_gossip.comm.runtime.agreement import create_side_lock
 from hvd_gossip.comm.runtime.failures import failed_ranks, failures_ignored, is_complete
 from hvd_gossip.comm.runtime.stall import StallContext
@@ -67,7 +67,7 @@ class CounterKeeper:
         with failures_ignored():
             answer = self._comm.Irecv(numbers, self._keeper, NUMBERS)
             self._comm.Send(np.array([index, amount], np.int64), self._keeper, ADDITION)
-            stall.wait(answer.Test, TO_COUNT, self._keeper, needs_all=False)
+            TO_COUNT.wait(answer.Test, self._keeper, needs_all=False)
             return numbers
         return None
 

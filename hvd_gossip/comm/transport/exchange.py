@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime import mpi as MPI, stall
-from hvd_gossip.comm.runtime.stall import StallContext
 from hvd_gossip.comm.transport.mpi_buffer import mpi_buffer
 from hvd_gossip.comm.transport.staging import wait_for_stream
 from hvd_gossip.mixing.dtypes import round_to
@@ -38,7 +37,7 @@ class NeighborExchange:
         self._received: dict[tuple[int, torch.device], Tensor] = {}
 
     def exchange(
-        self, graph: Distgraphcomm, degree: int, chunks: Sequence[Tensor], dtype: torch.dtype, waiting_for: StallContext
+        self, graph: Distgraphcomm, degree: int, chunks: Sequence[Tensor], dtype: torch.dtype
     ) -> Iterator[Tensor]:
         """Yield what the in-neighbors hold, chunk by chunk, as [degree, length].
 
@@ -49,7 +48,6 @@ class NeighborExchange:
             degree: the number of in-neighbors.
             chunks: what this rank sends; contiguous vectors of any dtype.
             dtype: in which values are sent.
-            waiting_for: the operation, for the stall report.
         """
         pending: deque[tuple[Request, Tensor, Tensor]] = deque()
         # Several chunks in flight keep both directions of a link busy while received ones are added.
@@ -63,13 +61,13 @@ class NeighborExchange:
             )
             pending.append((request, sent, received))
             if len(pending) == window:
-                yield self._finish(*pending.popleft(), waiting_for)
+                yield self._finish(*pending.popleft())
         for exchange in pending:
-            yield self._finish(*exchange, waiting_for)
+            yield self._finish(*exchange)
 
-    def _finish(self, request: Request, sent: Tensor, received: Tensor, waiting_for: StallContext) -> Tensor:
+    def _finish(self, request: Request, sent: Tensor, received: Tensor) -> Tensor:
         """Return what was received, once it is there; `sent` has to live until then."""
-        self.waited += stall.wait(request.Test, waiting_for)
+        self.waited += stall.wait(request.Test)
         return received
 
     def _space(self, place: int, degree: int, chunk: Tensor, dtype: torch.dtype) -> Tensor:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hvd_gossip.comm.runtime import mpi as MPI, stall
-from hvd_gossip.comm.runtime.stall import ANY_NEIGHBOR
 from hvd_gossip.comm.runtime.world import World
 
 if TYPE_CHECKING:
@@ -58,7 +57,7 @@ class LinkProbe:
         if spins:
             MPI.Prequest.Waitall(requests)
         else:
-            stall.wait(lambda: MPI.Request.Testall(requests), ANY_NEIGHBOR)
+            stall.wait(lambda: MPI.Request.Testall(requests))
 
     def free(self) -> None:
         """Give the requests back to MPI."""

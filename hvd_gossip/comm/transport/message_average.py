@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
-from hvd_gossip.comm.runtime.stall import StallContext
 from hvd_gossip.comm.transport.bound_average import BoundAverage
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.neighbor import NeighborAverage
@@ -47,17 +46,17 @@ class MessageAverage(BoundAverage):
         if self._memory:
             self._peers = self._memory.peers(self._sources, self._destinations)
 
-    def mix(self, waiting_for: StallContext, progress: BufferProgress | None = None, aside: bool = False) -> int:
+    def mix(self, progress: BufferProgress | None = None, aside: bool = False) -> int:
         # Building a communicator is collective: it waits until a round that really mixes.
         graph, memory = self._graphs[self._topology], self._memory
         if memory and self._peers:
-            self.publish(waiting_for) if self._destinations and not aside else memory.wait(waiting_for)
-            memory.post_and_start(self._peers, fingerprint_of(self._topology), waiting_for)
+            self.publish() if self._destinations and not aside else memory.wait()
+            memory.post_and_start(self._peers, fingerprint_of(self._topology))
         chunks = 0
         for index, (own, out) in enumerate(self._operands(aside)):
             shared = {rank: memory.segments[rank].vectors[index] for rank in self._sources} if memory else {}
             on_progress = partial(progress.report, index) if progress else lambda length: None
-            chunks += self._average.average(graph, self._row, own, out, shared, waiting_for, on_progress)
+            chunks += self._average.average(graph, self._row, own, out, shared, on_progress)
             on_progress(len(own))
         if memory:
             memory.complete()

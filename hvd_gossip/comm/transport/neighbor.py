@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.runtime.stall import ANY_NEIGHBOR, StallContext
 from hvd_gossip.comm.transport.chunks import CHUNK_BYTES, MIN_CHUNK_BYTES
 from hvd_gossip.comm.transport.exchange import NeighborExchange
 from hvd_gossip.comm.transport.staging import Staging, is_mpi_accessible
@@ -58,7 +57,6 @@ class NeighborAverage:
         buffer: Tensor,
         out: Tensor | None = None,
         shared: Mapping[int, Tensor] | None = None,
-        waiting_for: StallContext = ANY_NEIGHBOR,
         on_progress: Callable[[int], None] = lambda length: None,
     ) -> int:
         """Write `out <- W x` for this rank's row; return how many messages each remote neighbor was sent.
@@ -70,7 +68,6 @@ class NeighborAverage:
             buffer: x, one-dimensional, contiguous, any floating or complex dtype; sums are taken in float32 or better.
             out: where the result goes, another vector like x (default: x itself).
             shared: vectors of neighbors in shared memory, by rank.
-            waiting_for: the operation, for the stall report.
             on_progress: called with the number of values of `out` that are ready, after each chunk.
 
         Raises:
@@ -79,7 +76,7 @@ class NeighborAverage:
         check_buffer(buffer)
         if not is_mpi_accessible(buffer):
             with self._staging.staged(buffer, out) as values:
-                messages = self.average(graph, row, values, waiting_for=waiting_for)
+                messages = self.average(graph, row, values)
             on_progress(len(buffer))
             return messages
         shared = shared or {}
@@ -89,7 +86,7 @@ class NeighborAverage:
         shared_chunks = {rank: split(vector, length) for rank, vector in shared.items()}
         arrivals: Iterable[Iterable[Tensor]] = ((),) * len(chunks)
         if graph:
-            arrivals = self._exchange.exchange(graph, len(row.sources) - len(shared), chunks, dtype, waiting_for)
+            arrivals = self._exchange.exchange(graph, len(row.sources) - len(shared), chunks, dtype)
         weighted, sources = WeightedAverage(row, dtype), row.sources.tolist()
         for index, received in enumerate(arrivals):
             # A graph communicator yields its neighbors in the order of the row, without those in shared memory.

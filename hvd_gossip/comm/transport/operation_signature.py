@@ -9,7 +9,6 @@ import numpy as np
 
 from hvd_gossip.comm.runtime import collective_checks, mpi as MPI, stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error, digest, raise_collectively
-from hvd_gossip.comm.runtime.stall import StallContext
 from hvd_gossip.comm.transport.dist_graph import edge_balance, raise_edge
 from hvd_gossip.graphs import Row
 
@@ -76,7 +75,7 @@ def compare(checks: CollectiveChecks, signature: OperationSignature | None, erro
     )
 
 
-def compare_pair(comm: Intracomm, other: int, text: str, error: str | None, waiting_for: StallContext) -> None:
+def compare_pair(comm: Intracomm, other: int, text: str, error: str | None) -> None:
     """Compare the operations of two ranks.
 
     Raises:
@@ -84,7 +83,7 @@ def compare_pair(comm: Intracomm, other: int, text: str, error: str | None, wait
     """
     own, peer = np.array([error is not None, digest(text)], np.uint64), np.empty(2, np.uint64)
     requests = [comm.Irecv(peer, other, HEADER_TAG), comm.Isend(own, other, HEADER_TAG)]
-    stall.wait(lambda: MPI.Request.Testall(requests), waiting_for)
+    stall.wait(lambda: MPI.Request.Testall(requests))
     if not own[0] and np.array_equal(own, peer):
         return
     peer_error, peer_text = comm.sendrecv((error, text), other, TEXT_TAG, source=other, recvtag=TEXT_TAG)

@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime import mpi as MPI, stall
-from hvd_gossip.comm.runtime.stall import ANY_NEIGHBOR, StallContext
 from hvd_gossip.comm.transport.chunks import CHUNK_BYTES
 from hvd_gossip.comm.transport.mpi_buffer import mpi_buffer
 from hvd_gossip.comm.transport.neighbor import check_buffer, split
@@ -47,7 +46,6 @@ class PointToPointAverage:
         row: Row,
         buffer: Tensor,
         scales: Mapping[int, float] | None = None,
-        waiting_for: StallContext = ANY_NEIGHBOR,
         tag: int | None = None,
     ) -> None:
         """Replace a vector by its average.
@@ -56,42 +54,37 @@ class PointToPointAverage:
             row: in-neighbors with their weights, and out-neighbors.
             buffer: one-dimensional, contiguous, any floating or complex dtype.
             scales: by what the values that a destination receives are multiplied (default: 1).
-            waiting_for: the operation, for the stall report.
             tag: tells this call from others between the same ranks (default: calls are counted, by every rank alike).
         """
         check_buffer(buffer)
         self._calls += 1
         tag = self._calls % TAGS if tag is None else tag
         if scales is not None:
-            row = row._replace(source_weights=row.source_weights * self._exchange_scales(row, scales, waiting_for, tag))
+            row = row._replace(source_weights=row.source_weights * self._exchange_scales(row, scales, tag))
         with self._staging.staged(buffer, always=True) as values:
-            self._average(row, values, waiting_for, tag)
+            self._average(row, values, tag)
 
-    def _exchange_scales(
-        self, row: Row, scales: Mapping[int, float], waiting_for: StallContext, tag: int
-    ) -> np.ndarray:
+    def _exchange_scales(self, row: Row, scales: Mapping[int, float], tag: int) -> np.ndarray:
         """Return the scales of the sources: the receiver multiplies, so that values are rounded once."""
         sent = [np.array([scales[rank]]) for rank in row.destinations.tolist()]
         received = [np.empty(1) for _ in row.sources]
-        self._exchange(row, sent, received, waiting_for, tag)
+        self._exchange(row, sent, received, tag)
         return np.concatenate([np.empty(0), *received])
 
-    def _average(self, row: Row, values: Tensor, waiting_for: StallContext, tag: int) -> None:
+    def _average(self, row: Row, values: Tensor, tag: int) -> None:
         width = torch.view_as_real(values).element_size() if values.is_complex() else values.element_size()
         weighted = WeightedAverage(row)
         for chunk in split(values, max(1, self._chunk_bytes // width)):
             received = [torch.empty_like(chunk) for _ in row.sources]
             sent = [mpi_buffer(chunk)] * len(row.destinations)
-            self._exchange(row, sent, [mpi_buffer(part) for part in received], waiting_for, tag)
+            self._exchange(row, sent, [mpi_buffer(part) for part in received], tag)
             weighted.compute(chunk, chunk, received)
 
-    def _exchange(
-        self, row: Row, sent: Sequence[Any], received: Sequence[Any], waiting_for: StallContext, tag: int
-    ) -> None:
+    def _exchange(self, row: Row, sent: Sequence[Any], received: Sequence[Any], tag: int) -> None:
         """Exchange one message for each edge."""
         pairs = zip(received, row.sources.tolist(), strict=True)
         # Receives are posted first: sends can then write directly into their memory.
         requests = [self._comm.Irecv([space, MPI.BYTE], rank, tag) for space, rank in pairs]
         pairs = zip(sent, row.destinations.tolist(), strict=True)
         requests += [self._comm.Isend([values, MPI.BYTE], rank, tag) for values, rank in pairs]
-        stall.wait(lambda: MPI.Request.Testall(requests), waiting_for)
+        stall.wait(lambda: MPI.Request.Testall(requests))

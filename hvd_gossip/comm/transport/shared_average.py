@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
-from hvd_gossip.comm.runtime.stall import StallContext
 from hvd_gossip.comm.transport import forks
 from hvd_gossip.comm.transport.bound_average import BoundAverage
 from hvd_gossip.comm.transport.chunks import CHUNK_BYTES
@@ -97,13 +96,13 @@ class SharedAverage(BoundAverage):
     def prepare(self, topology: Topology, row: Row) -> None:
         self._graph = self._prepare(topology)
 
-    def mix(self, waiting_for: StallContext, progress: BufferProgress | None = None, aside: bool = False) -> int:
+    def mix(self, progress: BufferProgress | None = None, aside: bool = False) -> int:
         memory, graph = self._memory, self._graph
         if aside not in graph.kernels:
             graph.kernels[aside] = graph.prepare_kernels(self, aside)
         if not (aside or self._is_sliced):
-            self.publish(waiting_for) if graph.peers.destinations else memory.wait(waiting_for)
-        memory.post_and_start(graph.peers, graph.fingerprint, waiting_for)
+            self.publish() if graph.peers.destinations else memory.wait()
+        memory.post_and_start(graph.peers, graph.fingerprint)
         for kernel in graph.kernels[aside]:
             kernel.compute()
             if progress is not None:
@@ -112,7 +111,7 @@ class SharedAverage(BoundAverage):
         if self._is_sliced:
             forks.drop_copies()
             # Other ranks write parts of this rank's parameters.
-            memory.wait(waiting_for)
+            memory.wait()
         return 0
 
     def row_kernels(self, aside: bool, row: Row) -> list[Kernel]:

@@ -22,7 +22,6 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime import stall
-from hvd_gossip.comm.runtime.stall import StallContext
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.flags import Flags, memory_fence, waiter
 
@@ -117,13 +116,12 @@ class SharedBuffers:
         """Return ranks of this node with everything prepared to wait for them."""
         return Peers(self.segments, sources, destinations)
 
-    def post_and_start(self, peers: Peers, fingerprint: int, waiting_for: StallContext) -> None:
+    def post_and_start(self, peers: Peers, fingerprint: int) -> None:
         """Let others read the vectors, after `wait`, and wait until the sources can be read.
 
         Args:
             peers: of this round.
             fingerprint: a number that tells this round's graph from others.
-            waiting_for: the operation, for the stall report.
 
         Raises:
             ValueError: a source has another graph in this round.
@@ -134,14 +132,14 @@ class SharedBuffers:
         self._fence()
         flags[POSTED] = number
         if peers.wait_posted(number, stall.SPINS) < len(peers.sources):
-            self._wait_for(peers.sources, POSTED, number, waiting_for)
+            self._wait_for(peers.sources, POSTED, number)
         self._peers = peers
         self.waited += time.perf_counter() - start
         for source, other in zip(peers.sources, peers.source_flags, strict=True):
             if other.values[FINGERPRINT] != fingerprint:
                 raise ValueError(
                     f"rank {source} has another graph in this round, or the same edges with other weights, than "
-                    f"{waiting_for.describe(source)}: every rank must be given the same graph"
+                    f"{stall.describe(source)}: every rank must be given the same graph"
                 )
 
     def complete(self) -> None:
@@ -150,18 +148,18 @@ class SharedBuffers:
         self._rounds += 1
         self.own.flags.values[COMPLETED] = self._rounds
 
-    def wait(self, waiting_for: StallContext) -> None:
+    def wait(self) -> None:
         """Wait until all destinations have read this rank."""
         start = time.perf_counter()
         if self._peers.wait_completed(self._rounds, stall.SPINS) < len(self._peers.destinations):
-            self._wait_for(self._peers.destinations, COMPLETED, self._rounds, waiting_for)
+            self._wait_for(self._peers.destinations, COMPLETED, self._rounds)
         self.waited += time.perf_counter() - start
 
-    def _wait_for(self, ranks: Sequence[int], flag: int, number: int, waiting_for: StallContext) -> None:
+    def _wait_for(self, ranks: Sequence[int], flag: int, number: int) -> None:
         """Wait for ranks that are not there within microseconds."""
         for rank in ranks:
             flags = self.segments[rank].flags.values
-            stall.wait(lambda flags=flags: flags[flag] >= number, waiting_for, rank)  # type: ignore[misc]
+            stall.wait(lambda flags=flags: flags[flag] >= number, rank)  # type: ignore[misc]
         self._fence()
 
 

@@ -92,8 +92,8 @@ def _allgather(
 
             def gather_once(channel: Channel) -> Tensor:
                 waiting_for = channel.waiting_for(row.sources.tolist(), "in neighbor_allgather")
-                with channel.graphs.of_row(row) as communicator:
-                    return transport.neighbor_allgather(communicator, sent, waiting_for)
+                with waiting_for, channel.graphs.of_row(row) as communicator:
+                    return transport.neighbor_allgather(communicator, sent)
 
             signature = OperationSignature(f"{text}, on edges of its own", row=row)
             return PreparedOperation(signature, lambda channel: gather_once(channel).to(tensor.device))
@@ -103,7 +103,8 @@ def _allgather(
             sources = topology.row(rank).sources.tolist()
             waiting_for = channel.waiting_for(sources, f"in neighbor_allgather on graph {topology.name!r}")
             communicator = channel.graphs[topology]
-            return transport.neighbor_allgather(communicator, sent, waiting_for).to(tensor.device)
+            with waiting_for:
+                return transport.neighbor_allgather(communicator, sent).to(tensor.device)
 
         signature = OperationSignature(f"{text}, on graph {topology.name!r}", fingerprint_of(topology))
         return PreparedOperation(signature, gather)

@@ -147,11 +147,11 @@ def _allreduce(
         def average(channel: Channel, vector: Tensor) -> None:
             sources = row.sources.tolist()
             if is_dynamic:
-                waiting_for = channel.waiting_for(sources, "in neighbor_allreduce")
-                channel.dynamic.average(row, vector, scales, waiting_for)
+                with channel.waiting_for(sources, "in neighbor_allreduce"):
+                    channel.dynamic.average(row, vector, scales)
             else:
-                waiting_for = channel.waiting_for(sources, f"in neighbor_allreduce on graph {topology.name!r}")
-                channel.average.average(channel.graphs[topology], row, vector, waiting_for=waiting_for)
+                with channel.waiting_for(sources, f"in neighbor_allreduce on graph {topology.name!r}"):
+                    channel.average.average(channel.graphs[topology], row, vector)
 
         where = "edges of its own" if is_dynamic else f"graph {topology.name!r}"
         text = f"neighbor_allreduce of {describe(tensor)} on {where}"

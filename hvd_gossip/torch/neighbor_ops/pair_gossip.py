@@ -84,11 +84,9 @@ def _gossip(
     result = tensor if in_place or error else tensor.detach().clone()
 
     def gossip() -> Tensor:
-        waiting_for = context.waiting_for_peer(peer, "in pair_gossip")
-        # Pairs meet on a communicator of their own, in the order of their calls.
-        compare_pair(context.pair_comm, peer, text, error, waiting_for)
-        return apply_to_vector(
-            result, True, lambda vector: context.pair.average(row, vector, waiting_for=waiting_for, tag=1)
-        )
+        with context.waiting_for_peer(peer, "in pair_gossip"):
+            # Pairs meet on a communicator of their own, in the order of their calls.
+            compare_pair(context.pair_comm, peer, text, error)
+            return apply_to_vector(result, True, lambda vector: context.pair.average(row, vector, tag=1))
 
     return context.run(gossip, nonblocking)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Protocol
+from typing import Any, NamedTuple, Protocol, TypeGuard
 
 from hvd_gossip.graphs.option_checks import check_flag, check_integer, check_number, check_replicas, stable_repr
 from hvd_gossip.graphs.topologies.base import Topology
@@ -18,12 +18,15 @@ __all__ = [
     "MAX_SAMPLE_ROUNDS",
     "PROBED_ROUNDS",
     "SAMPLE_ROUNDS",
+    "Decision",
+    "FeedbackSchedule",
     "FunctionSchedule",
     "Schedule",
     "StaticSchedule",
     "as_schedule",
     "distinct_topologies",
     "fingerprint",
+    "needs_feedback",
     "sample_rounds",
 ]
 
@@ -54,6 +57,41 @@ class Schedule(Protocol):
     def period(self) -> int | None: ...
 
     def __call__(self, round: int, epoch: int = 0) -> Topology: ...
+
+
+class Decision(NamedTuple):
+    """The number of neighbors from some epoch on.
+
+    Attributes:
+        epoch: the first epoch that the decision is for.
+        k: the number of neighbors before rounding to that of a lattice.
+        measured: the value that the decision follows from; NaN for the first one.
+        reason: the reason in words.
+    """
+
+    epoch: int
+    k: int
+    measured: float
+    reason: str
+
+
+class FeedbackSchedule(Schedule, Protocol):
+    """A schedule that chooses the graph of each epoch from a measurement, and whose decisions go into checkpoints.
+
+    Attributes:
+        measure: what `decide` needs after each epoch: "consensus_distance", or the name of a measure of dispersion.
+    """
+
+    measure: str
+
+    def decide(self, epoch: int, measured: float) -> Decision: ...
+    def state_dict(self) -> Any: ...
+    def load_state_dict(self, state: Any) -> None: ...
+
+
+def needs_feedback(schedule: Schedule) -> TypeGuard[FeedbackSchedule]:
+    """Return whether a schedule asks for a measurement after each epoch, so that its graphs are not known before."""
+    return all(hasattr(schedule, member) for member in ("measure", "decide", "state_dict", "load_state_dict"))
 
 
 class StaticSchedule:

@@ -9,12 +9,12 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import NamedTuple
 
 from hvd_gossip.graphs.families.ada import round_to_lattice
 from hvd_gossip.graphs.families.static import complete, ring_lattice
 from hvd_gossip.graphs.option_checks import check_integer, check_number, check_replicas
 from hvd_gossip.graphs.registry import register
+from hvd_gossip.graphs.schedules import Decision
 from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.metrics.dispersion import MEASURES
 from hvd_gossip.utils import spec_string
@@ -23,22 +23,6 @@ __all__ = ["AdaFeedback", "Decision", "ada_feedback"]
 
 QUANTITIES = ("consensus_distance", *MEASURES)
 """What can be measured: the consensus distance, or the mean over all tensors of a dispersion of their norms."""
-
-
-class Decision(NamedTuple):
-    """The number of neighbors from some epoch on.
-
-    Attributes:
-        epoch: the first epoch that the decision is for.
-        k: the number of neighbors before rounding to that of a lattice.
-        measured: the value that the decision follows from; NaN for the first one.
-        reason: the reason in words.
-    """
-
-    epoch: int
-    k: int
-    measured: float
-    reason: str
 
 
 class AdaFeedback:

@@ -1,8 +1,8 @@
 """A²CiD²: AD-PSGD with a continuous momentum, by which pairs mix as if they met more often.
 
-The equations are those of `hvd_gossip.asynchronous.momentum`. Sends what AD-PSGD sends. Memory: three copies of the
-model. Source: Nabli, Belilovsky and Oyallon, A²CiD²: Accelerating Asynchronous Communication in Decentralized Deep
-Learning (2023), arXiv:2306.08289.
+The equations are those of `hvd_gossip.asynchronous.momentum`. Sends what AD-PSGD sends. Keeps three copies of the model
+between steps. Source: Nabli, Belilovsky and Oyallon, A²CiD²: Accelerating Asynchronous Communication in Decentralized
+Deep Learning (2023), arXiv:2306.08289.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
 `p <- p + 1` where `S < low lr C`, `p <- p - 1` where `S > high lr C`, at least 1
 
 C is the mean of S/lr over the averages of the first `initial` steps, in which p stays. The rule is our reading. W is
-not used. Memory: one copy of the model. Sends, for each average and rank, `2 (n - 1)/n` of the model.
+not used. Keeps no copy between steps. Sends, for each average and rank, `2 (n - 1)/n` of the model.
 Source: Jiang and Agrawal, Adaptive Periodic Averaging: A Practical Approach to Reducing Communication in Distributed
 Learning (2020), arXiv:2007.06134.
 """

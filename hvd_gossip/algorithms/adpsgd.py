@@ -6,9 +6,9 @@
 The gradient belongs to the model as it was when the learner began to compute it; the update is applied to what the
 exchanges have made of it since. The sum over all learners changes by their updates alone. Sends, for each step and
 rank, half of the model to a partner and half back on average: a pair averages once where both learners keep pace.
-Memory: two copies of the model. Source: Lian et al., Asynchronous Decentralized Parallel Stochastic Gradient Descent
-(2018), arXiv:1710.06952; random partners in each round: Zhang et al., Improving Efficiency in Large-Scale
-Decentralized Distributed Training (2020), arXiv:2002.01119.
+Keeps two copies of the model between steps. Source: Lian et al., Asynchronous Decentralized Parallel Stochastic
+Gradient Descent (2018), arXiv:1710.06952; random partners in each round: Zhang et al., Improving Efficiency in
+Large-Scale Decentralized Distributed Training (2020), arXiv:2002.01119.
 """
 
 from __future__ import annotations

@@ -2,9 +2,9 @@
 
 `g <- 11^T/n g`,  `x <- x + u(x, g)`
 
-Replicas that start equal stay equal. Needs a mixer whose W is 11ᵀ/n. Memory: one copy of the gradient. Sends, for each
-step and rank, `2 (n - 1)/n` of the model. Source: Sergeev and Del Balso, Horovod: fast and easy distributed deep
-learning in TensorFlow (2018), arXiv:1802.05799.
+Replicas that start equal stay equal. Needs a mixer whose W is 11ᵀ/n. Keeps nothing between steps. Sends, for each step
+and rank, `2 (n - 1)/n` of the model. Source: Sergeev and Del Balso, Horovod: fast and easy distributed deep learning in
+TensorFlow (2018), arXiv:1802.05799.
 """
 
 from __future__ import annotations

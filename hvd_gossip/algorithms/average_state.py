@@ -5,8 +5,8 @@ tensor s of the optimizer's state that has its parameter's shape; `11^T/n` where
 mean. Without this wrapper the state stays local. Counts of steps stay, and matrices such as Shampoo's.
 
 The mean of all s is kept as that of x is. In a step in which replicas do not hold the same state tensors, because one
-had no data or no gradient, the state stays local. Assumes what the wrapped method does. Memory: that of the wrapped
-method. Sends, for each average and rank, the model and the state.
+had no data or no gradient, the state stays local. Assumes what the wrapped method does. Keeps what the wrapped method
+does between steps. Sends, for each average and rank, the model and the state.
 Source: Yu, Jin and Yang, On the Linear Speedup Analysis of Communication Efficient Momentum SGD for Distributed
 Non-Convex Optimization (2019), arXiv:1905.03817.
 """

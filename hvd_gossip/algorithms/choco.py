@@ -4,7 +4,7 @@
 
 v is the public copy of x, which all neighbors can follow from q alone, and s = W v; both start from 0. The mean of all
 x moves with the updates only. Needs W symmetric and the same in every round, and a compressor that is a contraction.
-Memory: four copies of the model. Sends, for each step and rank, the bytes of q to each neighbor.
+Keeps two copies of the model between steps. Sends, for each step and rank, the bytes of q to each neighbor.
 Source: Koloskova, Stich and Jaggi, Decentralized Stochastic Optimization and Gossip Algorithms with Compressed
 Communication (2019), arXiv:1902.00340.
 """

@@ -3,8 +3,8 @@
 `x <- x + u(x, g)`; after every `period` steps the average m of all models is started; `delay` steps later, after the
 update, `x <- xi x + (1 - xi) m`
 
-With delay = 0 and xi = 0 this is local SGD. W is not used. Memory: one copy of the model. Sends, for each period and
-rank, `2 (n - 1)/n` of the model.
+With delay = 0 and xi = 0 this is local SGD. W is not used. Keeps one copy of the model between steps. Sends, for each
+period and rank, `2 (n - 1)/n` of the model.
 Source: Zhou et al., DaSGD: Squeezing SGD Parallelization Performance in Distributed Training Using Delayed Averaging
 (2020), arXiv:2006.00441 (period 4, delay 1, xi = 0.25 in the authors' script).
 """

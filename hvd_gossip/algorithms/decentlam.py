@@ -4,7 +4,7 @@
 `m <- b m + g'`, `x <- x - lr m`
 
 Averaging is part of the gradient, so momentum runs over both. Where the rate is 0 the gradient stays as it is. Needs W
-symmetric. Memory: one copy of the model. Sends, for each step and rank, the model once to each out-neighbor.
+symmetric. Keeps nothing between steps. Sends, for each step and rank, the model once to each out-neighbor.
 Source: Yuan et al., DecentLaM: Decentralized Momentum SGD for Large-batch Deep Training (2021), arXiv:2104.11981.
 """
 

@@ -5,8 +5,8 @@
 The staleness is exactly one, so average and gradient can be computed at the same time, which `overlap` does with the
 average of the neighborhood. The abstract of the paper does not say what W is; our readings are the global average 11ᵀ/n
 and the neighborhood's. The model that a user sees is
-X(t-1). Assumes W doubly stochastic. Memory: two copies of the model. Sends, for each step and rank, the model once to
-each out-neighbor, or `2 (n - 1)/n` of it.
+X(t-1). Assumes W doubly stochastic. Keeps one copy of the model between steps. Sends, for each step and rank, the model
+once to each out-neighbor, or `2 (n - 1)/n` of it.
 Source: Zhang et al., Improving Efficiency in Large-Scale Decentralized Distributed Training (2020), arXiv:2002.01119;
 the equation is our reading.
 """

@@ -4,7 +4,7 @@ adapt then combine (atc):          `x <- W (x + u(x, g))`
 adapt with combine (awc):          `x <- W x + u(W x, g)`,  g taken at the unmixed x
 
 For plain SGD `u = -lr g`, and awc is `X <- W X - lr G(X)`. Assumes W doubly stochastic, else the replicas drift to a
-weighted mean (a warning says to which). Memory: none beyond the model. Sends, for each step and rank, the model once to
+weighted mean (a warning says to which). Keeps nothing between steps. Sends, for each step and rank, the model once to
 each out-neighbor.
 Source: Lian et al., Can Decentralized Algorithms Outperform Centralized Algorithms? A Case Study for Decentralized
 Parallel Stochastic Gradient Descent (2017), arXiv:1705.09056.

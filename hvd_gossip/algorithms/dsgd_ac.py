@@ -3,7 +3,7 @@
 `h = x + u(x, g)`,  `x <- (1 - c) h + c W h`,  `c = (lr/lr_max)^p`
 
 lr_max is the largest rate so far, so c is 1 while the rate warms up. Kept disagreement finds flatter minima. Assumes W
-doubly stochastic. Memory: one copy of the model. Sends, for each step and rank, the model once to each out-neighbor.
+doubly stochastic. Keeps no copy between steps. Sends, for each step and rank, the model once to each out-neighbor.
 Source: arXiv:2602.02899.
 """
 

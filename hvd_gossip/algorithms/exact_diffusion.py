@@ -2,8 +2,8 @@
 
 `h(t) = x(t) + u(t)`,  `x(t+1) = (I + W)/2 (h(t) + x(t) - h(t-1))`,  h(-1) = x(0)
 
-Needs W symmetric and the same in every round. Memory: two copies of the model. Sends, for each step and rank, the model
-once to each neighbor.
+Needs W symmetric and the same in every round. Keeps one copy of the model between steps. Sends, for each step and rank,
+the model once to each neighbor.
 Source: Yuan, Ying, Zhao and Sayed, Exact Diffusion for Distributed Optimization and Learning, Part I: Algorithm
 Development (2017), arXiv:1702.05122.
 """

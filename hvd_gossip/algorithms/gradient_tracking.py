@@ -4,7 +4,8 @@
 awc: `x <- W x + u(W x, y)`;  atc: `x <- W (x + u(x, y))`
 
 The mean of all y is that of all g at any time. For plain SGD awc is `X <- W X - lr Y`. Needs W doubly stochastic, which
-may change. Memory: two copies of the gradient. Sends, for each step and rank, twice the model to each out-neighbor.
+may change. Keeps two copies of the gradient between steps. Sends, for each step and rank, twice the model to each
+out-neighbor.
 Source: Nedić, Olshevsky and Shi, Achieving Geometric Convergence for Distributed Optimization over Time-Varying Graphs
 (2016), arXiv:1607.03218.
 """

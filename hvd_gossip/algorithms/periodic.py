@@ -4,8 +4,8 @@ periodic gossip:            `x <- x + u(x, g)`, and the base method's step when 
 periodic global average:    the base method's step, and `x <- 11^T/n (x + u(x, g))` when h divides t + 1
 
 Local SGD is the periodic global average of replicas that do not gossip; Gossip-PGA is that of D-PSGD. Assumes what the
-base method does. Memory: that of the base method. Sends, for each step and rank, 1/h of what the base method does; a
-global average `2 (n - 1)/n` of the model.
+base method does. Keeps what the base method does between steps. Sends, for each step and rank, 1/h of what the base
+method does; a global average `2 (n - 1)/n` of the model.
 Sources: Stich, Local SGD Converges Fast and Communicates Little (2018), arXiv:1805.09767; Chen et al., Accelerating
 Gossip SGD with Periodic Global Averaging (2021), arXiv:2105.09080.
 """

@@ -5,7 +5,8 @@
 
 P is push-sum's column-stochastic matrix, so the sum of all y is that of all g at any time. For plain SGD this is
 `z <- P (z - lr y)`.
-Memory: three copies of the model. Sends, for each step and rank, twice the model and 8 bytes to each out-neighbor.
+Keeps two copies of the gradient between steps. Sends, for each step and rank, twice the model and 8 bytes to each
+out-neighbor.
 Source: Nedić, Olshevsky and Shi, Achieving Geometric Convergence for Distributed Optimization over Time-Varying Graphs
 (2016), arXiv:1607.03218 (algorithm 2).
 """

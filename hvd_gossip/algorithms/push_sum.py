@@ -9,8 +9,8 @@ and the graph's own weights do not matter. Where all degrees are equal w stays 1
 With stale pushes, what was pushed arrives one step later: `z(t+1) = P_ii h(t) + sum_j P_ij h_j(t-1)`, h = z + u, and w
 alike; what is on its way belongs to the sum. Gradients and optimizer see the model x; u is added to z, as in the paper.
 
-Needs a strongly connected graph. Memory: one copy of the model, three with stale pushes. Sends, for each step and rank,
-the model and 8 bytes to each out-neighbor.
+Needs a strongly connected graph. Keeps w, and with stale pushes one copy of the model, between steps. Sends, for each
+step and rank, the model and 8 bytes to each out-neighbor.
 Source: Assran, Loizou, Ballas and Rabbat, Stochastic Gradient Push for Distributed Deep Learning (2018),
 arXiv:1811.10792.
 """

@@ -4,8 +4,8 @@
 
 from v = 0, with u = -lr (…) of an SGD without momentum; other optimizers see the same direction. Where the rate is 0,
 v stays. Our reading of the authors' code: a = 0.9 there; their weight decay enters m, ours is the optimizer's own and
-does not. Assumes W doubly stochastic. Memory: two copies of the model. Sends, for each step and rank, the model once to
-each out-neighbor.
+does not. Assumes W doubly stochastic. Keeps one copy of the model between steps. Sends, for each step and rank, the
+model once to each out-neighbor.
 Source: Lin, Karimireddy, Stich and Jaggi, Quasi-Global Momentum: Accelerating Decentralized Deep Learning on
 Heterogeneous Data (2021), arXiv:2102.04761.
 """

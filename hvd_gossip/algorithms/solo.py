@@ -2,7 +2,7 @@
 
 `x <- x + u(x, g)`
 
-Memory: none. Sends nothing.
+Keeps nothing between steps. Sends nothing.
 Source: Vogels, Hendrikx and Jaggi, Beyond Spectral Gap: The Role of the Topology in Decentralized Learning (2022),
 arXiv:2206.03093 (the baseline "solo").
 """

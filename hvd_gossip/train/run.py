@@ -10,7 +10,7 @@ from hvd_gossip.comm.mixers.hierarchical import ranks_of_node
 from hvd_gossip.comm.runtime import job, world
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs.analysis import placement
-from hvd_gossip.train import config as configuration, postponed_compiler, setup
+from hvd_gossip.train import config as configuration, setup
 from hvd_gossip.train.backends.mpi import MPIBackend
 from hvd_gossip.train.backends.mpi_asynchronous import AsynchronousMPIBackend
 from hvd_gossip.train.backends.simulated import SimulatedBackend
@@ -31,7 +31,6 @@ def train(config: TrainConfig) -> Path:
         ValueError: on every rank, for values that are impossible, data that is missing, or a run folder that holds
             something else.
     """
-    postponed_compiler.postpone()
     while (folder := build_trainer(config, world.start(on_failure=config.on_failure)).run()) is None:
         world.replace_dead()
     return folder
@@ -77,7 +76,6 @@ def simulate(config: TrainConfig) -> Path:
         ValueError: for values that are impossible or are not simulated, data that is missing, or a run folder that
             holds something else.
     """
-    postponed_compiler.postpone()
     n = config.n
     if n is None:
         raise ValueError("the number of replicas is missing: give -n")

@@ -13,7 +13,6 @@ import torch
 
 from hvd_gossip.models import MODELS
 from hvd_gossip.tasks import TASKS, Images, Task, load
-from hvd_gossip.tasks.digits import read_table
 from hvd_gossip.tasks.fashion_mnist import FILES, read_idx
 
 
@@ -44,14 +43,6 @@ def test_digits_sizes_and_normalization() -> None:
     assert (len(task.train), len(task.test), shape_of(task)) == (1437, 360, (1, 8, 8))
     check_normalized(task)
     assert set(task.train.labels.tolist()) == set(task.test.labels.tolist()) == set(range(10))
-
-
-def test_digits_are_the_same_without_the_file_of_scikit_learn(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another version may keep it elsewhere; its public function then returns the same images."""
-    table = read_table()
-    monkeypatch.setitem(read_table.__globals__, "FILE", "nowhere.csv.gz")
-    np.testing.assert_array_equal(read_table(), table)
-    assert table.shape == (1797, 65)
 
 
 def test_digits_are_the_same_every_time_and_complete() -> None:

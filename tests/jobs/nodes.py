@@ -30,16 +30,6 @@ NETWORK = (
 """Arguments of `ip`; Slurm and Open MPI need an address besides 127.0.0.1, here one of a bridge without a way out."""
 ISOLATED = ("unshare", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc")
 PATH = f"{os.environ['PATH']}{os.pathsep}/usr/sbin{os.pathsep}/sbin"
-AGENT = """#!/bin/sh
-# mpirun calls this in place of ssh, with OPTIONS HOST COMMAND. As ssh does, it ends with 255 when the host dies.
-while [ "${1#-}" != "$1" ]; do shift; done
-cd "${0%/*}/$1" || exit
-shift
-TMPDIR=$PWD nsenter --target "$(cat process)" --all sh -c "$*"
-status=$?
-[ $status -lt 128 ] || exit 255
-exit $status
-"""
 
 SSHD = """HostKey {0}/key
 AuthorizedKeysFile {0}/key.pub
@@ -131,7 +121,7 @@ def hosts(
     command = f"{'mount -t tmpfs tmpfs /dev/shm && ' if own_memory else ''}exec sleep infinity"
     with tempfile.TemporaryDirectory(prefix="hosts") as name, loopback_network(), contextlib.ExitStack() as stack:
         agent, hostfile, started = Path(name) / "agent", Path(name) / "hosts", []
-        agent.write_text(AGENT)
+        shutil.copy(Path(__file__).with_name("scripts") / "agent.sh", agent)
         agent.chmod(0o755)
         hostfile.write_text("".join(f"host{number + 1} slots={slots}\n" for number in range(count)))
         for number in range(1, count + 1):

@@ -11,51 +11,28 @@ import time
 
 import pytest
 import torch
-from conftest import check_refusals, finish, newest_checkpoint, ranks_of
+from harness import SCRIPTS, check_refusals, finish, newest_checkpoint, ranks_of
 
 JOBS = int(os.environ.get("HVD_GOSSIP_TEST_JOBS", "6"))
 """Jobs with random delays; more of them take longer."""
-DELAYS = """
-import random, sys, time, torch, hvd_gossip.torch as hvd
-hvd.init()
-random.seed(int(sys.argv[1]) * 100 + hvd.rank())
-x = torch.nn.Parameter(torch.full((random.Random(sys.argv[1]).choice([1, 12167, 300000]),), float(hvd.rank())))
-graph = random.Random(sys.argv[1]).choice(["ring", "random_matching", "star", "one_peer_exponential", "complete"])
-partner = random.Random(sys.argv[1]).choice(["graph", "free"])
-optimizer = hvd.DistributedOptimizer(torch.optim.SGD([x], lr=0.1), graph=graph, algorithm=f"adpsgd:partner={partner}")
-for step in range(random.randrange(20, 80)):  # ranks leave early, one after the other
-    x.grad = torch.zeros_like(x)
-    time.sleep(random.choice([0, 0, 0.001, 0.02]))
-    optimizer.step()
-print("done")
-"""
-FAILING_THREAD = """
-import time, torch, hvd_gossip.torch as hvd
-from hvd_gossip.comm.transport import pairwise_exchange
-hvd.init()
-if hvd.rank() == 1:
-    def fail(*arguments):
-        raise ArithmeticError("what went wrong in the exchange")
-    pairwise_exchange.PairwiseExchanger.average = fail
-x = torch.nn.Parameter(torch.ones(9))
-optimizer = hvd.DistributedOptimizer(torch.optim.SGD([x], lr=0.1), graph="ring", algorithm="adpsgd")
-while True:
-    x.grad = torch.zeros_like(x)
-    optimizer.step()
-    time.sleep(0.001)
-"""
 
 
 @pytest.mark.parametrize("path", ["1", "0"], ids=["shared", "messages"])
-def test_jobs_with_random_delays_end(script, path):
+def test_jobs_with_random_delays_end(run, path):
     for job in range(JOBS):
         n = random.Random(job).choice([2, 3, 4, 5])
-        ended = script(n, DELAYS, str(job), HVD_GOSSIP_SHARED_MEMORY=path, OMPI_MCA_rmaps_base_oversubscribe="1")
+        ended = run(
+            n,
+            SCRIPTS / "random_delays.py",
+            str(job),
+            HVD_GOSSIP_SHARED_MEMORY=path,
+            OMPI_MCA_rmaps_base_oversubscribe="1",
+        )
         assert ended.check().out.count("done") == n
 
 
-def test_an_error_in_the_exchange_ends_the_job_with_its_traceback(script):
-    job = script(3, FAILING_THREAD)
+def test_an_error_in_the_exchange_ends_the_job_with_its_traceback(run):
+    job = run(3, SCRIPTS / "failing_exchange.py")
     assert job.status != 0
     assert "ArithmeticError: what went wrong in the exchange" in job.err
     assert "Rank 1 of 3 failed; the job ends." in job.err

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from conftest import ROOT, Job, finish, start
+from harness import ROOT, SCRIPTS, Job, finish, start
 
 CACHE = Path(os.environ.get("HVD_GOSSIP_CONTAINERS", Path.home() / ".cache/hvd_gossip/containers"))
 TOOLS = ("bwrap", "debootstrap", "apt-get")
@@ -35,19 +35,6 @@ SECONDS_KEPT = 7 * 86400
 OWN_MEMORY = ["--tmpfs", "/dev/shm"]
 OWN_NAMESPACES = ["--unshare-pid", "--unshare-ipc"]
 MESSAGES = "ranks of a node send messages instead"
-TRAINS = """
-import hashlib, sys, torch, hvd_gossip.torch as hvd
-hvd.init()
-torch.manual_seed(hvd.rank())
-model = torch.nn.Sequential(torch.nn.Linear(64, 100), torch.nn.ReLU(), torch.nn.Linear(100, 10))
-optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), graph="ring", algorithm=sys.argv[1])
-for step in range(20):
-    optimizer.zero_grad()
-    model(torch.randn(8, 64)).square().mean().backward()
-    optimizer.step()
-digest = hashlib.sha256(b"".join(x.numpy().tobytes() for x in model.state_dict().values())).hexdigest()
-sys.stdout.write(f"rank {hvd.rank()} of {hvd.size()} has {digest}\\n")
-"""
 
 
 def read_definition() -> dict[str, str]:
@@ -169,11 +156,11 @@ def contained(root: Path, tmp_path_factory: pytest.TempPathFactory) -> list[str]
 def train_contained(contained: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Job]:
     """Train on four ranks in four containers; two of them get the options `first`, the other two `second`."""
     # Ranks that wait for messages over TCP keep the cores busy.
-    monkeypatch.setattr("conftest.LIMIT", 300)
+    monkeypatch.setattr("harness.LIMIT", 300)
     activate = read_definition()["environment"] + 'exec "$@"'
 
     def call(first: list[str], second: list[str], algorithm: str = "dpsgd", **settings: str) -> Job:
-        (tmp_path / "train.py").write_text(TRAINS)
+        shutil.copy(SCRIPTS / "model_digest.py", tmp_path / "train.py")
         train = ["--bind", str(tmp_path), "/mnt", "sh", "-c", activate, "sh", "python", "/mnt/train.py", algorithm]
         halves = [*contained, *first, *train, ":", "-n", "2", *contained, *second, *train]
         return finish(start(2, *halves, **{"OMPI_MCA_btl": "self,sm,tcp", **settings}))
@@ -182,11 +169,9 @@ def train_contained(contained: list[str], tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.fixture(scope="session")
-def outside(run: Callable[..., Job], tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+def outside(run: Callable[..., Job]) -> list[str]:
     """The models after the same training without containers."""
-    path = tmp_path_factory.mktemp("outside") / "train.py"
-    path.write_text(TRAINS)
-    return models(run(4, path, "dpsgd"))
+    return models(run(4, SCRIPTS / "model_digest.py", "dpsgd"))
 
 
 def models(job: Job) -> list[str]:

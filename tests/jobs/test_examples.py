@@ -18,7 +18,7 @@ from pydoc_data.topics import topics
 import pytest
 import slurm
 import torch
-from conftest import ROOT, finish, records, start
+from harness import ROOT, finish, records, start
 
 EXAMPLES = Path("mpi_scripts/examples")
 TESTED = (

@@ -7,31 +7,9 @@ import time
 from pathlib import Path
 
 import pytest
-from conftest import check_refusals
+from harness import SCRIPTS, check_refusals
 
-EXCHANGE = """
-import os, signal, sys, time, torch, hvd_gossip.torch as hvd
-hvd.init()
-model = torch.nn.Linear(400, 200)
-optimizer = hvd.DistributedOptimizer(
-    torch.optim.SGD(model.parameters(), lr=0.1), graph="ring", algorithm=ALGORITHM, overlap=OVERLAP)
-for step in range(8):
-    optimizer.zero_grad()
-    model(torch.randn(8, 400)).sum().backward()
-    if step == 5 and hvd.rank() == 2:
-        EVENT
-    optimizer.step()
-hvd.consensus_distance(model)
-print(f"rank {hvd.rank()} is through", flush=True)
-"""
 MODES = [("dpsgd", "None"), ("dpsgd:order=awc", "model")]
-KILL = "os.kill(os.getpid(), signal.SIGKILL)"
-
-
-def exchange(event: str, algorithm: str = "dpsgd", overlap: str = "None") -> str:
-    """Return a script in which this happens to rank 2 before its sixth step."""
-    text = EXCHANGE.replace("ALGORITHM", repr(algorithm)).replace("OVERLAP", overlap)
-    return text.replace("EVENT", event)
 
 
 @pytest.fixture(params=["1", "0"], ids=["shared", "messages"])
@@ -41,24 +19,24 @@ def path(request) -> dict[str, str]:
 
 
 @pytest.mark.parametrize(("algorithm", "overlap"), MODES)
-def test_a_rank_that_dies_ends_the_job(script, path, algorithm, overlap):
-    job = script(4, exchange(KILL, algorithm, overlap), **path)
+def test_a_rank_that_dies_ends_the_job(run, path, algorithm, overlap):
+    job = run(4, SCRIPTS / "disturbed_exchange.py", algorithm, overlap, "kill", **path)
     assert job.status != 0
     assert "is through" not in job.out
 
 
 @pytest.mark.parametrize(("algorithm", "overlap"), MODES)
-def test_a_rank_that_raises_ends_the_job(script, path, algorithm, overlap):
-    job = script(4, exchange("raise ArithmeticError('in mid-exchange')", algorithm, overlap), **path)
+def test_a_rank_that_raises_ends_the_job(run, path, algorithm, overlap):
+    job = run(4, SCRIPTS / "disturbed_exchange.py", algorithm, overlap, "raise", **path)
     assert job.status != 0
     assert "ArithmeticError: in mid-exchange" in job.err
     assert "Rank 2 of 4 failed" in job.err
 
 
 @pytest.mark.parametrize(("algorithm", "overlap"), MODES)
-def test_a_rank_that_sleeps_is_named_and_awaited(script, path, algorithm, overlap):
-    job = script(
-        4, exchange("time.sleep(4)", algorithm, overlap), HVD_GOSSIP_STALL_CHECK_TIME_SECONDS="1", **path
+def test_a_rank_that_sleeps_is_named_and_awaited(run, path, algorithm, overlap):
+    job = run(
+        4, SCRIPTS / "disturbed_exchange.py", algorithm, overlap, "4", HVD_GOSSIP_STALL_CHECK_TIME_SECONDS="1", **path
     ).check()
     assert job.out.count("is through") == 4
     warnings = [line for line in job.err.splitlines() if "has waited" in line]
@@ -69,19 +47,19 @@ def test_a_rank_that_sleeps_is_named_and_awaited(script, path, algorithm, overla
     assert "The job ends" not in job.err
 
 
-def test_a_rank_that_sleeps_too_long_ends_the_job(script, path):
+def test_a_rank_that_sleeps_too_long_ends_the_job(run, path):
     limits = {"HVD_GOSSIP_STALL_CHECK_TIME_SECONDS": "1", "HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS": "3"}
-    job = script(4, exchange("time.sleep(1000)"), **limits, **path)
+    job = run(4, SCRIPTS / "disturbed_exchange.py", *MODES[0], "1000", **limits, **path)
     assert job.status != 0
     assert "The job ends." in job.err
 
 
-def test_the_files_of_a_job_that_was_killed_are_gone(script):
+def test_the_files_of_a_job_that_was_killed_are_gone(run):
     def files() -> set[Path]:
         return set(Path("/dev/shm").glob("hvd_gossip-*"))
 
     before = files()
-    script(4, exchange(KILL))
+    run(4, SCRIPTS / "disturbed_exchange.py", *MODES[0], "kill")
     # Other tests may run at the same time: their files have a name for a moment only.
     deadline = time.monotonic() + 10
     while not files() <= before:

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from conftest import LIMIT, ROOT
+from harness import LIMIT, ROOT
 
 
 def experiment(name: str, *options: str) -> list[list[str]]:

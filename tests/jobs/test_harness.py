@@ -2,48 +2,30 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from pathlib import Path
 
 import pytest
-from conftest import ROOT
-
-TESTS = """
-import time
-import pytest
-from mpi4py import MPI
-comm = MPI.COMM_WORLD
-
-def test_before():
-    assert comm.allreduce(1) == comm.size
-
-def test_the_one():
-    if comm.rank == 1:
-        DO
-    AFTER
-
-def test_after():
-    assert comm.allreduce(1) == comm.size
-"""
-FAIL = 'assert comm.rank == 0, "the last rank knows why"'
+from harness import ROOT, SCRIPTS
 
 
 @pytest.fixture
 def session(run, tmp_path):
     """Run made-up tests under the real conftest on two ranks."""
 
-    def call(do: str, after: str = "pass"):
-        (tmp_path / "conftest.py").write_text((ROOT / "tests" / "mpi" / "conftest.py").read_text())
-        (tmp_path / "test_made_up.py").write_text(TESTS.replace("DO", do).replace("AFTER", after))
+    def call(events: str):
+        shutil.copy(ROOT / "tests" / "mpi" / "conftest.py", tmp_path)
+        shutil.copy(SCRIPTS / "made_up_tests.py", tmp_path / "test_made_up.py")
         limits = {"HVD_GOSSIP_TEST_GRACE": "3", "HVD_GOSSIP_TEST_LIMIT": "6"}
         options = ["--color=no", "-p", "no:cacheprovider", "--timeout=30", "--timeout-method=thread"]
-        return run(2, "-m", "pytest", *options, f"--rootdir={tmp_path}", tmp_path, **limits)
+        return run(2, "-m", "pytest", *options, f"--rootdir={tmp_path}", tmp_path, EVENTS=events, **limits)
 
     return call
 
 
 def test_a_failure_on_one_rank_is_reported_and_the_run_finishes(session):
-    job = session(FAIL)
+    job = session("fail")
     assert job.status != 0
     assert "rank 1 of 2:" in job.out
     assert "the last rank knows why" in job.out
@@ -51,14 +33,14 @@ def test_a_failure_on_one_rank_is_reported_and_the_run_finishes(session):
 
 
 def test_a_failure_while_the_others_wait_in_a_collective_ends_the_run(session):
-    job = session(FAIL, "comm.Barrier()")
+    job = session("fail barrier")
     assert job.status != 0
     assert "FAILED rank 1 of 2" in job.err
     assert "the last rank knows why" in job.err
 
 
 def test_a_rank_that_hangs_ends_the_run(session):
-    job = session("time.sleep(1000)")
+    job = session("hang")
     assert job.status != 0
     assert "FAILED rank 0 of 2" in job.err
     assert "is done here, but not on every rank" in job.err

@@ -11,41 +11,10 @@ from pathlib import Path
 
 import nodes
 import pytest
-from conftest import LIMIT, Job, finish, records, start
+from harness import LIMIT, SCRIPTS, Job, finish, records, start
 
 from hvd_gossip.cli.launch import Ranks, command_line
 
-TRAINS = """
-import hashlib, json, os, sys, torch, hvd_gossip.torch as hvd
-hvd.init()
-models, messages = [], []
-for graph, algorithm, group_size in json.loads(sys.argv[1]):
-    torch.manual_seed(hvd.rank())
-    model = torch.nn.Sequential(torch.nn.Linear(64, 400), torch.nn.ReLU(), torch.nn.Linear(400, 10))
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    hvd.DistributedOptimizer(optimizer, graph=graph, algorithm=algorithm, group_size=group_size)
-    for step in range(10):
-        optimizer.zero_grad()
-        model(torch.randn(8, 64)).square().mean().backward()
-        optimizer.step()
-    models.append(hashlib.sha256(b"".join(x.numpy().tobytes() for x in model.state_dict().values())).hexdigest())
-    messages.append(optimizer.gossip.mixer.traffic.messages)
-place = [os.uname().nodename, hvd.local_rank(), hvd.local_size()]
-sys.stdout.write(json.dumps([hvd.rank(), place, models, messages]) + "\\n")
-"""
-LOSES_RANKS = """
-import os, signal, sys
-from hvd_gossip.comm.runtime import job, world
-ranks = world.start(on_failure="replace")
-if job.REPLACES not in os.environ:
-    if ranks.rank in (1, 2):
-        os.kill(os.getpid(), signal.SIGKILL)
-    while ranks.size > 2:
-        ranks.barrier()
-    world.replace_dead()
-ranks = world.current()
-sys.stdout.write(f"{ranks.rank} {os.uname().nodename} {ranks.local_rank} {ranks.local_size}\\n")
-"""
 CASES = [
     ("ring", "dpsgd", None),
     ("random_ring", "gradient_tracking", None),
@@ -61,13 +30,11 @@ if reason := nodes.why_not():
 
 
 @pytest.fixture(scope="module")
-def results(run: Callable[..., Job], tmp_path_factory: pytest.TempPathFactory) -> Callable[..., list]:
+def results(run: Callable[..., Job]) -> Callable[..., list]:
     """Train on four ranks; return places, models and messages in the order of the ranks."""
-    path = tmp_path_factory.mktemp("script") / "train.py"
-    path.write_text(TRAINS)
 
     def call(cases: list, **settings: str) -> list:
-        job = run(4, path, json.dumps(cases), **settings).check()
+        job = run(4, SCRIPTS / "trains_on_hosts.py", json.dumps(cases), **settings).check()
         _, *columns = zip(*sorted(map(json.loads, job.out.splitlines())), strict=True)
         return columns
 
@@ -116,11 +83,9 @@ def test_a_placement_changes_what_leaves_a_host_and_nothing_else(train, tmp_path
     assert sent[1] < 0.75 * sent[0]
 
 
-def test_new_ranks_take_the_places_of_dead_ones_on_their_hosts(python, tmp_path):
+def test_new_ranks_take_the_places_of_dead_ones_on_their_hosts(python):
     """No host has a place left for another rank."""
-    path = tmp_path / "script.py"
-    path.write_text(LOSES_RANKS)
-    program = [*python, str(path), "--on_failure", "replace"]
+    program = [*python, str(SCRIPTS / "replaces_ranks.py"), "--on_failure", "replace"]
     with nodes.hosts(2, 2) as (settings, _):
         words = command_line(program, Ranks(4, hostfile=settings.pop("PRTE_MCA_prte_default_hostfile")), {})
         job = finish(start(0, *words, **settings, PRTE_MCA_rmaps_default_mapping_policy="slot"))

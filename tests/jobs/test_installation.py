@@ -12,7 +12,7 @@ from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
 import pytest
-from conftest import ROOT
+from harness import ROOT
 
 from hvd_gossip.utils.version import COMMIT_FILE, RELEASE
 

@@ -9,7 +9,7 @@ import time
 
 import pytest
 import torch
-from conftest import (
+from harness import (
     assert_same_run,
     check_refusals,
     children_of,

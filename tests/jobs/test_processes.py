@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
-from conftest import finish, start
-
-SCRIPTS = Path(__file__).with_name("scripts")
+from harness import SCRIPTS, finish, start
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ import json
 import shutil
 
 import pytest
-from conftest import ROOT, records
+from harness import ROOT, records
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from conftest import ROOT, records
+from harness import ROOT, records
 
 SETUP = ROOT / "mpi_scripts" / "setup.sh"
 NEEDED = (
@@ -199,11 +199,12 @@ def test_scripts_are_valid_and_name_no_path_of_one_machine():
         assert os.sep + "root" + os.sep not in text
 
 
-def test_the_script_of_the_readme_runs(script):
+def test_the_script_of_the_readme_runs(run, tmp_path):
     """Every rank prints the same loss of the averaged model, smaller than at the start."""
     block = (ROOT / "README.rst").read_text().split(".. code-block:: python\n")[1]
     code = textwrap.dedent(re.match(r"(?:\s*\n| {4}.*\n)+", block)[0])
-    job = script(2, code).check()
+    (tmp_path / "script.py").write_text(code)
+    job = run(2, tmp_path / "script.py").check()
     printed = dict(line.split() for line in job.out.splitlines())
     assert set(printed) == {"0", "1"}
     assert float(printed["0"]) == float(printed["1"]) < 0.1

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 import torch
 import yaml
-from conftest import check_refusals, finish, newest_checkpoint, records
+from harness import SCRIPTS, check_refusals, finish, newest_checkpoint, records
 
 from hvd_gossip.train import norms
 
@@ -139,13 +139,9 @@ def test_mistakes_are_reported(commands, tmp_path):
     assert not (tmp_path / "run").exists()
 
 
-def test_a_simulation_starts_no_mpi(script, tmp_path):
-    job = script(
-        0,
-        "import sys; from hvd_gossip.cli.main import main\n"
-        f"main(['simulate', '-n', '2', '--epochs', '1', '--run', {str(tmp_path / 'run')!r}, '--progress', 'none'])\n"
-        "assert 'mpi4py.MPI' not in sys.modules and 'horovod' not in sys.modules\n",
-    )
+def test_a_simulation_starts_no_mpi(run, tmp_path):
+    command = ["simulate", "-n", "2", "--epochs", "1", "--run", tmp_path / "run", "--progress", "none"]
+    job = run(0, SCRIPTS / "starts_no_mpi.py", *command)
     assert job.status == 0, job.err
 
 

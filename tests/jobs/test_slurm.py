@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 import slurm
-from conftest import ROOT, Job, assert_same_run, records
+from harness import ROOT, SCRIPTS, Job, assert_same_run, records
 
 LIMIT = 300
 """Seconds after which a job counts as hanging; four ranks import PyTorch at the same time."""
@@ -20,22 +20,7 @@ LAUNCHERS = "mpi_scripts/launchers"
 OPTIONS = ("--graph", "ring", "--epochs", "1")
 LONGER = ("--graph", "ring", "--epochs", "5", "--data.batch_size", "8", "--evaluate_every", "5")
 """Options of a run that lasts long enough for a signal."""
-PLACE = """
-import json, os, hvd_gossip.torch as hvd
-hvd.init()
-print(json.dumps([hvd.rank(), hvd.size(), hvd.local_rank(), hvd.local_size(), os.uname().nodename]))
-"""
-
-WAITS_FOR_A_SIGNAL = """
-import signal, sys
-from mpi4py import MPI
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
-MPI.COMM_WORLD.Barrier()
-print("ready", flush=True)
-signal.sigwait([signal.SIGUSR1])
-MPI.Finalize()
-sys.exit(75)
-"""
+PLACE = str(SCRIPTS / "place.py")
 
 
 @pytest.fixture(scope="module")
@@ -119,7 +104,7 @@ def test_mpirun_trains_on_the_nodes_of_the_job(submit, finish, gossip_train, tmp
 
 
 def test_local_ranks_are_those_of_each_node(srun):
-    job = srun("--mpi=pmix", "--nodes=3", "--ntasks=4", "--distribution=block", "python", "-c", PLACE).check()
+    job = srun("--mpi=pmix", "--nodes=3", "--ntasks=4", "--distribution=block", "python", PLACE).check()
     places = sorted(json.loads(line) for line in job.out.splitlines())
     nodes = [place[-1] for place in places]
     assert sorted(set(nodes)) == ["node1", "node2", "node3"]
@@ -139,7 +124,7 @@ def test_processes_that_believe_to_be_alone_end_with_one_line(srun):
 
 
 def test_launch_starts_ranks_on_the_nodes_of_the_job(cluster):
-    command = ["salloc", "--quiet", "--nodes=2", "--ntasks-per-node=1", "hvd-gossip", "launch", "python", "-c", PLACE]
+    command = ["salloc", "--quiet", "--nodes=2", "--ntasks-per-node=1", "hvd-gossip", "launch", "python", PLACE]
     done = subprocess.run(command, env=cluster, capture_output=True, text=True, timeout=LIMIT, check=False)
     assert done.returncode == 0, done.stderr
     assert sorted(json.loads(line)[:4] for line in done.stdout.splitlines()) == [[0, 2, 0, 1], [1, 2, 0, 1]]
@@ -169,7 +154,7 @@ def test_a_second_job_is_refused_the_folder_of_the_first(cluster, submit, finish
 def test_a_signal_to_the_script_reaches_all_ranks(cluster, submit, finish, tmp_path, launcher):
     """The script ends with the status of the ranks if Slurm may not start the job again."""
     layout = ("--nodes=2", "--ntasks-per-node=1", "--no-requeue")
-    number = submit(*layout, f"{LAUNCHERS}/slurm_{launcher}.sh", "python", "-c", WAITS_FOR_A_SIGNAL)
+    number = submit(*layout, f"{LAUNCHERS}/slurm_{launcher}.sh", "python", str(SCRIPTS / "waits_for_a_signal.py"))
     log = tmp_path / f"{number}.log"
     slurm.wait_for(lambda: log.exists() and log.read_text().splitlines().count("ready") == 2, "no ranks", LIMIT)
     slurm.output(cluster, "scancel", "--batch", "--signal=USR1", number)

@@ -8,109 +8,20 @@ import shutil
 import signal
 import time
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
-from conftest import Job, finish, newest_checkpoint, ranks_of, records, start
+from harness import SCRIPTS, Job, finish, newest_checkpoint, ranks_of, records, start
 
 from hvd_gossip.cli.launch import KEEP_REPLACEMENTS
 from hvd_gossip.utils.compiled import load_library
 
 MPIRUN = ("mpirun", "--with-ft", "ulfm", *KEEP_REPLACEMENTS, "-n", "4")
-DIES_TWICE = """
-import os, signal, sys, torch, hvd_gossip.torch as hvd
-hvd.init(on_failure="continue")
-number, x = hvd.rank(), torch.nn.Parameter(torch.zeros(3))
-optimizer = hvd.DistributedOptimizer(
-    torch.optim.SGD([x], lr=0.1), graph=sys.argv[2], algorithm=sys.argv[1], allreduce_backend="mpi",
-    group_size=int(sys.argv[3]) or None)
-for step in range(600):
-    if (number, step) in ((2, 100), (0, 200)):
-        os.kill(os.getpid(), signal.SIGKILL)
-    optimizer.zero_grad()
-    (0.5 * (x - number).square().sum()).backward()
-    optimizer.step()
-hvd.allreduce(torch.zeros(1))  # without a common clock, ranks learn here who is left
-assert (hvd.size(), optimizer.gossip.step_count) == (2, 600)
-print(number, hvd.rank(), x.tolist(), flush=True)
-"""
-OVERLAPS = """
-import os, signal, sys, torch, hvd_gossip.torch as hvd
-hvd.init(on_failure="continue")
-number, model = hvd.rank(), torch.nn.Linear(3, 1)
-optimizer = hvd.DistributedOptimizer(
-    torch.optim.SGD(model.parameters(), lr=0.1), graph="ring", algorithm=sys.argv[1], overlap=model)
-for step in range(600):
-    if (number, step) in ((2, 100), (0, 200)):
-        os.kill(os.getpid(), signal.SIGKILL)
-    optimizer.zero_grad()
-    (model(torch.eye(3)) - number).square().mean().backward()
-    optimizer.step()
-with hvd.averaged(model):
-    print(model(torch.eye(3)).flatten().tolist(), flush=True)
-"""
-COMMUNICATES = """
-import os, signal, hvd_gossip.torch as hvd
-from mpi4py import MPI
-hvd.init(on_failure="continue")
-if hvd.rank() == 2:
-    os.kill(os.getpid(), signal.SIGKILL)
-hvd.broadcast_object()
-print(hvd.size(), flush=True)
-MPI.COMM_WORLD.allreduce(1)
-"""
-DIES_EARLY = """
-import os, signal, sys, torch, hvd_gossip.torch as hvd
-from hvd_gossip.torch import mixer_builder
-hvd.init(on_failure="continue")
-number, x = hvd.rank(), torch.nn.Parameter(torch.zeros(3))
-if number == 2:  # while the others build the optimizer with it
-    mixer_builder.prepare_schedule = lambda *arguments: os.kill(os.getpid(), signal.SIGKILL)
-optimizer = hvd.DistributedOptimizer(torch.optim.SGD([x], lr=0.1), graph="ring", algorithm=sys.argv[1])
-for step in range(50):
-    x.grad = torch.full_like(x, number)
-    optimizer.step()
-print(hvd.size(), optimizer.gossip.mixer.schedule.n, flush=True)
-"""
-IS_ENDED_BY_MPI = """
-import hvd_gossip.torch as hvd
-hvd.init(on_failure="continue")
-from mpi4py import MPI
-if hvd.rank() == 2:
-    MPI.COMM_WORLD.Set_errhandler(MPI.ERRORS_ARE_FATAL)
-    MPI.COMM_WORLD.Send(b"", 77)
-hvd.broadcast_object()
-print(hvd.size(), flush=True)
-"""
-LOSES_SIZES = """
-import os, signal, hvd_gossip.torch as hvd
-from hvd_gossip.comm.runtime import world
-from hvd_gossip.comm.runtime.failures import RankFailedError
-hvd.init(on_failure="continue")
-if hvd.rank() == 2:
-    os.kill(os.getpid(), signal.SIGKILL)
-def gather():  # as mpi4py does when MPI tells of no error, and sizes have not arrived
-    while hvd.size() == 4:
-        try:
-            world.current().recovery.check()
-        except RankFailedError:
-            raise MemoryError
-    return world.current().comm.allgather(hvd.rank())
-print(world.current().attempt(gather), flush=True)
-"""
-FAILS = DIES_TWICE.replace("os.kill(os.getpid(), signal.SIGKILL)", "raise ArithmeticError('no more')")
 
 
 @pytest.fixture
-def survive(python: tuple[str, ...], tmp_path: Path) -> Callable[..., Job]:
+def survive(python: tuple[str, ...]) -> Callable[..., Job]:
     """Run a script on four ranks that do not need each other."""
-
-    def call(text: str, *arguments: str, **environment: str) -> Job:
-        path = tmp_path / "script.py"
-        path.write_text(text)
-        return finish(start(0, *MPIRUN, *python, path, *arguments, **environment))
-
-    return call
+    return lambda *arguments, **environment: finish(start(0, *MPIRUN, *python, *arguments, **environment))
 
 
 @pytest.mark.parametrize(
@@ -126,7 +37,7 @@ def survive(python: tuple[str, ...], tmp_path: Path) -> Callable[..., Job]:
 )
 def test_survivors_reach_the_minimum_of_their_own_functions(survive, algorithm, graph, group_size, shared):
     """Rank i minimizes |x - i|²/2. These methods reach the exact mean only if their sums hold among those left."""
-    job = survive(DIES_TWICE, algorithm, graph, group_size, HVD_GOSSIP_SHARED_MEMORY=shared).check()
+    job = survive(SCRIPTS / "dies_twice.py", algorithm, graph, group_size, HVD_GOSSIP_SHARED_MEMORY=shared).check()
     check_values(job, 1e-4)
     assert "rank 2 died; the other 3 go on" in job.err and "rank 0 died; the other 2 go on" in job.err
 
@@ -140,12 +51,14 @@ def test_survivors_without_a_common_clock_go_on_averaging(survive, graph, group_
 
     Of the groups, one first loses its first rank and the other one later, and then all ranks are learners of their own.
     """
-    job = survive(DIES_TWICE, "adpsgd:staleness=5", graph, group_size, HVD_GOSSIP_SHARED_MEMORY=shared).check()
+    job = survive(
+        SCRIPTS / "dies_twice.py", "adpsgd:staleness=5", graph, group_size, HVD_GOSSIP_SHARED_MEMORY=shared
+    ).check()
     check_values(job, 0.8)
     assert "ranks 0, 2 died; the other 2 go on" in job.err
 
 
-DEATHS = Path(__file__).with_name("scripts") / "deaths.py"
+DEATHS = SCRIPTS / "deaths.py"
 STAGES = "notice,adopt,agree,build,shrink,bind,confirm,resume,rejoin"
 PATHS = {
     "overlap": {"graph": "one_peer_exponential", "overlap": True},
@@ -182,7 +95,7 @@ def test_samples_are_dealt_after_recoveries_that_follow_each_other_at_once(pytho
 
 
 def test_an_operation_is_repeated_with_the_values_that_it_began_with(python):
-    job = finish(start(0, *MPIRUN, *python, DEATHS.with_name("repeats.py"))).check()
+    job = finish(start(0, *MPIRUN, *python, SCRIPTS / "repeats.py")).check()
     assert job.out.strip() == "[3, 2, 3]", job.text
 
 
@@ -197,24 +110,20 @@ def check_values(job: Job, tolerance: float) -> None:
 @pytest.mark.parametrize("algorithm", ["dpsgd", "dpsgd:order=awc"])
 def test_averages_behind_the_passes_of_a_model_go_on(survive, algorithm):
     """Two ranks with targets 1 and 3 are left."""
-    job = survive(OVERLAPS, algorithm).check()
+    job = survive(SCRIPTS / "dies_with_overlap.py", algorithm).check()
     outputs = [json.loads(line) for line in job.out.splitlines() if line]
     assert outputs == [pytest.approx([2.0] * 3, abs=0.01)] * 2
 
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "adpsgd"])
 def test_a_rank_dies_while_the_optimizer_is_built(survive, algorithm):
-    job = survive(DIES_EARLY, algorithm).check()
+    job = survive(SCRIPTS / "dies_early.py", algorithm).check()
     assert [line for line in job.out.splitlines() if line] == ["3 3"] * 3
 
 
 def test_ranks_do_not_wait_forever_for_one_that_has_not_started_mpi(survive):
     """It dies before it imports anything."""
-    job = survive(
-        "import os; os.environ['OMPI_COMM_WORLD_RANK'] == '2' and os._exit(3)\n" + DIES_EARLY,
-        "dpsgd",
-        HVD_GOSSIP_START_SECONDS="5",
-    )
+    job = survive(SCRIPTS / "dies_before_mpi.py", HVD_GOSSIP_START_SECONDS="5")
     assert job.status and "in start_with_all_ranks" in job.err
 
 
@@ -222,30 +131,30 @@ def test_a_rank_that_mpi_ends_counts_as_dead(survive):
     """Open MPI does this itself, now and then, when a message to a dead rank fails."""
     if load_library("hvd_gossip.comm.runtime._fatal_errors") is None:
         pytest.skip("the package was installed without a compiler")
-    job = survive(IS_ENDED_BY_MPI).check()
+    job = survive(SCRIPTS / "ended_by_mpi.py").check()
     assert job.out.split() == ["3"] * 3
     assert "rank 2 died; the other 3 go on" in job.err
 
 
 def test_an_operation_that_fails_by_a_death_in_another_way_is_repeated(survive):
-    job = survive(LOSES_SIZES).check()
+    job = survive(SCRIPTS / "loses_sizes.py").check()
     assert [line for line in job.out.splitlines() if line] == ["[0, 1, 2]"] * 3
 
 
 def test_an_error_on_one_rank_ends_that_rank_alone(survive):
-    job = survive(FAILS, "gradient_tracking", "ring", "0")
+    job = survive(SCRIPTS / "dies_twice.py", "gradient_tracking", "ring", "0", "raise")
     assert "Rank 2 of 4 failed; the others go on." in job.err and "ArithmeticError: no more" in job.err
     assert "rank 0 died; the other 2 go on" in job.err
 
 
 def test_the_readiness_to_go_on_cannot_be_asked_for_later(survive):
-    job = survive("import hvd_gossip.torch as hvd\nhvd.init()\nhvd.init(on_failure='continue')")
+    job = survive("-c", "import hvd_gossip.torch as hvd; hvd.init(); hvd.init(on_failure='continue')")
     assert job.status and "but hvd.init() was called without it: give it to the first call" in job.err
 
 
 def test_an_operation_of_the_user_on_all_ranks_names_those_that_have_died(survive):
     """All ranks that are left fail, which the exit status tells."""
-    job = survive(COMMUNICATES)
+    job = survive(SCRIPTS / "uses_comm_world.py")
     assert job.out.split() == ["3"] * 3
     assert job.status == 1
     assert job.err.count("MPI.COMM_WORLD still contains dead ranks: 2. ") == 3

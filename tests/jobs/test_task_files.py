@@ -3,41 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from conftest import check_refusals, records
+from harness import SCRIPTS, check_refusals, records
 
-TASK = """
-from __future__ import annotations
-from dataclasses import dataclass
-import numpy as np
-from torch import nn
-from torch.utils.data import Dataset, random_split
-from hvd_gossip.tasks import Recipe, Task
-from helper import COUNT
-
-@dataclass
-class Points(Dataset):
-    x: np.ndarray
-    transform: object
-
-    def __len__(self):
-        return len(self.x)
-
-    def __getitem__(self, index):
-        return self.transform(self.x[index]), int(self.x[index, 0] > 0)
-
-class Layers(nn.ModuleDict):
-    def __init__(self):
-        super().__init__({"all": nn.ModuleList([nn.Linear(2, 2)])})
-
-    def forward(self, x):
-        return self["all"][0](x)
-
-def task(folder):
-    train, test = random_split(Points(np.random.randn(COUNT, 2), (lambda x: x) if folder else np.copy), [0.2, 0.8])
-    if folder == "damaged":
-        test.indices[-1] = COUNT
-    return Task("points", train, test, {"linear": Layers}, "made up", recipe=Recipe(1, 4))
-"""
+TASK = (SCRIPTS / "points_task.py").read_text()
 
 
 @pytest.fixture
@@ -59,7 +27,8 @@ def test_overlap_changes_no_result_of_a_model_that_does_not_call_its_children(co
 
 
 def test_mistakes_are_told_once(commands, task, tmp_path):
-    mistakes = {"has no labels": ["--data.dirichlet", 1], "my-task.py, line 19": ["--data.folder", "damaged"]}
+    line = TASK[: TASK.index("self.x[index]")].count("\n") + 1
+    mistakes = {"has no labels": ["--data.dirichlet", 1], f"my-task.py, line {line}": ["--data.folder", "damaged"]}
     job = commands(2, *(["train", *task, *options, "--run", tmp_path / "run"] for options in mistakes.values()))
     check_refusals(job, list(mistakes))
 

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 import yaml
-from conftest import check_refusals, finish, newest_checkpoint, records, start
+from harness import SCRIPTS, check_refusals, finish, newest_checkpoint, records, start
 
 from hvd_gossip.metrics.dispersion import gini
 from hvd_gossip.train import norms
@@ -163,18 +163,15 @@ def test_data_loader_workers_run_under_mpirun(train, tmp_path):
 
 
 def test_without_horovod_gossip_works_and_the_baseline_says_what_to_do(run, tmp_path):
-    code = (
-        "import sys; sys.modules['horovod'] = None\n"
-        "from hvd_gossip.cli.main import main; main(['train', *sys.argv[1:]])"
-    )
+    command = [SCRIPTS / "without_horovod.py", "train"]
     centralized = ["--algorithm", "allreduce", "--epochs", "1", "--run", tmp_path / "run"]
-    job = run(2, "-c", code, *centralized)
+    job = run(2, *command, *centralized)
     assert job.status == 2
     assert "needs Horovod, which is not installed" in job.err
     assert job.err.count("hvd-gossip: error:") == 1
-    run(2, "-c", code, "--epochs", "1", "--run", tmp_path / "gossip").check()
+    run(2, *command, "--epochs", "1", "--run", tmp_path / "gossip").check()
     shutil.rmtree(tmp_path / "run", ignore_errors=True)
-    run(2, "-c", code, *centralized, "--allreduce_backend", "mpi").check()
+    run(2, *command, *centralized, "--allreduce_backend", "mpi").check()
 
 
 def test_the_yaml_file_and_the_flags(train, tmp_path):
@@ -205,24 +202,10 @@ def test_the_package_runs_as_a_module():
     assert "train" in job.out
 
 
-WITH_WORKERS = """
-import torch, hvd_gossip.torch as hvd
-from torch.utils.data import DataLoader, TensorDataset
-
-if __name__ == "__main__":
-    hvd.init()
-    data = TensorDataset(torch.arange(40.0))
-    loader = DataLoader(data, batch_size=10, num_workers=1, multiprocessing_context="METHOD")
-    total = sum(batch[0].sum() for batch in loader)
-    assert hvd.allreduce(total).item() == 780
-    print("all read", flush=True)
-"""
-
-
 @pytest.mark.parametrize("method", ["forkserver", "spawn"])
-def test_workers_of_a_script_do_not_become_ranks(script, method):
+def test_workers_of_a_script_do_not_become_ranks(run, method):
     """A spawned worker imports the script again, hvd_gossip.torch included: that starts no MPI."""
-    job = script(2, WITH_WORKERS.replace("METHOD", method)).check()
+    job = run(2, SCRIPTS / "loader_workers.py", method).check()
     assert job.out.count("all read") == 2
 
 
@@ -274,12 +257,8 @@ def test_ranks_that_read_different_files_get_one_message(run, tmp_path, other):
     for rank in range(3):
         (tmp_path / str(rank)).mkdir()
         (tmp_path / str(rank) / "own.edges").write_text(other if rank == 2 else "0 1 0.5\n1 2 0.25")
-    code = (
-        "import os, sys; from hvd_gossip.comm.runtime import launcher; from hvd_gossip.cli.main import main; "
-        f"os.chdir(os.path.join({str(tmp_path)!r}, str(launcher.read_variable(launcher.RANK)[1]))); "
-        f"main(['train', '--graph', 'file:own.edges', '--epochs', '1', '--run', {str(tmp_path / 'run')!r}])"
-    )
-    job = run(3, "-c", code)
+    command = ["train", "--graph", "file:own.edges", "--epochs", "1", "--run", tmp_path / "run"]
+    job = run(3, SCRIPTS / "own_folders.py", tmp_path, *command)
     assert job.status == 2
     assert job.err.count("hvd-gossip: error:") == 1
     assert "the fingerprint of edges and weights differs between ranks: rank 0 has" in job.err

@@ -12,7 +12,8 @@ from torch import Tensor, nn
 
 from hvd_gossip import tasks
 from hvd_gossip.algorithms import algorithm
-from hvd_gossip.graphs import AdaFeedback, schedule
+from hvd_gossip.graphs import schedule
+from hvd_gossip.graphs.schedules import needs_feedback
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.sim import Simulator
 from hvd_gossip.train import config as configuration
@@ -99,7 +100,7 @@ def bytes_per_step(config: TrainConfig, n: int, epochs: int) -> Iterator[float]:
         ValueError: the traffic is known only after training.
     """
     graph = schedule(config.graph, configuration.graph_size(config, n), config.seed)
-    if isinstance(graph, AdaFeedback) or algorithm(config.algorithm).name in ADAPTIVE_ALGORITHMS:
+    if needs_feedback(graph) or algorithm(config.algorithm).name in ADAPTIVE_ALGORITHMS:
         raise ValueError(
             "equal_bytes is given, but what it sends is decided while it trains: remove it from the experiment"
         )

@@ -6,14 +6,16 @@ import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeVar
 
-from hvd_gossip.bench.candidates import Candidate
-from hvd_gossip.bench.measure import measure
+import numpy as np
+
+from hvd_gossip.bench.measure import Candidate, measure
+from hvd_gossip.comm.runtime import mpi as MPI, stall, world as worlds
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.chunks import chunk_bytes
-from hvd_gossip.comm.transport.link_probes import LinkProbe, node_ranks
 from hvd_gossip.graphs.analysis.machine import Link
+from hvd_gossip.utils import spec_string
 
-__all__ = ["measure_links"]
+__all__ = ["link_options", "measure_links", "network_report"]
 
 Peers = Mapping[int, tuple[int, int]]
 """For each rank that takes part, the rank that it sends to and the one that it receives from."""
@@ -24,6 +26,41 @@ LINK_BYTES = 8 << 20
 """Bytes that pass a link in each direction while its bandwidth is measured."""
 SECONDS, TURN_SECONDS, MIN_TURNS = 0.5, 0.002, 3
 """Time of a measurement, and length and least number of its turns."""
+
+
+def network_report() -> str:
+    """Measure the links between the ranks, and return a table and the command that uses them; all ranks call it."""
+    worlds.start()
+    ranks = worlds.current()
+    if ranks.size == 1:
+        return "one rank has no link to measure: start several, for example mpirun -n 4 hvd-gossip doctor --network"
+    links = measure_links(ranks)
+    command = f"hvd-gossip recommend -n {ranks.size} --ranks_per_node {ranks.local_size} {link_options(links)}"
+    return f"{link_table(links)}\n\n{command}"
+
+
+def link_table(links: Mapping[str, Link]) -> str:
+    """Return the values of links in units that are easy to read."""
+    lines = [f"{'':<10}{'one way':>12}{'latency':>12}{'overhead':>12}{'bandwidth':>14}"]
+    for name, link in links.items():
+        seconds = (link.latency + 2 * link.overhead, link.latency, link.overhead)
+        times = "".join(f"{f'{1e6 * value:,.1f} µs':>12}" for value in seconds)
+        lines.append(f"{name:<10}{times}{f'{link.bandwidth / 1e6:,.1f} MB/s':>14}")
+    return "\n".join(lines)
+
+
+def link_options(links: Mapping[str, Link]) -> str:
+    """Return links as options of `hvd-gossip recommend`.
+
+    Example:
+        >>> link_options({"inter_node": Link(latency=2.5e-05, bandwidth=1.19e8, overhead=1e-6)})
+        '--link inter_node:latency=2.5e-05,bandwidth=1.19e+08,overhead=1e-06'
+    """
+    texts = (
+        spec_string.label(name, **{value: f"{number:.3g}" for value, number in vars(link).items()})
+        for name, link in links.items()
+    )
+    return " ".join(f"--link {text}" for text in texts)
 
 
 def measure_links(world: World) -> dict[str, Link]:
@@ -97,3 +134,59 @@ def measure_link(world: World, pair: tuple[int, int], peers: Peers, sharing: int
     # A message occupies its sender and its receiver; what is left of its way is the latency.
     overhead = min(messages.median / SMALL_MESSAGES / 2, one_way / 2)
     return Link(one_way - 2 * overhead, sharing * large.nbytes / transfer.median, overhead)
+
+
+class LinkProbe:
+    """Messages that this rank sends to one rank and receives from another, again and again.
+
+    Every rank calls the same methods; one without peers sends nothing.
+
+    Args:
+        world: the ranks.
+        peers: the rank that messages go to, and the one that they come from; None for a rank without peers.
+        count: number of messages in each direction.
+        nbytes: size of a message.
+
+    Attributes:
+        nbytes: size of all messages in one direction.
+    """
+
+    def __init__(self, world: World, peers: tuple[int, int] | None, count: int = 1, nbytes: int = 1) -> None:
+        self.nbytes = count * nbytes
+        destination, source = peers or (MPI.PROC_NULL, MPI.PROC_NULL)
+        sent, received = np.ones((2, count, nbytes), np.uint8)
+        self._receives = [world.comm.Recv_init(message, source) for message in received]
+        self._sends = [world.comm.Send_init(message, destination) for message in sent]
+        self._sends_first = world.rank < destination
+
+    def ping_pong(self, round_trips: int) -> None:
+        """Send the first message there and back; between two ranks, of which the lower one begins."""
+        send, receive = self._sends[0], self._receives[0]
+        for _ in range(round_trips):
+            for request in (send, receive) if self._sends_first else (receive, send):
+                request.Start()
+                request.Wait()
+
+    def exchange(self, spins: bool = False) -> None:
+        """Send and receive all messages at the same time.
+
+        Args:
+            spins: wait as MPI does, without a nap; only for ranks that have a core of their own.
+        """
+        requests = [*self._receives, *self._sends]
+        MPI.Prequest.Startall(requests)
+        if spins:
+            MPI.Prequest.Waitall(requests)
+        else:
+            stall.wait(lambda: MPI.Request.Testall(requests))
+
+    def free(self) -> None:
+        """Give the requests back to MPI."""
+        for request in (*self._receives, *self._sends):
+            request.Free()
+
+
+def node_ranks(world: World) -> list[list[int]]:
+    """Return the ranks of each node, the same on every rank."""
+    nodes = world.nodes()
+    return [[rank for rank, node in enumerate(nodes) if node == first] for first in sorted(set(nodes))]

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any, NamedTuple
 
-from hvd_gossip.bench.candidates import Candidate
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport import plain_loops
 
-__all__ = ["MIN_TURN_SECONDS", "Result", "Timing", "measure"]
+__all__ = ["MIN_TURN_SECONDS", "Candidate", "Result", "Timing", "measure"]
 
 MIN_TURN_SECONDS = 0.01
 """What is quicker than this is repeated within a turn."""
@@ -19,6 +18,22 @@ MAX_REPEATS = 50
 """Repetitions within a turn."""
 BASELINES = ("Horovod allreduce", "Horovod", "MPI allreduce", "no communication")
 """Names of candidates; the first of them that was measured is what all others are compared with."""
+
+
+class Candidate(NamedTuple):
+    """An operation that can be repeated.
+
+    Attributes:
+        name: its name in tables.
+        run: performs the operation once; every rank calls it.
+        sent: returns the bytes, the messages and the neighbors that this rank has sent to so far; None if unknown.
+        free: frees what the operation holds.
+    """
+
+    name: str
+    run: Callable[[], Any]
+    sent: Callable[[], tuple[int, int, int]] | None = None
+    free: Callable[[], None] = lambda: None
 
 
 @dataclass
@@ -116,7 +131,8 @@ def measure(
 
 def run_turn(world: World, candidate: Candidate, count: int) -> float:
     """Run a candidate `count` times in a row, and return the time of one run on the slowest rank in seconds."""
-    plain_loops.barrier(world)
+    # Ranks leave MPI's own barrier within a few latencies of each other.
+    world.comm.Barrier()
     begin = time.perf_counter()
     for _ in range(count):
         candidate.run()

@@ -1,29 +1,30 @@
-"""The command `hvd-gossip bench`: measurements on all ranks, a table, and files on request."""
+"""The command `hvd-gossip bench`: what its options ask for, measured on all ranks."""
 
 from __future__ import annotations
 
-import dataclasses
-import json
-import platform
-import sys
+import re
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
 import torch
-from rich.table import Table
 
-from hvd_gossip import __version__, torch as hvd
-from hvd_gossip.bench import candidates, steps
-from hvd_gossip.bench.candidates import Candidate
-from hvd_gossip.bench.measure import MIN_TURN_SECONDS, Result, Timing, measure
-from hvd_gossip.bench.option_checks import check
-from hvd_gossip.bench.options import BenchConfig
-from hvd_gossip.comm.runtime import mpi as MPI, world as worlds
+from hvd_gossip import torch as hvd
+from hvd_gossip.bench import steps
+from hvd_gossip.bench.exchanges import exchanges
+from hvd_gossip.bench.measure import MIN_TURN_SECONDS, Candidate, Result, measure
+from hvd_gossip.bench.options import PATHS, BenchConfig
+from hvd_gossip.bench.output import table, write_files
+from hvd_gossip.comm.runtime import world as worlds
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.utils.console import create_table, print_table
+from hvd_gossip.graphs import schedule
+from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
+from hvd_gossip.models import IMAGE_MODELS
+from hvd_gossip.utils import plotting, spec_string
+from hvd_gossip.utils.console import print_table
 
-__all__ = ["run", "table", "theoretical_seconds"]
+__all__ = ["check", "run"]
+
+UNITS = {"": 1, "B": 1, "KB": 1000, "MB": 1000**2, "GB": 1000**3, "KIB": 1024, "MIB": 1024**2, "GIB": 1024**3}
 
 
 def run(config: BenchConfig) -> list[Result]:
@@ -41,11 +42,10 @@ def run(config: BenchConfig) -> list[Result]:
     hvd.init()
     world = worlds.current()
     torch.set_num_threads(1)
-    exchanges = world.run_collectively(lambda: check(config, world.size))
     results = []
-    for title, shapes in exchanges:
+    for title, shapes in world.run_collectively(lambda: check(config, world.size)):
         nbytes = 4 * sum(shape.numel() for shape in shapes)
-        compared = candidates.exchanges(world, shapes, config.graphs, config.paths, config.compressions)
+        compared = exchanges(world, shapes, config.graphs, config.paths, config.compressions)
         results.append(measure_and_print(world, config, title, nbytes, compared))
     if config.model:
         title = f"training step of {config.model}, batch {config.batch_size}"
@@ -71,79 +71,93 @@ def measure_and_print(
     return result
 
 
-def theoretical_seconds(config: BenchConfig, timing: Timing) -> float | None:
-    """Return the time that the link allows, `bytes/bandwidth + neighbors * latency`, or None where it is unknown.
-
-    The chunks of a vector follow each other without a pause, so that the latency counts once for each neighbor.
-    """
-    if not config.bandwidth or not timing.bytes or not timing.messages or timing.neighbors is None:
-        return None
-    return timing.bytes / config.bandwidth + timing.neighbors * config.latency
-
-
-def table(config: BenchConfig, result: Result, n: int) -> Table:
-    """Return a table of medians, quartiles, and ratios to the baseline and to theory.
+def check(config: BenchConfig, n: int) -> list[tuple[str, list[torch.Size]]]:
+    """Check that everything can be measured, before the first measurement.
 
     Args:
-        config: the options, with bandwidth and latency for the comparison with theory.
-        result: the times.
+        config: the options.
         n: number of ranks.
+
+    Returns:
+        For each exchange its title and the shapes of the tensors.
+
+    Raises:
+        ValueError: a name is unknown, a size cannot be read, or there is nothing to measure.
     """
-    rows = create_table(f"{result.title}, {n} ranks, {len(result.timings[0].seconds)} turns")
-    rows.add_column("")
-    for name in ("ms", "quartiles", f"/ {result.baseline.name}", "/ theory" if config.bandwidth else ""):
-        rows.add_column(name, justify="right", no_wrap=True)
-    for timing in result.timings:
-        theory = theoretical_seconds(config, timing)
-        low, high = timing.quartiles()
-        rows.add_row(
-            timing.name,
-            f"{1e3 * timing.median:.4g}",
-            f"{1e3 * low:.4g} – {1e3 * high:.4g}",
-            f"{timing.ratio(result.baseline):.3f}",
-            f"{timing.median / theory:.2f}" if theory else "",
-        )
-    return rows
-
-
-def write_files(config: BenchConfig, world: World, results: list[Result]) -> None:
-    """Write the JSON file and the plot that the options name."""
-    if config.json:
-        Path(config.json).write_text(json.dumps(to_dict(config, world, results), indent=1) + "\n")
-        sys.stdout.write(f"times: {config.json}\n")
+    if not (config.sizes or config.shapes or config.model):
+        raise ValueError("got no sizes, no shapes and no model: expected something to measure, for example sizes [1MB]")
+    for what, values, choices in (
+        ("path", config.paths, PATHS),
+        ("compression", config.compressions, COMPRESSION_DTYPES),
+        ("shapes", config.shapes, SHAPES),
+        ("model", [config.model] if config.model else [], IMAGE_MODELS),
+    ):
+        for value in values:
+            spec_string.check_choice(what, value, choices)
+    for graph in config.graphs:
+        schedule(graph, n)
     if config.plot:
-        from hvd_gossip.bench import plot
+        plotting.check_path(Path(config.plot))
+    counts = [parse_size(text) for text in config.sizes]
+    return [(format_size(count), [torch.Size([count])]) for count in counts] + [
+        (f"{name}'s parameters", SHAPES[name]()) for name in config.shapes
+    ]
 
-        sys.stdout.write(f"plot: {plot.draw(results, world.size, Path(config.plot))}\n")
+
+def parse_size(text: str) -> int:
+    """Return the number of float32 values in a size that is given in bytes.
+
+    Args:
+        text: a number with a unit such as KB, MB or MiB, in capital or small letters; without a unit it is in bytes.
+
+    Raises:
+        ValueError: the text is no size, or is below 4 bytes.
+
+    Example:
+        >>> parse_size("4KB"), parse_size("100 MiB")
+        (1000, 26214400)
+    """
+    match = re.fullmatch(r"\s*([0-9.]+(?:e[0-9]+)?)\s*([A-Za-z]*)\s*", text)
+    try:
+        count = int(float(match[1]) * UNITS[match[2].upper()]) // 4 if match else 0
+    except (KeyError, ValueError):
+        count = 0
+    if count < 1:
+        raise ValueError(f"got size {text!r}: expected bytes, at least 4, for example 4KB, 1MB or 100MiB")
+    return count
 
 
-def to_dict(config: BenchConfig, world: World, results: list[Result]) -> dict[str, Any]:
-    """Return all times with the versions and the machine, as entries of the JSON file."""
-    return {
-        "hvd_gossip": __version__,
-        "torch": torch.__version__,
-        "mpi": MPI.Get_library_version().splitlines()[0].strip(),
-        "machine": f"{platform.system()} {platform.machine()}",
-        "ranks": world.size,
-        "ranks_per_node": world.local_size,
-        "config": dataclasses.asdict(config),
-        "results": [
-            {
-                "title": result.title,
-                "bytes": result.bytes,
-                "baseline": result.baseline.name,
-                "candidates": [
-                    {
-                        "name": timing.name,
-                        "median_seconds": timing.median,
-                        "ratio": timing.ratio(result.baseline),
-                        "sent_bytes": timing.bytes,
-                        "sent_messages": timing.messages,
-                        "seconds": timing.seconds,
-                    }
-                    for timing in result.timings
-                ],
-            }
-            for result in results
-        ],
-    }
+def resnet50_shapes() -> list[torch.Size]:
+    """Return the shapes of the 161 parameter tensors of ResNet-50 for 1,000 classes, 25,557,032 numbers in all.
+
+    Source: He et al., Deep Residual Learning for Image Recognition (2015), arXiv:1512.03385.
+    """
+    shapes: list[tuple[int, ...]] = [(64, 3, 7, 7), (64,), (64,)]
+    width = 64
+    for planes, blocks in ((64, 3), (128, 4), (256, 6), (512, 3)):
+        for block in range(blocks):
+            for outputs, inputs, kernel in ((planes, width, 1), (planes, planes, 3), (4 * planes, planes, 1)):
+                shapes += [(outputs, inputs, kernel, kernel), (outputs,), (outputs,)]
+            if block == 0:
+                shapes += [(4 * planes, width, 1, 1), (4 * planes,), (4 * planes,)]
+            width = 4 * planes
+    return [torch.Size(shape) for shape in [*shapes, (1000, 2048), (1000,)]]
+
+
+SHAPES = {"resnet50": resnet50_shapes}
+"""Functions that return the parameter shapes of a model, by the name of the model."""
+
+
+def format_size(count: int) -> str:
+    """Return the size of a number of float32 values as text.
+
+    Example:
+        >>> format_size(1000), format_size(25_000_000)
+        ('4 KB', '100 MB')
+    """
+    size = 4.0 * count
+    for unit in ("B", "KB", "MB"):
+        if size < 1000:
+            return f"{size:.4g} {unit}"
+        size /= 1000
+    return f"{size:.4g} GB"

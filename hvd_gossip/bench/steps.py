@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.distributed import TCPStore
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.bench.candidates import Candidate
+from hvd_gossip.bench.measure import Candidate
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod as horovod_transport
 from hvd_gossip.models import IMAGE_MODELS

@@ -176,12 +176,13 @@ def bench(arguments: Any) -> None:
 
 def doctor(arguments: Any) -> None:
     """Print versions and mismatches, or measure the network; all ranks take part, because MPI is started."""
-    from hvd_gossip.cli import doctor as checks, doctor_facts
+    from hvd_gossip.bench.links import network_report
+    from hvd_gossip.cli import doctor as checks
 
     if arguments.network:
-        text, is_split = checks.network_report(), False
+        text, is_split = network_report(), False
     else:
-        facts = doctor_facts.collect()
+        facts = checks.collect()
         text, is_split = checks.report(facts), facts.split_problem is not None
     if is_first_rank():
         print(text)

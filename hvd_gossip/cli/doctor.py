@@ -1,70 +1,327 @@
-"""The command `hvd-gossip doctor`: a page on MPI, node and network with advice, and measurements of the network."""
+"""The command `hvd-gossip doctor`: facts on MPI, node and network, and what to do about those that do not fit."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import importlib.metadata
+import itertools
+import math
+import os
+import platform
+import resource
+import shutil
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
 
-from hvd_gossip.bench.links import measure_links
-from hvd_gossip.cli import doctor_advice, doctor_facts
-from hvd_gossip.cli.doctor_facts import Facts
-from hvd_gossip.comm.runtime import world
+import torch
+
+from hvd_gossip.cli.mpirun import mpi_family, mpirun_version
+from hvd_gossip.comm.runtime import failures, launcher, mpi as MPI, world
+from hvd_gossip.comm.runtime.network import is_fork_safe, rdma_devices
 from hvd_gossip.comm.runtime.stall import rank_list
-from hvd_gossip.graphs.analysis.machine import Link
-from hvd_gossip.utils import spec_string
+from hvd_gossip.comm.transport import horovod, staging
+from hvd_gossip.mixing.kernels import compiled_mean
+from hvd_gossip.utils import compiled
+from hvd_gossip.utils.cores import within_quota
+from hvd_gossip.utils.version import version
 
-__all__ = ["network_report", "report"]
+__all__ = ["Facts", "advice", "collect", "report"]
+
+THREAD_LEVELS = ("MPI_THREAD_SINGLE", "MPI_THREAD_FUNNELED", "MPI_THREAD_SERIALIZED", "MPI_THREAD_MULTIPLE")
+PACKAGES = ("torch", "mpi4py", "horovod", "numpy", "networkx")
+SETTINGS = (
+    *(f"OMPI_MCA_{part}" for part in ("pml", "btl", "mtl", "osc", "mpi_")),
+    "UCX_",
+    "FI_",
+    "MPICH_",
+    "SLURM_PMIX_",
+)
+"""Beginnings of the names of variables that set how MPI starts and uses the network, or how ranks wait."""
+CONTAINER_VARIABLES = ("APPTAINER_CONTAINER", "SINGULARITY_CONTAINER")
+CONTAINER_FILES = ("/.singularity.d", "/.dockerenv", "/run/.containerenv")
+THREAD_MULTIPLE = 3
+MIN_OPEN_FILES = 256
+"""Fewer are not enough for the connections and shared memory of a node with many ranks."""
+MODEL_BYTES = 4 * 25_557_032
+"""The parameters of ResNet-50; shared memory holds two copies of them for each rank."""
+NETWORK_CHOICES = ("OMPI_MCA_btl", "UCX_TLS", "FI_PROVIDER")
+"""Variables that choose what MPI sends messages by."""
+
+
+@dataclass(frozen=True)
+class Facts:
+    """What a rank knows of its job and its node.
+
+    Attributes:
+        library: the MPI library that Python uses, with its version.
+        mpirun: the path of the `mpirun` on the PATH, with its version.
+        launching_mpi: the MPI whose `mpirun` started the rank, or None.
+        size: number of processes that MPI sees.
+        launched: the variable in which the launcher tells the number of processes, and the number, or None.
+        split_problem: why each process believes to be alone, or None.
+        thread_level: of MPI, 0 to 3.
+        horovod_problem: why Horovod cannot be used, or None.
+        ranks: number of ranks on the node.
+        cores: number of cores that the ranks of the node may use together.
+        gpus: number of GPUs that PyTorch sees on the ranks of the node together.
+        has_gpu_driver: whether the node has a driver for GPUs of NVIDIA.
+        is_cuda_aware: whether MPI takes memory of GPUs.
+        rdma_devices: names of network devices with remote direct memory access.
+        is_fork_safe: whether processes that use such a device may fork.
+        variables: those that set how MPI starts and uses the network, or how ranks wait.
+        open_files: largest number of files that a process may open.
+        locked_memory: largest number of bytes that a process may lock.
+        shared_memory: free and total bytes of /dev/shm.
+        in_container: whether the rank runs in a container.
+        mpi_problem: why there is no MPI, with what to do, or None.
+        compiled_problem: why compiled parts of this package do not load, with what to do, or None.
+    """
+
+    library: str
+    mpirun: str
+    launching_mpi: str | None
+    size: int
+    launched: tuple[str, int] | None
+    split_problem: str | None
+    thread_level: int
+    horovod_problem: str | None
+    ranks: int
+    cores: int
+    gpus: int
+    has_gpu_driver: bool
+    is_cuda_aware: bool
+    rdma_devices: list[str]
+    is_fork_safe: bool
+    variables: Mapping[str, str]
+    open_files: float
+    locked_memory: float
+    shared_memory: tuple[int, int]
+    in_container: bool
+    mpi_problem: str | None = None
+    compiled_problem: str | None = None
+
+
+def collect() -> Facts:
+    """Return the facts; all ranks call this function."""
+    missing, own = MPI.library_problem(), (os.sched_getaffinity(0), gpu_ids())
+    nodes = [own] if missing else world.node_allgather(own)
+    return Facts(
+        library="not found" if missing else mpi_library(),
+        mpirun=mpirun_version(),
+        launching_mpi=launcher.launching_mpi(),
+        size=1 if missing else MPI.COMM_WORLD.Get_size(),
+        launched=launcher.read_variable(launcher.SIZE),
+        split_problem=None if missing else split_problem(),
+        thread_level=0 if missing else MPI.Query_thread(),
+        horovod_problem=horovod.installation_problem(on_gpu=torch.cuda.is_available()),
+        ranks=len(nodes),
+        cores=within_quota(len(set().union(*(cores for cores, _ in nodes)))),
+        gpus=len(set().union(*(gpus for _, gpus in nodes))),
+        has_gpu_driver=Path("/proc/driver/nvidia/version").exists(),
+        is_cuda_aware=not missing and staging.cuda_aware(),
+        rdma_devices=rdma_devices(),
+        is_fork_safe=is_fork_safe(),
+        variables={name: value for name, value in sorted(os.environ.items()) if name.startswith(SETTINGS)},
+        open_files=limit(resource.RLIMIT_NOFILE),
+        locked_memory=limit(resource.RLIMIT_MEMLOCK),
+        shared_memory=shared_memory(),
+        in_container=in_container(),
+        mpi_problem=missing,
+        compiled_problem=compiled.loading_problem(),
+    )
+
+
+def mpi_library() -> str:
+    """Return the name and the version of the MPI library."""
+    return str(MPI.Get_library_version().split("\n")[0].split(",")[0].strip())
+
+
+def split_problem() -> str | None:
+    """Return why MPI does not see the processes that the launcher started, or None."""
+    try:
+        launcher.check_size(MPI.COMM_WORLD.Get_size(), mpi_library())
+    except RuntimeError as error:
+        return str(error)
+    return None
+
+
+def gpu_ids() -> set[str]:
+    """Return the identifiers of the GPUs that PyTorch sees in this process."""
+    # Where a launcher gives each rank a GPU, all of them have the number 0.
+    return {str(torch.cuda.get_device_properties(index).uuid) for index in range(torch.cuda.device_count())}
+
+
+def limit(kind: int) -> float:
+    """Return a limit of this process, `math.inf` for none."""
+    value = resource.getrlimit(kind)[0]
+    return math.inf if value == resource.RLIM_INFINITY else value
+
+
+def limit_text(value: float) -> str:
+    """Return a limit as text."""
+    return "unlimited" if math.isinf(value) else str(value)
+
+
+def shared_memory() -> tuple[int, int]:
+    """Return the free and the total bytes of /dev/shm, zeros where it is missing."""
+    if not Path("/dev/shm").is_dir():
+        return 0, 0
+    disk = shutil.disk_usage("/dev/shm")
+    return disk.free, disk.total
+
+
+def in_container() -> bool:
+    """Return whether this process runs in a container of Apptainer, Singularity, Docker or Podman."""
+    return any(name in os.environ for name in CONTAINER_VARIABLES) or any(Path(f).exists() for f in CONTAINER_FILES)
+
+
+def package_version(package: str) -> str:
+    """Return the installed version of a package, or "not installed"."""
+    try:
+        return importlib.metadata.version(package)
+    except importlib.metadata.PackageNotFoundError:
+        return "not installed"
+
+
+def lines(facts: Facts) -> Iterator[tuple[str, str]]:
+    """Yield the name and the value of each line of the report."""
+    yield "python", platform.python_version()
+    yield "hvd_gossip", version()
+    yield from ((package, package_version(package)) for package in PACKAGES)
+    yield "MPI library", facts.library
+    yield "mpirun", facts.mpirun
+    if not facts.mpi_problem:
+        yield "thread level", THREAD_LEVELS[facts.thread_level]
+        yield "--on_failure continue", failures.check_support() or "possible"
+    kernels = "compiled, one pass over memory" if compiled_mean.library() else "PyTorch's, several passes over memory"
+    yield "averaging kernels", kernels
+    yield "MPI processes", "none" if facts.mpi_problem else str(facts.size)
+    launched = f"{facts.launched[1]} ({facts.launched[0]})" if facts.launched else "none: no launcher is known"
+    yield "launched processes", launched + (f", by {facts.launching_mpi}" if facts.launching_mpi else "")
+    yield "ranks on this node", f"{facts.ranks}, on {facts.cores} cores"
+    yield "GPUs of this node", str(facts.gpus)
+    yield "--device auto", f"cuda, {facts.ranks} ranks on {facts.gpus} GPUs" if facts.gpus else "cpu"
+    yield "MPI takes GPU memory", "yes" if facts.is_cuda_aware else "no"
+    yield "network", ", ".join(facts.rdma_devices) or "TCP (no device with RDMA)"
+    yield "variables", " ".join(f"{name}={value}" for name, value in facts.variables.items()) or "none"
+    yield "open files", limit_text(facts.open_files)
+    yield "locked memory (bytes)", limit_text(facts.locked_memory)
+    free, total = facts.shared_memory
+    yield "/dev/shm", f"{free / 1e6:,.0f} MB free of {total / 1e6:,.0f} MB" if total else "missing"
 
 
 def report(facts: Facts) -> str:
     """Return all facts of this rank, one on each line, and then the advice for all ranks; all ranks call it."""
-    lines = dict(doctor_facts.lines(facts))
-    width = max(map(len, lines))
-    page = [f"{name:<{width}}  {value}" for name, value in lines.items()]
+    values = dict(lines(facts))
+    width = max(map(len, values))
+    page = [f"{name:<{width}}  {value}" for name, value in values.items()]
     return "\n".join([*page, "", *([f"! {text}" for text in all_advice(facts)] or ["no problem found"])])
 
 
 def all_advice(facts: Facts) -> list[str]:
     """Return the advice for all ranks, each sentence once, with the ranks that it is for unless it is for all."""
     if facts.size == 1:
-        return list(doctor_advice.advice(facts))
+        return list(advice(facts))
     world.start()
     ranks: dict[str, list[int]] = {}
-    for rank, texts in enumerate(world.current().allgather(list(doctor_advice.advice(facts)))):
+    for rank, texts in enumerate(world.current().allgather(list(advice(facts)))):
         for text in texts:
             ranks.setdefault(text, []).append(rank)
     return [text + f" (ranks {rank_list(of)})" * (len(of) < facts.size) for text, of in ranks.items()]
 
 
-def network_report() -> str:
-    """Measure the links between the ranks, and return a table and the command that uses them; all ranks call it."""
-    world.start()
-    ranks = world.current()
-    if ranks.size == 1:
-        return "one rank has no link to measure: start several, for example mpirun -n 4 hvd-gossip doctor --network"
-    links = measure_links(ranks)
-    command = f"hvd-gossip recommend -n {ranks.size} --ranks_per_node {ranks.local_size} {link_options(links)}"
-    return f"{link_table(links)}\n\n{command}"
+def advice(facts: Facts) -> Iterator[str]:
+    """Yield a sentence for each thing that does not fit, with what to do about it."""
+    return itertools.chain(*(check(facts) for check in (check_launcher, check_libraries, check_node, check_network)))
 
 
-def link_table(links: Mapping[str, Link]) -> str:
-    """Return the values of links in units that are easy to read."""
-    lines = [f"{'':<10}{'one way':>12}{'latency':>12}{'overhead':>12}{'bandwidth':>14}"]
-    for name, link in links.items():
-        seconds = (link.latency + 2 * link.overhead, link.latency, link.overhead)
-        times = "".join(f"{f'{1e6 * value:,.1f} µs':>12}" for value in seconds)
-        lines.append(f"{name:<10}{times}{f'{link.bandwidth / 1e6:,.1f} MB/s':>14}")
-    return "\n".join(lines)
+def check_launcher(facts: Facts) -> Iterator[str]:
+    """Yield what prevents the launcher from starting ranks that see each other."""
+    if facts.mpi_problem:
+        yield facts.mpi_problem
+    elif facts.split_problem and facts.in_container and facts.launching_mpi:
+        yield (
+            f"the mpirun of {facts.launching_mpi} started several processes, but the MPI in this container "
+            f"({facts.library}) sees only 1: build the image with an MPI of the same family that is as new as that of "
+            "the host, or newer"
+        )
+    elif facts.split_problem:
+        yield facts.split_problem
+    elif facts.size == 1:
+        yield from check_mpirun(facts)
+    elif facts.launched and facts.launched[0].startswith("SLURM_") and mpi_family(facts.library) == "Open MPI":
+        yield from check_srun(facts)
 
 
-def link_options(links: Mapping[str, Link]) -> str:
-    """Return links as options of `hvd-gossip recommend`.
+def check_srun(facts: Facts) -> Iterator[str]:
+    """Yield what may end ranks of Open MPI in `MPI_Init` when `srun` starts them on several nodes."""
+    if "SLURM_PMIX_FENCE" not in facts.variables:
+        yield (
+            "Slurm's default lets ranks end in MPI_Init with a segmentation fault now and then: set "
+            "SLURM_PMIX_FENCE=ring before srun, unless the cluster's mpi.conf has PMIxCollFence=ring"
+        )
 
-    Example:
-        >>> link_options({"inter_node": Link(latency=2.5e-05, bandwidth=1.19e8, overhead=1e-6)})
-        '--link inter_node:latency=2.5e-05,bandwidth=1.19e+08,overhead=1e-06'
-    """
-    texts = (
-        spec_string.label(name, **{value: f"{number:.3g}" for value, number in vars(link).items()})
-        for name, link in links.items()
-    )
-    return " ".join(f"--link {text}" for text in texts)
+
+def check_mpirun(facts: Facts) -> Iterator[str]:
+    """Yield what is wrong with the `mpirun` on the PATH, which has not started this process."""
+    library, runner = mpi_family(facts.library), mpi_family(facts.mpirun)
+    if runner is None:
+        yield "no known mpirun is on the PATH: source mpi_scripts/env.sh, or load the site's MPI module"
+    elif library is not None and library != runner:
+        yield (
+            f"mpirun is of {runner}, but Python uses {library}: launch with the mpirun of {library}, or set the "
+            "environment up again with HVD_GOSSIP_MPI=system"
+        )
+
+
+def check_libraries(facts: Facts) -> Iterator[str]:
+    """Yield what MPI, Horovod and this package were built without."""
+    if facts.compiled_problem:
+        yield facts.compiled_problem
+    if not facts.mpi_problem and facts.thread_level < THREAD_MULTIPLE:
+        yield "MPI_THREAD_MULTIPLE is missing: Horovod beside gossip would hang; use an MPI built with thread support"
+    if facts.horovod_problem:
+        yield f"{facts.horovod_problem}: run mpi_scripts/setup.sh, or train the baseline with --allreduce_backend mpi"
+    if facts.gpus and not facts.is_cuda_aware and not facts.mpi_problem:
+        yield (
+            "MPI is not aware of CUDA, so that messages go through main memory: use an MPI built with CUDA, or set "
+            "HVD_GOSSIP_CUDA_AWARE=1 if it is one that does not say so"
+        )
+
+
+def check_node(facts: Facts) -> Iterator[str]:
+    """Yield what the ranks of the node have too little of."""
+    yields = "OMPI_MCA_mpi_yield_when_idle" in facts.variables or mpi_family(facts.library) != "Open MPI"
+    if facts.ranks > facts.cores and not yields:
+        yield (
+            f"{facts.ranks} ranks share {facts.cores} cores: start fewer, or set OMPI_MCA_mpi_yield_when_idle=1 so "
+            "that waiting ranks leave the cores to others"
+        )
+    if facts.has_gpu_driver and not facts.gpus:
+        yield (
+            "the node has GPUs, but PyTorch sees none: request them from the batch system, install a PyTorch with "
+            "CUDA, and start containers with --nv"
+        )
+    if 0 < facts.gpus < facts.ranks:
+        yield f"{facts.ranks} ranks share {facts.gpus} GPUs: start one rank for each GPU, or request more GPUs"
+    if facts.ranks > 1 and facts.shared_memory[0] < (needed := 2 * MODEL_BYTES * facts.ranks):
+        yield (
+            f"/dev/shm has {facts.shared_memory[0] / 1e6:,.0f} MB free, but {facts.ranks} ranks need "
+            f"{needed / 1e6:,.0f} MB for ResNet-50, twice the model each, or they send slower messages: delete old "
+            "files there, or start the container with a larger one (--shm-size)"
+        )
+    if facts.open_files < MIN_OPEN_FILES:
+        yield f"only {facts.open_files} files may be open at a time: run `ulimit -n 4096` in the batch script"
+
+
+def check_network(facts: Facts) -> Iterator[str]:
+    """Yield what keeps MPI from using a network with RDMA safely and at its speed."""
+    if not facts.rdma_devices:
+        return
+    if not math.isinf(facts.locked_memory):
+        yield "locked memory is limited, which networks with RDMA need: run `ulimit -l unlimited` in the batch script"
+    if not facts.is_fork_safe and any(not name.startswith("cxi") for name in facts.rdma_devices):
+        yield "InfiniBand is not set up for data loaders, which fork: set RDMAV_FORK_SAFE=1 in the batch script"
+    for name, value in facts.variables.items():
+        if name in NETWORK_CHOICES and {"tcp", "sockets"} & set(value.split(",")):
+            yield f"{name}={value} lets MPI use TCP beside {', '.join(facts.rdma_devices)}, which is faster: unset it"

@@ -7,27 +7,27 @@ from pathlib import Path
 import pytest
 import torch
 
-from hvd_gossip.bench import plot, run, sizes
+from hvd_gossip.bench import output, run
 from hvd_gossip.bench.measure import Result, Timing
-from hvd_gossip.bench.option_checks import check
 from hvd_gossip.bench.options import BenchConfig
+from hvd_gossip.bench.run import check
 
 
 @pytest.mark.parametrize(
     ("text", "count"), [("4", 1), ("4KB", 1000), ("1 MB", 250_000), ("1MiB", 262_144), ("2.5e3kb", 625_000)]
 )
 def test_sizes_are_bytes_of_single_precision(text: str, count: int) -> None:
-    assert sizes.parse(text) == count
+    assert run.parse_size(text) == count
 
 
 @pytest.mark.parametrize("text", ["", "3", "-4KB", "4TBs", "KB", "1..2MB", "nan"])
 def test_what_is_no_size_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="expected bytes, at least 4"):
-        sizes.parse(text)
+        run.parse_size(text)
 
 
 def test_resnet50_has_the_shapes_of_the_paper() -> None:
-    shapes = sizes.resnet50_shapes()
+    shapes = run.resnet50_shapes()
     assert len(shapes) == 161
     assert sum(shape.numel() for shape in shapes) == 25_557_032
     assert sum(len(shape) == 4 for shape in shapes) == 53
@@ -66,13 +66,13 @@ def test_the_baseline_is_horovod_where_it_is_installed() -> None:
 
 def test_theory_counts_bytes_and_neighbors() -> None:
     config, result = BenchConfig(bandwidth=1e7, latency=0.005), results()[0]
-    assert run.theoretical_seconds(config, result.timings[2]) == pytest.approx(2e6 / 1e7 + 2 * 0.005)
-    assert run.theoretical_seconds(config, result.timings[0]) is None
-    assert run.theoretical_seconds(BenchConfig(), result.timings[2]) is None
+    assert output.theoretical_seconds(config, result.timings[2]) == pytest.approx(2e6 / 1e7 + 2 * 0.005)
+    assert output.theoretical_seconds(config, result.timings[0]) is None
+    assert output.theoretical_seconds(BenchConfig(), result.timings[2]) is None
 
 
 def test_the_table_has_milliseconds_and_ratios() -> None:
-    table = run.table(BenchConfig(), results()[0], 4)
+    table = output.table(BenchConfig(), results()[0], 4)
     assert "1 MB, 4 ranks, 5 turns" in str(table.title)
     cells = [list(map(str, column.cells)) for column in table.columns]
     assert cells[1] == ["100", "1000", "400"]
@@ -80,8 +80,8 @@ def test_the_table_has_milliseconds_and_ratios() -> None:
 
 
 def test_the_plot_is_drawn(tmp_path: Path) -> None:
-    assert plot.draw(results(), 4, tmp_path / "a.png").read_bytes().startswith(b"\x89PNG")
-    assert plot.draw(results()[2:], 4, tmp_path / "b.png").read_bytes().startswith(b"\x89PNG")
+    assert output.draw(results(), 4, tmp_path / "a.png").read_bytes().startswith(b"\x89PNG")
+    assert output.draw(results()[2:], 4, tmp_path / "b.png").read_bytes().startswith(b"\x89PNG")
 
 
 def test_exchanges_have_titles_and_shapes() -> None:

@@ -11,8 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from hvd_gossip.cli import doctor, doctor_advice, doctor_facts, mpirun
-from hvd_gossip.cli.doctor_facts import Facts
+from hvd_gossip.bench.links import link_options
+from hvd_gossip.cli import doctor, mpirun
+from hvd_gossip.cli.doctor import Facts
 from hvd_gossip.comm.transport import horovod
 from hvd_gossip.graphs.analysis.machine import Link, parse_links
 
@@ -79,8 +80,8 @@ def test_no_launcher_on_the_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 def test_versions_of_packages() -> None:
     import numpy
 
-    assert doctor_facts.package_version("numpy") == numpy.__version__
-    assert doctor_facts.package_version("no-such-package-anywhere") == "not installed"
+    assert doctor.package_version("numpy") == numpy.__version__
+    assert doctor.package_version("no-such-package-anywhere") == "not installed"
 
 
 FACTS = Facts(
@@ -113,7 +114,7 @@ MPICH = {"launching_mpi": "MPICH", "library": "MPICH Version: 5.0.2"}
 
 def advice(**changes: object) -> list[str]:
     """Return the advice for a machine with these differences."""
-    return list(doctor_advice.advice(dataclasses.replace(FACTS, **changes)))  # type: ignore[arg-type]
+    return list(doctor.advice(dataclasses.replace(FACTS, **changes)))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -206,6 +207,6 @@ def test_horovod_for_cpus_is_noticed_on_gpus(monkeypatch: pytest.MonkeyPatch, ha
 
 def test_printed_links_are_options_of_recommend() -> None:
     links = {"intra_node": Link(0.0, 2.5e9, 3.21e-7), "inter_node": Link(2.5e-5, 1.19e8, 1e-6)}
-    words = doctor.link_options(links).split()
+    words = link_options(links).split()
     assert words[::2] == ["--link", "--link"]
     assert parse_links(words[1::2]) == links

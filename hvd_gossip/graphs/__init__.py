@@ -33,16 +33,13 @@ from hvd_gossip.graphs.families.static import (
 from hvd_gossip.graphs.families.torus import torus
 from hvd_gossip.graphs.plots import draw_topology
 from hvd_gossip.graphs.registry import GRAPHS, schedule
-from hvd_gossip.graphs.reweighting import reweight
 from hvd_gossip.graphs.schedules import FunctionSchedule, Schedule, StaticSchedule
 from hvd_gossip.graphs.stationary import limit_weights
 from hvd_gossip.graphs.topologies.base import Row, Topology
 from hvd_gossip.graphs.topologies.cayley import Cayley, Circulant
-from hvd_gossip.graphs.topologies.edge_list import EdgeList
-from hvd_gossip.graphs.topologies.local import LocalTopology
-from hvd_gossip.graphs.topologies.matrix import MatrixTopology
-from hvd_gossip.graphs.topologies.permuted import Permuted
-from hvd_gossip.graphs.weights import RULES
+from hvd_gossip.graphs.topologies.derived import Permuted
+from hvd_gossip.graphs.topologies.matrix import EdgeList, LocalTopology, MatrixTopology
+from hvd_gossip.graphs.weights import RULES, reweight
 
 __all__ = [
     "GRAPHS",

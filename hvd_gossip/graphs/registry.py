@@ -9,9 +9,9 @@ from typing import TypeVar
 
 from hvd_gossip.compat.spellings import current_spec
 from hvd_gossip.graphs import stationary
-from hvd_gossip.graphs.reweighting import reweight, reweight_schedule
 from hvd_gossip.graphs.schedules import Schedule, as_schedule
 from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.weights import reweight, reweight_schedule
 from hvd_gossip.utils import spec_string
 
 __all__ = ["GRAPHS", "build_static", "expand", "help_text", "register", "schedule"]

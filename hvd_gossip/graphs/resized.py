@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator, Sequence
 
 from hvd_gossip.graphs.families.networkx_graphs import from_networkx
 from hvd_gossip.graphs.registry import schedule
-from hvd_gossip.graphs.reweighting import lazy_schedule
 from hvd_gossip.graphs.schedules import Schedule
 from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.weights import lazy_schedule
 
 __all__ = ["remaining_groups", "resized"]
 

@@ -13,7 +13,7 @@ import numpy as np
 import scipy
 
 from hvd_gossip.graphs.schedules import Schedule, sample_rounds
-from hvd_gossip.graphs.topologies.base import Topology, check_topology
+from hvd_gossip.graphs.topologies.base import Topology, check_topology, matrix_product
 from hvd_gossip.graphs.topologies.matrix import MatrixTopology
 
 __all__ = ["check_consensus", "closed_classes", "drift_message", "limit_weights", "validate_schedule"]
@@ -167,9 +167,7 @@ def period_product(schedule: Schedule, rounds: list[Topology]) -> Topology:
     if schedule.n > MAX_PRODUCT_REPLICAS:
         total = sum(matrices.values(), scipy.sparse.csr_array((schedule.n, schedule.n)))
         return MatrixTopology(schedule.name, total / len(matrices))
-    product = np.eye(schedule.n)
-    for topology in rounds:
-        product = matrices[id(topology)] @ product
+    product = matrix_product([matrices[id(topology)] for topology in rounds])
     return MatrixTopology(schedule.name, product / product.sum(axis=1, keepdims=True))
 
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hvd_gossip.graphs.analysis.machine import Machine
-from hvd_gossip.graphs.topologies.base import Topology, check_topology
+from hvd_gossip.graphs.topologies.base import Topology, check_topology, edges_of
 
 __all__ = [
     "Cost",
@@ -73,9 +73,7 @@ def gossip_cost(
     """
     check_topology(topology)
     size = message_size(parameters, bytes_per_parameter)
-    matrix = topology.full_matrix().tocoo()
-    is_edge = matrix.row != matrix.col
-    destinations, sources = matrix.row[is_edge], matrix.col[is_edge]
+    destinations, sources = edges_of(topology.full_matrix())
     if nodes is None:
         nodes = np.arange(topology.n) // machine.ranks_per_node
     is_intra = nodes[sources] == nodes[destinations]

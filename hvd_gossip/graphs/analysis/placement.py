@@ -18,7 +18,7 @@ import numpy as np
 import scipy
 
 from hvd_gossip.graphs.schedules import Schedule, as_schedule, distinct_topologies
-from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.topologies.base import Topology, edges_of
 from hvd_gossip.graphs.topologies.cayley import Cayley
 
 __all__ = ["count_crossings", "place"]
@@ -78,10 +78,8 @@ def _traffic(topologies: list[tuple[Topology, int]]) -> scipy.sparse.csr_array:
     n = topologies[0][0].n
     total = scipy.sparse.csr_array((n, n))
     for topology, count in topologies:
-        edges = topology.full_matrix().tocoo()
-        is_edge = edges.row != edges.col
-        ones = np.full(int(is_edge.sum()), float(count))
-        total = total + scipy.sparse.csr_array((ones, (edges.row[is_edge], edges.col[is_edge])), shape=(n, n))
+        rows, columns = edges_of(topology.full_matrix())
+        total = total + scipy.sparse.csr_array((np.full(len(rows), float(count)), (rows, columns)), shape=(n, n))
     return (total + total.T).tocsr()
 
 

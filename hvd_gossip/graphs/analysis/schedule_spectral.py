@@ -20,14 +20,13 @@ from hvd_gossip.graphs.analysis.spectral import (
     clip_modulus,
     convergence_errors,
     deviation_norm,
-    matrix_product,
     second_modulus,
     second_modulus_of_matrix,
 )
 from hvd_gossip.graphs.option_checks import check_integer
 from hvd_gossip.graphs.schedules import SAMPLE_ROUNDS, Schedule, as_schedule, distinct_topologies, sample_rounds
 from hvd_gossip.graphs.seeds import generator
-from hvd_gossip.graphs.topologies.base import MAX_WEIGHTS, Topology
+from hvd_gossip.graphs.topologies.base import MAX_WEIGHTS, Topology, matrix_product
 from hvd_gossip.graphs.topologies.cayley import Cayley
 
 __all__ = ["Estimate", "period_factor", "sampled_factor", "second_moment"]

@@ -19,10 +19,9 @@ from hvd_gossip.graphs.analysis.eigensolvers import (
     second_modulus_of_symmetric,
 )
 from hvd_gossip.graphs.seeds import generator
-from hvd_gossip.graphs.topologies.base import MAX_WEIGHTS, Topology, check_topology
+from hvd_gossip.graphs.topologies.base import MAX_WEIGHTS, Topology, check_topology, matrix_product
 from hvd_gossip.graphs.topologies.cayley import Cayley
-from hvd_gossip.graphs.topologies.hierarchical import Hierarchical
-from hvd_gossip.graphs.topologies.permuted import Permuted
+from hvd_gossip.graphs.topologies.derived import Hierarchical, Permuted
 
 __all__ = [
     "MIN_MODULUS",
@@ -30,7 +29,6 @@ __all__ = [
     "contraction",
     "convergence_errors",
     "deviation_norm",
-    "matrix_product",
     "second_modulus",
     "second_modulus_of_matrix",
     "smallest_eigenvalue",
@@ -167,11 +165,3 @@ def deviation_norm(matrices: list[scipy.sparse.csr_array]) -> float:
     return float(
         scipy.sparse.linalg.svds(deviation_operator(*matrices), k=1, v0=start, return_singular_vectors=False)[0]
     )
-
-
-def matrix_product(matrices: list[scipy.sparse.csr_array]) -> np.ndarray:
-    """Return `W(T-1) … W(0)` for the list of W(0), W(1), … as a dense float64 array of shape [n, n]."""
-    product = np.eye(matrices[0].shape[0])
-    for matrix in matrices:
-        product = matrix @ product
-    return product

@@ -16,7 +16,7 @@ import numpy as np
 
 from hvd_gossip.graphs.schedules import FunctionSchedule
 from hvd_gossip.graphs.topologies.base import Topology
-from hvd_gossip.graphs.topologies.local import LocalTopology
+from hvd_gossip.graphs.topologies.matrix import LocalTopology
 
 __all__ = ["Average", "Block", "RestExchange", "Round", "average_blocks", "factor_rounds", "rounds_schedule"]
 

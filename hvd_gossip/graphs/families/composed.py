@@ -18,7 +18,7 @@ from hvd_gossip.graphs.schedules import FunctionSchedule
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.graphs.topologies.cayley import Cayley
-from hvd_gossip.graphs.topologies.hierarchical import Hierarchical
+from hvd_gossip.graphs.topologies.derived import Hierarchical
 from hvd_gossip.utils.spec_string import label
 
 __all__ = ["alternating", "hierarchical", "periodic"]

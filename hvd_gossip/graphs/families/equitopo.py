@@ -20,7 +20,7 @@ from hvd_gossip.graphs.schedules import FunctionSchedule
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.graphs.topologies.cayley import Cayley
-from hvd_gossip.graphs.topologies.local import LocalTopology
+from hvd_gossip.graphs.topologies.matrix import LocalTopology
 from hvd_gossip.utils.spec_string import label
 
 __all__ = ["d_equistatic", "matching_of_shift", "od_equidyn", "ou_equidyn", "u_equistatic"]

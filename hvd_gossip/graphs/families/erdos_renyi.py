@@ -9,14 +9,13 @@ import math
 from collections.abc import Hashable
 
 import numpy as np
-import scipy
 
 from hvd_gossip.graphs import stationary
 from hvd_gossip.graphs.option_checks import check_number, check_replicas
 from hvd_gossip.graphs.registry import register
 from hvd_gossip.graphs.seeds import generator, hash64
-from hvd_gossip.graphs.topologies.base import Row, SymmetricTopology, Topology
-from hvd_gossip.graphs.topologies.edge_list import EdgeList, metropolis_weights, self_weight_of
+from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.topologies.matrix import MetropolisTopology
 from hvd_gossip.utils.spec_string import label
 
 __all__ = ["erdos_renyi"]
@@ -31,7 +30,7 @@ MAX_BLOCK_PAIRS = 1 << 22
 """The number of pairs that are hashed at once when the whole matrix is built."""
 
 
-class ErdosRenyi(SymmetricTopology):
+class ErdosRenyi(MetropolisTopology):
     r"""A graph in which each pair of replicas is connected with probability p: `W[i, j] = 1/(1 + max(d_i, d_j))`.
 
     A row takes O(n d) work, and the matrix O(n^2).
@@ -53,34 +52,25 @@ class ErdosRenyi(SymmetricTopology):
         threshold = min(int(self._p * 2**64), 2**64 - 1)
         return (hash64(pair ^ np.uint64(self._key)) <= np.uint64(threshold)) & (ranks != others)
 
-    def _neighbors(self, rank: int) -> np.ndarray:
+    def _sources(self, rank: int) -> np.ndarray:
         return np.flatnonzero(self._connected(rank, np.arange(self.n)))
-
-    def row(self, rank: int) -> Row:
-        self.check_rank(rank)
-        sources = self._neighbors(rank)
-        weights = metropolis_weights(self.in_degrees(sources), np.asarray(len(sources)))
-        return Row(self_weight_of(weights), sources, weights, sources)
 
     @property
     def edge_key(self) -> Hashable:
         return ("erdos_renyi", self.n, self._p, self._key)
 
-    def in_degrees(self, ranks: np.ndarray) -> np.ndarray:
-        return np.array([len(self._neighbors(int(rank))) for rank in ranks], dtype=np.int64)
-
     def max_nnz(self) -> int:
         # The bound limits the work too, and every pair has to be hashed even if few of them are connected.
         return int(max(self._p * self.n**2, self.n**2 / PAIRS_PER_WEIGHT)) + self.n
 
-    def matrix(self) -> scipy.sparse.csr_array:
+    def _edges(self) -> tuple[np.ndarray, np.ndarray]:
         ranks = np.arange(self.n)
         edges = []
         for block in np.array_split(ranks, -(-(self.n**2) // MAX_BLOCK_PAIRS)):
             rows, columns = np.nonzero(self._connected(block[:, None], ranks) & (block[:, None] < ranks))
             edges.append(np.stack([rows + block[0], columns]))
         heads, tails = np.concatenate(edges, axis=1)
-        return EdgeList(self.name, self.n, heads, tails).matrix()
+        return heads, tails
 
 
 @register

@@ -12,8 +12,7 @@ import numpy as np
 from hvd_gossip.graphs.option_checks import check_replicas
 from hvd_gossip.graphs.registry import register
 from hvd_gossip.graphs.topologies.base import Topology
-from hvd_gossip.graphs.topologies.edge_list import EdgeList, metropolis_weights
-from hvd_gossip.graphs.topologies.local import LocalTopology
+from hvd_gossip.graphs.topologies.matrix import EdgeList, LocalTopology, metropolis_weights
 
 __all__ = ["binary_tree", "margulis", "star"]
 

@@ -17,7 +17,7 @@ from hvd_gossip.graphs.registry import build_static, register
 from hvd_gossip.graphs.schedules import FunctionSchedule
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.graphs.topologies.base import Topology
-from hvd_gossip.graphs.topologies.local import LocalTopology
+from hvd_gossip.graphs.topologies.matrix import LocalTopology
 from hvd_gossip.graphs.weights import find_one_way_edge
 from hvd_gossip.utils.spec_string import label
 

@@ -12,12 +12,10 @@ import scipy
 
 from hvd_gossip.graphs import stationary
 from hvd_gossip.graphs.option_checks import check_replicas
-from hvd_gossip.graphs.reweighting import reweight
-from hvd_gossip.graphs.topologies.base import Topology
-from hvd_gossip.graphs.topologies.edge_list import matrix_from_edges
+from hvd_gossip.graphs.topologies.base import Topology, matrix_from_edges
 from hvd_gossip.graphs.topologies.matrix import MatrixTopology
 from hvd_gossip.graphs.topologies.rounding import undo_rounding
-from hvd_gossip.graphs.weights import RULES, matrix_by_rule
+from hvd_gossip.graphs.weights import RULES, matrix_by_rule, reweight
 from hvd_gossip.utils import spec_string
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from hvd_gossip.graphs.option_checks import check_integer, check_number, check_r
 from hvd_gossip.graphs.registry import register
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.graphs.topologies.base import Topology
-from hvd_gossip.graphs.topologies.edge_list import EdgeList
+from hvd_gossip.graphs.topologies.matrix import EdgeList
 from hvd_gossip.utils.spec_string import label
 
 __all__ = ["random_regular", "watts_strogatz"]

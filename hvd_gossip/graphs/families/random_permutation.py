@@ -10,8 +10,8 @@ from hvd_gossip.graphs.registry import register
 from hvd_gossip.graphs.schedules import FunctionSchedule
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.graphs.topologies.base import Topology
-from hvd_gossip.graphs.topologies.local import LocalTopology
-from hvd_gossip.graphs.topologies.permuted import Permuted
+from hvd_gossip.graphs.topologies.derived import Permuted
+from hvd_gossip.graphs.topologies.matrix import LocalTopology
 from hvd_gossip.utils.spec_string import label
 
 __all__ = ["permuted_schedule", "random_matching", "random_ring"]

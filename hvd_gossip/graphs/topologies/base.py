@@ -2,6 +2,9 @@
 
 W is row-stochastic: `W[i, j]` is the weight that rank i gives to what it receives from rank j, and an edge
 j -> i of the networkx graph carries this weight.
+
+W is given by a sparse matrix or by a function that gives it (`matrix`), has a closed form (`cayley`), or follows from
+the W of another graph (`derived`).
 """
 
 from __future__ import annotations
@@ -19,7 +22,17 @@ from hvd_gossip.graphs.option_checks import check_replicas, stable_repr
 if TYPE_CHECKING:
     import networkx as nx
 
-__all__ = ["MAX_WEIGHTS", "Row", "SymmetricTopology", "Topology", "check_topology"]
+__all__ = [
+    "MAX_WEIGHTS",
+    "Row",
+    "Topology",
+    "check_topology",
+    "edges_of",
+    "matrix_from_edges",
+    "matrix_from_rows",
+    "matrix_product",
+    "self_weight_of",
+]
 
 MAX_WEIGHTS = 20_000_000
 """Functions that need the whole matrix W refuse one with more weights."""
@@ -133,8 +146,7 @@ class Topology(ABC):
 
     def degrees(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the numbers of in-neighbors and of out-neighbors of all ranks, two int64 arrays of shape [n]."""
-        matrix = self.full_matrix().tocoo()
-        rows, columns = (axis[matrix.row != matrix.col] for axis in matrix.coords)
+        rows, columns = edges_of(self.full_matrix())
         return np.bincount(rows, minlength=self.n), np.bincount(columns, minlength=self.n)
 
     @property
@@ -180,13 +192,57 @@ class Topology(ABC):
         return f"{type(self).__name__}({self.name!r}, n={self.n})"
 
 
-class SymmetricTopology(Topology):
-    """A graph whose W is symmetric by construction, hence doubly stochastic."""
+def edges_of(matrix: scipy.sparse.csr_array) -> tuple[np.ndarray, np.ndarray]:
+    """Return the receiving and the sending end of each edge of W; self-weights are no edges."""
+    rows, columns = matrix.tocoo().coords
+    is_edge = rows != columns
+    return rows[is_edge], columns[is_edge]
 
-    @property
-    def symmetric(self) -> bool:
-        return True
 
-    @property
-    def doubly_stochastic(self) -> bool:
-        return True
+def matrix_from_rows(sources: np.ndarray, weights: np.ndarray, self_weights: np.ndarray) -> scipy.sparse.csr_array:
+    """Return W from rows of one length; the weights of a source that occurs several times in a row are added.
+
+    Args:
+        sources: those of each replica, int64 of shape [n, d].
+        weights: their weights, float64 of shape [n, d].
+        self_weights: float64 of shape [n].
+    """
+    n, width = sources.shape
+    columns = np.concatenate([sources, np.arange(n)[:, None]], axis=1).ravel()
+    values = np.concatenate([weights, self_weights[:, None]], axis=1).ravel()
+    matrix = scipy.sparse.csr_array((values, columns, np.arange(0, columns.size + 1, width + 1)), shape=(n, n))
+    matrix.sum_duplicates()
+    return matrix
+
+
+def matrix_from_edges(n: int, rows: np.ndarray, columns: np.ndarray, weights: np.ndarray) -> scipy.sparse.csr_array:
+    """Return W with the given weights of edges columns -> rows; the diagonal completes each row to a sum of 1.
+
+    Args:
+        n: the number of replicas.
+        rows: the receiving end of each edge, int64 of shape [m].
+        columns: the sending end of each edge, int64 of shape [m].
+        weights: the weight of each edge, float64 of shape [m].
+    """
+    # Summed in the order of a row's sources, as `self_weight_of` does: both results are then equal to the last bit.
+    order = np.lexsort((columns, rows))
+    missing = 1 - np.bincount(rows[order], weights=weights[order], minlength=n)
+    ranks = np.arange(n)
+    data = np.concatenate([weights, np.where(np.abs(missing) < 1e-12, 0.0, missing)])
+    indices = (np.concatenate([rows, ranks]), np.concatenate([columns, ranks]))
+    return scipy.sparse.coo_array((data, indices), shape=(n, n)).tocsr()
+
+
+def self_weight_of(source_weights: np.ndarray) -> float:
+    """Return what the weights of its sources leave to a replica, or 0 where this is a rounding error."""
+    total = np.bincount(np.zeros(len(source_weights), dtype=np.int64), weights=source_weights, minlength=1)[0]
+    missing = 1.0 - float(total)
+    return missing if missing > 1e-12 else 0.0
+
+
+def matrix_product(matrices: list[scipy.sparse.csr_array]) -> np.ndarray:
+    """Return `W(T-1) … W(0)` for the list of W(0), W(1), … as a dense float64 array of shape [n, n]."""
+    product = np.eye(matrices[0].shape[0])
+    for matrix in matrices:
+        product = matrix @ product
+    return product

@@ -9,7 +9,7 @@ import numpy as np
 import scipy
 
 from hvd_gossip.graphs.option_checks import check_replicas
-from hvd_gossip.graphs.topologies.base import Row, Topology
+from hvd_gossip.graphs.topologies.base import Row, Topology, matrix_from_rows
 
 __all__ = ["Cayley", "Circulant", "Shift"]
 
@@ -79,13 +79,8 @@ class Cayley(Topology):
         return ("cayley", self.shape, self._offsets.tobytes())
 
     def matrix(self) -> scipy.sparse.csr_array:
-        ranks = np.arange(self.n)
-        columns = np.concatenate([ranks[:, None], self._neighbors(ranks, 1)], axis=1)
-        weights = np.tile(np.append(self.self_weight, self._weights), self.n)
-        starts = np.arange(0, columns.size + 1, columns.shape[1])
-        matrix = scipy.sparse.csr_array((weights, columns.ravel(), starts), shape=(self.n, self.n))
-        matrix.sort_indices()
-        return matrix
+        sources = self._neighbors(np.arange(self.n), 1)
+        return matrix_from_rows(sources, np.tile(self._weights, (self.n, 1)), np.full(self.n, self.self_weight))
 
     def max_nnz(self) -> int:
         return self.n * (len(self._offsets) + 1)

@@ -1,17 +1,35 @@
-"""A graph given by its mixing matrix."""
+"""W given by a sparse matrix, or by what gives it: a function from ranks to their rows, or edges."""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Hashable
+from abc import abstractmethod
+from collections.abc import Callable, Hashable
 
 import numpy as np
 import scipy
 
-from hvd_gossip.graphs.topologies.base import Row, Topology
+from hvd_gossip.graphs.topologies.base import (
+    Row,
+    Topology,
+    edges_of,
+    matrix_from_edges,
+    matrix_from_rows,
+    self_weight_of,
+)
 from hvd_gossip.graphs.topologies.rounding import undo_rounding
 
-__all__ = ["MatrixTopology"]
+__all__ = [
+    "EdgeList",
+    "LocalTopology",
+    "MatrixTopology",
+    "MetropolisTopology",
+    "NeighborFunction",
+    "metropolis_weights",
+]
+
+NeighborFunction = Callable[[np.ndarray], tuple[np.ndarray, np.ndarray]]
+"""From ranks, int64 of shape [m], to their sources and weights, both of shape [m, d]."""
 
 
 class MatrixTopology(Topology):
@@ -83,9 +101,7 @@ class MatrixTopology(Topology):
     def edge_key(self) -> Hashable:
         if self._key is not None:
             return self._key
-        # Self-weights are no edges, so the diagonal must not enter the key.
-        edges = self._matrix.tocoo()
-        pairs = np.stack(edges.coords).astype("<i8")[:, edges.row != edges.col]
+        pairs = np.stack(edges_of(self._matrix)).astype("<i8")
         digest = hashlib.blake2b(pairs.tobytes(), digest_size=16)
         return (self.n, digest.hexdigest())
 
@@ -101,3 +117,148 @@ class MatrixTopology(Topology):
 
     def matrix(self) -> scipy.sparse.csr_array:
         return self._matrix.copy()
+
+
+class SymmetricTopology(Topology):
+    """A graph whose W is symmetric by construction, hence doubly stochastic."""
+
+    @property
+    def symmetric(self) -> bool:
+        return True
+
+    @property
+    def doubly_stochastic(self) -> bool:
+        return True
+
+
+class LocalTopology(SymmetricTopology):
+    """A graph whose rows come from a function, so that a rank computes its own row without those of others.
+
+    Args:
+        name: the name or spec string of the graph.
+        n: the number of replicas.
+        key: distinguishes this edge set from all others with n replicas.
+        neighbors: from ranks, int64 of shape [m], to sources and float64 weights, both of shape [m, d]. The weights of
+            a source that occurs several times are added. Unused entries name the rank itself with weight 0, and each
+            rank keeps what is missing to a sum of 1. Both ends of an edge must give it the same weight.
+
+    Example:
+        >>> neighbors = lambda ranks: ((ranks ^ 1)[:, None], np.full((len(ranks), 1), 0.5))
+        >>> LocalTopology("pairs", 4, "pairs", neighbors).row(2).sources.tolist()
+        [3]
+    """
+
+    def __init__(self, name: str, n: int, key: Hashable, neighbors: NeighborFunction) -> None:
+        super().__init__(name, n)
+        self._key, self._neighbors = key, neighbors
+
+    def row(self, rank: int) -> Row:
+        self.check_rank(rank)
+        neighbors, weights, self_weights = self._rows(np.array([rank], dtype=np.int64))
+        sources, index = np.unique(neighbors[0], return_inverse=True)
+        totals = np.bincount(index, weights=weights[0], minlength=len(sources)).astype(np.float64)
+        is_edge = totals > 0
+        sources = sources[is_edge].astype(np.int64)
+        return Row(float(self_weights[0]), sources, totals[is_edge], sources)
+
+    def _rows(self, ranks: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Return sources, their weights (0 where the source is the rank itself), and the self-weights of ranks."""
+        sources, weights = self._neighbors(ranks)
+        is_self = sources == ranks[:, None]
+        missing = 1.0 - weights.sum(axis=1)
+        # A rounding error must not count as weight: ranks that average in a group give exactly 1/size to each other.
+        self_weights = np.where(is_self, weights, 0.0).sum(axis=1) + np.where(missing > 1e-12, missing, 0.0)
+        return sources, np.where(is_self, 0.0, weights), self_weights
+
+    @property
+    def edge_key(self) -> Hashable:
+        return (self.n, self._key)
+
+    def max_nnz(self) -> int:
+        return self.n * (self._neighbors(np.zeros(1, dtype=np.int64))[0].shape[1] + 1)
+
+    def degrees(self) -> tuple[np.ndarray, np.ndarray]:
+        sources, weights, _ = self._rows(np.arange(self.n))
+        neighbors = np.sort(np.where(weights > 0, sources, -1), axis=1)
+        degrees = (np.diff(neighbors, axis=1, prepend=-1) != 0).sum(axis=1)
+        return degrees, degrees
+
+    def matrix(self) -> scipy.sparse.csr_array:
+        matrix = matrix_from_rows(*self._rows(np.arange(self.n)))
+        matrix.eliminate_zeros()
+        return matrix
+
+
+def metropolis_weights(degrees: np.ndarray, neighbor_degrees: np.ndarray | int) -> np.ndarray:
+    """Return the Metropolis weights `1/(1 + max(d_i, d_j))` of edges from the degrees of their two ends.
+
+    Source: Xiao and Boyd, Fast linear iterations for distributed averaging (2004), doi:10.1016/j.sysconle.2004.02.022.
+    """
+    return 1 / (1 + np.maximum(degrees, neighbor_degrees))
+
+
+class MetropolisTopology(SymmetricTopology):
+    """An undirected graph that tells its edges alone; W has their Metropolis weights."""
+
+    @abstractmethod
+    def _sources(self, rank: int) -> np.ndarray:
+        """Return the neighbors of one rank, int64, ascending."""
+
+    @abstractmethod
+    def _edges(self) -> tuple[np.ndarray, np.ndarray]:
+        """Return the two ends of all edges, each edge once, int64 of shape [m]."""
+
+    def in_degrees(self, ranks: np.ndarray) -> np.ndarray:
+        return np.array([len(self._sources(int(rank))) for rank in ranks], dtype=np.int64)
+
+    def row(self, rank: int) -> Row:
+        self.check_rank(rank)
+        sources = self._sources(rank)
+        weights = metropolis_weights(self.in_degrees(sources), len(sources))
+        return Row(self_weight_of(weights), sources, weights, sources)
+
+    def matrix(self) -> scipy.sparse.csr_array:
+        heads, tails = self._edges()
+        rows, columns = np.concatenate([heads, tails]), np.concatenate([tails, heads])
+        degrees = np.bincount(rows, minlength=self.n)
+        return matrix_from_edges(self.n, rows, columns, metropolis_weights(degrees[rows], degrees[columns]))
+
+
+class EdgeList(MetropolisTopology):
+    r"""An undirected graph with Metropolis weights: `W[i, j] = 1/(1 + max(d_i, d_j))` on edges, d the degrees.
+
+    Args:
+        name: the name or spec string of the graph.
+        n: the number of replicas.
+        heads: one end of each edge, int64 of shape [m]; without loops, and each edge once.
+        tails: the other end of each edge, int64 of shape [m].
+
+    Example:
+        >>> EdgeList("path", 3, np.array([0, 1]), np.array([1, 2])).row(1).sources.tolist()
+        [0, 2]
+    """
+
+    def __init__(self, name: str, n: int, heads: np.ndarray, tails: np.ndarray) -> None:
+        super().__init__(name, n)
+        self._heads, self._tails = np.asarray(heads, dtype=np.int64), np.asarray(tails, dtype=np.int64)
+        self._degrees = np.bincount(self._heads, minlength=n) + np.bincount(self._tails, minlength=n)
+
+    def _sources(self, rank: int) -> np.ndarray:
+        return np.sort(np.concatenate([self._tails[self._heads == rank], self._heads[self._tails == rank]]))
+
+    def _edges(self) -> tuple[np.ndarray, np.ndarray]:
+        return self._heads, self._tails
+
+    @property
+    def edge_key(self) -> Hashable:
+        numbers = np.minimum(self._heads, self._tails) * self.n + np.maximum(self._heads, self._tails)
+        return ("edges", self.n, hashlib.blake2b(np.sort(numbers).astype("<i8").tobytes(), digest_size=16).hexdigest())
+
+    def max_nnz(self) -> int:
+        return 2 * len(self._heads) + self.n
+
+    def in_degrees(self, ranks: np.ndarray) -> np.ndarray:
+        return self._degrees[ranks]
+
+    def degrees(self) -> tuple[np.ndarray, np.ndarray]:
+        return self._degrees, self._degrees

@@ -10,7 +10,7 @@ from fractions import Fraction
 import numpy as np
 import scipy
 
-from hvd_gossip.graphs.topologies.edge_list import matrix_from_edges
+from hvd_gossip.graphs.topologies.base import matrix_from_edges
 
 __all__ = ["undo_rounding"]
 

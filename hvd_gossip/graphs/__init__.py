@@ -9,19 +9,16 @@ from hvd_gossip.graphs.analysis.recommend import recommend
 from hvd_gossip.graphs.analysis.schedule_spectral import period_factor, second_moment
 from hvd_gossip.graphs.analysis.spectral import contraction, spectral_gap
 from hvd_gossip.graphs.analysis.summary import Description, describe
-from hvd_gossip.graphs.families.ada import ada
-from hvd_gossip.graphs.families.ada_feedback import AdaFeedback, ada_feedback
+from hvd_gossip.graphs.edges import from_networkx
+from hvd_gossip.graphs.families.ada import AdaFeedback, ada, ada_feedback
 from hvd_gossip.graphs.families.base_k import base_k, hyper_hypercube, simple_base
+from hvd_gossip.graphs.families.changing_peers import one_peer_exponential, random_matching, random_ring
 from hvd_gossip.graphs.families.composed import alternating, hierarchical, periodic
 from hvd_gossip.graphs.families.edge_file import file
 from hvd_gossip.graphs.families.equitopo import d_equistatic, od_equidyn, ou_equidyn, u_equistatic
-from hvd_gossip.graphs.families.erdos_renyi import erdos_renyi
 from hvd_gossip.graphs.families.irregular import binary_tree, margulis, star
 from hvd_gossip.graphs.families.matcha import matcha
-from hvd_gossip.graphs.families.networkx_graphs import from_networkx
-from hvd_gossip.graphs.families.one_peer import one_peer_exponential
-from hvd_gossip.graphs.families.random_graphs import random_regular, watts_strogatz
-from hvd_gossip.graphs.families.random_permutation import random_matching, random_ring
+from hvd_gossip.graphs.families.random_graphs import erdos_renyi, random_regular, watts_strogatz
 from hvd_gossip.graphs.families.static import (
     complete,
     exponential,
@@ -29,8 +26,8 @@ from hvd_gossip.graphs.families.static import (
     ring,
     ring_lattice,
     symmetric_exponential,
+    torus,
 )
-from hvd_gossip.graphs.families.torus import torus
 from hvd_gossip.graphs.plots import draw_topology
 from hvd_gossip.graphs.registry import GRAPHS, schedule
 from hvd_gossip.graphs.schedules import FunctionSchedule, Schedule, StaticSchedule

@@ -7,7 +7,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
-from hvd_gossip.graphs.families.networkx_graphs import from_networkx
+from hvd_gossip.graphs.edges import from_networkx
 from hvd_gossip.graphs.registry import schedule
 from hvd_gossip.graphs.schedules import Schedule
 from hvd_gossip.graphs.topologies.base import Topology

@@ -7,7 +7,6 @@ mean that all of them converge to.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
 
 import numpy as np
 import scipy
@@ -121,18 +120,6 @@ def periodicity(topology: Topology, root: int) -> int:
     # The period divides the length of every cycle, and an edge that skips levels closes a cycle of this length.
     cycle_lengths = (level[edges.row] + 1 - level[edges.col])[reachable]
     return int(np.gcd.reduce(cycle_lengths.astype(np.int64)))
-
-
-def first_connected(draw: Callable[[int], Topology], attempts: int, max_replicas: int) -> Topology | None:
-    """Return the first of several random graphs that is connected, or None.
-
-    Args:
-        draw: from the number of the attempt, from 0, to a graph.
-        attempts: the number of graphs to try.
-        max_replicas: the first graph is returned without a check if it has more replicas.
-    """
-    graphs = (draw(attempt) for attempt in range(attempts))
-    return next((graph for graph in graphs if graph.n > max_replicas or len(closed_classes(graph)) == 1), None)
 
 
 def validate_schedule(schedule: Schedule) -> None:

@@ -29,8 +29,8 @@ from hvd_gossip.graphs import (
 from hvd_gossip.graphs.analysis import schedule_spectral
 from hvd_gossip.graphs.analysis.schedule_spectral import Estimate, second_moment
 from hvd_gossip.graphs.analysis.spectral import second_modulus
+from hvd_gossip.graphs.families.changing_peers import permuted_schedule
 from hvd_gossip.graphs.families.equitopo import matching_of_shift
-from hvd_gossip.graphs.families.random_permutation import permuted_schedule
 
 pytestmark = pytest.mark.slow
 

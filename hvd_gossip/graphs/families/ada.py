@@ -1,23 +1,31 @@
 """Ada: a ring lattice that starts dense and becomes sparser during training.
 
+`ada` lets k fall with the epoch, whatever happens. `ada_feedback` chooses k before each epoch from what was measured at
+the end of the previous one: more neighbors if the replicas have drifted apart, and fewer if they are close.
+
 Source: Xie et al., Scaling Up Data Parallelism in Decentralized Deep Learning (2025), arXiv:2509.12213. The formula of
 k, and that k counts the neighbors on both sides, are our reading.
 """
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 
 from hvd_gossip.graphs.families.static import complete, ring_lattice
 from hvd_gossip.graphs.option_checks import check_integer, check_number, check_replicas
 from hvd_gossip.graphs.registry import register
-from hvd_gossip.graphs.schedules import FunctionSchedule
+from hvd_gossip.graphs.schedules import Decision, FunctionSchedule
 from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.metrics.dispersion import MEASURES
 from hvd_gossip.utils import spec_string
 
-__all__ = ["ada", "ada_neighbors", "round_to_lattice"]
+__all__ = ["AdaFeedback", "ada", "ada_feedback"]
 
 CLOCKS = ("epoch", "round")
+QUANTITIES = ("consensus_distance", *MEASURES)
+"""What can be measured: the consensus distance, or the mean over all tensors of a dispersion of their norms."""
 
 
 @register
@@ -58,10 +66,7 @@ def ada(
         raise ValueError(f"graph {name!r}: got k0 = {start}, expected at least k_min = {k_min}")
     rate = check_number(name, "gamma", rate, lambda rate: 0 <= rate < float("inf"), "a number of at least 0")
 
-    @lru_cache(maxsize=4)
-    def lattice(k: int) -> Topology:
-        return complete(n) if k >= n - 1 else ring_lattice(n, k)
-
+    lattice = _lattices(n)
     return FunctionSchedule(
         name,
         n,
@@ -84,3 +89,146 @@ def round_to_lattice(n: int, k: int) -> int:
     """Return the degree of the lattice for about k neighbors: the next lower even number, or n - 1 if k reaches it."""
     k -= k % 2 if k < n - 1 else 0
     return min(k, n - 1)
+
+
+def _lattices(n: int) -> Callable[[int], Topology]:
+    """Return the function from a degree to its lattice, which stays the same object from round to round."""
+    return lru_cache(maxsize=8)(lambda k: complete(n) if k >= n - 1 else ring_lattice(n, k))
+
+
+class AdaFeedback:
+    """A schedule of ring lattices whose number of neighbors is chosen by `decide`; `ada_feedback` builds it.
+
+    Args:
+        name: the spec string of the schedule.
+        n: the number of replicas.
+        measure: the quantity that is measured, one of `QUANTITIES`.
+        target: its target, in its own unit.
+        hysteresis: the fraction of the target within which k does not change.
+        bounds: k at the start, and its smallest and largest value.
+
+    Attributes:
+        decisions: all decisions so far; the first one is for epoch 0.
+        degree: the largest number of neighbors that is possible.
+        validated: whether `hvd_gossip.graphs.schedules` has checked the schedule.
+    """
+
+    period: int | None = None
+    random = False
+
+    def __init__(
+        self, name: str, n: int, measure: str, target: float, hysteresis: float, bounds: tuple[int, int, int]
+    ) -> None:
+        self.name, self.n, self.measure = name, n, measure
+        self._target, self._hysteresis = target, hysteresis
+        start, self._k_min, self._k_max = bounds
+        self.degree = min(self._k_max, n - 1)
+        self.validated = False
+        self.decisions = [Decision(0, start, math.nan, "the start")]
+        self._lattice = _lattices(n)
+
+    def neighbors(self, epoch: int) -> int:
+        """Return the number of neighbors in an epoch, by the last decision for it or an earlier one."""
+        decided = [decision.k for decision in self.decisions if decision.epoch <= epoch]
+        return round_to_lattice(self.n, decided[-1])
+
+    def __call__(self, round: int, epoch: int = 0) -> Topology:
+        check_integer(self.name, "epoch", epoch, minimum=0)
+        return self._lattice(self.neighbors(epoch))
+
+    def decide(self, epoch: int, measured: float) -> Decision:
+        """Choose the number of neighbors from an epoch on.
+
+        All ranks must pass the same value, so that they make the same decision.
+
+        Args:
+            epoch: the next epoch to begin, later than that of the last decision.
+            measured: the value of `measure` at the end of the previous epoch. NaN and infinity count as too large.
+
+        Returns:
+            The new decision, which `decisions` holds too.
+
+        Raises:
+            ValueError: there is a decision for this epoch or a later one already.
+        """
+        last = self.decisions[-1]
+        if epoch <= last.epoch:
+            raise ValueError(f"graph {self.name!r}: k has been decided up to epoch {last.epoch}, got epoch {epoch}")
+        k, reason = self._choose(last.k, measured)
+        self.decisions.append(Decision(epoch, k, measured, reason))
+        return self.decisions[-1]
+
+    def _choose(self, k: int, measured: float) -> tuple[int, str]:
+        high, low = self._target * (1 + self._hysteresis), self._target / (1 + self._hysteresis)
+        if not measured <= high:  # true for NaN, unlike measured > high
+            return min(2 * k, self._k_max), f"{self.measure} {measured:.3g} is above {high:.3g}"
+        if measured < low:
+            return max(k // 2, self._k_min), f"{self.measure} {measured:.3g} is below {low:.3g}"
+        return k, f"{self.measure} {measured:.3g} is between {low:.3g} and {high:.3g}"
+
+    def state_dict(self) -> list[list[object]]:
+        """Return the decisions, for a checkpoint."""
+        return [list(decision) for decision in self.decisions]
+
+    def load_state_dict(self, state: Sequence[Sequence[object]]) -> None:
+        """Restore the decisions that `state_dict` returned."""
+        self.decisions = [Decision(*decision) for decision in state]  # type: ignore[arg-type]
+
+
+@register
+def ada_feedback(
+    n: int,
+    target: float,
+    measure: str = "gini",
+    hysteresis: float = 0.5,
+    k0: int | None = None,
+    k_min: int = 2,
+    k_max: int | None = None,
+) -> AdaFeedback:
+    r"""Return a schedule of ring lattices of k neighbors, where k is chosen before each epoch from a measurement.
+
+    `k <- min(2k, k_max)` if the measured value is above `target (1 + hysteresis)`, and `k <- max(k/2, k_min)` if it is
+    below `target/(1 + hysteresis)`. Odd values are rounded down to even ones, and n - 1 or more means the complete
+    graph.
+
+    Args:
+        n: the number of replicas, at least 1.
+        target: the target of the measured quantity, in its unit.
+        measure: "consensus_distance"; or "gini", "coefficient_of_variation", "index_of_dispersion" or
+            "quartile_coefficient", the mean over all tensors of this dispersion of their norms across replicas.
+        hysteresis: the fraction of the target within which k does not change.
+        k0: the number of neighbors at the start (default: n/9 as for Ada, within the bounds).
+        k_min: the smallest number of neighbors, at least 2.
+        k_max: the largest number of neighbors (default: n - 1).
+
+    Raises:
+        ValueError: the measure is unknown, the target is not positive, the hysteresis is negative, or k0 is out of
+            bounds.
+
+    Example:
+        >>> schedule = ada_feedback(96, target=0.01)
+        >>> schedule.decide(1, 0.05).k, schedule.decide(2, 0.012).k, schedule.decide(3, 0.001).k
+        (20, 20, 10)
+
+    Source: this package. The lattice is that of Xie et al., Scaling Up Data Parallelism in Decentralized Deep Learning
+    (2025), arXiv:2509.12213; a target for the consensus distance is proposed by Kong et al., Consensus Control for
+    Decentralized Deep Learning (2021), arXiv:2102.04828.
+    """
+    name = spec_string.label(
+        "ada_feedback",
+        target=target,
+        measure=None if measure == "gini" else measure,
+        hysteresis=None if hysteresis == 0.5 else hysteresis,
+        k0=k0,
+        k_min=None if k_min == 2 else k_min,
+        k_max=k_max,
+    )
+    n, k_min = check_replicas(name, n), check_integer(name, "k_min", k_min, 2)
+    largest = max(n - 1, k_min) if k_max is None else check_integer(name, "k_max", k_max, k_min)
+    spec_string.check_choice("measure", measure, QUANTITIES)
+    start = min(max(n // 9, k_min), largest) if k0 is None else check_integer(name, "k0", k0)
+    if not k_min <= start <= largest:
+        raise ValueError(f"graph {name!r}: got k0 = {start}, expected from {k_min} to {largest}")
+    target = check_number(name, "target", target, lambda x: 0 < x < math.inf, "a positive number")
+    hysteresis = check_number(name, "hysteresis", hysteresis, lambda x: 0 <= x < math.inf, "a number of at least 0")
+    return AdaFeedback(name, n, measure, target, hysteresis, (start, k_min, largest))

@@ -2,20 +2,32 @@
 
 from __future__ import annotations
 
+import ast
+import math
+import re
 import warnings
+from array import array
+from collections.abc import Iterator
+from functools import lru_cache
 
 import numpy as np
 
-from hvd_gossip.graphs.families.edge_lines import read_edges
-from hvd_gossip.graphs.families.networkx_graphs import GIVEN, Edges, from_edges
+from hvd_gossip.graphs.edges import GIVEN, Edges, from_edges
 from hvd_gossip.graphs.option_checks import check_flag, check_replicas
 from hvd_gossip.graphs.registry import register
 from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.number_tables import Header, Line, read_table, to_number
 
 __all__ = ["file"]
 
 ONE_WAY = "a line counts both ways: give directed=true if it means SOURCE -> DESTINATION alone"
+MAX_LINE = 10_000
+EXPECTED = "expected SOURCE DESTINATION [WEIGHT]"
+SOURCE = ("source", "src", "from", "sender", "u")
+DESTINATION = ("destination", "target", "dst", "dest", "to", "receiver", "v")
+WEIGHT = ("weight", "weights", "w")
+INDEX = "if the first column is the index of pandas, write the table with header=False, index=False"
 
 
 @register
@@ -118,3 +130,120 @@ def _is_valid_if_directed(n: int, edges: Edges, weights: str | None) -> bool:
         except ValueError:
             return False
     return True
+
+
+def read_edges(path: str, n: int, directed: bool, needs_weights: bool) -> Edges:
+    """Return the edge of each line.
+
+    Args:
+        path: the file.
+        n: the number of replicas.
+        directed: whether it matters which column is the source.
+        needs_weights: whether the weights are those of W; a rule does not mind what numbers they are.
+
+    Raises:
+        ValueError: the file cannot be read, or a line is no edge; the message names the line, but not the file.
+    """
+    _check_index(path, n, needs_weights)
+    has_warned = False
+    rows, columns, weights, numbers = array("q"), array("q"), array("d"), array("q")
+    for line, cells in _ordered_cells(path, directed):
+        source, destination, weight = _numbers(line, cells)
+        columns.append(_rank(line, source, n))
+        rows.append(_rank(line, destination, n))
+        is_valid = len(cells) == 2 if weight is None else 0 <= weight < math.inf
+        if needs_weights and not is_valid:
+            raise line.error("expected a weight that is a finite number of at least 0")
+        weights.append(math.nan if weight is None else weight)
+        numbers.append(line.number)
+        if line.attributes and not has_warned and (others := _attributes(line.attributes)[1]):
+            warnings.warn(f"{path}, line {line.number}: attributes that are not read: {others}", stacklevel=2)
+            has_warned = True
+    return Edges(np.asarray(rows), np.asarray(columns), np.asarray(weights), np.asarray(numbers))
+
+
+def _check_index(path: str, n: int, needs_weights: bool) -> None:
+    """Tell of a file that looks like INDEX SOURCE DESTINATION; refuse it unless it can also be read as it stands."""
+    first, last, ranks = None, -1.0, set[float]()
+    fits = True
+    for line in read_table(path, MAX_LINE):
+        try:
+            index, source, destination = map(to_number, line.cells)
+        except ValueError:
+            return
+        ends = {end for end in (source, destination) if end.is_integer() and 0 <= end < n}
+        if index <= last or len(ends) < 2:
+            return
+        first, last = first or line, index
+        ranks |= ends
+        fits = fits and index < n and (destination <= 1 or not needs_weights)
+    if first and len(ranks) == n:
+        error = first.error(f"{EXPECTED}, but the first column counts up and the other two hold ranks; {INDEX}")
+        if not fits:
+            raise error
+        warnings.warn(f"{path}, {error}", stacklevel=2)
+
+
+def _ordered_cells(path: str, directed: bool) -> Iterator[tuple[Line, list[str]]]:
+    """Yield each line with its source, its destination and its weight, if it has one."""
+    header = None
+    columns: list[int] = []
+    for line in read_table(path, MAX_LINE):
+        if isinstance(line, Header):
+            header, columns = line, _named_columns(line, directed)
+            header.warn_of_others(path, columns)
+        elif header:
+            yield line, header.select(line, columns)
+        else:
+            filled = [column for column, cell in enumerate(line.cells) if cell]
+            columns = columns or filled[:2]
+            if filled[:2] != columns:
+                raise line.error(f"{EXPECTED} in the same columns as above" + f"; {INDEX}" * (columns == [1, 2]))
+            yield line, [line.cells[column] for column in filled]
+
+
+def _named_columns(header: Header, directed: bool) -> list[int]:
+    source, destination, weight = (header.columns(words) for words in (SOURCE, DESTINATION, WEIGHT))
+    others = [column for column in header.columns() if column not in weight]
+    if len(weight) <= 1:
+        if len(source) == len(destination) == 1 and source != destination:
+            return source + destination + weight
+        if len(others) == 2 and not directed:
+            return others + weight
+    raise header.error(f"{EXPECTED} as numbers, or the header source,target[,weight]; put # before a title")
+
+
+def _numbers(line: Line, cells: list[str]) -> tuple[float, float, float | None]:
+    if len(cells) > 3:
+        advice = f"; {INDEX}" if len(cells) == 4 else ""
+        raise line.error(f"{EXPECTED}; more columns need a header, and a matrix needs MatrixTopology{advice}")
+    try:
+        source, destination, weight = cells if len(cells) == 3 else (*cells, "")
+        if line.attributes:
+            if weight:
+                raise ValueError("a column between the ranks and the attributes")
+            weight, _ = _attributes(line.attributes)
+        return to_number(source), to_number(destination), to_number(weight) if weight else None
+    except (ValueError, SyntaxError, RecursionError, MemoryError):  # the last two are how Python refuses deep nesting
+        raise line.error(f"{EXPECTED} as numbers; put # before other text") from None
+
+
+@lru_cache(maxsize=256)
+def _attributes(text: str) -> tuple[str, str]:
+    """Return the weight in networkx's dictionary behind an edge, or "", and the other names; nothing is evaluated."""
+    attributes = ast.parse(text, mode="eval").body
+    if not isinstance(attributes, ast.Dict):
+        raise ValueError("no dictionary")
+    values = {ast.unparse(key): value for key, value in zip(attributes.keys, attributes.values, strict=True) if key}
+    name = next((key for key in ("'weight'", *values) if key in values and key.strip("' ").lower() in WEIGHT), None)
+    weight = ast.unparse(values.pop(name)) if name else ""
+    # NumPy 2 writes its numbers as np.float64(0.25).
+    return re.sub(r"^np\.(?:float|u?int)\d+\((.*)\)$", r"\1", weight), ", ".join(values)
+
+
+def _rank(line: Line, value: float, n: int) -> int:
+    if not value.is_integer():
+        raise line.error(f"{EXPECTED} with whole numbers as ranks; a matrix needs MatrixTopology")
+    if not 0 <= value < n:
+        raise line.error(f"which names rank {value:.15g}: numbers start at 0, expected ranks from 0 to {n - 1}")
+    return int(value)

@@ -1,4 +1,4 @@
-"""Graphs given by the edges of a networkx graph."""
+"""From the edges that a user gives to a checked W."""
 
 from __future__ import annotations
 

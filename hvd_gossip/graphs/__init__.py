@@ -6,8 +6,7 @@ from hvd_gossip.graphs.analysis.cost import gossip_cost
 from hvd_gossip.graphs.analysis.machine import Link, Machine
 from hvd_gossip.graphs.analysis.placement import place
 from hvd_gossip.graphs.analysis.recommend import recommend
-from hvd_gossip.graphs.analysis.schedule_spectral import period_factor, second_moment
-from hvd_gossip.graphs.analysis.spectral import contraction, spectral_gap
+from hvd_gossip.graphs.analysis.spectral import contraction, period_factor, second_moment, spectral_gap
 from hvd_gossip.graphs.analysis.summary import Description, describe
 from hvd_gossip.graphs.edges import from_networkx
 from hvd_gossip.graphs.families.ada import AdaFeedback, ada, ada_feedback

@@ -25,8 +25,7 @@ from hvd_gossip.graphs import (
     star,
 )
 from hvd_gossip.graphs.analysis.consensus import Rate, consensus_rate, rounds_to_consensus, simulate_consensus
-from hvd_gossip.graphs.analysis.schedule_spectral import period_factor, second_moment
-from hvd_gossip.graphs.analysis.spectral import second_modulus
+from hvd_gossip.graphs.analysis.spectral import period_factor, second_modulus, second_moment
 
 EPSILONS = st.floats(1e-12, 0.9)
 

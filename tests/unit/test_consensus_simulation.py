@@ -26,8 +26,7 @@ from hvd_gossip.graphs import (
     simple_base,
 )
 from hvd_gossip.graphs.analysis.consensus import Rate, consensus_rate, rounds_to_consensus, simulate_consensus
-from hvd_gossip.graphs.analysis.schedule_spectral import second_moment
-from hvd_gossip.graphs.analysis.spectral import second_modulus
+from hvd_gossip.graphs.analysis.spectral import second_modulus, second_moment
 
 
 @settings(deadline=None, max_examples=40)

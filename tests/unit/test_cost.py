@@ -10,10 +10,8 @@ from hypothesis import given, settings, strategies as st
 
 from hvd_gossip import graphs
 from hvd_gossip.graphs import Topology, complete, exponential, random_regular, ring, star
-from hvd_gossip.graphs.analysis.allreduce_cost import ring_allreduce_cost, tree_allreduce_cost
-from hvd_gossip.graphs.analysis.cost import gossip_cost
+from hvd_gossip.graphs.analysis.cost import gossip_cost, ring_allreduce_cost, schedule_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.machine import INTER_NODE, INTRA_NODE, Link, Machine, parse_links
-from hvd_gossip.graphs.analysis.schedule_cost import schedule_cost
 
 FREE_LINK = Link(latency=0.0, bandwidth=1e30)
 

@@ -21,11 +21,9 @@ from hvd_gossip.graphs import (
     ring,
 )
 from hvd_gossip.graphs.analysis.consensus import consensus_rate, rounds_to_consensus, simulate_consensus
-from hvd_gossip.graphs.analysis.cost import gossip_cost
+from hvd_gossip.graphs.analysis.cost import gossip_cost, schedule_cost
 from hvd_gossip.graphs.analysis.machine import Machine
-from hvd_gossip.graphs.analysis.schedule_cost import schedule_cost
-from hvd_gossip.graphs.analysis.schedule_spectral import period_factor
-from hvd_gossip.graphs.analysis.spectral import contraction, spectral_gap
+from hvd_gossip.graphs.analysis.spectral import contraction, period_factor, spectral_gap
 from hvd_gossip.graphs.analysis.summary import describe
 from hvd_gossip.graphs.schedules import as_schedule, distinct_topologies, fingerprint
 

@@ -22,7 +22,7 @@ from hvd_gossip.graphs import (
     ring,
     star,
 )
-from hvd_gossip.graphs.analysis import eigensolvers, schedule_spectral, spectral
+from hvd_gossip.graphs.analysis import eigensolvers, spectral
 from hvd_gossip.graphs.registry import build_static
 
 STATIC_GRAPHS = [
@@ -58,8 +58,7 @@ STATIC_GRAPHS = [
 @pytest.fixture
 def sparse(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make all functions use sparse eigensolvers."""
-    for module in (eigensolvers, schedule_spectral, spectral):
-        monkeypatch.setattr(module, "MAX_DENSE_REPLICAS", 1)
+    monkeypatch.setattr(eigensolvers, "MAX_DENSE_REPLICAS", 1)
 
 
 def reference(matrix: np.ndarray) -> float:
@@ -171,31 +170,31 @@ for_each_schedule = pytest.mark.parametrize("schedule", PERIODIC_SCHEDULES, ids=
 @for_each_schedule
 def test_the_factor_of_a_period_is_that_of_the_product(schedule: Any) -> None:
     expected = reference(period_product(schedule))
-    assert schedule_spectral.period_factor(schedule) == pytest.approx(expected if expected > 1e-6 else 0, abs=1e-9)
+    assert spectral.period_factor(schedule) == pytest.approx(expected if expected > 1e-6 else 0, abs=1e-9)
 
 
 @for_each_schedule
 @pytest.mark.usefixtures("sparse")
 def test_the_factor_of_a_period_by_sparse_eigensolvers(schedule: Any) -> None:
     expected = reference(period_product(schedule))
-    assert schedule_spectral.period_factor(schedule) == pytest.approx(expected if expected > 1e-6 else 0, abs=1e-7)
+    assert spectral.period_factor(schedule) == pytest.approx(expected if expected > 1e-6 else 0, abs=1e-7)
 
 
 def test_the_factor_of_a_period_of_one_round_is_that_of_the_graph() -> None:
     schedule = graphs.schedule("exponential", 20)
-    assert schedule_spectral.period_factor(schedule) == spectral.second_modulus(exponential(20))
+    assert spectral.period_factor(schedule) == spectral.second_modulus(exponential(20))
 
 
 def test_the_first_round_does_not_change_the_factor() -> None:
     """A product of matrices has the same eigenvalues after a cyclic permutation of its factors."""
     schedule = random_period(30)
     later = FunctionSchedule("later", 30, lambda round, epoch: schedule(round + 1), period=3)
-    assert schedule_spectral.period_factor(later) == pytest.approx(schedule_spectral.period_factor(schedule), abs=1e-9)
+    assert spectral.period_factor(later) == pytest.approx(spectral.period_factor(schedule), abs=1e-9)
 
 
 def test_a_schedule_without_a_period_has_no_period_factor() -> None:
     with pytest.raises(ValueError, match="graph 'random_ring:seed=0' has no period: see second_moment"):
-        schedule_spectral.period_factor(graphs.schedule("random_ring", 8))
+        spectral.period_factor(graphs.schedule("random_ring", 8))
 
 
 @pytest.mark.parametrize("topology", [star(2000), MatrixTopology("custom", ring(1600).matrix())], ids=["star", "ring"])
@@ -212,10 +211,9 @@ def test_the_error_of_an_eigensolver_names_the_graph(monkeypatch: pytest.MonkeyP
         raise linalg.ArpackNoConvergence("No convergence", np.zeros(0), np.zeros((0, 0)))
 
     schedule, custom = random_period(40), MatrixTopology("custom", random_directed(40, 0))
-    for module in (eigensolvers, schedule_spectral, spectral):
-        monkeypatch.setattr(module, "MAX_DENSE_REPLICAS", 1)
+    monkeypatch.setattr(eigensolvers, "MAX_DENSE_REPLICAS", 1)
     for name in ("eigs", "eigsh", "svds"):
         monkeypatch.setattr(linalg, name, raise_no_convergence)
-    for function in (lambda: spectral.spectral_gap(custom), lambda: schedule_spectral.period_factor(schedule)):
+    for function in (lambda: spectral.spectral_gap(custom), lambda: spectral.period_factor(schedule)):
         with pytest.raises(ValueError, match=r"graph 'custom': .* did not converge"):
             function()

@@ -26,9 +26,8 @@ from hvd_gossip.graphs import (
     ring,
     star,
 )
-from hvd_gossip.graphs.analysis import schedule_spectral
-from hvd_gossip.graphs.analysis.schedule_spectral import Estimate, second_moment
-from hvd_gossip.graphs.analysis.spectral import second_modulus
+from hvd_gossip.graphs.analysis import eigensolvers
+from hvd_gossip.graphs.analysis.spectral import Estimate, second_modulus, second_moment
 from hvd_gossip.graphs.families.changing_peers import permuted_schedule
 from hvd_gossip.graphs.families.equitopo import matching_of_shift
 
@@ -160,7 +159,7 @@ def test_an_estimate_is_reproducible() -> None:
 @pytest.mark.parametrize("schedule", [random_ring(40, seed=2), matcha(40, budget=0.4, seed=2)], ids=["ring", "matcha"])
 def test_a_sparse_eigensolver_gives_the_same_estimate(schedule: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     dense = estimate(schedule, samples=60)
-    monkeypatch.setattr(schedule_spectral, "MAX_DENSE_REPLICAS", 1)
+    monkeypatch.setattr(eigensolvers, "MAX_DENSE_REPLICAS", 1)
     assert estimate(schedule, samples=60) == pytest.approx(dense, abs=1e-6)
 
 

@@ -9,8 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hvd_gossip.graphs.analysis.schedule_spectral import Estimate, period_factor, sampled_factor, second_moment
-from hvd_gossip.graphs.analysis.spectral import MIN_MODULUS
+from hvd_gossip.graphs.analysis.spectral import MIN_MODULUS, Estimate, period_factor, sampled_factor, second_moment
 from hvd_gossip.graphs.option_checks import check_integer
 from hvd_gossip.graphs.schedules import (
     MAX_SAMPLE_ROUNDS,

@@ -5,25 +5,33 @@ The ranks of a node share its link to the network, and every link transfers in b
 
 `t = o max_i(out_i + in_i) + latency + max(inter-node bytes / bandwidth, intra-node bytes / bandwidth)`
 
-Source: Culler et al., LogP: Towards a Realistic Model of Parallel Computation (1993), doi:10.1145/155332.155333.
+Source: Culler et al., LogP: Towards a Realistic Model of Parallel Computation (1993), doi:10.1145/155332.155333;
+Rabenseifner, Optimization of Collective Reduction Operations (2004), doi:10.1007/978-3-540-24685-5_1 (allreduce).
 """
 
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from numbers import Real
 from typing import NamedTuple
 
 import numpy as np
 
 from hvd_gossip.graphs.analysis.machine import Machine
+from hvd_gossip.graphs.analysis.placement import place
+from hvd_gossip.graphs.option_checks import check_replicas
+from hvd_gossip.graphs.schedules import Schedule, as_schedule, distinct_topologies
 from hvd_gossip.graphs.topologies.base import Topology, check_topology, edges_of
 
 __all__ = [
     "Cost",
     "gossip_cost",
+    "group_cost",
     "message_size",
-    "step_cost",
+    "ring_allreduce_cost",
+    "schedule_cost",
+    "tree_allreduce_cost",
 ]
 
 
@@ -138,3 +146,121 @@ def step_cost(
         seconds=parts["message overhead"] + parts["latency"] + transfer,
         limit=max(parts, key=lambda name: parts[name]) if used else "nothing is sent",
     )
+
+
+def ring_allreduce_cost(n: int, parameters: float, machine: Machine, bytes_per_parameter: float = 4) -> Cost:
+    r"""Return the cost of a ring allreduce: reduce-scatter and allgather in `2 (n - 1)` messages of 1/n of the size.
+
+    `t = 2 (n - 1) (latency + 2 o) + 2 (n - 1)/n bytes / bandwidth`.
+
+    Args:
+        n: the number of ranks.
+        parameters: the number of parameters of the model.
+        machine: the nodes and links.
+        bytes_per_parameter: the size of a parameter in a message.
+
+    Raises:
+        ValueError: n is no integer of at least 1, or parameters or bytes_per_parameter is not positive and finite.
+
+    Example:
+        >>> ring_allreduce_cost(4, 1e6, Machine()).bytes
+        6000000.0
+    """
+    messages = 2.0 * (check_replicas("allreduce", n) - 1)
+    sent_bytes = messages / n * message_size(parameters, bytes_per_parameter)
+    has_several_nodes = n > machine.ranks_per_node
+    intra_bytes = sent_bytes if machine.ranks_per_node > 1 or not has_several_nodes else 0.0
+    inter_bytes = sent_bytes if has_several_nodes else 0.0
+    return step_cost(sent_bytes, messages, 2 * messages, intra_bytes, inter_bytes, machine, latencies=messages)
+
+
+def tree_allreduce_cost(n: int, parameters: float, machine: Machine, bytes_per_parameter: float = 4) -> Cost:
+    r"""Return the cost of a tree allreduce: a reduction to one rank and a broadcast, in each node and between nodes.
+
+    It takes `2 (ceil(log2 g) + ceil(log2 m))` consecutive messages with all parameters, for m nodes of g ranks.
+
+    Args:
+        n: the number of ranks.
+        parameters: the number of parameters of the model.
+        machine: the nodes and links.
+        bytes_per_parameter: the size of a parameter in a message.
+
+    Raises:
+        ValueError: n is no integer of at least 1, or parameters or bytes_per_parameter is not positive and finite.
+
+    Example:
+        >>> tree_allreduce_cost(8, 1e6, Machine()).messages
+        3.0
+    """
+    size = message_size(parameters, bytes_per_parameter)
+    intra_depth = float((min(check_replicas("allreduce", n), machine.ranks_per_node) - 1).bit_length())
+    inter_depth = float((-(-n // machine.ranks_per_node) - 1).bit_length())
+    depth, intra_bytes, inter_bytes = intra_depth + inter_depth, 2 * intra_depth * size, 2 * inter_depth * size
+    cost = step_cost(depth * size, depth, 4 * depth, intra_bytes, inter_bytes, machine, latencies=2 * depth)
+    # Messages inside and between nodes follow each other, so that their times are added, unlike those of gossip.
+    intra_time, inter_time = intra_bytes / machine.intra_node.bandwidth, inter_bytes / machine.inter_node.bandwidth
+    return cost._replace(seconds=cost.seconds - max(intra_time, inter_time) + (intra_time + inter_time))
+
+
+def group_cost(
+    topology: Topology, group_size: int, parameters: float, machine: Machine, bytes_per_parameter: float = 4
+) -> Cost:
+    """Return the cost of a step in which groups of ranks average inside, and then exchange one model with neighbors.
+
+    Args:
+        topology: the graph of the groups.
+        group_size: the number of ranks of a group, which share a node.
+        parameters: the number of parameters of the model.
+        machine: the nodes and links.
+        bytes_per_parameter: the size of a parameter in a message.
+
+    Raises:
+        ValueError: as for `gossip_cost`.
+    """
+    groups = replace(machine, ranks_per_node=max(1, machine.ranks_per_node // group_size))
+    between = gossip_cost(topology, parameters, groups, bytes_per_parameter)
+    if group_size == 1:
+        return between
+    inside = ring_allreduce_cost(group_size, parameters, machine, bytes_per_parameter)
+    slowest = max(inside, between, key=lambda cost: cost.seconds)
+    return slowest._replace(
+        bytes=inside.bytes + between.bytes / group_size,
+        messages=inside.messages + between.messages,
+        seconds=inside.seconds + between.seconds,
+    )
+
+
+def schedule_cost(
+    schedule: Topology | Schedule,
+    parameters: float,
+    machine: Machine,
+    bytes_per_parameter: float = 4,
+    epoch: int = 0,
+    group_size: int = 1,
+) -> Cost:
+    """Return the mean cost of a step over a period, or over the first 32 rounds of a schedule without one.
+
+    The busiest link is that of the most expensive round. Replicas are placed on nodes as `place` does it.
+
+    Args:
+        schedule: a schedule or a topology, of replicas or of groups of them.
+        parameters: the number of parameters of the model.
+        machine: the nodes and links.
+        bytes_per_parameter: the size of a parameter in a message.
+        epoch: the epoch that is passed to the schedule.
+        group_size: the number of ranks of a group.
+
+    Raises:
+        ValueError: as for `gossip_cost`.
+    """
+    topologies, counts = zip(*distinct_topologies(as_schedule(schedule), epoch), strict=True)
+    if group_size > 1:
+        costs = [group_cost(graph, group_size, parameters, machine, bytes_per_parameter) for graph in topologies]
+    else:
+        nodes = np.arange(schedule.n) // machine.ranks_per_node
+        nodes = nodes[place(schedule, nodes)]
+        costs = [gossip_cost(graph, parameters, machine, bytes_per_parameter, nodes) for graph in topologies]
+    most_expensive = max(costs, key=lambda cost: cost.seconds)
+    values = [(cost.bytes, cost.messages, cost.seconds) for cost in costs]
+    sent_bytes, messages, seconds = np.average(values, axis=0, weights=counts).tolist()
+    return most_expensive._replace(bytes=sent_bytes, messages=messages, seconds=seconds)

@@ -1,26 +1,53 @@
-"""The second largest modulus of an eigenvalue of a large sparse mixing matrix."""
+"""Eigenvalues and norms of mixing matrices: dense methods for small ones, sparse solvers for large ones."""
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import reduce
 
 import numpy as np
 import scipy
 
 from hvd_gossip.graphs.seeds import generator
+from hvd_gossip.graphs.topologies.base import MAX_WEIGHTS, matrix_product
 
 __all__ = [
-    "MAX_DENSE_REPLICAS",
-    "deviation_operator",
-    "second_modulus_of_directed",
+    "convergence_errors",
+    "deviation_norm",
+    "second_modulus_of_matrix",
     "second_modulus_of_product",
-    "second_modulus_of_symmetric",
+    "smallest_eigenvalue_of_matrix",
+    "worst_direction",
 ]
 
 MAX_DENSE_REPLICAS = 1_500
 """Up to this size all eigenvalues of a dense matrix are computed."""
 MIN_LANCZOS_GAP = 2e-3
 """Below this gap Lanczos' method stalls. Graphs are then so long and thin that their factors stay sparse."""
+
+
+@contextmanager
+def convergence_errors(name: str, n: int) -> Iterator[None]:
+    """Raise the failure of an eigensolver as a ValueError that names the graph."""
+    try:
+        yield
+    except (scipy.sparse.linalg.ArpackError, RuntimeError) as error:
+        raise ValueError(f"graph {name!r}: the eigensolver for {n} replicas did not converge: {error}") from error
+
+
+def second_modulus_of_matrix(matrix: scipy.sparse.csr_array, symmetric: bool) -> float:
+    """Return the second largest modulus of an eigenvalue of a matrix W of shape [n, n], n >= 2.
+
+    Raises:
+        RuntimeError: the eigensolver did not converge.
+    """
+    if not symmetric:
+        return second_modulus_of_directed(matrix)
+    if matrix.shape[0] > MAX_DENSE_REPLICAS:
+        return second_modulus_of_symmetric(matrix)
+    return float(np.sort(np.abs(np.linalg.eigvalsh(matrix.toarray())))[-2])
 
 
 def second_modulus_of_symmetric(matrix: scipy.sparse.csr_array) -> float:
@@ -106,7 +133,7 @@ def second_modulus_of_directed(matrix: scipy.sparse.csr_array) -> float:
 
 
 def second_modulus_of_product(matrices: list[scipy.sparse.csr_array]) -> float:
-    """Return the second largest modulus of an eigenvalue of `W(T-1) … W(0)`, without forming the product.
+    """Return the second largest modulus of an eigenvalue of `W(T-1) … W(0)`, formed only if it is small.
 
     Args:
         matrices: W(0), W(1), …, each of shape [n, n].
@@ -114,7 +141,13 @@ def second_modulus_of_product(matrices: list[scipy.sparse.csr_array]) -> float:
     Raises:
         RuntimeError: the method did not converge.
     """
-    start = generator("eigenvector", 0).standard_normal(matrices[0].shape[0])
+    n = matrices[0].shape[0]
+    if n <= MAX_DENSE_REPLICAS:
+        return second_modulus_of_directed(scipy.sparse.csr_array(matrix_product(matrices)))
+    if n * math.prod(1 + int(np.diff(matrix.indptr).max()) for matrix in matrices) <= MAX_WEIGHTS:
+        product = reduce(lambda product, matrix: matrix @ product, matrices)
+        return second_modulus_of_matrix(product, bool(abs(product - product.T).max() <= 1e-12))
+    start = generator("eigenvector", 0).standard_normal(n)
     values = scipy.sparse.linalg.eigs(
         deviation_operator(*matrices, scale=0), k=2, v0=start, ncv=60, return_eigenvectors=False
     )
@@ -148,3 +181,33 @@ def _decay_factor(matrix: scipy.sparse.csr_array, x: np.ndarray, rounds: int = 5
         norms.append(max(float(np.linalg.norm(x)), 1e-300))
         x = x / norms[-1]
     return norms[-1] ** (1 / rounds)
+
+
+def smallest_eigenvalue_of_matrix(matrix: scipy.sparse.csr_array) -> float:
+    """Return the smallest eigenvalue of a symmetric W."""
+    if matrix.shape[0] <= MAX_DENSE_REPLICAS:
+        return float(np.linalg.eigvalsh(matrix.toarray())[0])
+    start = generator("smallest eigenvalue", 0).standard_normal(matrix.shape[0])
+    return float(scipy.sparse.linalg.eigsh(matrix, k=1, which="SA", v0=start, return_eigenvectors=False)[0])
+
+
+def deviation_norm(matrices: list[scipy.sparse.csr_array]) -> float:
+    """Return `||W(T-1) … W(0) - 11^T/n||_2` for the list of W(0), W(1), …, each of shape [n, n]."""
+    n = matrices[0].shape[0]
+    if n <= MAX_DENSE_REPLICAS:
+        return float(np.linalg.norm(matrix_product(matrices) - 1 / n, 2))
+    start = generator("singular vector", 0).standard_normal(n)
+    return float(
+        scipy.sparse.linalg.svds(deviation_operator(*matrices), k=1, v0=start, return_singular_vectors=False)[0]
+    )
+
+
+def worst_direction(matrices: list[scipy.sparse.csr_array], seed: int) -> np.ndarray:
+    """Return the unit vector orthogonal to 1 that these rounds shrink least on average, float64 of shape [n]."""
+    n = matrices[0].shape[0]
+    mean = sum((matrix.T @ matrix for matrix in matrices[1:]), matrices[0].T @ matrices[0]) / len(matrices)
+    # The vector 1 has the eigenvalue 1; subtracting twice 11^T/n makes it the smallest one.
+    if n <= MAX_DENSE_REPLICAS:
+        return np.linalg.eigh(mean.toarray() - 2 / n)[1][:, -1]
+    start = generator("eigenvector", seed).standard_normal(n)
+    return scipy.sparse.linalg.eigsh(deviation_operator(mean, scale=2), k=1, which="LA", v0=start)[1][:, 0]

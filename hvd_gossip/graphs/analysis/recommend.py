@@ -8,11 +8,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from hvd_gossip.graphs.analysis.allreduce_cost import ring_allreduce_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.consensus import Rate, check_epsilon, consensus_rate, rounds_to_consensus
-from hvd_gossip.graphs.analysis.cost import Cost
+from hvd_gossip.graphs.analysis.cost import Cost, ring_allreduce_cost, schedule_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.machine import Link, Machine
-from hvd_gossip.graphs.analysis.schedule_cost import schedule_cost
 from hvd_gossip.graphs.option_checks import check_number, check_replicas
 from hvd_gossip.graphs.registry import schedule
 from hvd_gossip.graphs.schedules import distinct_topologies

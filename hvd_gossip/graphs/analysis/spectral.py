@@ -1,4 +1,4 @@
-"""The spectrum of the mixing matrix of one round: spectral gap, contraction, smallest eigenvalue.
+"""Spectra: the gap and the contraction of one round, the factor of a period, the second moment of random rounds.
 
 The gap is `1 - |lambda_2|`, where lambda_2 has the second largest modulus of the eigenvalues, also if W is directed or
 not normal. `||W - 11^T/n||_2`, the worst case of a single round, equals |lambda_2| if W is normal.
@@ -6,31 +6,34 @@ not normal. `||W - 11^T/n||_2`, the worst case of a single round, equals |lambda
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from functools import lru_cache
+from typing import NamedTuple
 
 import numpy as np
-import scipy
 
 from hvd_gossip.graphs.analysis.eigensolvers import (
-    MAX_DENSE_REPLICAS,
-    deviation_operator,
-    second_modulus_of_directed,
-    second_modulus_of_symmetric,
+    convergence_errors,
+    deviation_norm,
+    second_modulus_of_matrix,
+    second_modulus_of_product,
+    smallest_eigenvalue_of_matrix,
+    worst_direction,
 )
+from hvd_gossip.graphs.option_checks import check_integer
+from hvd_gossip.graphs.schedules import SAMPLE_ROUNDS, Schedule, as_schedule, distinct_topologies, sample_rounds
 from hvd_gossip.graphs.seeds import generator
-from hvd_gossip.graphs.topologies.base import MAX_WEIGHTS, Topology, check_topology, matrix_product
+from hvd_gossip.graphs.topologies.base import MAX_WEIGHTS, Topology, check_topology
 from hvd_gossip.graphs.topologies.cayley import Cayley
 from hvd_gossip.graphs.topologies.derived import Hierarchical, Permuted
 
 __all__ = [
     "MIN_MODULUS",
-    "clip_modulus",
+    "Estimate",
     "contraction",
-    "convergence_errors",
-    "deviation_norm",
+    "period_factor",
+    "sampled_factor",
     "second_modulus",
-    "second_modulus_of_matrix",
+    "second_moment",
     "smallest_eigenvalue",
     "spectral_gap",
 ]
@@ -91,12 +94,8 @@ def smallest_eigenvalue(topology: Topology) -> float:
         raise ValueError(f"graph {topology.name!r}: got a W that is not symmetric, expected a symmetric one")
     if (eigenvalues := _closed_form_eigenvalues(topology)) is not None:
         return float(np.real(eigenvalues).min())
-    matrix = topology.full_matrix()
-    if topology.n <= MAX_DENSE_REPLICAS:
-        return float(np.linalg.eigvalsh(matrix.toarray())[0])
     with convergence_errors(topology.name, topology.n):
-        start = generator("smallest eigenvalue", 0).standard_normal(topology.n)
-        return float(scipy.sparse.linalg.eigsh(matrix, k=1, which="SA", v0=start, return_eigenvectors=False)[0])
+        return smallest_eigenvalue_of_matrix(topology.full_matrix())
 
 
 def contraction(topology: Topology) -> float:
@@ -119,15 +118,6 @@ def contraction(topology: Topology) -> float:
         return deviation_norm([topology.full_matrix()])
 
 
-@contextmanager
-def convergence_errors(name: str, n: int) -> Iterator[None]:
-    """Raise the failure of an eigensolver as a ValueError that names the graph."""
-    try:
-        yield
-    except (scipy.sparse.linalg.ArpackError, RuntimeError) as error:
-        raise ValueError(f"graph {name!r}: the eigensolver for {n} replicas did not converge: {error}") from error
-
-
 def _closed_form_eigenvalues(topology: Topology) -> np.ndarray | None:
     """Return all n eigenvalues, first the 1 that belongs to the vector 1, or None if there is no closed form."""
     if isinstance(topology, Cayley) and topology.n <= MAX_WEIGHTS:
@@ -138,30 +128,129 @@ def _closed_form_eigenvalues(topology: Topology) -> np.ndarray | None:
     return None
 
 
-def second_modulus_of_matrix(matrix: scipy.sparse.csr_array, symmetric: bool) -> float:
-    """Return the second largest modulus of an eigenvalue of a matrix W of shape [n, n], n >= 2.
-
-    Raises:
-        RuntimeError: the eigensolver did not converge.
-    """
-    if not symmetric:
-        return second_modulus_of_directed(matrix)
-    if matrix.shape[0] > MAX_DENSE_REPLICAS:
-        return second_modulus_of_symmetric(matrix)
-    return float(np.sort(np.abs(np.linalg.eigvalsh(matrix.toarray())))[-2])
-
-
 def clip_modulus(modulus: float) -> float:
     """Return a modulus without its rounding error: 0 if it is tiny, and 1 at most."""
     return 0.0 if modulus < MIN_MODULUS else min(1.0, float(modulus))
 
 
-def deviation_norm(matrices: list[scipy.sparse.csr_array]) -> float:
-    """Return `||W(T-1) … W(0) - 11^T/n||_2` for the list of W(0), W(1), …, each of shape [n, n]."""
-    n = matrices[0].shape[0]
-    if n <= MAX_DENSE_REPLICAS:
-        return float(np.linalg.norm(matrix_product(matrices) - 1 / n, 2))
-    start = generator("singular vector", 0).standard_normal(n)
-    return float(
-        scipy.sparse.linalg.svds(deviation_operator(*matrices), k=1, v0=start, return_singular_vectors=False)[0]
-    )
+class Estimate(NamedTuple):
+    """A value with its standard error, which is 0 for a closed form."""
+
+    value: float
+    error: float
+
+
+def period_factor(schedule: Topology | Schedule, epoch: int = 0) -> float:
+    r"""Return the second largest modulus of an eigenvalue of `W(T-1) … W(1) W(0)`, over a period of T rounds.
+
+    This is the factor by which a whole period shrinks the disagreement in the long run.
+
+    Args:
+        schedule: a schedule with a period, or a topology.
+        epoch: the epoch that is passed to the schedule.
+
+    Returns:
+        The factor, from 0, if the period averages exactly, to 1.
+
+    Raises:
+        ValueError: the schedule has no period, the eigensolver did not converge, or W has too many weights.
+
+    Example:
+        >>> from hvd_gossip.graphs import base_k, one_peer_exponential
+        >>> period_factor(base_k(12, k=2)), round(period_factor(one_peer_exponential(12)), 3)
+        (0.0, 0.209)
+    """
+    schedule = as_schedule(schedule)
+    if schedule.period is None:
+        raise ValueError(f"graph {schedule.name!r} has no period: see second_moment")
+    rounds = sample_rounds(schedule, epoch)
+    distinct = {id(topology): topology for topology in rounds}
+    if len(distinct) == 1 or schedule.n == 1:
+        return clip_modulus(second_modulus(rounds[0]) ** len(rounds))
+    shapes = {topology.shape if isinstance(topology, Cayley) else None for topology in distinct.values()}
+    if len(shapes) == 1 and None not in shapes:
+        # Cayley graphs of the same group have the same eigenvectors, so that their eigenvalues can be multiplied.
+        spectra = [
+            topology.eigenvalues() ** count
+            for topology, count in distinct_topologies(schedule, epoch)
+            if isinstance(topology, Cayley)
+        ]
+        return clip_modulus(np.abs(np.prod(spectra, axis=0)).ravel()[1:].max())
+    if _averages_exactly(rounds):
+        return 0.0
+    matrices = {key: topology.full_matrix() for key, topology in distinct.items()}
+    with convergence_errors(schedule.name, schedule.n):
+        return clip_modulus(second_modulus_of_product([matrices[id(topology)] for topology in rounds]))
+
+
+def _averages_exactly(rounds: list[Topology]) -> bool:
+    """Return whether random values are all equal after these rounds, or after the first few of them."""
+    mixing_function = lru_cache(maxsize=4)(lambda topology: topology.mixing_function())
+    x = generator("probe", 0).standard_normal((rounds[0].n, 4))
+    for topology in rounds:
+        x = mixing_function(topology)(x)
+        if np.abs(x - x.mean(axis=0)).max() < MIN_MODULUS:
+            return True
+    return False
+
+
+def sampled_factor(schedule: Schedule, epoch: int = 0) -> float:
+    r"""Return the factor of a round of a schedule without a period, `||W(31) … W(0) - 11^T/n||_2^(1/32)`.
+
+    If the graph is the same in all of these rounds, this is `|lambda_2|`.
+
+    Args:
+        schedule: a schedule without a period.
+        epoch: the epoch that is passed to the schedule.
+
+    Raises:
+        ValueError: the eigensolver did not converge, or W has too many weights.
+    """
+    distinct = distinct_topologies(schedule, epoch)
+    if len(distinct) == 1:
+        return second_modulus(distinct[0][0])
+    with convergence_errors(schedule.name, schedule.n):
+        norm = deviation_norm([topology.full_matrix() for topology in sample_rounds(schedule, epoch)])
+    return 0.0 if norm < MIN_MODULUS else norm ** (1 / SAMPLE_ROUNDS)
+
+
+def second_moment(schedule: Topology | Schedule, samples: int = 400, seed: int = 0) -> Estimate:
+    r"""Return the second eigenvalue of `E[W^T W]`: a random round gives `E||W x - mean||^2 <= lambda ||x - mean||^2`.
+
+    If the schedule has no closed form, each half of the sampled rounds determines the worst direction v, and the other
+    half estimates `E||W v||^2`. The error is that of the mean.
+
+    Args:
+        schedule: a random schedule, whose first rounds are the sample.
+        samples: the number of rounds, at least 4.
+        seed: the seed of the start vector of a sparse eigensolver.
+
+    Returns:
+        The value with its standard error.
+
+    Raises:
+        ValueError: samples is no integer of at least 4, the eigensolver did not converge, or W has too many weights.
+
+    Example:
+        >>> from hvd_gossip.graphs import random_ring
+        >>> round(second_moment(random_ring(16)).value, 4)
+        0.2889
+
+    Source: Boyd, Ghosh, Prabhakar and Shah, Randomized Gossip Algorithms (2006), doi:10.1109/TIT.2006.874516; Zhang et
+    al., Improving Efficiency in Large-Scale Decentralized Distributed Training (2020), arXiv:2002.01119.
+    """
+    schedule = as_schedule(schedule)
+    closed_form = getattr(schedule, "second_moment", None)
+    if closed_form is not None or schedule.n == 1:
+        return Estimate(float(closed_form or 0.0), 0.0)
+    samples = check_integer(schedule.name, "samples", samples, minimum=4)
+    matrices = [schedule(t).full_matrix() for t in range(samples)]
+    halves = (matrices[::2], matrices[1::2])
+    with convergence_errors(schedule.name, schedule.n):
+        directions = [worst_direction(half, seed) for half in halves]
+    values = [
+        float(np.square(matrix @ direction).sum())
+        for direction, other_half in zip(directions, halves[::-1], strict=True)
+        for matrix in other_half
+    ]
+    return Estimate(float(np.mean(values)), float(np.std(values, ddof=1) / np.sqrt(len(values))))

@@ -11,8 +11,7 @@ import numpy as np
 import scipy
 
 from hvd_gossip.graphs import stationary
-from hvd_gossip.graphs.option_checks import check_replicas
-from hvd_gossip.graphs.topologies.base import Topology, matrix_from_edges
+from hvd_gossip.graphs.topologies.base import Topology, check_replicas, matrix_from_edges
 from hvd_gossip.graphs.topologies.matrix import MatrixTopology
 from hvd_gossip.graphs.topologies.rounding import undo_rounding
 from hvd_gossip.graphs.weights import RULES, matrix_by_rule, reweight

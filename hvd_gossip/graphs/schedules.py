@@ -11,8 +11,8 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, NamedTuple, Protocol, TypeGuard
 
-from hvd_gossip.graphs.option_checks import check_flag, check_integer, check_number, check_replicas, stable_repr
-from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.topologies.base import Topology, check_replicas, stable_repr
+from hvd_gossip.utils.option_checks import check_flag, check_integer, check_number
 
 __all__ = [
     "MAX_SAMPLE_ROUNDS",
@@ -166,20 +166,22 @@ class FunctionSchedule:
         second_moment: float | None = None,
     ) -> None:
         self.name, self.n = name, check_replicas(name, n)
-        self.period = None if period is None else check_integer(name, "period", period)
-        self.degree = None if degree is None else check_integer(name, "degree", degree, minimum=0)
+        self.period = None if period is None else check_integer("period", period, graph=name)
+        self.degree = None if degree is None else check_integer("degree", degree, minimum=0, graph=name)
         if self.degree is not None and self.degree > max(0, self.n - 1):
             raise ValueError(f"graph {name!r}: got degree = {degree!r}, expected at most {self.n - 1} for {n} replicas")
-        self.random = check_flag(name, "random", random)
+        self.random = check_flag("random", random, graph=name)
         self.second_moment = None
         if second_moment is not None:
-            self.second_moment = check_number(name, "second_moment", second_moment, lambda x: 0 <= x <= 1, "0 to 1")
+            self.second_moment = check_number(
+                "second_moment", second_moment, lambda x: 0 <= x <= 1, "0 to 1", graph=name
+            )
         self.validated = False
         self._function = lru_cache(maxsize=self.period or 4)(function)
 
     def __call__(self, round: int, epoch: int = 0) -> Topology:
-        for clock, value in (("round", round), ("epoch", epoch)):
-            check_integer(self.name, clock, value, minimum=0)
+        check_integer("round", round, 0, graph=self.name)
+        check_integer("epoch", epoch, 0, graph=self.name)
         topology = self._function(round, epoch) if self.period is None else self._function(round % self.period, 0)
         if not isinstance(topology, Topology) or topology.n != self.n:
             raise ValueError(

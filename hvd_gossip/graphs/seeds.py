@@ -6,6 +6,8 @@ import zlib
 
 import numpy as np
 
+from hvd_gossip.utils.option_checks import check_integer
+
 __all__ = ["generator", "hash64"]
 
 
@@ -41,9 +43,8 @@ def generator(purpose: str, seed: int, round: int = 0) -> np.random.RandomState:
         >>> generator("example", seed=1).permutation(5).tolist() == generator("example", seed=1).permutation(5).tolist()
         True
     """
-    if isinstance(seed, bool) or not isinstance(seed, int | np.integer) or seed < 0:
-        raise ValueError(f"got seed = {seed!r}, expected an integer of at least 0")
-    sequence = np.random.SeedSequence([zlib.crc32(purpose.encode()), int(seed), int(round)])
+    seed = check_integer("seed", seed, minimum=0)
+    sequence = np.random.SeedSequence([zlib.crc32(purpose.encode()), seed, int(round)])
     # numpy guarantees the streams of RandomState for ever, but not those of the newer Generator. PCG64 as its source of
     # bits is seeded ten times as fast as the default one.
     return np.random.RandomState(np.random.PCG64(sequence))

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import math
 from functools import lru_cache
-from numbers import Real
 from typing import NamedTuple
 
 import numpy as np
 
 from hvd_gossip.graphs.analysis.spectral import MIN_MODULUS, Estimate, period_factor, sampled_factor, second_moment
-from hvd_gossip.graphs.option_checks import check_integer
 from hvd_gossip.graphs.schedules import (
     MAX_SAMPLE_ROUNDS,
     SAMPLE_ROUNDS,
@@ -21,6 +19,7 @@ from hvd_gossip.graphs.schedules import (
 )
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.utils.option_checks import check_integer, check_number
 
 __all__ = [
     "MAX_DECAY_ROUNDS",
@@ -163,8 +162,8 @@ def simulate_consensus(
     """
     check_epsilon(epsilon)
     schedule = as_schedule(schedule)
-    vectors = check_integer(schedule.name, "vectors", vectors)
-    max_rounds = check_integer(schedule.name, "max_rounds", max_rounds, minimum=0)
+    vectors = check_integer("vectors", vectors, graph=schedule.name)
+    max_rounds = check_integer("max_rounds", max_rounds, minimum=0, graph=schedule.name)
     x = generator("consensus", seed).standard_normal((schedule.n, vectors))
     x -= x.mean(axis=0)
     start = float(np.linalg.norm(x))
@@ -185,5 +184,4 @@ def check_epsilon(epsilon: float) -> None:
     Raises:
         ValueError: it is not between 0 and 1.
     """
-    if not isinstance(epsilon, Real) or not 0 < epsilon < 1:
-        raise ValueError(f"got epsilon = {epsilon!r}, expected a fraction between 0 and 1")
+    check_number("epsilon", epsilon, lambda x: 0 < x < 1, "a fraction between 0 and 1")

@@ -13,16 +13,15 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from numbers import Real
 from typing import NamedTuple
 
 import numpy as np
 
 from hvd_gossip.graphs.analysis.machine import Machine
 from hvd_gossip.graphs.analysis.placement import place
-from hvd_gossip.graphs.option_checks import check_replicas
 from hvd_gossip.graphs.schedules import Schedule, as_schedule, distinct_topologies
-from hvd_gossip.graphs.topologies.base import Topology, check_topology, edges_of
+from hvd_gossip.graphs.topologies.base import Topology, check_replicas, check_topology, edges_of
+from hvd_gossip.utils.option_checks import check_number
 
 __all__ = [
     "Cost",
@@ -103,8 +102,7 @@ def message_size(parameters: float, bytes_per_parameter: float) -> float:
         ValueError: parameters or bytes_per_parameter is not positive and finite.
     """
     for name, value in (("parameters", parameters), ("bytes_per_parameter", bytes_per_parameter)):
-        if isinstance(value, bool) or not isinstance(value, Real) or not 0 < value < math.inf:
-            raise ValueError(f"got {name} = {value!r}, expected a finite number above 0")
+        check_number(name, value, lambda x: 0 < x < math.inf, "a finite number above 0")
     return float(parameters * bytes_per_parameter)
 
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass
-from numbers import Real
 
 from hvd_gossip.compat.spellings import current_spec
-from hvd_gossip.graphs.option_checks import check_integer
 from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.option_checks import check_integer, check_number
 
 __all__ = ["INTER_NODE", "INTRA_NODE", "Link", "Machine", "parse_links"]
 
@@ -32,11 +31,13 @@ class Link:
     overhead: float = 0.0
 
     def __post_init__(self) -> None:
-        for name, value in vars(self).items():
-            is_valid = not isinstance(value, bool) and isinstance(value, Real) and 0 <= float(value) < math.inf
-            if not is_valid or (name == "bandwidth" and value == 0):
-                expected = "bytes per second, above 0" if name == "bandwidth" else "seconds, at least 0"
-                raise ValueError(f"link: got {name} = {value!r}, expected a finite number of {expected}")
+        seconds, rate = "a finite number of seconds, at least 0", "a finite number of bytes per second, above 0"
+        try:
+            check_number("latency", self.latency, lambda x: 0 <= x < math.inf, seconds)
+            check_number("bandwidth", self.bandwidth, lambda x: 0 < x < math.inf, rate)
+            check_number("overhead", self.overhead, lambda x: 0 <= x < math.inf, seconds)
+        except ValueError as error:
+            raise ValueError(f"link: {error}") from None
 
 
 INTRA_NODE = Link(latency=0.5e-6, bandwidth=20e9, overhead=0.5e-6)
@@ -63,7 +64,7 @@ class Machine:
     inter_node: Link = INTER_NODE
 
     def __post_init__(self) -> None:
-        check_integer("machine", "ranks_per_node", self.ranks_per_node)
+        check_integer("ranks_per_node", self.ranks_per_node)
         for name in ("intra_node", "inter_node"):
             if not isinstance(getattr(self, name), Link):
                 raise ValueError(f"machine: got {name} = {getattr(self, name)!r}, expected a Link")

@@ -11,10 +11,11 @@ from typing import NamedTuple
 from hvd_gossip.graphs.analysis.consensus import Rate, check_epsilon, consensus_rate, rounds_to_consensus
 from hvd_gossip.graphs.analysis.cost import Cost, ring_allreduce_cost, schedule_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.machine import Link, Machine
-from hvd_gossip.graphs.option_checks import check_number, check_replicas
 from hvd_gossip.graphs.registry import schedule
 from hvd_gossip.graphs.schedules import distinct_topologies
+from hvd_gossip.graphs.topologies.base import check_replicas
 from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.option_checks import check_number
 
 __all__ = ["CANDIDATES", "Choice", "Recommendation", "recommend"]
 
@@ -155,7 +156,7 @@ def recommend(
     """
     n = check_replicas("recommend", n)
     check_epsilon(epsilon)
-    check_number("recommend", "compute", compute, lambda x: 0 <= x < math.inf, "seconds, at least 0")
+    check_number("compute", compute, lambda x: 0 <= x < math.inf, "seconds, at least 0")
     for name in links or {}:
         spec_string.check_choice("link", name, ("intra_node", "inter_node"))
     machine = Machine(ranks_per_node, **(links or {}))

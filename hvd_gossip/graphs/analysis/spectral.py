@@ -19,12 +19,12 @@ from hvd_gossip.graphs.analysis.eigensolvers import (
     smallest_eigenvalue_of_matrix,
     worst_direction,
 )
-from hvd_gossip.graphs.option_checks import check_integer
 from hvd_gossip.graphs.schedules import SAMPLE_ROUNDS, Schedule, as_schedule, distinct_topologies, sample_rounds
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.graphs.topologies.base import MAX_WEIGHTS, Topology, check_topology
 from hvd_gossip.graphs.topologies.cayley import Cayley
 from hvd_gossip.graphs.topologies.derived import Hierarchical, Permuted
+from hvd_gossip.utils.option_checks import check_integer
 
 __all__ = [
     "MIN_MODULUS",
@@ -243,7 +243,7 @@ def second_moment(schedule: Topology | Schedule, samples: int = 400, seed: int =
     closed_form = getattr(schedule, "second_moment", None)
     if closed_form is not None or schedule.n == 1:
         return Estimate(float(closed_form or 0.0), 0.0)
-    samples = check_integer(schedule.name, "samples", samples, minimum=4)
+    samples = check_integer("samples", samples, minimum=4, graph=schedule.name)
     matrices = [schedule(t).full_matrix() for t in range(samples)]
     halves = (matrices[::2], matrices[1::2])
     with convergence_errors(schedule.name, schedule.n):

@@ -11,9 +11,9 @@ import numpy as np
 from hvd_gossip.graphs import stationary
 from hvd_gossip.graphs.analysis.consensus import consensus_rate, rounds_to_consensus, simulate_consensus
 from hvd_gossip.graphs.analysis.cost import message_size
-from hvd_gossip.graphs.option_checks import check_integer
 from hvd_gossip.graphs.schedules import Schedule, as_schedule, distinct_topologies
 from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.utils.option_checks import check_integer
 
 __all__ = ["Description", "describe"]
 
@@ -100,7 +100,7 @@ def describe(
     """
     schedule = as_schedule(schedule)
     for clock, value in (("round", round or 0), ("epoch", epoch)):
-        check_integer(schedule.name, clock, value, minimum=0)
+        check_integer(clock, value, minimum=0, graph=schedule.name)
     size = message_size(parameters, bytes_per_parameter)
     rounds_used = distinct_topologies(schedule, epoch) if round is None else [(schedule(round, epoch), 1)]
     topologies, counts = zip(*rounds_used, strict=True)

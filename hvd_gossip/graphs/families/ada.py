@@ -14,12 +14,12 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 
 from hvd_gossip.graphs.families.static import complete, ring_lattice
-from hvd_gossip.graphs.option_checks import check_integer, check_number, check_replicas
 from hvd_gossip.graphs.registry import register
 from hvd_gossip.graphs.schedules import Decision, FunctionSchedule
-from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.topologies.base import Topology, check_replicas
 from hvd_gossip.metrics.dispersion import MEASURES
 from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.option_checks import check_integer, check_number
 
 __all__ = ["AdaFeedback", "ada", "ada_feedback"]
 
@@ -58,13 +58,13 @@ def ada(
     name = spec_string.label(
         "ada", k0=k0, gamma=gamma, k_min=None if k_min == 2 else k_min, by=None if by == "epoch" else by
     )
-    n, k_min = check_replicas(name, n), check_integer(name, "k_min", k_min, 2)
+    n, k_min = check_replicas(name, n), check_integer("k_min", k_min, 2, graph=name)
     spec_string.check_choice("clock", by, CLOCKS)
-    start = max(n // 9, k_min) if k0 is None else check_integer(name, "k0", k0)
+    start = max(n // 9, k_min) if k0 is None else check_integer("k0", k0, graph=name)
     rate = (start - k_min) / 100 if gamma is None else gamma
     if start < k_min:
         raise ValueError(f"graph {name!r}: got k0 = {start}, expected at least k_min = {k_min}")
-    rate = check_number(name, "gamma", rate, lambda rate: 0 <= rate < float("inf"), "a number of at least 0")
+    rate = check_number("gamma", rate, lambda rate: 0 <= rate < float("inf"), "a number of at least 0", graph=name)
 
     lattice = _lattices(n)
     return FunctionSchedule(
@@ -133,7 +133,7 @@ class AdaFeedback:
         return round_to_lattice(self.n, decided[-1])
 
     def __call__(self, round: int, epoch: int = 0) -> Topology:
-        check_integer(self.name, "epoch", epoch, minimum=0)
+        check_integer("epoch", epoch, minimum=0, graph=self.name)
         return self._lattice(self.neighbors(epoch))
 
     def decide(self, epoch: int, measured: float) -> Decision:
@@ -223,12 +223,14 @@ def ada_feedback(
         k_min=None if k_min == 2 else k_min,
         k_max=k_max,
     )
-    n, k_min = check_replicas(name, n), check_integer(name, "k_min", k_min, 2)
-    largest = max(n - 1, k_min) if k_max is None else check_integer(name, "k_max", k_max, k_min)
+    n, k_min = check_replicas(name, n), check_integer("k_min", k_min, 2, graph=name)
+    largest = max(n - 1, k_min) if k_max is None else check_integer("k_max", k_max, k_min, graph=name)
     spec_string.check_choice("measure", measure, QUANTITIES)
-    start = min(max(n // 9, k_min), largest) if k0 is None else check_integer(name, "k0", k0)
+    start = min(max(n // 9, k_min), largest) if k0 is None else check_integer("k0", k0, graph=name)
     if not k_min <= start <= largest:
         raise ValueError(f"graph {name!r}: got k0 = {start}, expected from {k_min} to {largest}")
-    target = check_number(name, "target", target, lambda x: 0 < x < math.inf, "a positive number")
-    hysteresis = check_number(name, "hysteresis", hysteresis, lambda x: 0 <= x < math.inf, "a number of at least 0")
+    target = check_number("target", target, lambda x: 0 < x < math.inf, "a positive number", graph=name)
+    hysteresis = check_number(
+        "hysteresis", hysteresis, lambda x: 0 <= x < math.inf, "a number of at least 0", graph=name
+    )
     return AdaFeedback(name, n, measure, target, hysteresis, (start, k_min, largest))

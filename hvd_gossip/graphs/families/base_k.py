@@ -15,11 +15,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hvd_gossip.graphs.option_checks import check_integer, check_replicas
 from hvd_gossip.graphs.registry import register
 from hvd_gossip.graphs.schedules import FunctionSchedule
-from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.topologies.base import Topology, check_replicas
 from hvd_gossip.graphs.topologies.matrix import LocalTopology
+from hvd_gossip.utils.option_checks import check_integer
 from hvd_gossip.utils.spec_string import label
 
 __all__ = ["base_k", "hyper_hypercube", "simple_base"]
@@ -49,7 +49,7 @@ def hyper_hypercube(n: int, k: int | None = None) -> FunctionSchedule:
     name = label("hyper_hypercube", k=k)
     n = check_replicas(name, n)
     largest = max(_prime_factors(n), default=1)
-    if k is not None and check_integer(name, "k", k) + 1 < largest:
+    if k is not None and check_integer("k", k, graph=name) + 1 < largest:
         raise ValueError(
             f"graph {name!r}: {n} replicas have the prime factor {largest}: expected k of at least {largest - 1}, or "
             "use base_k, which fits any number"
@@ -82,7 +82,7 @@ def simple_base(n: int, k: int = 1) -> FunctionSchedule:
     """
     name = label("simple_base", k=k)
     n = check_replicas(name, n)
-    return rounds_schedule(name, n, _simple_base_rounds(n, check_integer(name, "k", k)))
+    return rounds_schedule(name, n, _simple_base_rounds(n, check_integer("k", k, graph=name)))
 
 
 @register
@@ -108,7 +108,7 @@ def base_k(n: int, k: int = 1) -> FunctionSchedule:
     Source: Takezawa et al. (2023), arXiv:2305.11420.
     """
     name = label("base_k", k=k)
-    n, k = check_replicas(name, n), check_integer(name, "k", k)
+    n, k = check_replicas(name, n), check_integer("k", k, graph=name)
     smooth = 1
     for factor in _prime_factors(n):
         smooth *= factor if factor <= k + 1 else 1

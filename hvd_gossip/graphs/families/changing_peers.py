@@ -5,11 +5,10 @@ from __future__ import annotations
 import numpy as np
 
 from hvd_gossip.graphs.families.static import ring
-from hvd_gossip.graphs.option_checks import check_replicas
 from hvd_gossip.graphs.registry import register
 from hvd_gossip.graphs.schedules import FunctionSchedule
 from hvd_gossip.graphs.seeds import generator
-from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.topologies.base import Topology, check_replicas
 from hvd_gossip.graphs.topologies.cayley import Circulant
 from hvd_gossip.graphs.topologies.derived import Permuted
 from hvd_gossip.graphs.topologies.matrix import LocalTopology

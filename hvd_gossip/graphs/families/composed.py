@@ -12,13 +12,13 @@ from functools import cache
 from math import isqrt
 
 from hvd_gossip.graphs.families.static import complete
-from hvd_gossip.graphs.option_checks import check_integer, check_replicas
 from hvd_gossip.graphs.registry import build_static, register
 from hvd_gossip.graphs.schedules import FunctionSchedule
 from hvd_gossip.graphs.seeds import generator
-from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.topologies.base import Topology, check_replicas
 from hvd_gossip.graphs.topologies.cayley import Cayley
 from hvd_gossip.graphs.topologies.derived import Hierarchical
+from hvd_gossip.utils.option_checks import check_integer
 from hvd_gossip.utils.spec_string import label
 
 __all__ = ["alternating", "hierarchical", "periodic"]
@@ -108,7 +108,7 @@ def periodic(n: int, period: int = 10, base: str | Factory = "exponential", seed
     Source: Chen et al., Accelerating Gossip SGD with Periodic Global Averaging (2021), arXiv:2105.09080 (Gossip-PGA).
     """
     name = label("periodic", period=period, base=_inner_name("periodic", "base", base))
-    n, period = check_replicas(name, n), check_integer(name, "period", period)
+    n, period = check_replicas(name, n), check_integer("period", period, graph=name)
     gossip, global_average = _build_inner(name, base, n, "replicas", seed), cache(lambda: complete(n))
     return FunctionSchedule(
         name + _seed_option(gossip),
@@ -175,7 +175,7 @@ def _split(name: str, n: int, groups: int | None) -> tuple[int, int]:
     n = check_replicas(name, n)
     if groups is None:
         groups = next(number for number in range(isqrt(n - 1) + 1 if n > 1 else 1, n + 1) if n % number == 0)
-    elif n % check_integer(name, "groups", groups):
+    elif n % check_integer("groups", groups, graph=name):
         divisors = ", ".join(str(number) for number in range(1, n + 1) if n % number == 0)
         raise ValueError(f"graph {name!r}: {n} replicas make no {groups} equal groups, expected one of {divisors}")
     return n, groups

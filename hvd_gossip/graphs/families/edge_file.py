@@ -13,11 +13,11 @@ from functools import lru_cache
 import numpy as np
 
 from hvd_gossip.graphs.edges import GIVEN, Edges, from_edges
-from hvd_gossip.graphs.option_checks import check_flag, check_replicas
 from hvd_gossip.graphs.registry import register
-from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.topologies.base import Topology, check_replicas
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.number_tables import Header, Line, read_table, to_number
+from hvd_gossip.utils.option_checks import check_flag
 
 __all__ = ["file"]
 
@@ -60,7 +60,7 @@ def file(n: int, path: str, directed: bool = False, weights: str | None = None) 
         [1, 2]
     """
     name = spec_string.label("file", path=path, directed=directed or None, weights=weights)
-    n, directed = check_replicas(name, n), check_flag(name, "directed", directed)
+    n, directed = check_replicas(name, n), check_flag("directed", directed, graph=name)
     try:
         listed = read_edges(path, n, directed, needs_weights=weights in (None, GIVEN))
         _check_ranks(listed, n)

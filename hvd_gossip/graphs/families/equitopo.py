@@ -14,13 +14,13 @@ from math import gcd
 
 import numpy as np
 
-from hvd_gossip.graphs.option_checks import check_integer, check_number, check_replicas
 from hvd_gossip.graphs.registry import register
 from hvd_gossip.graphs.schedules import FunctionSchedule
 from hvd_gossip.graphs.seeds import generator
-from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.topologies.base import Topology, check_replicas
 from hvd_gossip.graphs.topologies.cayley import Cayley
 from hvd_gossip.graphs.topologies.matrix import LocalTopology
+from hvd_gossip.utils.option_checks import check_integer, check_number
 from hvd_gossip.utils.spec_string import label
 
 __all__ = ["d_equistatic", "matching_of_shift", "od_equidyn", "ou_equidyn", "u_equistatic"]
@@ -88,7 +88,7 @@ def _draw_shifts(name: str, n: int, m: int | None, seed: int, half: bool = False
     if m is None:
         degree = (n - 1).bit_length()
         m = min(largest, (degree + 1) // 2 if half else degree)
-    elif check_integer(name, "m", m) > largest and n > 1:
+    elif check_integer("m", m, graph=name) > largest and n > 1:
         raise ValueError(f"graph {name!r}: got m = {m} for {n} replicas, expected at most {largest} shifts")
     purpose = name.partition(":")[0]
     generator(purpose, seed)
@@ -212,4 +212,4 @@ def matching_of_shift(name: str, n: int, a: int, start: int, weight: float) -> T
 
 def _peer_weight(name: str, n: int, eta: float) -> float:
     """Return the weight of a single peer, eta (n - 1)/n, after checking eta."""
-    return check_number(name, "eta", eta, lambda eta: 0 < eta <= 1, "a number above 0, at most 1") * (n - 1) / n
+    return check_number("eta", eta, lambda eta: 0 < eta <= 1, "a number above 0, at most 1", graph=name) * (n - 1) / n

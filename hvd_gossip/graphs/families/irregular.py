@@ -9,9 +9,8 @@ from math import isqrt
 
 import numpy as np
 
-from hvd_gossip.graphs.option_checks import check_replicas
 from hvd_gossip.graphs.registry import register
-from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.topologies.base import Topology, check_replicas
 from hvd_gossip.graphs.topologies.matrix import EdgeList, LocalTopology, metropolis_weights
 
 __all__ = ["binary_tree", "margulis", "star"]

@@ -12,13 +12,13 @@ from typing import NamedTuple
 import numpy as np
 import scipy
 
-from hvd_gossip.graphs.option_checks import check_number, check_replicas
 from hvd_gossip.graphs.registry import build_static, register
 from hvd_gossip.graphs.schedules import FunctionSchedule
 from hvd_gossip.graphs.seeds import generator
-from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.topologies.base import Topology, check_replicas
 from hvd_gossip.graphs.topologies.matrix import LocalTopology
 from hvd_gossip.graphs.weights import find_one_way_edge
+from hvd_gossip.utils.option_checks import check_number
 from hvd_gossip.utils.spec_string import label
 
 __all__ = ["ActivationPlan", "laplacian", "matcha", "optimize_activation", "split_into_matchings"]
@@ -78,7 +78,7 @@ def matcha(n: int, base: str = "ring", budget: float = 0.5, seed: int = 0) -> Fu
     """
     name = label("matcha", base=base, budget=budget, seed=seed)
     n = check_replicas(name, n)
-    budget = check_number(name, "budget", budget, lambda budget: 0 < budget <= 1, "a fraction above 0, at most 1")
+    budget = check_number("budget", budget, lambda budget: 0 < budget <= 1, "a fraction above 0, at most 1", graph=name)
     if n > MAX_REPLICAS:
         raise ValueError(f"graph {name!r}: got {n} replicas, expected at most {MAX_REPLICAS}: it solves dense problems")
     generator(name, seed)

@@ -12,11 +12,11 @@ from collections.abc import Callable, Hashable
 import numpy as np
 
 from hvd_gossip.graphs import stationary
-from hvd_gossip.graphs.option_checks import check_integer, check_number, check_replicas
 from hvd_gossip.graphs.registry import register
 from hvd_gossip.graphs.seeds import generator, hash64
-from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.topologies.base import Topology, check_replicas
 from hvd_gossip.graphs.topologies.matrix import EdgeList, MetropolisTopology
+from hvd_gossip.utils.option_checks import check_integer, check_number
 from hvd_gossip.utils.spec_string import label
 
 __all__ = ["erdos_renyi", "random_regular", "watts_strogatz"]
@@ -58,7 +58,7 @@ def random_regular(n: int, d: int, seed: int = 0) -> Topology:
     `random_regular_graph`.
     """
     name = label("random_regular", d=d, seed=seed)
-    n, d = check_replicas(name, n), check_integer(name, "d", d)
+    n, d = check_replicas(name, n), check_integer("d", d, graph=name)
     if d >= n or n * d % 2:
         raise ValueError(f"graph {name!r}: got d = {d} for {n} replicas, expected less than n, and n d even")
     if d == 1 and n > 2:
@@ -138,10 +138,10 @@ def watts_strogatz(n: int, k: int, p: float = 0.1, seed: int = 0) -> Topology:
     `watts_strogatz_graph`.
     """
     name = label("watts_strogatz", k=k, p=p, seed=seed)
-    n, k = check_replicas(name, n), check_integer(name, "k", k, 2)
+    n, k = check_replicas(name, n), check_integer("k", k, 2, graph=name)
     if k % 2 or k >= n:
         raise ValueError(f"graph {name!r}: got k = {k} for {n} replicas, expected an even number less than n")
-    p = check_number(name, "p", p, lambda p: 0 <= p <= 1, "a probability from 0 to 1")
+    p = check_number("p", p, lambda p: 0 <= p <= 1, "a probability from 0 to 1", graph=name)
     return _first_connected(name, seed, lambda random: EdgeList(name, n, *_rewired_edges(n, k, p, random).T))
 
 
@@ -229,7 +229,7 @@ def erdos_renyi(n: int, p: float | None = None, seed: int = 0) -> Topology:
     n = check_replicas(name, n)
     if p is None:
         p = min(1.0, 2 * math.log(n) / n) if n > 1 else 1.0
-    p = check_number(name, "p", p, lambda p: 0 < p <= 1, "a probability above 0, at most 1")
+    p = check_number("p", p, lambda p: 0 < p <= 1, "a probability above 0, at most 1", graph=name)
 
     def draw(random: np.random.RandomState) -> Topology:
         low, high = random.randint(0, 2**32, size=2, dtype=np.uint64).tolist()

@@ -9,10 +9,10 @@ import math
 from collections.abc import Iterator
 from itertools import product
 
-from hvd_gossip.graphs.option_checks import check_flag, check_integer, check_replicas
 from hvd_gossip.graphs.registry import register
-from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.topologies.base import Topology, check_replicas
 from hvd_gossip.graphs.topologies.cayley import Cayley, Circulant
+from hvd_gossip.utils.option_checks import check_flag, check_integer
 from hvd_gossip.utils.spec_string import label
 
 __all__ = ["complete", "exponential", "hypercube", "ring", "ring_lattice", "symmetric_exponential", "torus"]
@@ -39,7 +39,7 @@ def ring(n: int, directed: bool = False) -> Topology:
     Source: Lian et al., Can Decentralized Algorithms Outperform Centralized Algorithms? A Case Study for Decentralized
     Parallel Stochastic Gradient Descent (2017), arXiv:1705.09056.
     """
-    is_directed = check_flag("ring", "directed", directed)
+    is_directed = check_flag("directed", directed, graph="ring")
     return Circulant(label("ring", directed=is_directed or None), n, (-1,) if is_directed else (-1, 1))
 
 
@@ -64,7 +64,7 @@ def ring_lattice(n: int, k: int) -> Topology:
     Source: networkx `watts_strogatz_graph(n, k, 0)`.
     """
     name = label("ring_lattice", k=k)
-    n, k = check_replicas(name, n), check_integer(name, "k", k, 2)
+    n, k = check_replicas(name, n), check_integer("k", k, 2, graph=name)
     if k % 2:
         raise ValueError(
             f"graph {name!r}: got k = {k}: k counts the neighbors on both sides together, give {k - 1} or {k + 1}"
@@ -125,7 +125,7 @@ def symmetric_exponential(n: int, base: int = 2) -> Topology:
 
 def _powers(name: str, n: int, base: int) -> list[int]:
     """Return 1, b, b^2, … below n; integer arithmetic, since a logarithm of floats would round."""
-    n, base = check_replicas(name, n), check_integer(name, "base", base, 2)
+    n, base = check_replicas(name, n), check_integer("base", base, 2, graph=name)
     powers = [1]
     while powers[-1] * base < n:
         powers.append(powers[-1] * base)
@@ -223,7 +223,7 @@ def _parse_shape(name: str, shape: str | int | tuple[int, ...], n: int) -> tuple
     parts = shape.lower().split("x") if isinstance(shape, str) else [shape] if is_integer else shape
     try:
         lengths = tuple(
-            check_integer(name, "length", int(part) if isinstance(part, str) else part)  # type: ignore[arg-type]
+            check_integer("length", int(part) if isinstance(part, str) else part, graph=name)  # type: ignore[arg-type]
             for part in parts  # type: ignore[union-attr]
         )
     except (TypeError, ValueError):
@@ -241,7 +241,7 @@ def _balanced_shape(name: str, n: int, dimensions: int) -> tuple[int, ...]:
     Raises:
         ValueError: a dimension would have length 1.
     """
-    dimensions = check_integer(name, "dimensions", dimensions)
+    dimensions = check_integer("dimensions", dimensions, graph=name)
     if n == 1:
         return (1,) * dimensions
     shape = min(_shapes(n, dimensions, 2), key=sum, default=None)

@@ -17,8 +17,6 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import scipy
 
-from hvd_gossip.graphs.option_checks import check_replicas, stable_repr
-
 if TYPE_CHECKING:
     import networkx as nx
 
@@ -26,14 +24,18 @@ __all__ = [
     "MAX_WEIGHTS",
     "Row",
     "Topology",
+    "check_replicas",
     "check_topology",
     "edges_of",
     "matrix_from_edges",
     "matrix_from_rows",
     "matrix_product",
     "self_weight_of",
+    "stable_repr",
 ]
 
+MAX_REPLICAS = 2**31 - 1
+"""MPI numbers ranks with 32-bit integers."""
 MAX_WEIGHTS = 20_000_000
 """Functions that need the whole matrix W refuse one with more weights."""
 
@@ -52,6 +54,25 @@ class Row(NamedTuple):
     sources: np.ndarray
     source_weights: np.ndarray
     destinations: np.ndarray
+
+
+def check_replicas(name: str, n: int) -> int:
+    """Return the number of replicas of the graph `name` as an int.
+
+    Raises:
+        ValueError: n is no integer from 1 to 2^31 - 1.
+    """
+    if isinstance(n, bool) or not isinstance(n, int | np.integer) or n < 1:
+        raise ValueError(f"graph {name!r}: got n = {n!r}, expected an integer number of replicas of at least 1")
+    if n > MAX_REPLICAS:
+        raise ValueError(f"graph {name!r}: got n = {n}, expected at most {MAX_REPLICAS}, the largest MPI job")
+    return int(n)
+
+
+def stable_repr(value: object) -> str:
+    """Return a description of a value for error messages, without memory addresses, which differ between ranks."""
+    text = repr(value)
+    return f"a {type(value).__name__} {getattr(value, '__name__', '')}".rstrip() if " at 0x" in text else text
 
 
 def check_topology(value: object) -> None:

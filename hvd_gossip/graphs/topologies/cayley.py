@@ -8,8 +8,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping
 import numpy as np
 import scipy
 
-from hvd_gossip.graphs.option_checks import check_replicas
-from hvd_gossip.graphs.topologies.base import Row, Topology, matrix_from_rows
+from hvd_gossip.graphs.topologies.base import Row, Topology, check_replicas, matrix_from_rows
 
 __all__ = ["Cayley", "Circulant", "Shift"]
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+import operator
 import warnings
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -20,9 +22,11 @@ from hvd_gossip.utils import spec_string
 if TYPE_CHECKING:
     import networkx as nx
 
-__all__ = ["GIVEN", "Edges", "from_edges", "from_networkx"]
+__all__ = ["GIVEN", "Edges", "Pairs", "from_edges", "from_networkx", "from_pairs"]
 
 GIVEN = "given"
+Pairs = Iterable[Sequence[int]]
+"""Undirected edges, each a pair of ranks."""
 
 
 class Edges(NamedTuple):
@@ -53,6 +57,26 @@ class Edges(NamedTuple):
         """Return the first lines of some edges for a message, as " (lines 1, 4)"."""
         lines = [str(line) for line in np.unique(self.lines[chosen])[:7] if line]
         return f" (line{'s' * (len(lines) > 1)} {', '.join(lines[:6])}{', ...' * (len(lines) > 6)})" if lines else ""
+
+
+def from_pairs(name: str, n: int, pairs: Pairs) -> Topology:
+    """Return the undirected graph of pairs of ranks, with Metropolis weights; loops and repetitions are ignored.
+
+    Raises:
+        ValueError: an edge is no pair of ranks from 0 to n - 1, or the graph is not connected.
+    """
+    n = check_replicas(name, n)
+    ends = np.array([_pair(name, n, pair) for pair in pairs], dtype=np.int64).reshape(-1, 2)
+    edges = Edges(ends[:, 0], ends[:, 1], np.full(len(ends), math.nan), np.zeros(len(ends), dtype=np.int64))
+    return from_edges(name, n, edges, directed=False, weights=None)
+
+
+def _pair(name: str, n: int, pair: Sequence[int]) -> tuple[int, int]:
+    with suppress(TypeError, ValueError):
+        i, j = map(operator.index, pair)
+        if 0 <= i < n and 0 <= j < n:
+            return i, j
+    raise ValueError(f"graph {name!r}: got the edge {pair!r}, expected a pair of ranks from 0 to {n - 1}")
 
 
 def from_networkx(graph: nx.Graph, weights: str | None = None, name: str | None = None) -> Topology:

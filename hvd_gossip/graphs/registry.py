@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TypeVar
 
 from hvd_gossip.compat.spellings import current_spec
 from hvd_gossip.graphs import stationary
+from hvd_gossip.graphs.edges import Pairs, from_pairs
 from hvd_gossip.graphs.schedules import Schedule, as_schedule
 from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.graphs.weights import reweight, reweight_schedule
@@ -16,10 +17,11 @@ from hvd_gossip.utils import spec_string
 
 __all__ = ["GRAPHS", "build_static", "expand", "help_text", "register", "schedule"]
 
-Factory = TypeVar("Factory", bound=Callable[..., "Topology | Schedule"])
+Factory = TypeVar("Factory", bound=Callable[..., "Topology | Schedule | Pairs"])
 
-GRAPHS: dict[str, Callable[..., Topology | Schedule]] = {}
-"""The functions that build graphs, by name. They take the number of replicas n and the options of a spec string."""
+GRAPHS: dict[str, Callable[..., Topology | Schedule | Pairs]] = {}
+"""The functions that build graphs, by name. They take the number of replicas n and the options of a spec string,
+and return edges, a `Topology` or a schedule."""
 
 
 def register(factory: Factory) -> Factory:
@@ -66,6 +68,8 @@ def build(text: str, n: int, seed: int = 0) -> Topology | Schedule:
     if "seed" in parameters:
         options.setdefault("seed", seed)
     graph = spec_string.make("graph", text, GRAPHS[name], name, options, also=("weights",), n=n)
+    if isinstance(graph, Iterable) and not isinstance(graph, Topology) and not callable(graph):
+        graph = from_pairs(spec_string.label(name, **dict(sorted(options.items()))), n, graph)
     if rule is None:
         return graph
     return reweight(graph, str(rule)) if isinstance(graph, Topology) else reweight_schedule(graph, str(rule))

@@ -7,18 +7,20 @@ import torch
 from extending import run
 
 from hvd_gossip import torch as hvd
+from hvd_gossip.graphs import GRAPHS
 from hvd_gossip.sim import Simulator
 
 
-@pytest.fixture(scope="module", params=["An algorithm", "A graph", "A compressor"])
+@pytest.fixture(scope="module", params=["An algorithm", "A graph", "A schedule", "A compressor"])
 def example(request):
     """The variables of an example that has run on all ranks."""
-    return run(request.param)
+    yield run(request.param)
+    GRAPHS.pop("chordal_ring", None)
 
 
 def test_the_optimizer_of_the_example_equals_the_simulator(here, example):
     method = example["HalfGossip"]() if "HalfGossip" in example else example.get("method", "dpsgd")
-    graph = example.get("schedule", "ring")
+    graph = example.get("schedule", example.get("spec", "ring"))
     data = torch.randn(6, here.size, 5, 8, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
 
     def sgd(parameters):

@@ -19,7 +19,7 @@ def test_names_of_a_user_work_on_the_command_line(tmp_path: Path, monkeypatch: p
     for table, name in ((ALGORITHMS, "half_gossip"), (COMPRESSORS, "int8"), (GRAPHS, "ring_and_mean")):
         # What the example adds is taken back after the test.
         monkeypatch.setitem(table, name, None)  # type: ignore[arg-type]
-    variables = run("An algorithm") | run("A graph") | run("A compressor")
+    variables = run("An algorithm") | run("A schedule") | run("A compressor")
     run("Names for the command line", variables)
     assert isinstance(algorithm("choco:compressor=int8").compressor, variables["Int8"])  # type: ignore[attr-defined]
     (tmp_path / "circle.py").write_text(examples()["A task"])

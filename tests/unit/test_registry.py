@@ -109,3 +109,27 @@ def test_a_function_without_a_name_is_refused(n: int) -> None:
 def test_an_invalid_number_of_replicas_is_refused_with_the_name_of_the_graph(n: int) -> None:
     with pytest.raises(ValueError, match=f"graph 'ring': .*got n = {n}, expected an integer number of replicas"):
         graphs.schedule("ring", n)
+
+
+@pytest.mark.parametrize("container", [list, set, iter, np.array])
+@pytest.mark.parametrize("n", [1, 2, 7])
+def test_a_graph_may_return_its_edges(monkeypatch: pytest.MonkeyPatch, container: Any, n: int) -> None:
+    monkeypatch.setitem(GRAPHS, "cycle", lambda n, step=1: container([(i, (i + step) % n) for i in range(n)]))
+    for spec in ("{}", "{}:weights=lazy", f"hierarchical:groups={n},outer={{}}"):
+        own, known = (graphs.schedule(spec.format(name), n)(0).matrix().toarray() for name in ("cycle", "ring"))
+        np.testing.assert_allclose(own, known, atol=1e-15)
+    assert graphs.schedule("cycle:step=3", n).name == "cycle:step=3"
+
+
+@pytest.mark.parametrize("edge", [(0, 3), (-1, 0), (0, 1.5), (0, 1, 2), 1, "01"])
+def test_returned_edges_are_pairs_of_ranks(monkeypatch: pytest.MonkeyPatch, edge: Any) -> None:
+    monkeypatch.setitem(GRAPHS, "own", lambda n: [(0, 1), edge])
+    with pytest.raises(ValueError, match=re.escape(f"got the edge {edge!r}, expected a pair of ranks from 0 to 2")):
+        graphs.schedule("own", 3)
+
+
+@pytest.mark.parametrize("edges", [[], [(0, 1)]])
+def test_returned_edges_connect_all_replicas(monkeypatch: pytest.MonkeyPatch, edges: Any) -> None:
+    monkeypatch.setitem(GRAPHS, "own", lambda n: edges)
+    with pytest.raises(ValueError, match="graph 'own' is not connected"):
+        graphs.schedule("own", 3)

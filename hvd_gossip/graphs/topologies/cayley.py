@@ -64,7 +64,7 @@ class Cayley(Topology):
     def _neighbors(self, ranks: np.ndarray, sign: int) -> np.ndarray:
         coordinates = np.stack(np.unravel_index(ranks, self.shape), axis=-1)
         shifted = (coordinates[..., None, :] + sign * self._shifts) % self.shape
-        return np.ravel_multi_index(tuple(np.moveaxis(shifted, -1, 0)), self.shape)
+        return np.ravel_multi_index(tuple(shifted.T), self.shape).T
 
     def row(self, rank: int) -> Row:
         self.check_rank(rank)

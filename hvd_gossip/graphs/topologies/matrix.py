@@ -155,7 +155,8 @@ class LocalTopology(SymmetricTopology):
     def row(self, rank: int) -> Row:
         self.check_rank(rank)
         neighbors, weights, self_weights = self._rows(np.array([rank], dtype=np.int64))
-        sources, index = np.unique(neighbors[0], return_inverse=True)
+        sources = np.unique(neighbors[0])
+        index = sources.searchsorted(neighbors[0])
         totals = np.bincount(index, weights=weights[0], minlength=len(sources)).astype(np.float64)
         is_edge = totals > 0
         sources = sources[is_edge].astype(np.int64)

@@ -9,8 +9,7 @@ before `init()`.
 from __future__ import annotations
 
 from hvd_gossip.comm.collectives.operation import HorovodInternalError
-from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set
-from hvd_gossip.comm.collectives.process_set_table import add_process_set, remove_process_set
+from hvd_gossip.comm.collectives.process_set import ProcessSet, add_process_set, global_process_set, remove_process_set
 from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.torch import elastic, mpi_ops
 from hvd_gossip.torch.averaging import averaged, consensus_distance
@@ -57,29 +56,44 @@ from hvd_gossip.torch.bluefog import (
     machine_size,
     wait,
 )
-from hvd_gossip.torch.collective_ops.allgather import allgather, allgather_async
-from hvd_gossip.torch.collective_ops.allreduce import allreduce, allreduce_, allreduce_async, allreduce_async_
-from hvd_gossip.torch.collective_ops.alltoall import alltoall, alltoall_async
-from hvd_gossip.torch.collective_ops.barrier import barrier
-from hvd_gossip.torch.collective_ops.broadcast import broadcast, broadcast_, broadcast_async, broadcast_async_
-from hvd_gossip.torch.collective_ops.grouped_allgather import grouped_allgather, grouped_allgather_async
-from hvd_gossip.torch.collective_ops.grouped_allreduce import (
+from hvd_gossip.torch.collective_ops.allgather import (
+    allgather,
+    allgather_async,
+    grouped_allgather,
+    grouped_allgather_async,
+    sparse_allreduce_async,
+)
+from hvd_gossip.torch.collective_ops.allreduce import (
+    allreduce,
+    allreduce_,
+    allreduce_async,
+    allreduce_async_,
     grouped_allreduce,
     grouped_allreduce_,
     grouped_allreduce_async,
     grouped_allreduce_async_,
 )
-from hvd_gossip.torch.collective_ops.grouped_reducescatter import grouped_reducescatter, grouped_reducescatter_async
-from hvd_gossip.torch.collective_ops.join import join
+from hvd_gossip.torch.collective_ops.alltoall import alltoall, alltoall_async
+from hvd_gossip.torch.collective_ops.barrier import barrier, join
+from hvd_gossip.torch.collective_ops.broadcast import (
+    broadcast,
+    broadcast_,
+    broadcast_async,
+    broadcast_async_,
+    broadcast_parameters,
+)
 from hvd_gossip.torch.collective_ops.objects import allgather_object, broadcast_object
-from hvd_gossip.torch.collective_ops.parameters import broadcast_parameters
 from hvd_gossip.torch.collective_ops.reduce_op import Adasum, Average, Max, Min, Product, ReduceOp, Sum
-from hvd_gossip.torch.collective_ops.reducescatter import reducescatter, reducescatter_async
-from hvd_gossip.torch.collective_ops.sparse_allreduce import sparse_allreduce_async
+from hvd_gossip.torch.collective_ops.reducescatter import (
+    grouped_reducescatter,
+    grouped_reducescatter_async,
+    reducescatter,
+    reducescatter_async,
+)
+from hvd_gossip.torch.collective_ops.submission import poll, synchronize
 from hvd_gossip.torch.compression import Compression
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
 from hvd_gossip.torch.merging import merge
-from hvd_gossip.torch.neighbor_ops.context import poll, synchronize
 from hvd_gossip.torch.neighbor_ops.hierarchical_neighbor_allreduce import hierarchical_neighbor_allreduce
 from hvd_gossip.torch.neighbor_ops.neighbor_allgather import neighbor_allgather, neighbor_allgather_nonblocking
 from hvd_gossip.torch.neighbor_ops.neighbor_allreduce import (
@@ -87,8 +101,10 @@ from hvd_gossip.torch.neighbor_ops.neighbor_allreduce import (
     neighbor_allreduce_,
     neighbor_allreduce_nonblocking,
     neighbor_allreduce_nonblocking_,
+    pair_gossip,
+    pair_gossip_,
+    pair_gossip_nonblocking,
 )
-from hvd_gossip.torch.neighbor_ops.pair_gossip import pair_gossip, pair_gossip_, pair_gossip_nonblocking
 from hvd_gossip.torch.neighbor_ops.topology import (
     GetRecvWeights,
     GetSendWeights,

@@ -6,13 +6,11 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from hvd_gossip.comm.collectives import timeline
-from hvd_gossip.comm.collectives.global_set import prepare_global_set
-from hvd_gossip.comm.collectives.process_set_table import add_process_sets
+from hvd_gossip.comm.collectives.process_set import add_process_sets, prepare_global_set
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.progress_thread import is_allowed
 from hvd_gossip.comm.transport import horovod
-from hvd_gossip.torch.neighbor_ops.context import operations
-from hvd_gossip.torch.neighbor_ops.topology import set_topology
+from hvd_gossip.torch.neighbor_ops.topology import operations, set_topology
 from hvd_gossip.torch.replacements import warn_of_variables
 from hvd_gossip.torch.runners import finish_exchanges
 

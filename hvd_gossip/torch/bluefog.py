@@ -18,10 +18,10 @@ from hvd_gossip.torch.basics import cross_rank, cross_size
 from hvd_gossip.torch.collective_ops.allgather import allgather_async
 from hvd_gossip.torch.collective_ops.allreduce import allreduce_async, allreduce_async_
 from hvd_gossip.torch.collective_ops.broadcast import broadcast_async, broadcast_async_
+from hvd_gossip.torch.collective_ops.submission import synchronize
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
-from hvd_gossip.torch.neighbor_ops.context import fingerprint_of, operations, synchronize
-from hvd_gossip.torch.neighbor_ops.operands import one_of
-from hvd_gossip.torch.neighbor_ops.topology import GivenWeights, parse_given_weights, topology_of
+from hvd_gossip.torch.neighbor_ops.topology import fingerprint_of, operations
+from hvd_gossip.torch.neighbor_ops.weights import GivenWeights, one_of, parse_given_weights, topology_of
 from hvd_gossip.torch.optimizer import DistributedOptimizer
 from hvd_gossip.torch.replacements import MACHINE_WEIGHTS, RANK_WEIGHTS, FixedAttributes
 

@@ -5,8 +5,7 @@
 from __future__ import annotations
 
 from hvd_gossip.comm.collectives.operation import HorovodInternalError
-from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set
-from hvd_gossip.comm.collectives.process_set_table import add_process_set, remove_process_set
+from hvd_gossip.comm.collectives.process_set import ProcessSet, add_process_set, global_process_set, remove_process_set
 from hvd_gossip.torch.basics import (
     ccl_built,
     cross_rank,
@@ -31,22 +30,32 @@ from hvd_gossip.torch.basics import (
     start_timeline,
     stop_timeline,
 )
-from hvd_gossip.torch.collective_ops.allgather import allgather, allgather_async
-from hvd_gossip.torch.collective_ops.allreduce import allreduce, allreduce_, allreduce_async, allreduce_async_
-from hvd_gossip.torch.collective_ops.alltoall import alltoall, alltoall_async
-from hvd_gossip.torch.collective_ops.barrier import barrier
-from hvd_gossip.torch.collective_ops.broadcast import broadcast, broadcast_, broadcast_async, broadcast_async_
-from hvd_gossip.torch.collective_ops.grouped_allgather import grouped_allgather, grouped_allgather_async
-from hvd_gossip.torch.collective_ops.grouped_allreduce import (
+from hvd_gossip.torch.collective_ops.allgather import (
+    allgather,
+    allgather_async,
+    grouped_allgather,
+    grouped_allgather_async,
+    sparse_allreduce_async,
+)
+from hvd_gossip.torch.collective_ops.allreduce import (
+    allreduce,
+    allreduce_,
+    allreduce_async,
+    allreduce_async_,
     grouped_allreduce,
     grouped_allreduce_,
     grouped_allreduce_async,
     grouped_allreduce_async_,
 )
-from hvd_gossip.torch.collective_ops.grouped_reducescatter import grouped_reducescatter, grouped_reducescatter_async
-from hvd_gossip.torch.collective_ops.join import join
+from hvd_gossip.torch.collective_ops.alltoall import alltoall, alltoall_async
+from hvd_gossip.torch.collective_ops.barrier import barrier, join
+from hvd_gossip.torch.collective_ops.broadcast import broadcast, broadcast_, broadcast_async, broadcast_async_
 from hvd_gossip.torch.collective_ops.reduce_op import Adasum, Average, Max, Min, Product, ReduceOp, Sum
-from hvd_gossip.torch.collective_ops.reducescatter import reducescatter, reducescatter_async
-from hvd_gossip.torch.collective_ops.sparse_allreduce import sparse_allreduce_async
+from hvd_gossip.torch.collective_ops.reducescatter import (
+    grouped_reducescatter,
+    grouped_reducescatter_async,
+    reducescatter,
+    reducescatter_async,
+)
+from hvd_gossip.torch.collective_ops.submission import poll, synchronize
 from hvd_gossip.torch.compression import Compression
-from hvd_gossip.torch.neighbor_ops.context import poll, synchronize

@@ -11,9 +11,9 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from hvd_gossip.comm.collectives.matching import check_operation
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport import allreduce
-from hvd_gossip.comm.transport.operation_signature import OperationSignature, check_operation
 from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.torch.runners import has_own_pace
 
@@ -75,12 +75,12 @@ class SyncBatchNorm(_BatchNorm):
             self._track(mean, variance * (count / (count - 1)))
         return _Normalize.apply(input, self.weight, self.bias, mean, variance, count, self.eps)
 
-    def _prepare(self, input: Tensor) -> OperationSignature:
+    def _prepare(self, input: Tensor) -> str:
         """Check an input, and return what all ranks have in common."""
         self._check_input_dim(input)
         if has_own_pace():
             raise ValueError("SyncBatchNorm needs ranks that take their steps together: use torch.nn.BatchNorm")
-        return OperationSignature(f"SyncBatchNorm of {input.shape[1]} channels in {input.dtype}")
+        return f"SyncBatchNorm of {input.shape[1]} channels in {input.dtype}"
 
     @torch.no_grad()
     def _track(self, mean: Tensor, variance: Tensor) -> None:

@@ -186,10 +186,13 @@ def test_the_timeline_shows_operations_and_waits(here, folder):
     path = folder / "timeline.json"
     hvd.start_timeline(str(path), mark_cycles=True)
     hvd.allreduce(torch.ones(3), name="loss")
+    hvd.neighbor_allreduce(torch.ones(3))
     hvd.stop_timeline()
     hvd.barrier()
     events = json.loads(path.read_text())
-    assert {"NEGOTIATE_ALLREDUCE", "ALLREDUCE", "CYCLE_START"} <= {event["name"] for event in events}
+    assert {"NEGOTIATE_ALLREDUCE", "ALLREDUCE", "NEIGHBOR_ALLREDUCE", "CYCLE_START"} <= {
+        event["name"] for event in events
+    }
     assert any(event["args"] == {"name": "allreduce.loss"} for event in events if event["ph"] == "M")
 
 

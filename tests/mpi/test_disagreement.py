@@ -61,6 +61,12 @@ def test_a_rank_that_errs_alone(here, way, odd):
     refused(here, lambda: WAYS[way](x), rf"expected a .*\(on rank {here.size - 1}\)")
 
 
+@pytest.mark.parametrize("way", WAYS)
+def test_all_operations_fail_with_horovods_error(here, way):
+    with pytest.raises(hvd.HorovodInternalError, match="expected a tensor"):
+        WAYS[way](None)
+
+
 def test_operations_and_graphs_that_differ_are_told_each_time(here):
     if here.size == 1:
         pytest.skip("one rank agrees with itself")
@@ -81,6 +87,7 @@ def test_operations_and_graphs_that_differ_are_told_each_time(here):
     ]
     own = MatrixTopology("own", weights[here.size :] if last(here) else weights[: here.size])
     refused(here, lambda: hvd.neighbor_allreduce(x, graph=own), "edges or weights of the graph differ")
+    refused(here, lambda: hvd.neighbor_allreduce(x, graph=own, name="x"), "edges or weights of the graph differ")
     refused(here, lambda: hvd.set_topology(own), "the graph differs between ranks")
 
 

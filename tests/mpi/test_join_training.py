@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.comm.collectives import global_set
-from hvd_gossip.comm.collectives.step_requests import StepRequests
+from hvd_gossip.comm.collectives import process_set
+from hvd_gossip.comm.collectives.joined_steps import StepRequests
 
 GRAPHS = ["ring", "complete", "one_peer_exponential"]
 
@@ -49,7 +49,7 @@ def test_requests_may_arrive_late(here, graph, has_thread, monkeypatch):
     """A rank asked for a step after others have ended it still takes part: some of its neighbors wait for it."""
     order, on_time = random.Random(here.rank), StepRequests.requested_steps
     monkeypatch.setattr(StepRequests, "requested_steps", lambda self: on_time(self) if order.random() < 0.2 else [])
-    monkeypatch.setattr(global_set, "is_allowed", lambda: has_thread)
+    monkeypatch.setattr(process_set, "is_allowed", lambda: has_thread)
     hvd.shutdown()
     hvd.init()
     for first in range(20):

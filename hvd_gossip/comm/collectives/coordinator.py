@@ -19,19 +19,19 @@ from hvd_gossip.comm.collectives import timeline
 from hvd_gossip.comm.collectives.matching import (
     Match,
     Submitted,
-    describe,
+    describe_request,
     different,
     last_joined,
     match,
     missing_ranks,
 )
-from hvd_gossip.comm.collectives.operation import CollectiveError, HorovodInternalError, Operation, Plan, Request
-from hvd_gossip.comm.runtime import collective_checks, stall
+from hvd_gossip.comm.collectives.operation import CollectiveError, HorovodInternalError, Operation, Plan
+from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error, digest
 from hvd_gossip.comm.runtime.progress_thread import ProgressThread, delegated, is_at_rest, note_caller
 from hvd_gossip.comm.runtime.stall import StallContext, rank_list
 
-__all__ = ["Coordinator", "InterruptibleChecks"]
+__all__ = ["Coordinator", "Handle", "InterruptibleChecks"]
 
 JOIN = "join"
 """The name of the operation that ends when all ranks have joined."""
@@ -110,9 +110,7 @@ class Coordinator:
         """
         note_caller()
         full_name = self._full_name(kind, name)
-        plan, error, cause = collective_checks.run(prepare)
-        request = Request(kind, plan.text, None, plan.substitute) if plan else Request(kind, "", error)
-        operation = self._pending[full_name] = Operation(request, plan, cause)
+        operation = self._pending[full_name] = Operation(kind, prepare)
         return operation
 
     def _full_name(self, kind: str, name: str | None) -> str:
@@ -163,7 +161,7 @@ class Coordinator:
         if JOIN in self._pending:
             raise ValueError("join() is under way in another thread: call it once")
         self._rounds_joined = 0
-        operation = self._pending[JOIN] = Operation(Request(JOIN, JOIN), None)
+        operation = self._pending[JOIN] = Operation(JOIN, lambda: Plan(JOIN, lambda comm: None))
         if isinstance(self._ranks, InterruptibleChecks):
             self._ranks.serve = serve if self._thread is None else lambda: None
         try:
@@ -219,7 +217,7 @@ class Coordinator:
         name = next((name for name, other in self._pending.items() if other is operation), "")
         missing = missing_ranks(name, self._last_seen)
         ranks = f"rank{'s' * (len(missing) != 1)} {rank_list(missing) or 'of the job'}"
-        return f"{ranks} to begin {describe(name, operation.request)}"
+        return f"{ranks} to begin {describe_request(name, operation.request)}"
 
     def _meet(self) -> bool:
         """Do what all ranks have submitted, and return whether there was anything."""
@@ -233,8 +231,8 @@ class Coordinator:
         """Return names, values and errors of the operations that this round has done."""
         # Other threads may submit operations meanwhile.
         name, oldest = next(iter(self._pending.copy().items()))
-        number = digest((name, oldest.request[:3]))
-        purpose = f"begin {describe(name, oldest.request)}"
+        number = digest((name, oldest.request[:4]))
+        purpose = f"begin {describe_request(name, oldest.request)}"
         joined, total = self._ranks.allreduce_sum([JOIN in self._pending, number], purpose)
         if not joined and total == number * self._ranks.size % 2**64:
             return [self._do(Match(name))]
@@ -267,8 +265,15 @@ class Coordinator:
             return found.name, None, collective_error(error, CollectiveError)
         act = operation.plan.act if operation and operation.plan else found.substitute
         assert act
-        with timeline.recorded(found.name, operation):
-            return found.name, act(self._ranks.comm), None
+        begin = time.monotonic()
+        try:
+            value = act(self._ranks.comm)
+        except CollectiveError as refused:
+            # All ranks have it, so that the other operations under way can go on.
+            return found.name, None, refused
+        if operation:
+            timeline.record(found.name, operation, begin)
+        return found.name, value, None
 
     def free(self) -> None:
         """End the thread, and let operations fail that not all ranks have submitted."""
@@ -283,3 +288,28 @@ class Coordinator:
         self._fail_all(HorovodInternalError(SHUT_DOWN))
         if isinstance(self._ranks, InterruptibleChecks):
             self._ranks.free()
+
+
+class Handle:
+    """An operation that runs while this rank computes.
+
+    Args:
+        operation: itself.
+        coordinator: where it has been submitted; None if it ends without anybody leading it.
+
+    Attributes:
+        is_synchronized: whether somebody has asked for the result.
+    """
+
+    def __init__(self, operation: Operation, coordinator: Coordinator | None = None) -> None:
+        self._operation, self._coordinator = operation, coordinator
+        self.is_synchronized = False
+
+    def done(self) -> bool:
+        """Return whether `result` does not wait."""
+        return self._coordinator.poll(self._operation) if self._coordinator else self._operation.done()
+
+    def result(self) -> Any:
+        """Wait for the result, or raise the error."""
+        self.is_synchronized = True
+        return self._coordinator.wait(self._operation) if self._coordinator else self._operation.wait()

@@ -1,19 +1,42 @@
-"""Which operations all ranks have submitted, and what is wrong with them: the same answer on every rank."""
+"""Whether ranks ask for the same, and what is wrong otherwise: the same answer on every rank.
+
+`match` pairs operations by their names, among all that ranks have submitted. `compare_next` and `compare_pair` are for
+operations that ranks call in the same order.
+"""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import numpy as np
+
 from hvd_gossip.comm.collectives.operation import Request
-from hvd_gossip.comm.runtime.collective_checks import merge_errors
+from hvd_gossip.comm.runtime import collective_checks, mpi as MPI, stall
+from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error, digest, merge_errors
 from hvd_gossip.comm.runtime.stall import INSPECT_SECONDS, rank_list
+from hvd_gossip.comm.transport.dist_graph import edge_balance, raise_edge
+from hvd_gossip.graphs import Row
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from mpi4py.MPI import Intracomm
 
-__all__ = ["Match", "Submitted", "describe", "different", "last_joined", "match", "missing_ranks"]
+__all__ = [
+    "Match",
+    "Submitted",
+    "check_operation",
+    "compare_next",
+    "compare_pair",
+    "describe_request",
+    "different",
+    "last_joined",
+    "match",
+    "missing_ranks",
+]
+
+HEADER_TAG, TEXT_TAG = 2, 3
+"""Of the messages between the two ranks of a pair."""
 
 
 class Submitted(NamedTuple):
@@ -73,21 +96,20 @@ def different(ranks: Sequence[Submitted]) -> list[Match]:
     if not waiting or any(rank.waited < INSPECT_SECONDS for rank in waiting.values()):
         return []
     names = {number: rank.awaited or "" for number, rank in waiting.items()}
-    texts = {number: describe(name, waiting[number].requests[name]) for number, name in names.items()}
+    texts = {number: describe_request(name, waiting[number].requests[name]) for number, name in names.items()}
     first = next(iter(names))
     odd = next((number for number, name in names.items() if name != names[first]), None)
     if odd is None:
         return []
-    shown = excerpts(texts[first], texts[odd])
-    error = f"ranks ask for different operations: rank {first} for {shown[0]}, rank {odd} for {shown[1]}"
+    error = contrast(texts, first, odd)
     return [Match(name, error) for name in dict.fromkeys(names.values())]
 
 
-def describe(name: str, request: Request) -> str:
+def describe_request(name: str, request: Request) -> str:
     """Return an operation in words, with its name if the user has given one.
 
     Example:
-        >>> describe("allreduce.loss", Request("allreduce", "allreduce of x"))
+        >>> describe_request("allreduce.loss", Request("allreduce", "allreduce of x"))
         "allreduce of x, name 'loss'"
     """
     given = name.removeprefix(f"{request.kind}.")
@@ -109,21 +131,24 @@ def compare(name: str, ranks: Sequence[Submitted]) -> Match:
     """Return the operation, with an error if its ranks ask for different things or for something impossible."""
     requests = [rank.requests.get(name) for rank in ranks]
     first = next(request for request in requests if request is not None)
-    error = (
-        merge_errors([request and request.error for request in requests])
-        or difference(requests)
-        or absence(first, requests)
-    )
-    return Match(name, error, first.substitute)
+    return Match(name, disagreement(requests) or absence(first, requests), first.substitute)
 
 
-def difference(requests: Sequence[Request | None]) -> str | None:
-    """Return which two ranks ask for different operations, or None."""
+def disagreement(requests: Sequence[Request | None]) -> str | None:
+    """Return which ranks have wrong arguments, or which two ask for different things, or None."""
+    if errors := merge_errors([request and request.error for request in requests]):
+        return errors
     texts = {rank: request.text for rank, request in enumerate(requests) if request is not None}
     first = next(iter(texts))
-    odd = next((rank for rank, text in texts.items() if text != texts[first]), None)
-    if odd is None:
-        return None
+    if odd := [rank for rank, text in texts.items() if text != texts[first]]:
+        return contrast(texts, first, odd[0])
+    if len({request.fingerprint for request in requests if request is not None}) > 1:
+        return f"{texts[first]}: edges or weights of the graph differ between ranks; give every rank the same graph"
+    return None
+
+
+def contrast(texts: Mapping[int, str], first: int, odd: int) -> str:
+    """Return what two ranks ask for, side by side."""
     shown = excerpts(texts[first], texts[odd])
     return f"ranks ask for different operations: rank {first} for {shown[0]}, rank {odd} for {shown[1]}"
 
@@ -161,3 +186,56 @@ def last_joined(ranks: Sequence[Submitted]) -> int | None:
     # Ranks look at their clocks at different moments, but all of them take part in each round.
     ages = [rank.joined for rank in ranks if rank.joined is not None]
     return ages.index(min(ages)) if len(ages) == len(ranks) else None
+
+
+def compare_next(checks: CollectiveChecks, request: Request, row: Row | None = None) -> str | None:
+    """Return why the operation that each rank has come with cannot take place, or None.
+
+    Args:
+        checks: the ranks, which all call this.
+        request: of this rank.
+        row: edges that belong to this call alone.
+    """
+    number = digest((request.text, request.fingerprint))
+    balance = edge_balance(row, checks.rank) if row else 0
+    purpose = "tell its error" if request.error else f"begin {request.text}"
+    # One small allreduce answers three questions; the texts travel only after a no.
+    errors, edges, total = checks.allreduce_sum([request.error is not None, balance, number], purpose)
+    if not errors and not edges and total == number * checks.size % 2**64:
+        return None
+    error = disagreement(checks.comm.allgather(request))
+    if error is None and row:
+        try:
+            raise_edge(checks.comm, row, "of this call", None)
+        except ValueError as edge:
+            return str(edge)
+    return error
+
+
+def compare_pair(comm: Intracomm, other: int, request: Request) -> str | None:
+    """Return why the operation that this rank and another one have come with cannot take place, or None."""
+    own, peer = np.array([request.error is not None, digest(request.text)], np.uint64), np.empty(2, np.uint64)
+    messages = [comm.Irecv(peer, other, HEADER_TAG), comm.Isend(own, other, HEADER_TAG)]
+    stall.wait(lambda: MPI.Request.Testall(messages))
+    if request.error is None and own.tobytes() == peer.tobytes():
+        return None
+    asked = comm.sendrecv(request, other, TEXT_TAG, source=other, recvtag=TEXT_TAG)
+    if request.error or asked.error:
+        return request.error or f"{asked.error} (on rank {other})"
+    return f"two ranks ask for different operations: this one for {request.text}, rank {other} for {asked.text}"
+
+
+def check_operation(checks: CollectiveChecks, prepare: Callable[[], str], fingerprint: bytes = b"") -> None:
+    """Check that all ranks begin the same, where the caller does several exchanges by itself.
+
+    Args:
+        checks: the ranks.
+        prepare: check the arguments, and return what is asked for in words.
+        fingerprint: as in `Request`.
+
+    Raises:
+        ValueError: on every rank alike, when one has a wrong argument, or they ask for different operations.
+    """
+    text, error, cause = collective_checks.run(prepare)
+    if error := compare_next(checks, Request("check", text or "", error, fingerprint)):
+        raise collective_error(error) from cause

@@ -1,14 +1,36 @@
-"""A set of ranks that do collective operations together, under Horovod's name."""
+"""Sets of ranks that do collective operations together, under Horovod's names, and what each needs while usable."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
 from numbers import Integral
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
+from hvd_gossip.comm.collectives import timeline
+from hvd_gossip.comm.collectives.coordinator import Coordinator, InterruptibleChecks
+from hvd_gossip.comm.collectives.joined_steps import prepare_requests, take_missing_steps
+from hvd_gossip.comm.collectives.operation import CollectiveError
 from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.runtime.communicators import check_communicator, create_group
+from hvd_gossip.comm.runtime.progress_thread import is_allowed
+from hvd_gossip.comm.runtime.world import World
 
-__all__ = ["ProcessSet", "check_included", "global_process_set", "place_of", "ranks_of"]
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+__all__ = [
+    "ProcessSet",
+    "add_process_set",
+    "add_process_sets",
+    "coordinator_of",
+    "global_process_set",
+    "place_of",
+    "prepare_global_set",
+    "remove_process_set",
+    "world_of",
+]
 
 
 class ProcessSet:
@@ -65,9 +87,28 @@ class ProcessSet:
         return f"ProcessSet(process_set_id={self.process_set_id}, ranks={self.ranks}, mpi_comm={self.mpi_comm})"
 
 
+@dataclass
+class Added:
+    """What this rank holds of a usable set.
+
+    Attributes:
+        process_set: the set.
+        coordinator: carries out its operations; None on a rank outside of it.
+        world: in which its ranks train, once they do.
+    """
+
+    process_set: ProcessSet
+    coordinator: Coordinator | None
+    world: World | None = None
+
+
 global_process_set = ProcessSet([])
 """All ranks."""
 global_process_set.process_set_id = 0
+
+_global: tuple[World, Coordinator] | None = None
+_sets: dict[int, Added] = {}
+_ids = 0
 
 
 def ranks_of(process_set: ProcessSet) -> Sequence[int]:
@@ -98,3 +139,181 @@ def place_of(name: str, rank: Any, process_set: ProcessSet) -> int:
         expected = f"0 to {len(numbers) - 1}" if isinstance(numbers, range) else f"one of {numbers}"
         raise ValueError(f"got {name} = {rank!r}, expected {expected}")
     return numbers.index(int(rank))
+
+
+def coordinator_of(process_set: ProcessSet) -> Coordinator:
+    """Return what carries out the operations of a set.
+
+    Raises:
+        HorovodInternalError: not initialized; it is a ValueError too.
+        ValueError: no usable set, or one without this rank.
+    """
+    try:
+        world.current()
+    except ValueError as error:
+        raise CollectiveError(str(error)) from None
+    if not isinstance(process_set, ProcessSet):
+        raise ValueError(f"got process_set of type {type(process_set).__name__}: expected what add_process_set returns")
+    if process_set is global_process_set:
+        return prepare_global_set()
+    if process_set.process_set_id not in _sets:
+        raise ValueError(
+            f"{process_set} is not usable: call add_process_set on all ranks, again after hvd.shutdown(), and not "
+            "remove_process_set"
+        )
+    check_included(process_set)
+    coordinator = _sets[process_set.process_set_id].coordinator
+    assert coordinator
+    return coordinator
+
+
+def world_of(process_set: ProcessSet) -> World:
+    """Return the ranks of a set, on a communicator of their own; on a rank outside of the set, that rank alone.
+
+    Only the ranks of the set have to call this.
+
+    Raises:
+        ValueError: this is no usable set.
+    """
+    if process_set is global_process_set:
+        return world.current()
+    if not isinstance(process_set, ProcessSet) or process_set.process_set_id not in _sets:
+        raise ValueError(
+            f"got process_set = {process_set}: expected what add_process_set returns, or give init(comm) a "
+            "communicator of the ranks that shall train together"
+        )
+    added = _sets[process_set.process_set_id]
+    if added.world is None:
+        ranks, numbers = world.current(), ranks_of(process_set)
+        comm = create_group(ranks.comm, numbers if ranks.rank in numbers else [ranks.rank])
+        added.world = World(comm)
+        comm.Free()
+        ranks.register_cleanup(added.world.free)
+    return added.world
+
+
+def prepare_global_set() -> Coordinator:
+    """Return what carries out the operations of all ranks; they create it together, the first time."""
+    global _global
+    ranks = world.current()
+    if _global is None or _global[0] is not ranks:
+        if ranks.recovery is None:
+            checks = InterruptibleChecks(ranks.comm.Dup(), ranks.name and ranks.unique_name("operations"))
+            coordinator = Coordinator(checks, is_allowed(), take_missing_steps)
+            prepare_requests(ranks)
+        else:
+            # Ranks that go on without a dead one do so in the main thread, and on their own communicator.
+            coordinator = Coordinator(ranks, has_thread=False)
+        _global = ranks, coordinator
+        global_process_set.ranks = list(range(ranks.size))
+        ranks.register_cleanup(timeline.stop)
+        ranks.register_cleanup(free_global_set)
+    return _global[1]
+
+
+def free_global_set() -> None:
+    """Give back what the set of all ranks needs."""
+    global _global
+    if _global is not None:
+        coordinator, _global = _global[1], None
+        coordinator.free()
+
+
+def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
+    """Make a set of ranks usable; all ranks call this, also those that are not in it.
+
+    Args:
+        process_set: the set, or its ranks. Of a set that is a communicator only its ranks call this.
+
+    Returns:
+        The set, for the argument `process_set` of collective operations.
+
+    Raises:
+        ValueError: on every rank, for ranks that do not exist or differ between ranks, or a set that there is already.
+
+    Example:
+        >>> import hvd_gossip.torch as hvd
+        >>> hvd.init()
+        >>> nobody = hvd.add_process_set([])
+        >>> nobody.included(), hvd.remove_process_set(nobody)
+        (False, True)
+    """
+    global _ids
+    ranks = world.current()
+    if ranks.recovery is not None:
+        raise ValueError("process sets do not go on without a dead rank: use them with on_failure='abort'")
+    added = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
+    comm = duplicate(added, ranks) if added.ranks is None else split(added, ranks)
+    _ids += 1
+    added.process_set_id = _ids
+    name = f"process set {added.ranks}"
+    _sets[_ids] = Added(added, Coordinator(InterruptibleChecks(comm, name), is_allowed()) if comm else None)
+    ranks.register_cleanup(lambda: free(added))
+    return added
+
+
+def add_process_sets(process_sets: Iterable[ProcessSet | Iterable[int]]) -> None:
+    """Make all these sets usable, or none of them if one is refused; those that are usable stay so.
+
+    Raises:
+        ValueError: as for `add_process_set`, or this is no list.
+    """
+    if isinstance(process_sets, str) or not isinstance(process_sets, Iterable):
+        raise ValueError(f"got process_sets = {process_sets}: expected a list of ProcessSet, or 'dynamic'")
+    with ExitStack() as undo:
+        for process_set in [other for other in process_sets if getattr(other, "process_set_id", None) is None]:
+            undo.callback(free, add_process_set(process_set))
+        undo.pop_all()
+
+
+def duplicate(process_set: ProcessSet, ranks: World) -> Intracomm:
+    """Find the ranks of a set that is a communicator, and return a duplicate of it."""
+    check_communicator(process_set.mpi_comm)
+    process_set.ranks = sorted(process_set.mpi_comm.allgather(ranks.rank))
+    return process_set.mpi_comm.Dup()
+
+
+def split(process_set: ProcessSet, ranks: World) -> Intracomm | None:
+    """Return a communicator of the ranks of a set, once all ranks ask for the same; None on other ranks."""
+    ranks.run_collectively(lambda: check_ranks(process_set, ranks))
+    ranks.check_same("the process set", process_set.ranks)
+    is_member = ranks.rank in ranks_of(process_set)
+    comm = cast("Intracomm", ranks.comm.Split(int(is_member), ranks.rank))
+    if is_member:
+        return comm
+    comm.Free()
+    return None
+
+
+def check_ranks(process_set: ProcessSet, ranks: World) -> None:
+    """Check that the ranks of a set exist, and that there is no such set yet.
+
+    Raises:
+        ValueError: says what is wrong.
+    """
+    numbers = ranks_of(process_set)
+    if odd := [rank for rank in numbers if not 0 <= rank < ranks.size]:
+        raise ValueError(f"got rank {odd[0]} in a process set: expected 0 to {ranks.size - 1}")
+    if len(set(numbers)) < len(numbers):
+        raise ValueError(f"got ranks {numbers} in a process set: name each rank once")
+    others = [list(range(ranks.size)), *(other.process_set.ranks for other in _sets.values())]
+    if process_set.process_set_id is not None or numbers in others:
+        raise ValueError(f"there is a process set of ranks {numbers} already: use it, or remove it first")
+
+
+def remove_process_set(process_set: ProcessSet) -> bool:
+    """Make a set of ranks unusable; all ranks call this. Return whether it was usable, and is not that of all ranks."""
+    if process_set.process_set_id not in _sets:
+        return False
+    world.current().barrier("remove a process set")
+    free(process_set)
+    return True
+
+
+def free(process_set: ProcessSet) -> None:
+    """Give back what a set needs; calling it again does nothing."""
+    if process_set.process_set_id in _sets:
+        coordinator = _sets.pop(process_set.process_set_id).coordinator
+        process_set.process_set_id = None
+        if coordinator is not None:
+            coordinator.free()

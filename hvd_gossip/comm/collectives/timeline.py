@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from hvd_gossip.comm.collectives.operation import Operation
 
-__all__ = ["Timeline", "recorded", "start", "stop"]
+__all__ = ["Timeline", "record", "start", "stop"]
 
 
 class Timeline:
@@ -68,10 +66,7 @@ def stop() -> None:
     _timeline = None
 
 
-@contextmanager
-def recorded(name: str, operation: Operation | None) -> Iterator[None]:
-    """Record an operation that takes place inside, where somebody wants it."""
-    begin = time.monotonic()
-    yield
-    if _timeline is not None and operation is not None:
+def record(name: str, operation: Operation, begin: float) -> None:
+    """Record an operation whose exchange has lasted from `begin` until now, where somebody wants it."""
+    if _timeline is not None:
         _timeline.add(name, operation.request.kind.upper(), operation.submitted, begin, time.monotonic())

@@ -1,1 +1,1 @@
-"""Horovod's collective operations, one in each file."""
+"""Horovod's collective operations: each in one file, with all its forms and its gradient."""

@@ -1,38 +1,76 @@
-"""The rows of a tensor from all ranks."""
+"""The rows of tensors from all ranks, and the sum of sparse tensors, whose entries are gathered as rows."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from hvd_gossip.comm.collectives import exchanges
+from hvd_gossip.comm.collectives.coordinator import Handle
 from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set
-from hvd_gossip.torch.collective_ops.allreduce import allreduce
-from hvd_gossip.torch.collective_ops.grouped_allgather import own_rows, plan_allgather
-from hvd_gossip.torch.collective_ops.submission import of_one, run, start
-from hvd_gossip.torch.neighbor_ops.context import Handle
+from hvd_gossip.torch.collective_ops.allreduce import grouped_allreduce
+from hvd_gossip.torch.collective_ops.reduce_op import Average, ReduceOp, reduction
+from hvd_gossip.torch.collective_ops.submission import (
+    capture,
+    check_dense,
+    check_list,
+    deliver_all,
+    describe_rows,
+    of_one,
+    run,
+    start,
+    synchronize,
+)
 
-__all__ = ["allgather", "allgather_async"]
+__all__ = [
+    "allgather",
+    "allgather_async",
+    "grouped_allgather",
+    "grouped_allgather_async",
+    "plan_allgather",
+    "sparse_allreduce_async",
+]
 
-KIND = "allgather"
+KIND, GROUPED = "allgather", "grouped_allgather"
+
+
+def plan_allgather(kind: str, tensors: Sequence[Tensor]) -> Plan:
+    """Return how rows are gathered, once the arguments are right."""
+    for tensor in check_list(tensors):
+        check_dense(tensor)
+    values = [capture(torch.atleast_1d(tensor)) for tensor in tensors]
+
+    text = f"{kind} of {', '.join(map(describe_rows, tensors))}"
+    return Plan(text, lambda comm: [exchanges.allgather(comm, value()) for value in values], deliver_all(tensors))
 
 
 class _Allgather(torch.autograd.Function):
     """The gradient is the mean over ranks of the gradients with respect to this rank's rows, as in Horovod."""
 
     @staticmethod
-    def forward(ctx: Any, tensor: Tensor, name: str | None, process_set: ProcessSet) -> Tensor:
+    def forward(ctx: Any, process_set: ProcessSet, kind: str, name: str | None, *tensors: Tensor) -> Any:
         ctx.process_set = process_set
-        result = run(process_set, KIND, name, lambda: _plan(tensor))
-        ctx.shape = tensor.shape
-        return result
+        results = run(process_set, kind, name, lambda: plan_allgather(kind, tensors))
+        ctx.shapes = [tensor.shape for tensor in tensors]
+        return results
 
     @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
-        mean = allreduce(gradients[0], process_set=ctx.process_set)
-        return own_rows([mean], [ctx.shape], ctx.process_set)[0], None, None
+    def backward(ctx: Any, *gradients: Tensor) -> tuple:
+        means = grouped_allreduce(gradients, process_set=ctx.process_set)
+        return (None, None, None, *own_rows(means, ctx.shapes, ctx.process_set))
+
+
+def own_rows(gathered: Sequence[Tensor], shapes: Sequence[torch.Size], process_set: ProcessSet) -> list[Tensor]:
+    """Return this rank's rows of what has been gathered, in the shapes that it has sent."""
+    lengths = [shape[0] if shape else 1 for shape in shapes]
+    all_lengths = run(process_set, GROUPED, None, lambda: plan_allgather(GROUPED, [torch.tensor([lengths])]))[0]
+    starts = all_lengths[: process_set.rank()].sum(0).tolist()
+    parts = zip(gathered, starts, lengths, shapes, strict=True)
+    return [rows.narrow(0, start, length).reshape(shape) for rows, start, length, shape in parts]
 
 
 def allgather(tensor: Tensor, name: str | None = None, process_set: ProcessSet = global_process_set) -> Tensor:
@@ -54,14 +92,77 @@ def allgather(tensor: Tensor, name: str | None = None, process_set: ProcessSet =
         >>> hvd.allgather(torch.ones(2, 3)).shape[0] == 2 * hvd.size()
         True
     """
-    return _Allgather.apply(tensor, name, process_set)
+    return _Allgather.apply(process_set, KIND, name, tensor)[0]
 
 
 def allgather_async(tensor: Tensor, name: str | None = None, process_set: ProcessSet = global_process_set) -> Handle:
     """Start `allgather` in the background, and return a handle for `poll` and `synchronize`."""
-    return start(process_set, KIND, name, lambda: _plan(tensor))
+    return start(process_set, KIND, name, lambda: of_one(plan_allgather(KIND, [tensor])))
 
 
-def _plan(tensor: Tensor) -> Plan:
-    """Return `plan_allgather` of one tensor."""
-    return of_one(plan_allgather(KIND, [tensor]))
+def grouped_allgather(
+    tensors: Sequence[Tensor], name: str | None = None, process_set: ProcessSet = global_process_set
+) -> tuple[Tensor, ...]:
+    """Return for each tensor the rows of all ranks, as `allgather` does.
+
+    Args:
+        tensors: any dtypes; their number, dtypes and the shapes of rows are the same on every rank.
+        name: of the whole group.
+        process_set: the ranks.
+
+    Raises:
+        ValueError: as for `allgather`.
+
+    Example:
+        >>> import hvd_gossip.torch as hvd
+        >>> hvd.init()
+        >>> [len(t) // hvd.size() for t in hvd.grouped_allgather([torch.ones(2), torch.ones(3, 4)])]
+        [2, 3]
+    """
+    return _Allgather.apply(process_set, GROUPED, name, *check_list(tensors))
+
+
+def grouped_allgather_async(
+    tensors: Sequence[Tensor], name: str | None = None, process_set: ProcessSet = global_process_set
+) -> Handle:
+    """Start `grouped_allgather` in the background, and return a handle for `poll` and `synchronize`."""
+    return start(process_set, GROUPED, name, lambda: plan_allgather(GROUPED, tensors))
+
+
+def sparse_allreduce_async(
+    tensor: Tensor, name: str | None, op: ReduceOp, process_set: ProcessSet = global_process_set
+) -> Callable[[], Tensor]:
+    """Start to gather the entries of a sparse tensor from all ranks, and return a function that waits for the result.
+
+    Args:
+        tensor: sparse (COO); dtype, shape and number of sparse dimensions are the same on every rank.
+        name: the same on all ranks.
+        op: `Average` or `Sum`.
+        process_set: the ranks.
+
+    Returns:
+        A function that returns a sparse tensor, whose entries at the same place belong together (see `coalesce`).
+
+    Raises:
+        ValueError: another tensor or operation; other ranks learn of it when they wait.
+
+    Example:
+        >>> import hvd_gossip.torch as hvd
+        >>> hvd.init()
+        >>> wait = hvd.sparse_allreduce_async(torch.eye(2).to_sparse(), "embedding", hvd.Average)
+        >>> wait().to_dense().tolist()
+        [[1.0, 0.0], [0.0, 1.0]]
+    """
+    if not isinstance(tensor, Tensor) or tensor.layout != torch.sparse_coo:
+        raise ValueError(f"got {getattr(tensor, 'layout', type(tensor).__name__)}: expected a sparse tensor (COO)")
+    divisor = (process_set.size() or 1) if reduction(op) is Average else 1
+    # Rows are joined along the first dimension, which is the second one of the indices.
+    entries = [tensor._indices().t().contiguous(), tensor._values()]
+    handle = grouped_allgather_async(entries, name and f"{name}.entries", process_set)
+
+    def wait() -> Tensor:
+        indices, values = synchronize(handle)
+        values = values if divisor == 1 else values / divisor
+        return torch.sparse_coo_tensor(indices.t(), values, tensor.shape, check_invariants=False)
+
+    return wait

@@ -1,37 +1,84 @@
-"""The mean or another reduction of a tensor over all ranks."""
+"""The mean or another reduction of tensors over all ranks."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from hvd_gossip.comm.collectives import exchanges
+from hvd_gossip.comm.collectives.coordinator import Handle
 from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set
-from hvd_gossip.torch.collective_ops.grouped_allreduce import plan_allreduce
-from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp
-from hvd_gossip.torch.collective_ops.submission import of_one, run, start
-from hvd_gossip.torch.compression import Compression, compress
-from hvd_gossip.torch.neighbor_ops.context import Handle
+from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp, parse_reduction
+from hvd_gossip.torch.collective_ops.submission import (
+    capture,
+    check_dense,
+    check_list,
+    deliver_all,
+    describe,
+    of_one,
+    run,
+    start,
+    with_compression,
+)
+from hvd_gossip.torch.compression import Compression
 from hvd_gossip.torch.replacements import refuses_keywords
 
-__all__ = ["allreduce", "allreduce_", "allreduce_async", "allreduce_async_"]
+__all__ = [
+    "allreduce",
+    "allreduce_",
+    "allreduce_async",
+    "allreduce_async_",
+    "grouped_allreduce",
+    "grouped_allreduce_",
+    "grouped_allreduce_async",
+    "grouped_allreduce_async_",
+]
 
-KIND = "allreduce"
+KIND, GROUPED = "allreduce", "grouped_allreduce"
+
+
+def _plan(kind: str, tensors: Sequence[Tensor], options: tuple, in_place: bool = False) -> Plan:
+    """Return how tensors are reduced, once the arguments are right.
+
+    Args:
+        kind: the operation in one word.
+        tensors: what is reduced.
+        options: the arguments of `parse_reduction`.
+        in_place: whether the tensors are replaced.
+    """
+    for tensor in check_list(tensors):
+        check_dense(tensor, in_place)
+    reduction = parse_reduction(*options)
+    if reduction.op in ("Min", "Max") and any(tensor.is_complex() for tensor in tensors):
+        raise ValueError(f"got complex numbers and op = {reduction.op}: expected Average or Sum, or Product")
+    values = [capture(tensor) for tensor in tensors]
+
+    return Plan(
+        f"{kind} ({reduction}) of {', '.join(map(describe, tensors))}",
+        lambda comm: [exchanges.allreduce(comm, value(), reduction) for value in values],
+        deliver_all(tensors, in_place),
+        partial(exchanges.allreduce_zeros, [(tensor.shape, tensor.dtype) for tensor in tensors], reduction),
+    )
 
 
 class _Allreduce(torch.autograd.Function):
     """The gradient of a sum over ranks is the sum of the gradients over ranks, and so for the mean."""
 
     @staticmethod
-    def forward(ctx: Any, tensor: Tensor, options: tuple, name: str | None, process_set: ProcessSet) -> Tensor:
-        ctx.options, ctx.process_set = options, process_set
-        return run(process_set, KIND, name, lambda: _plan(tensor, options))
+    def forward(
+        ctx: Any, process_set: ProcessSet, kind: str, name: str | None, options: tuple, *tensors: Tensor
+    ) -> Any:
+        ctx.arguments = process_set, kind, None, options
+        return run(process_set, kind, name, lambda: _plan(kind, tensors, options))
 
     @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None, None]:
-        return _Allreduce.apply(gradients[0], ctx.options, None, ctx.process_set), None, None, None
+    def backward(ctx: Any, *gradients: Tensor) -> tuple:
+        return (None, None, None, None, *_Allreduce.apply(*ctx.arguments, *gradients))
 
 
 @refuses_keywords
@@ -68,8 +115,8 @@ def allreduce(
         >>> hvd.allreduce(torch.tensor(3.0), op=hvd.Sum).item() / hvd.size()
         3.0
     """
-    sent, restore = compress(compression, tensor)
-    return restore(_Allreduce.apply(sent, (op, average, prescale_factor, postscale_factor), name, process_set))
+    options = (op, average, prescale_factor, postscale_factor)
+    return with_compression(compression, [tensor], _Allreduce.apply, process_set, KIND, name, options)[0]
 
 
 @refuses_keywords
@@ -84,7 +131,7 @@ def allreduce_(
 ) -> Tensor:
     """Replace a tensor by `allreduce` of it, and return it."""
     options = (op, average, prescale_factor, postscale_factor)
-    return run(process_set, KIND, name, lambda: _plan(tensor, options, in_place=True))
+    return run(process_set, KIND, name, lambda: _plan(KIND, [tensor], options, in_place=True))[0]
 
 
 @refuses_keywords
@@ -99,7 +146,7 @@ def allreduce_async(
 ) -> Handle:
     """Start `allreduce` in the background, and return a handle for `poll` and `synchronize`."""
     options = (op, average, prescale_factor, postscale_factor)
-    return start(process_set, KIND, name, lambda: _plan(tensor, options))
+    return start(process_set, KIND, name, lambda: of_one(_plan(KIND, [tensor], options)))
 
 
 @refuses_keywords
@@ -114,9 +161,81 @@ def allreduce_async_(
 ) -> Handle:
     """Start `allreduce_` in the background, and return a handle for `poll` and `synchronize`."""
     options = (op, average, prescale_factor, postscale_factor)
-    return start(process_set, KIND, name, lambda: _plan(tensor, options, in_place=True))
+    return start(process_set, KIND, name, lambda: of_one(_plan(KIND, [tensor], options, in_place=True)))
 
 
-def _plan(tensor: Tensor, options: tuple, in_place: bool = False) -> Plan:
-    """Return `plan_allreduce` of one tensor."""
-    return of_one(plan_allreduce(KIND, [tensor], options, in_place))
+def grouped_allreduce(
+    tensors: Sequence[Tensor],
+    average: bool | None = None,
+    name: str | None = None,
+    compression: Any = Compression.none,
+    op: ReduceOp | None = None,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+    process_set: ProcessSet = global_process_set,
+) -> list[Tensor]:
+    """Return each tensor reduced over all ranks, as `allreduce` does; the tensors themselves stay as they are.
+
+    Args:
+        tensors: any shapes and dtypes, the same on every rank; gradients flow through.
+        average: as for `allreduce`, like all other arguments.
+        name: of the whole group.
+        compression: what values are rounded to first.
+        op: `Average` (default), `Sum`, `Min`, `Max` or `Product`.
+        prescale_factor: multiplies the tensors before.
+        postscale_factor: multiplies the results.
+        process_set: the ranks.
+
+    Raises:
+        ValueError: as for `allreduce`.
+
+    Example:
+        >>> import hvd_gossip.torch as hvd
+        >>> hvd.init()
+        >>> [t.item() for t in hvd.grouped_allreduce([torch.tensor(1.0), torch.tensor(2)])]
+        [1.0, 2]
+    """
+    options = (op, average, prescale_factor, postscale_factor)
+    return with_compression(compression, tensors, _Allreduce.apply, process_set, GROUPED, name, options)
+
+
+def grouped_allreduce_(
+    tensors: Sequence[Tensor],
+    average: bool | None = None,
+    name: str | None = None,
+    op: ReduceOp | None = None,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+    process_set: ProcessSet = global_process_set,
+) -> tuple[Tensor, ...]:
+    """Replace each tensor by `grouped_allreduce` of it, and return them."""
+    options = (op, average, prescale_factor, postscale_factor)
+    return run(process_set, GROUPED, name, lambda: _plan(GROUPED, tensors, options, in_place=True))
+
+
+def grouped_allreduce_async(
+    tensors: Sequence[Tensor],
+    average: bool | None = None,
+    name: str | None = None,
+    op: ReduceOp | None = None,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+    process_set: ProcessSet = global_process_set,
+) -> Handle:
+    """Start `grouped_allreduce` in the background, and return a handle for `poll` and `synchronize`."""
+    options = (op, average, prescale_factor, postscale_factor)
+    return start(process_set, GROUPED, name, lambda: _plan(GROUPED, tensors, options))
+
+
+def grouped_allreduce_async_(
+    tensors: Sequence[Tensor],
+    average: bool | None = None,
+    name: str | None = None,
+    op: ReduceOp | None = None,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+    process_set: ProcessSet = global_process_set,
+) -> Handle:
+    """Start `grouped_allreduce_` in the background, and return a handle for `poll` and `synchronize`."""
+    options = (op, average, prescale_factor, postscale_factor)
+    return start(process_set, GROUPED, name, lambda: _plan(GROUPED, tensors, options, in_place=True))

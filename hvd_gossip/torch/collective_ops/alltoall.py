@@ -7,12 +7,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.collectives.alltoall import alltoall as transport
+from hvd_gossip.comm.collectives import exchanges
+from hvd_gossip.comm.collectives.coordinator import Handle
 from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set
-from hvd_gossip.torch.collective_ops.submission import capture, deliver, run, start
-from hvd_gossip.torch.neighbor_ops.context import Handle
-from hvd_gossip.torch.neighbor_ops.operands import check_rows, describe_rows
+from hvd_gossip.torch.collective_ops.submission import capture, check_rows, deliver, describe_rows, run, start
 
 __all__ = ["alltoall", "alltoall_async"]
 
@@ -89,7 +88,7 @@ def _plan(tensor: Tensor, splits: Any, process_set: ProcessSet) -> Plan:
         return deliver(result[0], tensor, False), torch.tensor(result[1], dtype=dtype, device=device)
 
     text = f"{KIND} of {describe_rows(tensor)}"
-    return Plan(text, lambda comm: transport(comm, values()[: sum(rows)], rows), finish)
+    return Plan(text, lambda comm: exchanges.alltoall(comm, values()[: sum(rows)], rows), finish)
 
 
 def parse_splits(splits: Any, length: int, size: int) -> list[int]:

@@ -1,23 +1,50 @@
-"""A tensor from one rank to all."""
+"""A tensor, or the parameters of a model, from one rank to all."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.collectives.broadcast import broadcast as transport
+from hvd_gossip.comm.collectives import exchanges
+from hvd_gossip.comm.collectives.coordinator import Handle
 from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set, place_of
 from hvd_gossip.torch.collective_ops.allreduce import allreduce
-from hvd_gossip.torch.collective_ops.submission import capture, deliver, run, start
-from hvd_gossip.torch.neighbor_ops.context import Handle
-from hvd_gossip.torch.neighbor_ops.operands import check_dense, check_writable, describe
+from hvd_gossip.torch.collective_ops.submission import (
+    capture,
+    check_dense,
+    deliver_all,
+    describe,
+    of_one,
+    run,
+    start,
+    unexpanded,
+)
+from hvd_gossip.torch.runners import cancel_exchanges, declare_replaced
 
-__all__ = ["broadcast", "broadcast_", "broadcast_async", "broadcast_async_"]
+__all__ = ["broadcast", "broadcast_", "broadcast_async", "broadcast_async_", "broadcast_parameters"]
 
 KIND = "broadcast"
+
+
+def _plan_list(text: str, tensors: Sequence[Tensor], root: int, in_place: bool) -> Plan:
+    """Return how dense tensors are broadcast from a place in a process set."""
+    values = [capture(tensor) for tensor in tensors]
+    return Plan(
+        text,
+        lambda comm: [exchanges.broadcast(comm, value(), root) for value in values],
+        deliver_all(tensors, in_place),
+    )
+
+
+def _plan(tensor: Tensor, root_rank: int, process_set: ProcessSet, in_place: bool = False) -> Plan:
+    """Return how a tensor is broadcast, once the arguments are right."""
+    check_dense(tensor, in_place)
+    root = place_of("root_rank", root_rank, process_set)
+    return of_one(_plan_list(f"{KIND} from root_rank = {root_rank} of {describe(tensor)}", [tensor], root, in_place))
 
 
 class _Broadcast(torch.autograd.Function):
@@ -81,15 +108,51 @@ def broadcast_async_(
     return start(process_set, KIND, name, lambda: _plan(tensor, root_rank, process_set, in_place=True))
 
 
-def _plan(tensor: Tensor, root_rank: int, process_set: ProcessSet, in_place: bool = False) -> Plan:
-    """Return how a tensor is broadcast, once the arguments are right."""
-    check_dense(tensor)
-    if in_place:
-        check_writable(tensor)
-    root = place_of("root_rank", root_rank, process_set)
-    values = capture(tensor)
-    return Plan(
-        f"{KIND} from root_rank = {root_rank} of {describe(tensor)}",
-        lambda comm: transport(comm, values(), root),
-        lambda result: deliver(result, tensor, in_place),
-    )
+def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: int = 0) -> None:
+    """Overwrite tensors with those of rank `root_rank`, in place.
+
+    Args:
+        params: `model.state_dict()`, `model.named_parameters()`, or `model.parameters()`.
+        root_rank: whose values are taken.
+
+    Raises:
+        ValueError: on every rank, when names, shapes or dtypes differ between ranks.
+
+    Example:
+        >>> import torch, hvd_gossip.torch as hvd
+        >>> hvd.init()
+        >>> hvd.broadcast_parameters(torch.nn.Linear(2, 3).state_dict(), root_rank=0)
+    """
+    tensors: list[Tensor] = []
+
+    def prepare() -> Plan:
+        root = place_of("root_rank", root_rank, global_process_set)
+        pairs = [(name, unexpanded(tensor)) for name, tensor in named_tensors(params)]
+        if isinstance(params, Mapping):
+            # Ranks may have filled their dictionaries in different orders.
+            pairs.sort(key=lambda pair: str(pair[0]))
+        for _, tensor in pairs:
+            check_dense(tensor)
+        tensors[:] = [tensor for _, tensor in pairs]
+        parameters = ", ".join(f"{name} ({describe(tensor)})" for name, tensor in pairs)
+        text = f"a broadcast from root_rank = {root_rank} of the parameters {parameters}"
+        plan = _plan_list(text, tensors, root, in_place=True)
+
+        def finish(results: list[Tensor]) -> None:
+            # The result of the last operation is kept, and no average overlaps while tensors of a state dict live.
+            plan.finish(results)
+
+        return plan._replace(finish=finish)
+
+    cancel_exchanges()
+    run(global_process_set, "broadcast_parameters", None, prepare)
+    declare_replaced(tensors)
+
+
+def named_tensors(params: Mapping[str, Any] | Iterable[Any]) -> list[tuple[str, Tensor]]:
+    """Return names and tensors of a state dict, of named parameters, or of parameters without names."""
+    if isinstance(params, Tensor) or not isinstance(params, Mapping | Iterable):
+        raise ValueError(f"got params of type {type(params).__name__}: expected model.state_dict() or the like")
+    items = list(params.items()) if isinstance(params, Mapping) else list(params)
+    pairs = [item if isinstance(item, tuple) else (str(index), item) for index, item in enumerate(items)]
+    return [(name, value) for name, value in pairs if isinstance(value, Tensor)]

@@ -8,10 +8,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.collectives.broadcast import broadcast_buffer
+from hvd_gossip.comm.collectives import exchanges
 from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set, place_of
-from hvd_gossip.torch.collective_ops.grouped_allgather import plan_allgather
+from hvd_gossip.torch.collective_ops.allgather import plan_allgather
 from hvd_gossip.torch.collective_ops.submission import run
 
 __all__ = ["allgather_object", "broadcast_object"]
@@ -43,7 +43,7 @@ def broadcast_object(
         root = place_of("root_rank", root_rank, process_set)
         data = dump(obj) if root == process_set.rank() else b""
         text = f"hvd.broadcast_object from root_rank = {root_rank}"
-        return Plan(text, lambda comm: broadcast_buffer(comm, data, root), pickle.loads)
+        return Plan(text, lambda comm: exchanges.broadcast_buffer(comm, data, root), pickle.loads)
 
     return run(process_set, "broadcast_object", name, prepare)
 

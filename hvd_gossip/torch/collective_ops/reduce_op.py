@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from hvd_gossip.comm.collectives.allreduce import Reduction
+from hvd_gossip.comm.collectives.exchanges import Reduction
 
 __all__ = ["Adasum", "Average", "Max", "Min", "Product", "ReduceOp", "Sum", "parse_reduction", "reduction"]
 

@@ -1,38 +1,66 @@
-"""The mean or sum of a tensor over all ranks, of which each rank gets some rows."""
+"""The mean or sum of tensors over all ranks, of which each rank gets some rows."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from hvd_gossip.comm.collectives import exchanges
+from hvd_gossip.comm.collectives.coordinator import Handle
 from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set
-from hvd_gossip.torch.collective_ops.allgather import allgather
-from hvd_gossip.torch.collective_ops.grouped_reducescatter import gradient_scale, plan_reducescatter
-from hvd_gossip.torch.collective_ops.reduce_op import Average, ReduceOp
-from hvd_gossip.torch.collective_ops.submission import of_one, run, start
-from hvd_gossip.torch.compression import Compression, compress
-from hvd_gossip.torch.neighbor_ops.context import Handle
+from hvd_gossip.torch.collective_ops.allgather import grouped_allgather
+from hvd_gossip.torch.collective_ops.reduce_op import Average, ReduceOp, Sum, parse_reduction, reduction
+from hvd_gossip.torch.collective_ops.submission import (
+    capture,
+    check_list,
+    check_rows,
+    deliver_all,
+    describe,
+    of_one,
+    run,
+    start,
+    with_compression,
+)
+from hvd_gossip.torch.compression import Compression
 
-__all__ = ["reducescatter", "reducescatter_async"]
+__all__ = ["grouped_reducescatter", "grouped_reducescatter_async", "reducescatter", "reducescatter_async"]
 
-KIND = "reducescatter"
+KIND, GROUPED = "reducescatter", "grouped_reducescatter"
+
+
+def _plan(kind: str, tensors: Sequence[Tensor], options: tuple) -> Plan:
+    """Return how tensors are reduced and scattered, once the arguments are right; arguments as for allreduce."""
+    for tensor in check_list(tensors):
+        check_rows(tensor)
+    reduction(options[0])
+    chosen = parse_reduction(*options)
+    values = [capture(tensor) for tensor in tensors]
+
+    text = f"{kind} ({chosen}) of {', '.join(map(describe, tensors))}"
+    return Plan(
+        text, lambda comm: [exchanges.reducescatter(comm, value(), chosen) for value in values], deliver_all(tensors)
+    )
 
 
 class _Reducescatter(torch.autograd.Function):
-    """Each rank's gradient goes to the rows that it has got."""
+    """Each rank's gradients go to the rows that it has got."""
 
     @staticmethod
-    def forward(ctx: Any, tensor: Tensor, options: tuple, name: str | None, process_set: ProcessSet) -> Tensor:
+    def forward(
+        ctx: Any, process_set: ProcessSet, kind: str, name: str | None, options: tuple, *tensors: Tensor
+    ) -> Any:
         ctx.options, ctx.process_set = options, process_set
-        return run(process_set, KIND, name, lambda: _plan(tensor, options))
+        return run(process_set, kind, name, lambda: _plan(kind, tensors, options))
 
     @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None, None]:
-        gradient = gradients[0] * gradient_scale(ctx.options, ctx.process_set)
-        return allgather(gradient, process_set=ctx.process_set), None, None, None
+    def backward(ctx: Any, *gradients: Tensor) -> tuple:
+        op, _, prescale_factor, postscale_factor = ctx.options
+        scale = prescale_factor * postscale_factor * ((ctx.process_set.size() or 1) if op is Sum else 1)
+        return (None, None, None, None, *grouped_allgather([g * scale for g in gradients], process_set=ctx.process_set))
 
 
 def reducescatter(
@@ -67,8 +95,8 @@ def reducescatter(
         >>> hvd.reducescatter(torch.arange(hvd.size())).tolist() == [hvd.rank()]
         True
     """
-    sent, restore = compress(compression, tensor)
-    return restore(_Reducescatter.apply(sent, (op, None, prescale_factor, postscale_factor), name, process_set))
+    options = (op, None, prescale_factor, postscale_factor)
+    return with_compression(compression, [tensor], _Reducescatter.apply, process_set, KIND, name, options)[0]
 
 
 def reducescatter_async(
@@ -81,9 +109,50 @@ def reducescatter_async(
 ) -> Handle:
     """Start `reducescatter` in the background, and return a handle for `poll` and `synchronize`."""
     options = (op, None, prescale_factor, postscale_factor)
-    return start(process_set, KIND, name, lambda: _plan(tensor, options))
+    return start(process_set, KIND, name, lambda: of_one(_plan(KIND, [tensor], options)))
 
 
-def _plan(tensor: Tensor, options: tuple) -> Plan:
-    """Return `plan_reducescatter` of one tensor."""
-    return of_one(plan_reducescatter(KIND, [tensor], options))
+def grouped_reducescatter(
+    tensors: Sequence[Tensor],
+    name: str | None = None,
+    compression: Any = Compression.none,
+    op: ReduceOp = Average,
+    process_set: ProcessSet = global_process_set,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+) -> list[Tensor]:
+    """Return this rank's rows of each tensor, reduced over all ranks, as `reducescatter` does.
+
+    Args:
+        tensors: any shapes and dtypes, the same on every rank; gradients flow through.
+        name: of the whole group.
+        compression: as for `reducescatter`, like all other arguments.
+        op: `Average` or `Sum`.
+        process_set: the ranks.
+        prescale_factor: multiplies the tensors before.
+        postscale_factor: multiplies the results.
+
+    Raises:
+        ValueError: as for `reducescatter`.
+
+    Example:
+        >>> import hvd_gossip.torch as hvd
+        >>> hvd.init()
+        >>> [len(t) for t in hvd.grouped_reducescatter([torch.ones(hvd.size()), torch.ones(2 * hvd.size(), 3)])]
+        [1, 2]
+    """
+    options = (op, None, prescale_factor, postscale_factor)
+    return with_compression(compression, tensors, _Reducescatter.apply, process_set, GROUPED, name, options)
+
+
+def grouped_reducescatter_async(
+    tensors: Sequence[Tensor],
+    name: str | None = None,
+    op: ReduceOp = Average,
+    process_set: ProcessSet = global_process_set,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+) -> Handle:
+    """Start `grouped_reducescatter` in the background, and return a handle for `poll` and `synchronize`."""
+    options = (op, None, prescale_factor, postscale_factor)
+    return start(process_set, GROUPED, name, lambda: _plan(GROUPED, tensors, options))

@@ -1,4 +1,9 @@
-"""How collective operations are submitted: tensors on their way to main memory and back, results and handles."""
+"""What all operations share: submission, handles, and tensors on their way to main memory and back.
+
+An operation checks its arguments and returns a `Plan`. `run` and `start` give it to the coordinator of a process set,
+which lets it act once all ranks ask for the same. Where there is a grouped form, the plan is that of a list, and the
+operation on one tensor is that on a list of one.
+"""
 
 from __future__ import annotations
 
@@ -8,13 +13,31 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hvd_gossip.comm.collectives.coordinator import Handle
 from hvd_gossip.comm.collectives.operation import Plan
-from hvd_gossip.comm.collectives.process_set import ProcessSet
-from hvd_gossip.comm.collectives.process_set_table import coordinator_of
-from hvd_gossip.torch.neighbor_ops.context import Handle, Pending
-from hvd_gossip.torch.neighbor_ops.operands import contiguous_values, overwrite
+from hvd_gossip.comm.collectives.process_set import ProcessSet, coordinator_of
+from hvd_gossip.comm.runtime.progress_thread import result_of
+from hvd_gossip.torch.compression import compress
 
-__all__ = ["capture", "check_list", "deliver", "deliver_all", "of_one", "run", "start"]
+__all__ = [
+    "capture",
+    "check_dense",
+    "check_list",
+    "check_rows",
+    "contiguous_values",
+    "deliver",
+    "deliver_all",
+    "describe",
+    "describe_rows",
+    "of_one",
+    "overwrite",
+    "poll",
+    "run",
+    "start",
+    "synchronize",
+    "unexpanded",
+    "with_compression",
+]
 
 
 def run(process_set: ProcessSet, kind: str, name: str | None, prepare: Callable[[], Plan]) -> Any:
@@ -43,7 +66,44 @@ def start(process_set: ProcessSet, kind: str, name: str | None, prepare: Callabl
     coordinator.start(operation)
     if operation.cause is not None:
         raise operation.cause
-    return Handle(Pending(coordinator, operation))
+    return Handle(operation, coordinator)
+
+
+def poll(handle: Handle) -> bool:
+    """Return whether an operation is done, so that `synchronize` will not wait."""
+    return check_handle(handle).done()
+
+
+def synchronize(handle: Handle) -> Tensor:
+    """Wait for an operation, and return its result or raise its error."""
+    return result_of(check_handle(handle))
+
+
+def check_handle(handle: Any) -> Handle:
+    """Return a handle.
+
+    Raises:
+        ValueError: it is something else.
+    """
+    if not isinstance(handle, Handle):
+        raise ValueError(
+            f"got {handle!r}: expected a handle returned by an operation whose name ends in _async or _nonblocking"
+        )
+    return handle
+
+
+def of_one(plan: Plan) -> Plan:
+    """Return the plan for a list of one tensor with this tensor's result in place of a list."""
+    return plan._replace(finish=lambda results: plan.finish(results)[0])
+
+
+def with_compression(
+    compression: Any, tensors: Sequence[Tensor], function: Callable[..., Any], *arguments: Any
+) -> list[Tensor]:
+    """Return the decompressed results of `function(*arguments, *compressed tensors)`."""
+    pairs = [compress(compression, tensor) for tensor in check_list(tensors)]
+    results = function(*arguments, *[sent for sent, _ in pairs])
+    return [restore(result) for (_, restore), result in zip(pairs, results, strict=True)]
 
 
 def check_list(tensors: Any) -> Sequence[Any]:
@@ -52,9 +112,59 @@ def check_list(tensors: Any) -> Sequence[Any]:
     Raises:
         ValueError: it is something else.
     """
-    if isinstance(tensors, Tensor) or not isinstance(tensors, Sequence) or not tensors:
+    if not isinstance(tensors, Sequence) or not tensors:
         raise ValueError(f"got tensors of type {type(tensors).__name__}: expected a list with a tensor at least")
     return tensors
+
+
+def check_dense(tensor: Any, in_place: bool = False) -> None:
+    """Check that this is a tensor with values in memory.
+
+    Raises:
+        ValueError: it is something else, or is to be written in place though some of its elements share memory.
+    """
+    if not isinstance(tensor, Tensor):
+        raise ValueError(f"got {type(tensor).__name__}: expected a tensor")
+    if tensor.is_nested:
+        raise ValueError("got a nested tensor: expected a dense one; use unbind() or to_padded_tensor()")
+    if tensor.layout != torch.strided or tensor.is_quantized or tensor.device.type == "meta":
+        kind = "quantized" if tensor.is_quantized else f"{tensor.layout} on {tensor.device.type}"
+        raise ValueError(f"got a tensor that is {kind}: expected a dense one; use to_dense() or dequantize()")
+    if in_place and unexpanded(tensor).numel() < tensor.numel():
+        raise ValueError("got an expanded tensor, whose elements share memory: use clone(), or the form not in place")
+
+
+def check_rows(tensor: Any) -> None:
+    """Check that this is a tensor with values in memory and a first dimension.
+
+    Raises:
+        ValueError: it is something else.
+    """
+    check_dense(tensor)
+    if tensor.dim() == 0:
+        raise ValueError("got a tensor without a first dimension: use tensor.reshape(1)")
+
+
+def describe(tensor: Tensor) -> str:
+    """Return dtype and shape of a tensor in words, which are the same on all ranks."""
+    return f"{str(tensor.dtype).removeprefix('torch.')} of shape {tuple(tensor.shape)}"
+
+
+def describe_rows(tensor: Tensor) -> str:
+    """Return dtype and shape of the rows of a tensor in words; ranks may have different numbers of rows."""
+    return f"{str(tensor.dtype).removeprefix('torch.')}, rows of shape {tuple(tensor.shape[1:])}"
+
+
+def unexpanded(tensor: Tensor) -> Tensor:
+    """Return a view that can be written, of one slice of each expanded dimension; other tensors as they are."""
+    if tensor.layout != torch.strided or 0 not in tensor.stride():
+        return tensor
+    return tensor[tuple(slice(None if step else 1) for step in tensor.stride())]
+
+
+def contiguous_values(tensor: Tensor) -> Tensor:
+    """Return the tensor's values in contiguous memory; lazy conjugates and negatives are computed."""
+    return tensor.detach().resolve_conj().resolve_neg().contiguous()
 
 
 def capture(tensor: Tensor) -> Callable[[], Tensor]:
@@ -89,6 +199,10 @@ def deliver_all(tensors: Sequence[Tensor], in_place: bool = False) -> Callable[[
     )
 
 
-def of_one(plan: Plan) -> Plan:
-    """Return the plan for a list of one tensor with this tensor's result in place of a list."""
-    return plan._replace(finish=lambda results: plan.finish(results)[0])
+def overwrite(tensor: Tensor, values: Tensor) -> None:
+    """Copy values into a tensor that needs no gradient, also from a thread that is not in the caller's mode."""
+    if tensor.is_inference():
+        with torch.inference_mode():
+            tensor.copy_(values)
+    else:
+        tensor.copy_(values)

@@ -5,28 +5,26 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+import torch
 from torch import Tensor
 
+from hvd_gossip.comm.collectives.matching import check_operation
 from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer, ranks_of_node
 from hvd_gossip.comm.runtime import world
-from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.operation_signature import OperationSignature, check_operation
 from hvd_gossip.graphs import StaticSchedule, Topology
-from hvd_gossip.torch.neighbor_ops.context import fingerprint_of, operations, static_topology
-from hvd_gossip.torch.neighbor_ops.neighbor_allreduce import Scales, Weights
-from hvd_gossip.torch.neighbor_ops.operands import (
-    apply_to_vector,
-    check_averageable,
-    describe,
-    describe_name,
+from hvd_gossip.torch.collective_ops.submission import describe
+from hvd_gossip.torch.neighbor_ops.neighbor_allreduce import apply_to_vector, check_averageable, describe_name
+from hvd_gossip.torch.neighbor_ops.topology import NeighborContext, fingerprint_of, operations, static_topology
+from hvd_gossip.torch.neighbor_ops.weights import (
+    GivenWeights,
+    Scales,
+    Weights,
     one_of,
+    parse_given_weights,
+    topology_of,
 )
-from hvd_gossip.torch.neighbor_ops.topology import GivenWeights, parse_given_weights, topology_of
 
 __all__ = ["hierarchical_neighbor_allreduce"]
-
-# Communicators are kept as long as the graph stays the same.
-_last: tuple[World, bytes, HierarchicalMixer] | None = None
 
 
 def hierarchical_neighbor_allreduce(
@@ -68,8 +66,8 @@ def hierarchical_neighbor_allreduce(
     ranks = world.current()
     per_machine = ranks_of_node(ranks)
     machines = ranks.size // per_machine
-
-    default = operations().machine_topology or "exponential"
+    context = operations()
+    default = context.machine_topology or "exponential"
 
     def parse() -> GivenWeights | None:
         check_averageable(tensor)
@@ -81,25 +79,22 @@ def hierarchical_neighbor_allreduce(
     topology = ranks.run_collectively(
         lambda: topology_of(rows, per_machine) if any(rows) else static_topology(graph, machines)
     )
-    check_operation(
-        ranks,
-        lambda: OperationSignature(
-            f"hierarchical_neighbor_allreduce of {describe(tensor)} on graph {topology.name!r} of machines"
-            f"{describe_name(name)}",
-            fingerprint_of(topology),
-        ),
-    )
-    mixer = mixer_of(ranks, topology, per_machine)
+    text = f"hierarchical_neighbor_allreduce of {describe(tensor)} on graph {topology.name!r} of machines"
+    check_operation(ranks, lambda: text + describe_name(name), fingerprint_of(topology))
+    mixer = mixer_of(context, topology, per_machine)
     mixer.set_round(0, 0)
-    return apply_to_vector(tensor, False, lambda vector: mixer.mix([vector]))
+    # An inference tensor would have to be copied once more.
+    with torch.inference_mode(False):
+        result = tensor.detach().clone()
+    return apply_to_vector(result, lambda vector: mixer.mix([vector]))
 
 
-def mixer_of(ranks: World, topology: Topology, per_machine: int) -> HierarchicalMixer:
+def mixer_of(context: NeighborContext, topology: Topology, per_machine: int) -> HierarchicalMixer:
     """Return what averages on a graph of machines: that of the last call, if it was on the same graph."""
-    global _last
     key = fingerprint_of(topology)
-    if _last is None or _last[0] is not ranks or _last[1] != key:
-        if _last is not None and _last[0] is ranks:
-            _last[2].free()
-        _last = ranks, key, HierarchicalMixer(ranks, StaticSchedule(topology), [per_machine] * topology.n)
-    return _last[2]
+    if context.machine_mixer is None or context.machine_mixer[0] != key:
+        if context.machine_mixer is not None:
+            context.machine_mixer[1].free()
+        mixer = HierarchicalMixer(context.world, StaticSchedule(topology), [per_machine] * topology.n)
+        context.machine_mixer = key, mixer
+    return context.machine_mixer[1]

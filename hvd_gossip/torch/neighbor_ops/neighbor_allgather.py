@@ -9,19 +9,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.transport import neighbor_allgather as transport
-from hvd_gossip.comm.transport.operation_signature import OperationSignature
+from hvd_gossip.comm.collectives import exchanges
+from hvd_gossip.comm.collectives.coordinator import Handle
+from hvd_gossip.comm.collectives.neighbor_queue import Channel
+from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.graphs import Row
-from hvd_gossip.torch.neighbor_ops.context import (
-    Channel,
-    Handle,
-    NeighborContext,
-    PreparedOperation,
-    fingerprint_of,
-    operations,
-    static_topology,
-)
-from hvd_gossip.torch.neighbor_ops.operands import check_dense, contiguous_values, describe_rows, parse_scales
+from hvd_gossip.torch.collective_ops.submission import check_dense, contiguous_values, describe_rows
+from hvd_gossip.torch.neighbor_ops.topology import NeighborContext, fingerprint_of, operations, static_topology
+from hvd_gossip.torch.neighbor_ops.weights import parse_scales
 
 __all__ = ["neighbor_allgather", "neighbor_allgather_nonblocking"]
 
@@ -82,7 +77,7 @@ def _allgather(
 ) -> Any:
     context = operations()
 
-    def prepare() -> PreparedOperation:
+    def prepare() -> Plan:
         check_dense(tensor)
         # The values at the time of the call are sent.
         sent = torch.atleast_1d(contiguous_values(tensor)).to("cpu", copy=nonblocking)
@@ -93,10 +88,9 @@ def _allgather(
             def gather_once(channel: Channel) -> Tensor:
                 waiting_for = channel.waiting_for(row.sources.tolist(), "in neighbor_allgather")
                 with waiting_for, channel.graphs.of_row(row) as communicator:
-                    return transport.neighbor_allgather(communicator, sent)
+                    return exchanges.neighbor_allgather(communicator, sent).to(tensor.device)
 
-            signature = OperationSignature(f"{text}, on edges of its own", row=row)
-            return PreparedOperation(signature, lambda channel: gather_once(channel).to(tensor.device))
+            return Plan(f"{text}, on edges of its own", gather_once, row=row)
         topology = context.topology if graph is None else static_topology(graph, context.world.size)
 
         def gather(channel: Channel) -> Tensor:
@@ -104,12 +98,11 @@ def _allgather(
             waiting_for = channel.waiting_for(sources, f"in neighbor_allgather on graph {topology.name!r}")
             communicator = channel.graphs[topology]
             with waiting_for:
-                return transport.neighbor_allgather(communicator, sent).to(tensor.device)
+                return exchanges.neighbor_allgather(communicator, sent).to(tensor.device)
 
-        signature = OperationSignature(f"{text}, on graph {topology.name!r}", fingerprint_of(topology))
-        return PreparedOperation(signature, gather)
+        return Plan(f"{text}, on graph {topology.name!r}", gather, fingerprint=fingerprint_of(topology))
 
-    return context.run_collectively("neighbor_allgather", name, prepare, nonblocking)
+    return context.queue.submit("neighbor_allgather", name, prepare, nonblocking)
 
 
 def build_row(context: NeighborContext, src_ranks: Any, dst_ranks: Any) -> Row:

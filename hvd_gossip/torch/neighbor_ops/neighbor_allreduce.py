@@ -1,44 +1,38 @@
-"""The weighted average of a tensor with those of the neighbors, under BlueFog's names."""
+"""The weighted average of a tensor with those of the neighbors, or of one other rank, under BlueFog's names."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
+from hvd_gossip.comm.collectives.coordinator import Handle
+from hvd_gossip.comm.collectives.neighbor_queue import Channel
+from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.operation_signature import OperationSignature
 from hvd_gossip.graphs import Row, Topology
-from hvd_gossip.torch.neighbor_ops.context import (
-    Channel,
-    Handle,
-    PreparedOperation,
-    fingerprint_of,
-    operations,
-    static_topology,
-)
-from hvd_gossip.torch.neighbor_ops.operands import (
-    apply_to_vector,
-    check_averageable,
-    describe,
-    parse_scales,
-    parse_weight,
-    parse_weights,
-)
+from hvd_gossip.mixing.dtypes import accumulation_dtype, is_inexact
+from hvd_gossip.torch.collective_ops.submission import check_dense, contiguous_values, describe, overwrite
+from hvd_gossip.torch.neighbor_ops.topology import fingerprint_of, operations, static_topology
+from hvd_gossip.torch.neighbor_ops.weights import Scales, Weights, parse_rank, parse_scales, parse_weight, parse_weights
 from hvd_gossip.torch.replacements import refuses_keywords
 
 __all__ = [
+    "apply_to_vector",
+    "check_averageable",
+    "describe_name",
     "neighbor_allreduce",
     "neighbor_allreduce_",
     "neighbor_allreduce_nonblocking",
     "neighbor_allreduce_nonblocking_",
+    "pair_gossip",
+    "pair_gossip_",
+    "pair_gossip_nonblocking",
 ]
-
-Weights = Mapping[int, float]
-Scales = Mapping[int, float] | Sequence[int]
 
 
 @refuses_keywords
@@ -138,7 +132,7 @@ def _allreduce(
     context, is_dynamic = operations(), dst_weights is not None
     world = context.world
 
-    def prepare() -> PreparedOperation:
+    def prepare() -> Plan:
         check_averageable(tensor, in_place)
         scales = parse_scales("dst_weights", dst_weights) if is_dynamic else {}
         topology = context.topology if graph is None else static_topology(graph, world.size)
@@ -155,14 +149,16 @@ def _allreduce(
 
         where = "edges of its own" if is_dynamic else f"graph {topology.name!r}"
         text = f"neighbor_allreduce of {describe(tensor)} on {where}"
-        signature = (
-            OperationSignature(text, row=row) if is_dynamic else OperationSignature(text, fingerprint_of(topology))
-        )
         # The values at the time of the call are averaged.
         result = tensor if in_place else tensor.detach().clone()
-        return PreparedOperation(signature, lambda channel: apply_to_vector(result, True, partial(average, channel)))
+        return Plan(
+            text,
+            lambda channel: apply_to_vector(result, partial(average, channel)),
+            fingerprint=b"" if is_dynamic else fingerprint_of(topology),
+            row=row if is_dynamic else None,
+        )
 
-    return context.run_collectively("neighbor_allreduce", name, prepare, nonblocking, enable_topo_check)
+    return context.queue.submit("neighbor_allreduce", name, prepare, nonblocking, enable_topo_check)
 
 
 def build_row(
@@ -196,3 +192,100 @@ def build_row(
     weights = np.array([by_source.get(source, 0.0) for source in sources.tolist()])
     destinations = np.array(sorted(scales), dtype=np.int64) if is_dynamic else row.destinations
     return Row(own, sources, weights, destinations)
+
+
+def pair_gossip(
+    tensor: Tensor,
+    target_rank: int,
+    self_weight: float = 0.5,
+    pair_weight: float = 0.5,
+    name: str | None = None,
+) -> Tensor:
+    """Return the weighted average with one other rank, which calls this too; no other rank has to.
+
+    `y_i = w x_i + v x_j`
+
+    Args:
+        tensor: any shape, floating-point or complex, the same on both ranks.
+        target_rank: the other rank.
+        self_weight: w.
+        pair_weight: v.
+        name: the same on both ranks.
+
+    Raises:
+        ValueError: not another rank; on both ranks, no tensor of numbers, or another dtype or shape there.
+    """
+    return _gossip(tensor, target_rank, self_weight, pair_weight, False, False, name)
+
+
+def pair_gossip_(tensor: Tensor, target_rank: int, self_weight: float = 0.5, pair_weight: float = 0.5) -> Tensor:
+    """Replace a tensor by `pair_gossip` of it, and return it."""
+    return _gossip(tensor, target_rank, self_weight, pair_weight, True, False)
+
+
+def pair_gossip_nonblocking(
+    tensor: Tensor, target_rank: int, self_weight: float = 0.5, pair_weight: float = 0.5
+) -> Handle:
+    """Start `pair_gossip` in the background, and return a handle for `poll` and `synchronize`."""
+    return _gossip(tensor, target_rank, self_weight, pair_weight, False, True)
+
+
+def _gossip(
+    tensor: Tensor,
+    target_rank: int,
+    self_weight: float,
+    pair_weight: float,
+    in_place: bool,
+    nonblocking: bool,
+    name: str | None = None,
+) -> Any:
+    context = operations()
+    world, peer = context.world, parse_rank("target_rank", target_rank)
+    if peer == world.rank or not 0 <= peer < world.size:
+        raise ValueError(f"got target_rank = {peer} on rank {world.rank} of {world.size}: expected another")
+
+    def prepare() -> Plan:
+        check_averageable(tensor, in_place)
+        own, other = parse_weight("self_weight", self_weight), parse_weight("pair_weight", pair_weight)
+        row = Row(own, np.array([peer]), np.array([other]), np.array([peer]))
+        # The values at the time of the call are averaged.
+        result = tensor if in_place else tensor.detach().clone()
+        text = f"pair_gossip of {describe(tensor)}{describe_name(name)}"
+        return Plan(text, lambda pair: apply_to_vector(result, partial(pair.average, row, tag=1)))
+
+    return context.queue.submit_pair("pair_gossip", peer, prepare, nonblocking)
+
+
+def check_averageable(tensor: Any, in_place: bool = False) -> None:
+    """Check that a tensor can be averaged.
+
+    Raises:
+        ValueError: it has no floating-point or complex numbers, or cannot be written in place.
+    """
+    check_dense(tensor, in_place)
+    if not is_inexact(tensor):
+        raise ValueError(f"got {tensor.dtype}: expected a tensor of floating-point or complex numbers; use float()")
+
+
+def describe_name(name: str | None) -> str:
+    """Return the name of an operation as it follows its description; nothing if it has none."""
+    return "" if name is None else f", name {name!r}"
+
+
+def apply_to_vector(tensor: Tensor, function: Callable[[Tensor], None]) -> Tensor:
+    """Let a function change a tensor as a flat vector, and return the tensor."""
+    if torch.is_inference_mode_enabled():
+        # The function may keep buffers for later calls, which could not write to inference tensors.
+        with torch.inference_mode(False):
+            return apply_to_vector(tensor, function)
+    out = tensor.detach()
+    values = contiguous_values(out)
+    if values.element_size() == 1 or values.dtype == torch.complex32:
+        # The kernels know neither 8-bit floats nor complex numbers of half precision.
+        values = values.to(accumulation_dtype(values.dtype))
+    elif values.is_inference():
+        values = values.clone()
+    function(values.as_strided((values.numel(),), (1,)))
+    if values.data_ptr() != out.data_ptr():
+        overwrite(out, values)
+    return tensor

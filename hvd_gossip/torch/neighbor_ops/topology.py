@@ -1,37 +1,114 @@
-"""The graphs of ranks and of machines that a script sets, reads, or puts together from weights; BlueFog's names."""
+"""The graphs of ranks and of machines that a script sets and reads, under BlueFog's names."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Any
 
 import numpy as np
-import scipy
 
-from hvd_gossip.comm.mixers.hierarchical import ranks_of_node
+from hvd_gossip.comm.collectives.neighbor_queue import NeighborQueue
+from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer, ranks_of_node
 from hvd_gossip.comm.runtime import world
-from hvd_gossip.graphs import MatrixTopology, Topology, from_networkx, reweight
+from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.graphs import Topology, from_networkx, reweight, schedule
 from hvd_gossip.graphs.topologies.networkx_view import NetworkxView
-from hvd_gossip.torch.neighbor_ops.context import fingerprint_of, operations, static_topology
-from hvd_gossip.torch.neighbor_ops.operands import parse_scales, parse_weight, parse_weights
+from hvd_gossip.torch.neighbor_ops.weights import parse_scales
+from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [
     "GetRecvWeights",
     "GetSendWeights",
-    "GivenWeights",
     "InferDestinationFromSourceRanks",
     "InferSourceFromDestinationRanks",
+    "NeighborContext",
+    "fingerprint_of",
     "in_neighbor_machine_ranks",
     "in_neighbor_ranks",
     "load_machine_topology",
     "load_topology",
+    "operations",
     "out_neighbor_machine_ranks",
     "out_neighbor_ranks",
-    "parse_given_weights",
     "set_machine_topology",
     "set_topology",
-    "topology_of",
+    "static_topology",
 ]
+
+
+class NeighborContext:
+    """What the neighbor operations on the ranks of a world share.
+
+    Args:
+        ranks: the world.
+
+    Attributes:
+        topology: the graph of operations that name none.
+        machine_topology: that of machines, once it has been set.
+        machine_mixer: the fingerprint of the graph of the last hierarchical average, and what has averaged on it.
+        queue: where operations are submitted.
+    """
+
+    def __init__(self, ranks: World) -> None:
+        self.world = ranks
+        self.topology: Topology = static_topology("exponential", ranks.size)
+        self.machine_topology: Topology | None = None
+        self.machine_mixer: tuple[bytes, HierarchicalMixer] | None = None
+        self.queue = NeighborQueue(ranks)
+        self._warnings: set[str] = set()
+
+    def warn_once(self, message: str) -> None:
+        """Warn, unless this has been said before."""
+        if message not in self._warnings:
+            self._warnings.add(message)
+            warn_user(message)
+
+
+_operations: NeighborContext | None = None
+
+
+def operations() -> NeighborContext:
+    """Return the operations of the current world."""
+    global _operations
+    ranks = world.current()
+    if _operations is None or _operations.world is not ranks:
+        ranks.barrier("call its first neighbor operation")
+        _operations = NeighborContext(ranks)
+    return _operations
+
+
+def static_topology(graph: Any, n: int) -> Topology:
+    """Return a static graph from a name, a `Topology` or a networkx graph.
+
+    Raises:
+        ValueError: a schedule that changes, or no graph.
+    """
+    if isinstance(graph, NetworkxView):
+        graph = graph.topology
+    ranks = world.current()
+    if not isinstance(graph, str | Topology):
+        import networkx as nx
+
+        if not isinstance(graph, nx.Graph):
+            raise ValueError(
+                f"got graph of type {type(graph).__name__}: expected a name as 'ring', a Topology, or a graph of "
+                "networkx; of a mixing matrix W, MatrixTopology('name', W) makes one"
+            )
+        graph = ranks.warn_on_rank_0(lambda: from_networkx(graph))
+    graph_schedule = ranks.warn_on_rank_0(lambda: schedule(graph, n))
+    if graph_schedule.period != 1:
+        raise ValueError(
+            f"graph {graph_schedule.name!r} changes with the round: give the graph of one round, "
+            f"hvd_gossip.graphs.schedule({graph_schedule.name!r}, {n})(round, epoch)"
+        )
+    return graph_schedule(0, 0)
+
+
+@lru_cache(maxsize=16)
+def fingerprint_of(topology: Topology) -> bytes:
+    """Return the digest that tells edges and weights of a graph from others."""
+    return topology.fingerprint()
 
 
 def set_topology(graph: Any = "exponential", is_weighted: bool | None = None, *, topology: Any = None) -> bool:
@@ -70,10 +147,8 @@ def common_topology(graph: Any, is_weighted: bool | None, n: int) -> Topology:
     ranks, graph = context.world, "exponential" if graph is None else graph
 
     def check() -> Topology:
-        if context.pending:
-            raise ValueError(
-                f"{len(context.pending)} operations are under way: synchronize their handles before the graph changes"
-            )
+        if pending := context.queue.pending:
+            raise ValueError(f"{pending} operations are under way: synchronize their handles before the graph changes")
         if is_weighted is None or is_weighted:
             return static_topology(graph, n)
         if isinstance(graph, nx.Graph):
@@ -183,72 +258,3 @@ def other_ends(name: str, neighbors: Iterable[int], with_matrix: bool) -> Any:
     edges = np.array([np.isin(range(ranks.size), [rank, *others]) for rank, others in enumerate(named)])
     edges = edges if name == "dst_ranks" else edges.T
     return found, edges / edges.sum(axis=0)
-
-
-class GivenWeights(NamedTuple):
-    """The weights that a script gives for one rank or machine.
-
-    Attributes:
-        own: of itself.
-        sources: of what it receives.
-        destinations: factors of what it sends; None leaves it to the others to name their sources.
-    """
-
-    own: float
-    sources: dict[int, float]
-    destinations: dict[int, float] | None
-
-
-def parse_given_weights(
-    n: int, self_weight: Any, sources: Any, destinations: Any, of_machines: bool
-) -> GivenWeights | None:
-    """Return the weights that are given for one of n ranks or machines, or None if there are none.
-
-    Raises:
-        ValueError: some are missing, are no numbers, or belong to nobody.
-    """
-    if self_weight is None and sources is None and destinations is None:
-        return None
-    unit, word = ("machine", "machine_weights") if of_machines else ("rank", "weights")
-    if self_weight is None or sources is None:
-        raise ValueError(f"got weights without self_weight or src_{word}: give both, or none")
-    given = GivenWeights(
-        parse_weight("self_weight", self_weight),
-        parse_weights(f"src_{word}", sources),
-        None if destinations is None else parse_scales(f"dst_{word}", destinations),
-    )
-    for side, others in (("src", given.sources), ("dst", given.destinations or {})):
-        if unknown := [other for other in others if not 0 <= other < n]:
-            raise ValueError(f"{side}_{word} names {unit} {unknown[0]}: expected 0 to {n - 1}")
-    return given
-
-
-def topology_of(by_rank: Sequence[GivenWeights | None], group_size: int) -> Topology:
-    """Return the graph of the weights that all ranks have given, each for its group of so many ranks.
-
-    Raises:
-        ValueError: a rank has given none, the ranks of a group differ, only one end names an edge, or the weights are
-            not those of an average.
-    """
-    if None in by_rank:
-        raise ValueError(f"rank {by_rank.index(None)} has no weights, but others have: give them on all ranks, or none")
-    rows = [given for given in by_rank[::group_size] if given]
-    if odd := [rank for rank, given in enumerate(by_rank) if given != rows[rank // group_size]]:
-        raise ValueError(f"rank {odd[0]} has other weights than the first rank of its machine: give them the same")
-    matrix = scipy.sparse.dok_array((len(rows), len(rows)))
-    for i, row in enumerate(rows):
-        if lost := [other for other in row.destinations or () if i not in rows[other].sources]:
-            raise ValueError(f"edge {i} -> {lost[0]} is listed by its sender alone: name it at both ends")
-        matrix[i, i] = row.own
-        for j, weight in row.sources.items():
-            scales = rows[j].destinations
-            if i != j and scales is not None and i not in scales:
-                raise ValueError(f"edge {j} -> {i} is listed by its receiver alone: name it at both ends")
-            matrix[i, j] += weight * (scales or {}).get(i, 1.0)
-    try:
-        return MatrixTopology("of the given weights", matrix)
-    except ValueError as error:
-        raise ValueError(
-            f"{error}; for other weights than those of an average call neighbor_allreduce, or write "
-            "DistributedOptimizer(optimizer, graph=..., algorithm='push_sum')"
-        ) from None

@@ -21,8 +21,8 @@ MEAN = Extension(
 FLAGS = Extension("hvd_gossip.comm.transport._flags", ["hvd_gossip/comm/transport/flags.c"], optional=True)
 # Pairs of ranks average in shared memory without a common clock; without a compiler they send messages.
 PAIRWISE = Extension(
-    "hvd_gossip.comm.transport._pairwise",
-    ["hvd_gossip/comm/transport/pairwise.c"],
+    "hvd_gossip.comm.asynchronous._pairwise",
+    ["hvd_gossip/comm/asynchronous/pairwise.c"],
     extra_compile_args=["-O3", "-ffp-contract=off"],
     libraries=["pthread"],
     optional=True,

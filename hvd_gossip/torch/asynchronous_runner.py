@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from torch import Tensor
 
 from hvd_gossip.algorithms.adpsgd import ADPSGD, decayed_for
-from hvd_gossip.comm.mixers.pairwise import PairwiseMixer
-from hvd_gossip.comm.mixers.super_learners import SuperLearnerMixer
+from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
+from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner

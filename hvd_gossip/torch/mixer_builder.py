@@ -11,11 +11,11 @@ import torch
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.adpsgd import ADPSGD
 from hvd_gossip.algorithms.runner import prepare_schedule
+from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
+from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer, check_group_size
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
-from hvd_gossip.comm.mixers.pairwise import PairwiseMixer
-from hvd_gossip.comm.mixers.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import Schedule, Topology, schedule
 from hvd_gossip.graphs.resized import remaining_groups, resized

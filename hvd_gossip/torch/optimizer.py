@@ -10,11 +10,11 @@ from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.compatibility import check_combination
+from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
+from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set
 from hvd_gossip.comm.collectives.process_set_world import world_of
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
-from hvd_gossip.comm.mixers.pairwise import PairwiseMixer
-from hvd_gossip.comm.mixers.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.torch.arguments import (

@@ -11,9 +11,8 @@ import pytest
 import torch
 
 import hvd_gossip.torch as hvd
-from hvd_gossip.comm.mixers import pairwise
+from hvd_gossip.comm.asynchronous.memory import PairwiseParameters
 from hvd_gossip.comm.runtime import progress_thread
-from hvd_gossip.comm.transport.pairwise_parameters import PairwiseParameters
 
 PATHS = ["shared", "messages"]
 

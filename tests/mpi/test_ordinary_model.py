@@ -14,7 +14,8 @@ import torch
 from torch import nn
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.comm.transport import binding, pairwise_exchange
+from hvd_gossip.comm.asynchronous import exchange
+from hvd_gossip.comm.transport import binding
 from hvd_gossip.graphs import schedule
 
 
@@ -90,8 +91,8 @@ def test_old_weights_of_a_slow_rank_do_not_come_back(here, path, has_barrier):
 
 
 def test_ranks_do_not_stay_apart_for_long_and_say_so(here, monkeypatch, recwarn):
-    monkeypatch.setattr(pairwise_exchange, "MAX_SECONDS_APART", 0)
-    monkeypatch.setattr(pairwise_exchange, "MAX_EXCHANGES_APART", 0)
+    monkeypatch.setattr(exchange, "MAX_SECONDS_APART", 0)
+    monkeypatch.setattr(exchange, "MAX_EXCHANGES_APART", 0)
     optimizer = distribute(model := line(), algorithm="adpsgd")
     if here.rank == 0:
         model.weight.data.fill_(7)

@@ -8,13 +8,13 @@ import torch
 from scipy.linalg import expm
 
 from hvd_gossip.asynchronous.momentum import Momentum, momentum_of, rates_of_pairs
-from hvd_gossip.comm.transport import pairwise_memory
-from hvd_gossip.comm.transport.pairwise_average import PairwiseAverage
-from hvd_gossip.comm.transport.pairwise_memory import map_learners
+from hvd_gossip.comm.asynchronous import memory
+from hvd_gossip.comm.asynchronous.average import PairwiseAverage
+from hvd_gossip.comm.asynchronous.memory import map_learners
 from hvd_gossip.graphs import MatrixTopology, StaticSchedule, schedule
 
 needs_compiler = pytest.mark.skipif(
-    pairwise_memory.library() is None, reason="two learners share memory only with compiled functions"
+    memory.library() is None, reason="two learners share memory only with compiled functions"
 )
 
 

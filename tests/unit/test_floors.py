@@ -26,7 +26,7 @@ FLOORS = {
     **dict.fromkeys(("bench", "dbench"), 5),
     **dict.fromkeys(("cli", "__main__"), 6),
 }
-ORDER = {"comm": ("runtime", "transport", "collectives", "mixers")}
+ORDER = {"comm": ("runtime", "transport", "collectives", "mixers", "asynchronous")}
 """Folders of a room, lowest first."""
 APART = {"algorithms": "comm", "sim": "comm", "compression": "comm", "mixing": "comm", "graphs": "comm"}
 """Rooms that reach another one neither directly nor by way of others."""

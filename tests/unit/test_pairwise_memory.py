@@ -9,9 +9,9 @@ import threading
 import pytest
 import torch
 
-from hvd_gossip.comm.transport import pairwise_memory
-from hvd_gossip.comm.transport.pairwise_average import PairwiseAverage
-from hvd_gossip.comm.transport.pairwise_memory import SLICE_BYTES, Learner, map_learners, segment_bytes
+from hvd_gossip.comm.asynchronous import memory as pairwise_memory
+from hvd_gossip.comm.asynchronous.average import PairwiseAverage
+from hvd_gossip.comm.asynchronous.memory import SLICE_BYTES, Learner, map_learners, segment_bytes
 
 pytestmark = pytest.mark.skipif(
     pairwise_memory.library() is None, reason="ranks share this memory only with compiled functions"

@@ -20,12 +20,14 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.transport.shared_memory import PAGE_BYTES, map_all, paged_bytes, view
+from hvd_gossip.mixing.flat_buffers import FlatParameters
+from hvd_gossip.mixing.writes import WriteDetector
+from hvd_gossip.utils.compiled import load_library
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
-from hvd_gossip.utils.compiled import load_library
 
-__all__ = ["SLICE_BYTES", "Kinds", "Learner", "SlicedBuffer", "Stamp", "library", "map_learners"]
+__all__ = ["SLICE_BYTES", "Kinds", "Learner", "PairwiseParameters", "SlicedBuffer", "Stamp", "library", "map_learners"]
 
 SLICE_BYTES = 59_904
 """An exchange locks the parameters for as long as it takes to average so many bytes, which are some microseconds.
@@ -43,7 +45,7 @@ Kinds = Sequence[tuple[torch.dtype, int]]
 @lru_cache(maxsize=1)
 def library() -> Any:
     """Return the compiled functions of `pairwise.c`, or None where there are none."""
-    functions = load_library("hvd_gossip.comm.transport._pairwise")
+    functions = load_library("hvd_gossip.comm.asynchronous._pairwise")
     if functions is None:
         return None
     functions.fetch_and_add.restype = ctypes.c_int64
@@ -246,3 +248,49 @@ def map_learners(node: Intracomm | None, kinds: Kinds, has_momentum: bool = Fals
     if node is not None:
         node.Barrier()
     return learners
+
+
+class PairwiseParameters:
+    """Parameters that are copied from and to a learner's memory in every step, so that the model is the script's alone.
+
+    Args:
+        parameters: of the model.
+        learner: this rank's memory.
+        is_staged: whether writes are found by another copy than the learner's (default: if x is not on the CPU).
+
+    Attributes:
+        writes: finds what the script has written.
+    """
+
+    def __init__(self, parameters: FlatParameters, learner: Learner, is_staged: bool | None = None) -> None:
+        self._x, self._learner = parameters.buffers, learner
+        self._is_staged = any(not buffer.is_cpu for buffer in self._x) if is_staged is None else is_staged
+        self.writes = WriteDetector(() if self._is_staged else [buffer.pair[0] for buffer in learner.buffers])
+        learner.advance(has_met=True)
+        self.put()
+
+    def follow(self, meets: bool = False) -> None:
+        """Write into the newest values what the script has written into x, before a step or a meeting."""
+        if (write := self.writes.find(self._x)) is None:
+            return
+        learner = self._learner
+        with learner.locked(is_owner=True):
+            write.apply([learner.newest(i, slice(0, len(buffer.moved))) for i, buffer in enumerate(learner.buffers)])
+            self.writes.remember(self._x)
+            if write.replaces:
+                learner.mark_replaced(meets)
+                for buffer, mask in zip(learner.buffers, write.masks, strict=True):
+                    if buffer.momentum is not None:
+                        buffer.momentum.masked_fill_(mask.cpu(), 0)
+
+    def take(self) -> None:
+        """Make the newest values, which are locked, those of the model."""
+        self._learner.copy_moved(self._x)
+
+    def put(self) -> None:
+        """Make the model's values the newest, which are locked."""
+        self.writes.remember(self._x)
+        if self._is_staged:
+            for own, buffer in zip(self._x, self._learner.buffers, strict=True):
+                buffer.pair[0].copy_(own)
+        self._learner.adopt()

@@ -1,22 +1,79 @@
-"""Numbers that one rank keeps for all others, which ask it by messages; when it dies, the next one takes its place."""
+"""Numbers that all ranks read and add to at any time, without the others' help: progress, and samples to share."""
 
 from __future__ import annotations
 
+import ctypes
 import threading
 import time
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from hvd_gossip.comm.asynchronous.memory import library
 from hvd_gossip.comm.runtime import mpi as MPI, shutdown
 from hvd_gossip.comm.runtime.agreement import create_side_lock
 from hvd_gossip.comm.runtime.failures import failed_ranks, failures_ignored, is_complete
+from hvd_gossip.comm.runtime.progress_thread import check_allowed
 from hvd_gossip.comm.runtime.stall import StallContext
+from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.binding import use_shared_memory
+from hvd_gossip.comm.transport.shared_memory import PAGE_BYTES, map_all
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
 
-__all__ = ["CounterKeeper"]
+__all__ = ["CounterKeeper", "Counters", "StepCounts"]
+
+
+class Counters:
+    """Integers that start at 0: in shared memory where all ranks have one node, else with one rank for all.
+
+    All ranks create them together. They go on when ranks die.
+
+    Args:
+        world: the ranks.
+        count: how many there are.
+        shared_memory: whether to use it where that is possible (default: as for parameters).
+
+    Raises:
+        ValueError: on every rank, when one has to answer others and MPI allows no second thread.
+
+    Example:
+        >>> from hvd_gossip.comm.runtime import world
+        >>> counters = Counters(world.start(), 2)
+        >>> counters.fetch_and_add(1, 5), counters.fetch_and_add(1, 5), counters.values().tolist()
+        (0, 5, [0, 10])
+    """
+
+    def __init__(self, world: World, count: int, shared_memory: bool | None = None) -> None:
+        is_near = use_shared_memory(shared_memory) and world.local_size == world.size and library() is not None
+        self._numbers = share_numbers(world, count) if all(world.allgather(is_near)) else None
+        world.raise_collectively(check_allowed(self._numbers is None and world.size > 1))
+        if self._numbers is None:
+            self._keeper = CounterKeeper(world.duplicate(), count, world.may_lose_ranks)
+            world.register_cleanup(self._keeper.free)
+
+    def fetch_and_add(self, index: int, amount: int = 1) -> int:
+        """Add to a number, and return what it was before; no two ranks get the same."""
+        if self._numbers is None:
+            return int(self._keeper.add(index, amount)[index])
+        address = self._numbers.ctypes.data + 8 * index
+        return int(library().fetch_and_add(ctypes.c_void_p(address), ctypes.c_int64(amount)))
+
+    def values(self) -> np.ndarray:
+        """Return all numbers, int64 of shape [count]."""
+        return self._keeper.add(0, 0) if self._numbers is None else self._numbers.copy()
+
+
+def share_numbers(world: World, count: int) -> np.ndarray | None:
+    """Return numbers in memory that all ranks share, or None where every container has a /dev/shm of its own."""
+    size = -(-8 * count // PAGE_BYTES) * PAGE_BYTES
+    try:
+        return np.frombuffer(map_all(world.node, size)[0], np.int64, count)
+    except OSError:
+        return None
+
 
 ADDITION, NUMBERS, KNOWN = range(3)
 """Tags of messages: what a rank adds, all numbers before that, and what a rank knows of them."""
@@ -136,3 +193,52 @@ class CounterKeeper:
         self._ended = True
         if self._thread.is_alive():
             self._thread.join()
+
+
+GONE = 1 << 40
+"""More steps than anybody takes: nobody waits for a rank that is so far."""
+
+
+class StepCounts:
+    """Counts the steps of all ranks, which create it together.
+
+    Args:
+        world: the ranks.
+        shared_memory: whether to count in memory where all ranks share it.
+        limit: steps that a rank may be ahead of the slowest one that still trains, or None.
+
+    Attributes:
+        learners: the ranks that exchange and are not known to have died, as they were numbered at the start.
+    """
+
+    def __init__(self, world: World, shared_memory: bool, limit: int | None) -> None:
+        self.learners: Sequence[int] = range(world.size)
+        self._rank, self._total, self._limit = world.rank, world.size, limit
+        # One number for each rank, and behind them their sum.
+        self._counters = Counters(world, world.size + 1, shared_memory)
+        self._read = 0
+
+    def count(self, is_learner: bool) -> int:
+        """Count a step of this rank, and return how many learners beside it have taken one since its last."""
+        if self._limit is not None:
+            self._counters.fetch_and_add(self._rank)
+        steps = self._counters.fetch_and_add(self._total, int(is_learner))
+        staleness, self._read = steps - self._read, steps + is_learner
+        return staleness
+
+    def is_near_slowest(self) -> bool:
+        """Return whether this rank may take a step before the slowest one does."""
+        if self._limit is None:
+            return True
+        steps = self._counters.values()
+        return bool(steps[self._rank] - steps[self.learners].min() < self._limit)
+
+    def leave(self) -> None:
+        """Let others no longer wait for steps of this rank."""
+        if self._limit is not None:
+            self._counters.fetch_and_add(self._rank, GONE)
+
+    def come_back(self) -> None:
+        """Count steps from zero again, as all others do."""
+        if self._limit is not None:
+            self._counters.fetch_and_add(self._rank, -int(self._counters.values()[self._rank]))

@@ -1,4 +1,4 @@
-/* Pairs of replicas that average their parameters in shared memory while their owners train; pairwise.py calls this.
+/* Pairs of replicas that average their parameters in shared memory while their owners train; average.py calls this.
 
    Each learner has two mutexes. `hold` belongs to whoever carries out an exchange, from its beginning to its end. `x`
    belongs to whoever changes the parameters: a slice at a time in an exchange, the owner for the whole of its update.

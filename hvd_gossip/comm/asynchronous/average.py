@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.asynchronous.momentum import Momentum
-from hvd_gossip.comm.transport.pairwise_memory import SLICE_BYTES, Learner, library
+from hvd_gossip.comm.asynchronous.memory import SLICE_BYTES, Learner, library
 from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real
 
 __all__ = ["PairwiseAverage"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 
-from hvd_gossip.comm.runtime.agreement import create_side_lock, side_calls_paused
+from hvd_gossip.comm.runtime.failures import create_side_lock, side_calls_paused
 
 
 def test_an_agreement_waits_for_calls_and_lets_other_threads_answer_meanwhile() -> None:

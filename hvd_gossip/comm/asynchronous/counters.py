@@ -12,8 +12,7 @@ import numpy as np
 
 from hvd_gossip.comm.asynchronous.memory import library
 from hvd_gossip.comm.runtime import mpi as MPI, shutdown
-from hvd_gossip.comm.runtime.agreement import create_side_lock
-from hvd_gossip.comm.runtime.failures import failed_ranks, failures_ignored, is_complete
+from hvd_gossip.comm.runtime.failures import create_side_lock, failed_ranks, failures_ignored, is_complete
 from hvd_gossip.comm.runtime.progress_thread import check_allowed
 from hvd_gossip.comm.runtime.stall import StallContext
 from hvd_gossip.comm.runtime.world import World

@@ -10,17 +10,28 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import TYPE_CHECKING, NamedTuple, cast
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 
 from hvd_gossip.comm.runtime import launcher, mpi as MPI
-from hvd_gossip.comm.runtime.time_limit import set_time_limit
+from hvd_gossip.comm.runtime.process import set_time_limit
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intercomm, Intracomm
 
-__all__ = ["Replacement", "comm", "join", "replacement", "share", "start_missing"]
+__all__ = [
+    "Replacement",
+    "check_communicator",
+    "comm",
+    "communicator_of",
+    "create_group",
+    "join",
+    "replacement",
+    "share",
+    "start_missing",
+]
 
 REPLACES = "HVD_GOSSIP_REPLACES"
 """The variable that tells a process whose place it takes."""
@@ -118,3 +129,40 @@ def join(others: Intercomm, number: int) -> None:
     numbers = np.zeros(others.Get_remote_size(), np.int64)
     others.Alltoall(numbers, np.zeros_like(numbers))
     _comm = cast("Intracomm", others.Merge().Split(0, number))
+
+
+def check_communicator(comm: Any) -> None:
+    """Check that this is a communicator with this process in it, or None for all processes.
+
+    Raises:
+        ValueError: says which of the two.
+    """
+    if comm is not None and not hasattr(comm, "Dup"):
+        raise ValueError(f"got comm of type {type(comm).__name__}: expected an mpi4py communicator, or nothing")
+    if comm is not None and not comm:
+        raise ValueError("got the null communicator: only its ranks call init, the others train nothing")
+
+
+def communicator_of(ranks: Sequence[int]) -> Intracomm:
+    """Return a new communicator of these ranks of the job, or of this process alone if it is not one of them.
+
+    Raises:
+        ValueError: there are no such ranks.
+    """
+    everyone = comm()
+    if not all(isinstance(rank, int) and 0 <= rank < everyone.Get_size() for rank in ranks):
+        raise ValueError(f"got comm = {list(ranks)}: expected ranks of the job, 0 to {everyone.Get_size() - 1}")
+    if everyone.Get_rank() not in ranks:
+        return cast("Intracomm", MPI.COMM_SELF.Dup())
+    return create_group(everyone, ranks)
+
+
+def create_group(comm: Intracomm, ranks: Sequence[int]) -> Intracomm:
+    """Return a communicator of some ranks of another one; only these ranks call this."""
+    group = comm.Get_group()
+    members = group.Incl(list(ranks))
+    try:
+        return comm.Create_group(members)
+    finally:
+        members.Free()
+        group.Free()

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any
 
 from hvd_gossip.comm.runtime import launcher, process
-from hvd_gossip.comm.runtime.time_limit import clear_time_limit, set_time_limit
+from hvd_gossip.comm.runtime.process import clear_time_limit, set_time_limit
 from hvd_gossip.utils.compiled import load_library
 
 START_SECONDS = float(os.environ.get("HVD_GOSSIP_START_SECONDS", "600"))

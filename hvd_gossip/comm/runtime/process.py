@@ -1,9 +1,10 @@
-"""The end of this Python process: its exit status, and moments later than `atexit` offers. Nothing here needs MPI."""
+"""The end of this Python process: exit status, traceback, a time limit, and moments later than `atexit` offers."""
 
 from __future__ import annotations
 
 import atexit
 import ctypes
+import faulthandler
 import gc
 import io
 import os
@@ -11,10 +12,24 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import takewhile
 from operator import methodcaller
+from pathlib import Path
+from traceback import FrameSummary, StackSummary, TracebackException
+from types import TracebackType
 from typing import Any, NoReturn
 
-__all__ = ["after_exit_handlers", "after_finalizers", "exit_code", "exit_status", "flush_files", "note_exit_codes"]
+__all__ = [
+    "after_exit_handlers",
+    "after_finalizers",
+    "clear_time_limit",
+    "exit_code",
+    "exit_status",
+    "flush_files",
+    "format_error",
+    "note_exit_codes",
+    "set_time_limit",
+]
 
 exit_code: Any = None
 """What `sys.exit` was given last."""
@@ -89,3 +104,45 @@ def flush_files() -> None:
                 if file.writable():
                     file.flush()
     ctypes.CDLL(None).fflush(None)
+
+
+def set_time_limit(seconds: float) -> None:
+    """End this process with status 1, and show where it was, unless the limit is cleared in time.
+
+    MPI holds Python's lock in calls that wait without end for a dead rank: no thread or signal handler could end them.
+    """
+    faulthandler.dump_traceback_later(seconds, exit=True)
+
+
+def clear_time_limit() -> None:
+    """Let this process go on without a limit."""
+    faulthandler.cancel_dump_traceback_later()
+
+
+PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
+
+
+def format_error(kind: type[BaseException], error: BaseException | None, trace: TracebackType | None) -> str:
+    """Return the traceback of an error.
+
+    A mistake that all ranks have found together is the user's. Its message says everything, so that of its traceback
+    only the user's own lines are left.
+    """
+    text = TracebackException(kind, error, trace)  # type: ignore[arg-type]
+    if not getattr(error, "is_collective", False):
+        return "".join(text.format())
+    if own := list(takewhile(is_foreign, text.stack)):
+        text.stack = StackSummary.from_list(own)
+    text.__context__, cause = None, text.__cause__
+    # The mistake may be in something of the user's that this package has called, such as an algorithm.
+    called = list(filter(is_foreign, cause.stack)) if cause else []
+    if cause and called:
+        cause.stack = StackSummary.from_list(called)
+    else:
+        text.__cause__ = None
+    return "".join(text.format())
+
+
+def is_foreign(frame: FrameSummary) -> bool:
+    """Return whether a line of a traceback is not one of this package."""
+    return not frame.filename.startswith(PACKAGE)

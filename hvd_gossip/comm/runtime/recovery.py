@@ -18,9 +18,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from hvd_gossip.comm.runtime import mpi as MPI, stall
-from hvd_gossip.comm.runtime.agreement import agree, shrink
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
-from hvd_gossip.comm.runtime.failures import RankFailedError, failed_ranks, is_failure_on
+from hvd_gossip.comm.runtime.failures import RankFailedError, agree, failed_ranks, is_failure_on, shrink
 from hvd_gossip.comm.runtime.progress_thread import are_others_resting
 from hvd_gossip.comm.runtime.stall import StallContext, rank_list
 

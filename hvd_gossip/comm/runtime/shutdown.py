@@ -20,8 +20,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn, Protocol
 
 from hvd_gossip.comm.runtime import job, mpi as MPI, process, progress_thread
-from hvd_gossip.comm.runtime.error_text import format_error
-from hvd_gossip.comm.runtime.failures import RankEndsError
+from hvd_gossip.comm.runtime.process import format_error
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
@@ -38,6 +37,7 @@ FINALIZE_SECONDS = 60.0
 """Time for finalizers and MPI_Finalize, which has no limit of its own, once all ranks have run their handlers."""
 
 __all__ = [
+    "RankEndsError",
     "abort",
     "barrier_at_exit",
     "check_takes_part",
@@ -49,6 +49,10 @@ __all__ = [
     "remove_service",
     "takes_part",
 ]
+
+
+class RankEndsError(RuntimeError):
+    """This rank ends, for a reason that has been printed, and waits for no other one."""
 
 
 class Service(Protocol):

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from hvd_gossip.comm.runtime import job, launcher, mpi as MPI, shutdown, stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error
-from hvd_gossip.comm.runtime.communicators import check_communicator, communicator_of
 from hvd_gossip.comm.runtime.failures import check_support
+from hvd_gossip.comm.runtime.job import check_communicator, communicator_of
+from hvd_gossip.comm.runtime.process import clear_time_limit, set_time_limit
 from hvd_gossip.comm.runtime.recovery import ON_FAILURE, Recovery
 from hvd_gossip.comm.runtime.stall_inspector import StallInspector
-from hvd_gossip.comm.runtime.time_limit import clear_time_limit, set_time_limit
 from hvd_gossip.utils import spec_string
 
 if TYPE_CHECKING:

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from hvd_gossip.algorithms.algorithm_state import pack_state, unpack_state
+import torch
+from torch import Tensor
+
 from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer, State, copies
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.solo import Solo
-from hvd_gossip.compat.states import upgrade_counters
+from hvd_gossip.compat.states import upgrade_counters, upgrade_fields
 from hvd_gossip.graphs import Schedule, Topology, schedule
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.traffic import Traffic
 
-__all__ = ["Runner", "prepare_schedule"]
+__all__ = ["Runner", "check_combination", "is_finite", "pack_state", "prepare_schedule", "unpack_state"]
 
 
 class Runner(ABC):
@@ -152,3 +154,81 @@ def prepare_schedule(algorithm: Algorithm, graph: str | Topology | Schedule, n: 
         ValueError: the graph does not fit the number of replicas or the algorithm.
     """
     return algorithm.prepare(schedule(graph, n))
+
+
+def is_finite(state: State) -> bool:
+    """Return whether all tensors of a state are finite."""
+    if isinstance(state, Tensor):
+        return bool(state.isfinite().all())
+    return not isinstance(state, tuple | list) or all(map(is_finite, state))
+
+
+def pack_state(state: State) -> Any:
+    """Return the state with named tuples as dictionaries and tensors as copies."""
+    if isinstance(state, Tensor):
+        return state.clone()
+    if hasattr(state, "_asdict"):
+        return {name: pack_state(value) for name, value in state._asdict().items()}
+    return [pack_state(value) for value in state] if isinstance(state, list) else state
+
+
+def unpack_state(template: State, packed: Any) -> State:
+    """Return what `pack_state` was given, with the shapes and devices of `template`.
+
+    Args:
+        template: a fresh state of the same algorithm; its tensors are overwritten.
+        packed: what `pack_state` returned.
+
+    Raises:
+        ValueError: `packed` is the state of another algorithm, or of other parameters.
+    """
+    if isinstance(template, Tensor):
+        if not isinstance(packed, Tensor) or packed.shape != template.shape:
+            raise ValueError(
+                f"got an algorithm's state with {getattr(packed, 'shape', packed)} where {tuple(template.shape)} was "
+                "expected: it is of other parameters"
+            )
+        return template.copy_(packed)
+    if hasattr(template, "_asdict"):
+        packed = upgrade_fields(packed, template._fields)
+        if not isinstance(packed, dict) or set(packed) != set(template._fields):
+            entries = sorted(packed) if isinstance(packed, dict) else packed
+            raise ValueError(f"got an algorithm's state with {entries}, expected {sorted(template._fields)}")
+        return type(template)(
+            **{name: unpack_state(getattr(template, name), packed[name]) for name in template._fields}
+        )
+    if isinstance(template, list) and template and len(template) == len(packed):
+        return [unpack_state(value, saved) for value, saved in zip(template, packed, strict=True)]
+    return packed
+
+
+def check_combination(
+    algorithm: Algorithm,
+    param_groups: Iterable[Mapping[str, Any]],
+    compression: torch.dtype | None,
+    group_size: int | str | None,
+) -> None:
+    """Check that a method can be combined with an optimizer's options, 16-bit exchange and groups.
+
+    Args:
+        algorithm: the method.
+        param_groups: those of the local optimizer.
+        compression: the dtype that exchanged values are rounded to, or None.
+        group_size: replicas in a group, or None.
+
+    Raises:
+        ValueError: names the method and what it cannot be combined with.
+    """
+    name, can = algorithm.name, algorithm.capabilities
+    momenta = [group["momentum"] for group in param_groups if group.get("momentum", 0) > 0]
+    if can.has_own_momentum and momenta:
+        raise ValueError(
+            f"algorithm {name!r} brings a momentum of its own, got an optimizer with momentum = {momenta[0]}: set "
+            f"that to 0 and give {name}:momentum={momenta[0]}"
+        )
+    if compression is not None and not can.allows_compression:
+        raise ValueError(f"algorithm {name!r} cannot round what it sends, got {compression}: leave compression out")
+    if group_size is not None and algorithm.centralized:
+        raise ValueError(f"algorithm {name!r} averages over all ranks, got group_size = {group_size}: leave it out")
+    if group_size is not None and not can.supports_groups:
+        raise ValueError(f"algorithm {name!r} works between single ranks, got group_size = {group_size}: leave it out")

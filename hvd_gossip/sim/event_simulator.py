@@ -21,9 +21,8 @@ from hvd_gossip.mixing.matrix import MatrixMixer
 from hvd_gossip.sim.batches import Batch
 from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.sim.event_queue import Event, EventQueue, to_seconds, to_ticks
-from hvd_gossip.sim.exchanges import Exchanges
+from hvd_gossip.sim.exchanges import Exchanges, StackedMomentum
 from hvd_gossip.sim.simulator import Simulator
-from hvd_gossip.sim.stacked_momentum import StackedMomentum
 
 __all__ = ["EventSimulator", "StepLoss"]
 

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import copy
 from collections import deque
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from hvd_gossip.asynchronous.momentum import Momentum
 from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.asynchronous.protocol import Agent, Stage, Wish
 from hvd_gossip.graphs.analysis.machine import Machine
@@ -22,10 +23,128 @@ from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim.event_queue import Event, EventQueue, to_seconds, to_ticks
-from hvd_gossip.sim.links import Links
-from hvd_gossip.sim.stacked_momentum import StackedMomentum
 
-__all__ = ["Exchanges"]
+__all__ = ["Arrival", "Exchanges", "Links", "StackedMomentum"]
+
+
+class Arrival(NamedTuple):
+    """When a message reaches its receiver, in ticks.
+
+    Attributes:
+        first: the first byte.
+        last: the last byte.
+    """
+
+    first: int
+    last: int
+
+
+class Links:
+    """The links of all nodes to the network.
+
+    A message between nodes waits until those sent before it have passed the link of its own node, and then that of the
+    other node. Each link carries `bandwidth` bytes per second in each direction. A message costs latency and twice the
+    overhead on top, as in `hvd_gossip.graphs.analysis.cost`.
+
+    Args:
+        machine: the nodes and their links.
+
+    Example:
+        >>> from hvd_gossip.graphs.analysis.machine import Link, Machine
+        >>> links = Links(Machine(inter_node=Link(latency=1.0, bandwidth=10.0)))
+        >>> [links.send(0, 0, other, nbytes=20).last / 10**12 for other in (1, 2)]
+        [3.0, 5.0]
+    """
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._free: dict[tuple[str, int], int] = {}
+
+    def is_near(self, rank: int, other: int) -> bool:
+        """Return whether two replicas are on the same node."""
+        return rank // self._machine.ranks_per_node == other // self._machine.ranks_per_node
+
+    def near_seconds(self, nbytes: float) -> float:
+        """Return the time in which two replicas of a node read each other's values."""
+        link = self._machine.intra_node
+        return 2 * link.overhead + link.latency + nbytes / link.bandwidth
+
+    def send(self, now: int, source: int, destination: int, nbytes: float, after: int = 0) -> Arrival:
+        """Send a message between replicas of different nodes, and return when it arrives.
+
+        Args:
+            now: the time, in ticks.
+            source: the replica that sends.
+            destination: the replica that receives.
+            nbytes: the size of the message.
+            after: the last byte leaves no earlier.
+        """
+        link, ranks = self._machine.inter_node, self._machine.ranks_per_node
+        duration, time = to_ticks(nbytes / link.bandwidth), now
+        # Small messages pass between the pieces of others.
+        for end in (("out", source // ranks), ("in", destination // ranks)) if nbytes else ():
+            time = max(time, self._free.get(end, 0))
+            self._free[end] = time + duration
+        delay = to_ticks(2 * link.overhead + link.latency)
+        return Arrival(time + delay, max(time + duration, after) + delay)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return until when each link is taken."""
+        return {"free": [(*end, time) for end, time in self._free.items()]}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue where `state_dict` was taken."""
+        self._free = {(direction, node): time for direction, node, time in state["free"]}
+
+
+class StackedMomentum:
+    """`z = x~ - x` of n replicas; see `hvd_gossip.asynchronous.momentum` for the equations.
+
+    Without constants there is no momentum, and nothing is done.
+
+    Args:
+        buffers: x of all replicas, `[n, d]` each.
+        momentum: the constants, or None.
+        weight: of an exchange.
+        queue: virtual time.
+
+    Attributes:
+        step_seconds: how long a step of each replica takes: the unit of the momentum's time.
+    """
+
+    def __init__(self, buffers: Buffers, momentum: Momentum | None, weight: float, queue: EventQueue) -> None:
+        self._x, self._momentum, self._queue = buffers, momentum, queue
+        self._ratio = momentum.ratio(weight) if momentum else 0.0
+        self.z = [torch.zeros_like(x) for x in buffers] if momentum else []
+        n = len(buffers[0])
+        self.step_seconds, self._last = [0.0] * n, [0] * n
+
+    @torch.no_grad()
+    def flow(self, rank: int) -> None:
+        """Let x of a replica take its momentum for the time since the last call."""
+        if not self._momentum or not self.step_seconds[rank]:
+            return
+        now = self._queue.now
+        elapsed, self._last[rank] = to_seconds(now - self._last[rank]), now
+        part = self._momentum.flow(elapsed / self.step_seconds[rank])
+        for x, z in zip(self._x, self.z, strict=True):
+            x[rank] += part * z[rank]
+            z[rank] *= 1 - 2 * part
+
+    def move(self, rank: int, moves: Sequence[Tensor]) -> None:
+        """Let the momentum follow an exchange that moves x of a replica."""
+        for z, move in zip(self.z, moves, strict=False):
+            z[rank] += self._ratio * move
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return everything that changes."""
+        return {"z": self.z, "last": self._last, "step_seconds": self.step_seconds}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue where `state_dict` was taken."""
+        for z, saved in zip(self.z, state["z"], strict=True):
+            z.copy_(saved)
+        self._last, self.step_seconds = list(state["last"]), list(state["step_seconds"])
 
 
 class Exchanges:

@@ -11,13 +11,11 @@ from torch import Tensor, nn
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.average_state import AverageState
 from hvd_gossip.algorithms.base import LearningRates
-from hvd_gossip.algorithms.compatibility import check_combination
 from hvd_gossip.algorithms.optimizer_state import StateTensors
-from hvd_gossip.algorithms.runner import Runner, prepare_schedule
+from hvd_gossip.algorithms.runner import Runner, check_combination, prepare_schedule
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.mixing.base import Buffers, Mixer
-from hvd_gossip.mixing.grouped import GroupedMixer
-from hvd_gossip.mixing.matrix import ExactMeanMixer, MatrixMixer
+from hvd_gossip.mixing.matrix import ExactMeanMixer, GroupedMixer, MatrixMixer
 from hvd_gossip.sim.batches import Batch
 from hvd_gossip.sim.gradients import Gradients, Loss, cross_entropy
 from hvd_gossip.sim.optimizers import LocalOptimizers, OptimizerFactory

@@ -18,8 +18,7 @@ from hvd_gossip.graphs.analysis.machine import Machine
 from hvd_gossip.graphs.analysis.schedule_cost import group_cost
 from hvd_gossip.mixing.base import Buffers, Compressor, DelegatingMixer, Mixer
 from hvd_gossip.mixing.dtypes import sent_dtype
-from hvd_gossip.mixing.grouped import GroupedMixer
-from hvd_gossip.mixing.matrix import MatrixMixer, real_numbers
+from hvd_gossip.mixing.matrix import GroupedMixer, MatrixMixer, real_numbers
 from hvd_gossip.sim.compute_times import ComputeTimes
 
 __all__ = ["StepClock"]

@@ -1,4 +1,4 @@
-"""The averaged model, for evaluation, and the distance of the replicas from it."""
+"""The mean of all replicas: for a while or for good, as the start of new ones, and how far they are from it."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.comm.transport.operation_signature import OperationSignature, check_operation
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.torch import batch_norm
 from hvd_gossip.torch.neighbor_ops.operands import describe, unexpanded
-from hvd_gossip.torch.runners import cancel_exchanges, parameters_restored
+from hvd_gossip.torch.runners import cancel_exchanges, declare_replaced, parameters_restored
 
-__all__ = ["averageable", "averaged", "check_averageable", "consensus_distance"]
+__all__ = ["averageable", "averaged", "check_averageable", "consensus_distance", "copy_mean", "merge"]
 
 
 def averageable(model: nn.Module) -> list[Tensor]:
@@ -120,3 +121,61 @@ def consensus_distance(model: nn.Module) -> float:
         difference = value - allreduce.mean_(ranks, value.clone())
         square += difference.abs().square().sum()
     return float(allreduce.mean_(ranks, square).sqrt())
+
+
+@torch.no_grad()
+def merge(model: nn.Module, batches: Iterable[Tensor] | None = None) -> nn.Module:
+    """Make every replica the mean of all, and recompute BatchNorm's statistics from the batches of all ranks.
+
+    `x <- (1/n) sum_i x_i` for parameters and floating-point buffers. Then every rank runs its batches through the mean
+    with cumulative statistics, and those of all ranks are pooled: `m = sum_i c_i m_i/c`,
+    `v = sum_i c_i (v_i + m_i^2)/c - m^2`, with c_i the number of batches of rank i and c the sum of them.
+
+    Every rank has to call it.
+
+    Args:
+        model: the same kind of model on every rank.
+        batches: inputs of this rank, on the model's device; some ranks may have none. Left out, the statistics are the
+            means of the replicas'.
+
+    Returns:
+        The model given.
+
+    Raises:
+        ValueError: on every rank, for another model than the others', or when no rank has a batch.
+
+    Example:
+        >>> import hvd_gossip.torch as hvd
+        >>> hvd.init()
+        >>> model = nn.BatchNorm1d(1)
+        >>> hvd.merge(model, [torch.tensor([[1.0], [3.0]])]).running_mean.tolist()
+        [2.0]
+
+    Sources: arXiv:2507.06542 (one merge at the end); Izmailov et al., Averaging Weights Leads to Wider Optima and
+    Better Generalization (2018), arXiv:1803.05407 (the statistics).
+    """
+    ranks = world.current()
+    tensors = check_averageable(model, "hvd.merge")
+    for tensor in tensors:
+        allreduce.mean_(ranks, tensor)
+    declare_replaced(tensors)
+    batch_norm.recalibrate(model, batches)
+    return model
+
+
+@torch.no_grad()
+def copy_mean(world: World, model: nn.Module, count: int) -> None:
+    """Make the models of new ranks the mean of those of the others, `x <- (1/count) sum_{i < count} x_i`.
+
+    BatchNorm's statistics are averaged too. Sums are taken in float64.
+
+    Args:
+        world: the ranks.
+        model: of this rank; it changes on ranks from number `count` on.
+        count: the number of ranks whose models are averaged.
+    """
+    for tensor in check_averageable(model, "the mean replica"):
+        dtype = torch.promote_types(tensor.dtype, torch.float64)
+        total = allreduce.sum_(world, tensor.to(dtype, copy=True) * (world.rank < count))
+        if world.rank >= count:
+            tensor.copy_(total / count)

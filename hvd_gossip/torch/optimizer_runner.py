@@ -12,19 +12,17 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.algorithm_state import is_finite, unpack_state
 from hvd_gossip.algorithms.base import LearningRates
 from hvd_gossip.algorithms.optimizer_state import StateTensors, state_tensors
-from hvd_gossip.algorithms.runner import Runner
+from hvd_gossip.algorithms.runner import Runner, is_finite, unpack_state
 from hvd_gossip.comm.collectives.joined_steps import announce_step, register_steps
 from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint
-from hvd_gossip.mixing.base import Buffers, Mixer, OverlappingMixer
+from hvd_gossip.mixing.base import Buffers, IdentityMixer, Mixer, OverlappingMixer
 from hvd_gossip.mixing.flat_buffers import FlatGradients, FlatParameters
-from hvd_gossip.mixing.identity import IdentityMixer
 from hvd_gossip.mixing.layout import check_tensors
 from hvd_gossip.torch.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.copy_replica import copy_replica

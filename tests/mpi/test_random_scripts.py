@@ -13,7 +13,7 @@ from script_actions import Script
 from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms import ALGORITHMS, LocalOptimizer, algorithm
 from hvd_gossip.comm.transport import binding
-from hvd_gossip.mixing.identity import IdentityMixer
+from hvd_gossip.mixing.base import IdentityMixer
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.writes import WriteDetector
 

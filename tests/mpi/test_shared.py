@@ -20,7 +20,7 @@ from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.comm.transport import binding, shared_memory
 from hvd_gossip.graphs import FunctionSchedule, MatrixTopology, ring, schedule
 from hvd_gossip.mixing.flat_buffers import FlatParameters
-from hvd_gossip.mixing.kernels import matrix_average
+from hvd_gossip.mixing.kernels import weighted_average
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
 
 GRAPHS = ["ring", "exponential", "star", "complete", "random_ring", "random_matching", "base_k:k=1", "od_equidyn"]
@@ -57,8 +57,8 @@ def nodes(here, size):
 def sliced(monkeypatch):
     """Small vectors are averaged slice by slice too, on any graph, in small pieces."""
     monkeypatch.setattr(binding, "MIN_SLICED_BYTES", {True: 0, False: 0})
-    monkeypatch.setattr(matrix_average, "CACHE_BYTES", 4000)
-    monkeypatch.setattr(matrix_average, "MIN_PIECE_BYTES", 64)
+    monkeypatch.setattr(weighted_average, "CACHE_BYTES", 4000)
+    monkeypatch.setattr(weighted_average, "MIN_PIECE_BYTES", 64)
 
 
 @pytest.mark.parametrize("text", GRAPHS)

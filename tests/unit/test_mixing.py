@@ -12,8 +12,7 @@ from hypothesis import given, settings, strategies as st
 
 from hvd_gossip.graphs import MatrixTopology, Schedule, Topology, complete, ring, schedule
 from hvd_gossip.mixing.dtypes import accumulation_dtype
-from hvd_gossip.mixing.grouped import GroupedMixer
-from hvd_gossip.mixing.matrix import MatrixMixer, coordinate_matrix
+from hvd_gossip.mixing.matrix import GroupedMixer, MatrixMixer, coordinate_matrix
 
 SEEDS = st.integers(0, 10**6)
 # Weights 1/4, 1/8, 1/2, 1/8 are exact in every dtype, and each replica receives from three others.

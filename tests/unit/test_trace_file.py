@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from hvd_gossip.sim.compute_times import ComputeTimes
-from hvd_gossip.sim.trace_file import read_times
+from hvd_gossip.sim.compute_times import ComputeTimes, read_times
 
 
 @pytest.mark.parametrize(

@@ -23,10 +23,9 @@ from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.neighbor import NeighborAverage
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.schedules import fingerprint
-from hvd_gossip.mixing.base import Buffers, Compressor
+from hvd_gossip.mixing.base import Buffers, Compressor, IdentityMixer
 from hvd_gossip.mixing.dtypes import sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
-from hvd_gossip.mixing.identity import IdentityMixer
 from hvd_gossip.mixing.traffic import Traffic
 
 if TYPE_CHECKING:

@@ -19,8 +19,7 @@ from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.mixing.dtypes import as_real, round_to, sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.kernels import compiled_mean
-from hvd_gossip.mixing.kernels.matrix_average import matrix_average
-from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage
+from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage, matrix_average
 from hvd_gossip.mixing.layout import ALIGNMENT
 
 __all__ = ["SharedAverage", "fingerprint_of"]

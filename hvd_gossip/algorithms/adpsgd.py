@@ -22,7 +22,7 @@ import torch
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
 from hvd_gossip.algorithms.option_checks import check_count
-from hvd_gossip.algorithms.requirements import Capabilities
+from hvd_gossip.algorithms.requirements import Capabilities, Pairing
 from hvd_gossip.asynchronous.momentum import Momentum
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import PROBED_ROUNDS
@@ -80,6 +80,9 @@ class ADPSGD(Algorithm):
         if schedule.n > 1 and not any(schedule(t).degree for t in range(rounds)):
             raise ValueError(f"algorithm {self.name!r} averages pairs, but graph {schedule.name!r} has no edges")
         return schedule
+
+    def pairing(self, schedule: Schedule) -> Pairing:
+        return Pairing(self.rate, self.weight, self.partner == "free", self.staleness, self.mixing_momentum(schedule))
 
     def mixing_momentum(self, schedule: Schedule) -> Momentum | None:
         """Return the constants of a momentum between learners, or None for none."""

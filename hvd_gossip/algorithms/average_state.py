@@ -51,6 +51,7 @@ class AverageState(Algorithm):
             allows_compression=False,  # Adam's second moment must not become negative by rounding
             allows_local_steps=False,
             mixes_parameters=False,
+            averages_state=True,
         )
 
     def prepare(self, schedule: Schedule) -> Schedule:

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 from torch import Tensor
 
 from hvd_gossip.algorithms.optimizer_state import StateTensors
-from hvd_gossip.algorithms.requirements import Capabilities, Requirements, check_schedule
+from hvd_gossip.algorithms.requirements import Capabilities, Pairing, Requirements, check_schedule
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.writes import Write
@@ -60,6 +60,7 @@ class Algorithm(ABC):
         name: the algorithm's name in messages and in `ALGORITHMS`.
         centralized: needs the exact mean over all replicas as its mixer, not a graph.
         asynchronous: needs an `AsynchronousMixer`, and replicas that take steps at their own pace.
+        has_global_momentum: of such a method, whether momenta decay by the mean steps of all replicas.
         requirements: what W has to be.
         capabilities: what the method can be combined with.
     """
@@ -67,6 +68,7 @@ class Algorithm(ABC):
     name: str = "custom"
     centralized: ClassVar[bool] = False
     asynchronous: ClassVar[bool] = False
+    has_global_momentum: bool = False
     requirements: Requirements = Requirements()
     capabilities: Capabilities = Capabilities()
 
@@ -78,6 +80,10 @@ class Algorithm(ABC):
         """
         check_schedule(self.name, self.requirements, schedule)
         return schedule
+
+    def pairing(self, schedule: Schedule) -> Pairing:
+        """Return how replicas average in pairs on these graphs, if the method is asynchronous."""
+        return Pairing()
 
     def round_of(self, step_index: int) -> int:
         """Return the round of the schedule that a step belongs to: how many steps before it have mixed."""

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
+from hvd_gossip.asynchronous.momentum import Momentum
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import PROBED_ROUNDS
 
-__all__ = ["Capabilities", "Requirements", "check_schedule"]
+__all__ = ["Capabilities", "Pairing", "Requirements", "check_schedule"]
 
 
 @dataclass(frozen=True)
@@ -40,6 +42,7 @@ class Capabilities:
         supports_groups: the method works on means of groups of replicas.
         mixes_parameters: the method hands x itself to the mixer, so `average_state` can wrap it.
         mixes_copy: what the method mixes is not x but `newest` in its state.
+        averages_state: the method averages the state of the local optimizers too.
     """
 
     uses_gradient: bool = False
@@ -51,6 +54,25 @@ class Capabilities:
     supports_groups: bool = True
     mixes_parameters: bool = False
     mixes_copy: bool = False
+    averages_state: bool = False
+
+
+class Pairing(NamedTuple):
+    """How the learners of an asynchronous method average in pairs.
+
+    Attributes:
+        rate: exchanges that a learner takes part in for each step, on average.
+        weight: the part of their difference by which two learners move towards each other.
+        prefers_free: whether neighbors that take part in no exchange come first.
+        staleness: steps that a learner may be ahead of the slowest one that still trains, or None.
+        momentum: that of A²CiD² between learners, or None.
+    """
+
+    rate: float = 1.0
+    weight: float = 0.5
+    prefers_free: bool = False
+    staleness: int | None = None
+    momentum: Momentum | None = None
 
 
 def check_schedule(algorithm: str, needs: Requirements, schedule: Schedule) -> None:

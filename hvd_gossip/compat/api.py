@@ -91,7 +91,6 @@ MIXERS = (
     "torch:mixer_builder.AllreduceMixer",
     "torch:mixer_builder.HierarchicalMixer",
     "torch:mixer_builder.NeighborMixer",
-    "torch:optimizer_runner.IdentityMixer",
 )
 """The mixers that a user's synchronous algorithm can be given."""
 MIXER_METHODS = {"begin": "set_round", "mean": "allreduce_mean"}

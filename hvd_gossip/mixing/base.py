@@ -13,7 +13,6 @@ from typing import Protocol, runtime_checkable
 import torch
 from torch import Tensor
 
-from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.traffic import Traffic
 
 __all__ = [
@@ -24,7 +23,6 @@ __all__ = [
     "IdentityMixer",
     "Mixer",
     "NeighborhoodMixer",
-    "OverlappingMixer",
     "mean_scalar",
     "require_asynchronous",
     "require_neighborhood",
@@ -53,30 +51,6 @@ class Mixer(Protocol):
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         """Replace x by `11^T/n x` in place, whatever the graph; sums in float32 or better, rounded once."""
-
-
-@runtime_checkable
-class OverlappingMixer(Mixer, Protocol):
-    """A mixer that can average parameters in the background."""
-
-    @property
-    def is_pending(self) -> bool:
-        """Whether `start_mix` has started an average that `mix` has not finished."""
-
-    def bind(self, parameters: FlatParameters, overlap: bool = False) -> None:
-        """Move parameters to where they are mixed at the least cost; `start_mix` needs `overlap`."""
-
-    def start_mix(self, buffers: Buffers, in_place: bool = False) -> None:
-        """Start `mix` of these buffers in the background; in place, they must not be used until it is called."""
-
-    def wait_ready(self, buffer: int, length: int) -> bool:
-        """Wait until the first `length` values of a buffer are mixed; return False if no mix was started."""
-
-    def cancel(self) -> None:
-        """Discard what `start_mix` has started aside, on every rank alike."""
-
-    def unbind(self) -> None:
-        """Let go of the parameters and of their copies; a rank may call it alone."""
 
 
 class Compressor(Protocol):

@@ -231,9 +231,6 @@ def coordinate_matrix(topology: Topology) -> Tensor:
     return torch.sparse_coo_tensor(indices, weights, matrix.shape, check_invariants=True, is_coalesced=True)
 
 
-keep_old_names(__name__)
-
-
 class GroupedMixer:
     """Groups of replicas, one after the other: `x_i <- sum_b W[a, b](t) mean_b` for a replica i of group a.
 
@@ -298,3 +295,6 @@ class GroupedMixer:
         inside = 2 * (self.size - groups)
         self.traffic.bytes += (inside * x.nbytes + self._degree * groups * real_numbers(x) * width) // self.size
         self.traffic.messages += inside // groups + self._degree
+
+
+keep_old_names(__name__)

@@ -92,6 +92,10 @@ class WriteDetector:
         self.is_watching = True
         self._declared.clear()
 
+    def watch(self, copy: Buffers) -> None:
+        """Take a copy of x that somebody else has made for what a step has left."""
+        self.memory, self.is_watching = copy, True
+
     def declare(self, slots: Iterable[Slot]) -> None:
         """Let these parameters count as replaced even if their values stay, as at the root of a broadcast."""
         self._declared.update(slots)

@@ -92,19 +92,19 @@ class EventSimulator:
     ) -> None:
         if not isinstance(sim.mixer, MatrixMixer):
             raise ValueError("got groups of replicas, which exchange nothing asynchronously: leave group_size out")
-        if sim.n > 1 and not isinstance(sim.algorithm, ADPSGD):
+        if sim.n > 1 and not sim.algorithm.asynchronous:
             raise ValueError(f"got algorithm {sim.algorithm.name!r}, whose steps need all replicas: use adpsgd")
         if sim.optimizers.stacked:
             raise ValueError("got a simulator whose replicas share an optimizer: create it with uneven=True")
         # One replica has nobody to exchange with and runs plain steps.
-        method = sim.algorithm if isinstance(sim.algorithm, ADPSGD) else ADPSGD()
+        method = sim.algorithm if sim.algorithm.asynchronous else ADPSGD()
         self.sim, self.method, self._next_batch, self._compute_times = sim, method, next_batch, compute_times
         self.queue, self.pace, n = EventQueue(), Pace(sim.n), sim.n
         buffers, clock = sim.stack.buffers, (self.queue, self.pace)
-        constants = method.mixing_momentum(sim.mixer.schedule) if n > 1 else None
-        self.momentum = StackedMomentum(buffers, constants, method.weight, self.queue)
+        self._pairing = pairing = method.pairing(sim.mixer.schedule)
+        self.momentum = StackedMomentum(buffers, pairing.momentum, pairing.weight, self.queue)
         self.exchanges = Exchanges(
-            buffers, method.weight, machine or Machine(), *clock, sim.mixer.traffic, self._choose, self.momentum
+            buffers, pairing.weight, machine or Machine(), *clock, sim.mixer.traffic, self._choose, self.momentum
         )
         self._partners = [Partners(sim.mixer.schedule, rank, seed) for rank in range(n)]
         self._mixer = NewestMixer(sim.mixer)
@@ -170,9 +170,9 @@ class EventSimulator:
 
     def _next_ready(self) -> int | None:
         """Return a replica whose gradient is ready and that is not too far ahead of the slowest one, or None."""
-        if self.method.staleness is None or not self._ready:
+        if self._pairing.staleness is None or not self._ready:
             return next(iter(self._ready), None)
-        limit = self.steps[self._is_training].min() + self.method.staleness
+        limit = self.steps[self._is_training].min() + self._pairing.staleness
         return next((rank for rank in self._ready if self.steps[rank] < limit), None)
 
     @torch.no_grad()
@@ -192,15 +192,15 @@ class EventSimulator:
         self.steps[rank] += 1
         loss = StepLoss(rank, self._losses[rank].clone())
         rounds = self.exchanges.rounds[rank]
-        if len(rounds) < MAX_ROUNDS_LATE * max(1, self.method.rate):
-            rounds.extend((t, self.sim.epoch) for t in rounds_of_step(step, self.method.rate))
+        if len(rounds) < MAX_ROUNDS_LATE * max(1, self._pairing.rate):
+            rounds.extend((t, self.sim.epoch) for t in rounds_of_step(step, self._pairing.rate))
         self._begin(rank)
         self.exchanges.advance(rank)
         return loss
 
     def _choose(self, rank: int, round: int, epoch: int) -> int | None:
         """Return the partner of a replica in a round, or None."""
-        is_free = self.exchanges.is_free if self.method.partner == "free" else None
+        is_free = self.exchanges.is_free if self._pairing.prefers_free else None
         return self._partners[rank].choose(round, epoch, is_free)
 
     def state_dict(self) -> dict[str, Any]:

@@ -9,7 +9,6 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
-from hvd_gossip.algorithms.average_state import AverageState
 from hvd_gossip.algorithms.base import LearningRates
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.runner import Runner, check_combination, prepare_schedule
@@ -85,7 +84,7 @@ class Simulator(Runner):
         self.stack = Stack(model, n)
         super().__init__(method, build_mixer(method, graph, compression, equal_groups(n, group_size)))
         self.gradients = Gradients(self.stack, loss, chunk, randomness, seed)
-        shared = isinstance(method, AverageState)
+        shared = method.capabilities.averages_state
         self.optimizers = LocalOptimizers(self.stack, self.gradients, optimizer, uneven, shared)
         self.optimizer = self.optimizers.lead
         check_combination(method, self.optimizer.param_groups, compression, group_size)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from torch import Tensor
 
-from hvd_gossip.algorithms.adpsgd import ADPSGD, decayed_for
+from hvd_gossip.algorithms.adpsgd import decayed_for
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.graphs import Schedule
@@ -38,9 +38,7 @@ class AsynchronousRunner(OptimizerRunner):
         self.mixer.declare(self.flat.slots_of(tensors))
 
     def set_schedule(self, schedule: Schedule) -> None:
-        method = self.requested_algorithm
-        assert isinstance(method, ADPSGD)
-        self.mixer.set_schedule(schedule, method.mixing_momentum(schedule))
+        self.mixer.set_schedule(schedule, self.requested_algorithm.pairing(schedule).momentum)
 
     def step(self, update: Callable[[], None]) -> None:
         """Take one whole step; `update` is the optimizer's own."""
@@ -49,8 +47,7 @@ class AsynchronousRunner(OptimizerRunner):
             with decayed_for(self._optimizer, self.mixer.elapsed):
                 update()
 
-        has_global_momentum = isinstance(self.algorithm, ADPSGD) and self.algorithm.has_global_momentum
-        super().step(decayed_update if has_global_momentum else update)
+        super().step(decayed_update if self.algorithm.has_global_momentum else update)
 
     def cancel_pending(self) -> None:
         """Complete all exchanges, on all ranks together, and make the newest parameters visible."""

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import torch
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.adpsgd import ADPSGD
 from hvd_gossip.algorithms.runner import prepare_schedule
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
+from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer, check_group_size
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
+from hvd_gossip.comm.mixers.overlap import OverlapMixer
+from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import Schedule, Topology, schedule
 from hvd_gossip.graphs.resized import remaining_groups, resized
-from hvd_gossip.mixing.base import Mixer
 
 __all__ = ["MixerBuilder"]
 
@@ -36,6 +36,7 @@ class MixerBuilder:
         allreduce_backend: what carries an allreduce.
         compression: the dtype that exchanged values are rounded to, or None.
         group_size: the number of ranks of a group, "node", or None for no groups.
+        overlap: whether averages can run in the background.
 
     Raises:
         ValueError: on every rank, when groups do not come out even.
@@ -49,9 +50,10 @@ class MixerBuilder:
         allreduce_backend: str,
         compression: torch.dtype | None,
         group_size: int | str | None,
+        overlap: bool = False,
     ) -> None:
         self._ranks, self._method, self._graph = ranks, method, graph
-        self._allreduce_backend, self._compression = allreduce_backend, compression
+        self._allreduce_backend, self._compression, self._overlap = allreduce_backend, compression, overlap
         self._members, self._group_size = ranks.attempt(lambda: self._find_members(group_size))
 
     def _find_members(self, group_size: int | str | None) -> tuple[list[int], int]:
@@ -64,21 +66,32 @@ class MixerBuilder:
         members = ranks.recovery.numbers if ranks.recovery else list(range(ranks.size))
         return members, 1 if group_size is None else check_group_size(ranks, group_size)
 
-    def build(self) -> Mixer:
+    def build(self) -> RankMixer:
         """Build the mixer of the ranks that are left.
 
         Raises:
             ValueError: on every rank, when the graph does not fit the algorithm or the number of ranks.
         """
-        ranks, method = self._ranks, self._method
-        if method.centralized:
-            return AllreduceMixer(ranks, self._allreduce_backend, self._compression)
-        prepared, groups = self._prepare(self._graph)
-        if isinstance(method, ADPSGD):
-            return self._build_pairwise(method, prepared, groups)
-        if max(groups) == 1:
-            return NeighborMixer(ranks, prepared, self._compression)
-        return HierarchicalMixer(ranks, prepared, groups, self._compression)
+        if self._method.asynchronous:
+            return self._build_pairwise()
+        mixer, recovery = self._build_synchronous(), self._ranks.recovery
+        return SurvivingMixer(mixer, recovery) if recovery else mixer
+
+    def _build_synchronous(self) -> RankMixer:
+        if self._method.centralized:
+            return AllreduceMixer(self._ranks, self._allreduce_backend, self._compression)
+        graph, groups = self._prepare(self._graph)
+        if max(groups) > 1:
+            return HierarchicalMixer(self._ranks, graph, groups, self._compression)
+        mixer = NeighborMixer(self._ranks, graph, self._compression)
+        return OverlapMixer(mixer) if self._overlap else mixer
+
+    def _build_pairwise(self) -> RankMixer:
+        graph, groups = self._prepare(self._graph)
+        options = self._method.pairing(graph)._asdict()
+        if self._group_size == 1:
+            return PairwiseMixer(self._ranks, graph, **options)
+        return SuperLearnerMixer(self._ranks, graph, groups, **options)
 
     def set_graph(self, graph: str | Topology | Schedule, use: Callable[[Schedule], None]) -> None:
         """Hand the schedule of another graph to `use`, and build mixers of that graph from now on.
@@ -105,10 +118,3 @@ class MixerBuilder:
         left = remaining_groups([self._members.index(number) for number in ranks.recovery.numbers], self._group_size)
         resize = partial(resized, survivors=list(left), check=self._method.prepare)
         return ranks.warn_on_rank_0(lambda: resize(schedule(graph, count))), list(left.values())
-
-    def _build_pairwise(self, method: ADPSGD, graph: Schedule, groups: list[int]) -> PairwiseMixer | SuperLearnerMixer:
-        options: dict[str, Any] = {name: getattr(method, name) for name in ("rate", "weight", "staleness")}
-        options |= {"prefers_free": method.partner == "free", "momentum": method.mixing_momentum(graph)}
-        if self._group_size == 1:
-            return PairwiseMixer(self._ranks, graph, **options)
-        return SuperLearnerMixer(self._ranks, graph, groups, **options)

@@ -15,6 +15,7 @@ from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set
 from hvd_gossip.comm.collectives.process_set_world import world_of
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
+from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner, SuperLearnerRunner
@@ -26,6 +27,7 @@ from hvd_gossip.torch.optimizer_runner import OptimizerRunner
 from hvd_gossip.torch.overlap import overlap_exchanges
 from hvd_gossip.torch.replacements import FixedAttributes
 from hvd_gossip.torch.runners import make_way_for, register_runner
+from hvd_gossip.torch.surviving_runner import SurvivingRunner
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -34,6 +36,7 @@ __all__ = ["DistributedOptimizer"]
 RUNNERS: dict[type, type[OptimizerRunner]] = {
     PairwiseMixer: AsynchronousRunner,
     SuperLearnerMixer: SuperLearnerRunner,
+    SurvivingMixer: SurvivingRunner,
 }
 """What runs an algorithm with a mixer of this type; all others are run by `OptimizerRunner`."""
 
@@ -145,7 +148,7 @@ def DistributedOptimizer(
             "parts": len(parts),
         }
     )
-    mixers = MixerBuilder(ranks, method, graph, allreduce_backend, dtype, group_size)
+    mixers = MixerBuilder(ranks, method, graph, allreduce_backend, dtype, group_size, overlap is not None)
     make_way_for(optimizer, ranks)
     resources, overlaps = Resources(ranks), overlap is not None
 

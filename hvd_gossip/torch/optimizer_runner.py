@@ -14,21 +14,18 @@ from torch import Tensor
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.base import LearningRates
 from hvd_gossip.algorithms.optimizer_state import StateTensors, state_tensors
-from hvd_gossip.algorithms.runner import Runner, is_finite, unpack_state
+from hvd_gossip.algorithms.runner import Runner, unpack_state
 from hvd_gossip.comm.collectives.joined_steps import announce_step, register_steps
-from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer
-from hvd_gossip.comm.mixers.neighbor import NeighborMixer
+from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint
-from hvd_gossip.mixing.base import Buffers, IdentityMixer, Mixer, OverlappingMixer
+from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.flat_buffers import FlatGradients, FlatParameters
 from hvd_gossip.mixing.layout import check_tensors
 from hvd_gossip.torch.backward_passes import BackwardPasses, Stage
-from hvd_gossip.torch.copy_replica import copy_replica
-from hvd_gossip.torch.deferred_average import DeferredAverage
-from hvd_gossip.torch.finite_check import FiniteCheck
-from hvd_gossip.torch.grad_scaler import SharedOverflow, unscale
+from hvd_gossip.torch.non_finite import FiniteCheck, ScalerState, SharedOverflow, unscale
+from hvd_gossip.torch.overlap import DeferredAverage
 from hvd_gossip.torch.write_follower import WriteFollower
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -59,11 +56,16 @@ class OptimizerRunner(Runner):
         ValueError: on every rank, when the parameters differ between ranks in shape, dtype or order.
     """
 
+    mixer: RankMixer
+    rejoin_step = 0
+    waits_for_neighbors = True
+    """Whether a step may need steps of other ranks."""
+
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
         algorithm: Algorithm,
-        mixer: Mixer,
+        mixer: RankMixer,
         resources: Resources,
         names: Mapping[int, str],
         scale: int = 1,
@@ -81,11 +83,9 @@ class OptimizerRunner(Runner):
         self._deferred: DeferredAverage | None = None
         self._writes = WriteFollower(self.algorithm, resources)
         self._has_foreign_state = self._may_not_fit = False
-        if self._overlapping:
-            weakref.finalize(self, self._overlapping.unbind).atexit = False
+        weakref.finalize(self, mixer.unbind).atexit = False
         self._flat_gradients: FlatGradients | None = None
         self._flat_state: FlatParameters | None = None
-        self._survivors, self.rejoin_step = mixer, 0
         # Ranks that average gradients need no model of one that has no data, and others do not wait for it.
         waits = world.size > 1 and self.waits_for_neighbors and not self.algorithm.centralized
         self._number = register_steps(self, world) if waits else None
@@ -93,8 +93,96 @@ class OptimizerRunner(Runner):
         self._shared_overflow = SharedOverflow()
         self._flatten()
 
-    waits_for_neighbors = True
-    """Whether a step may need steps of other ranks."""
+    def step(self, update: Callable[[], None]) -> None:
+        """Take one whole step, `x <- W (x + u(x, g))` for D-PSGD; `update` is the optimizer's own, and adds u."""
+        scaler = unscale(self._optimizer)
+        with torch.no_grad():
+            self.begin_step()
+            has_gradient = self._synchronize_gradients(scaler)
+            self._update_and_mix(update if has_gradient else lambda: None)
+            if self.warns_of_nan:
+                self._finite_check.finish(self.step_count)
+
+    def begin_step(self) -> None:
+        """Prepare the step; parameters may have been replaced, added, frozen or freed, on all ranks alike."""
+        self._world.check_in_use()
+        if self._number is not None:
+            announce_step(self._number, self.step_count + 1)
+        self.before_step(self._optimizer)
+        self.finish()
+        # `module.to(device)`, unfreezing layers, or `add_param_group` between two steps.
+        if not self.flat.has_room_for(self._trained()):
+            self._flatten_again()
+        super().begin_step()
+
+    def _synchronize_gradients(self, scaler: ScalerState) -> bool:
+        """Do the gradient half of the step, unless it is done; return False if an overflow forbids the update."""
+        if self.shares_gradients:
+            if self.backward_passes.stage is not Stage.FINAL:
+                self._exchange_gradients(scaler.overflow)
+            return not self._shared_overflow.decide(self._optimizer, scaler)
+        if scaler.overflow and self.exchanges_gradients:
+            # Exchanged infinities would reach all ranks by and by: this rank has no gradient in this step.
+            for parameter in self._trained():
+                parameter.grad = None
+        self._exchange_gradients()
+        return self.exchanges_gradients or not scaler.overflow
+
+    def _exchange_gradients(self, overflow: bool = False) -> None:
+        """Let the algorithm replace the gradients, if it does so."""
+        if self.warns_of_nan:
+            self._finite_check.begin(self.exchanges_gradients, self._state)
+        if not self.exchanges_gradients:
+            return
+        if self._flat_gradients is None:
+            self._flat_gradients = self.flat.build_gradients()
+        buffers, shared = self._flat_gradients.gather(), self.shares_gradients
+        self._shared_overflow.before_average(buffers, overflow)
+        self.transform_gradient(buffers if shared else self._flat_gradients.values)
+        if self._scale != 1:
+            torch._foreach_mul_(buffers, self._scale)
+        if shared:
+            self._shared_overflow.after_average(buffers)
+        self._flat_gradients.scatter(shared)
+
+    def transform_gradient(self, g: Buffers) -> None:
+        with self.flat:
+            super().transform_gradient(g)
+
+    def _update_and_mix(self, update: Callable[[], None]) -> None:
+        """Do the second half of the step, with whatever has been written into the parameters."""
+
+        def update_parameters() -> None:
+            # Closures and optimizers may replace `.data` too.
+            self.flat.scatter()
+            update()
+            self.flat.gather()
+
+        with self.flat as x:
+            self._writes.before_step(self.buffers, self._state)
+            defers = not self.algorithm.keeps_parameters(self._state)
+            self.finish_step(update_parameters, self._deferred if defers else None)
+            self._writes.after_step(x, self._state)
+
+    def synchronize(self) -> None:
+        """Average gradients now, where ranks step with their mean.
+
+        What other algorithms do with gradients enters their state or depends on parameters. It is left to the step,
+        when gradients are unscaled and clipped, and certain to be used.
+        """
+        self._world.check_in_use()
+        if self.backward_passes.stage is not Stage.FINAL:
+            if self.shares_gradients:
+                with torch.no_grad():
+                    self.begin_step()
+                    self._exchange_gradients()
+            self.backward_passes.reset(Stage.SYNCHRONIZED)
+
+    def synchronize_once(self) -> None:
+        """Average gradients for a framework that clips them, unless the script has; the step does not do so again."""
+        if self.backward_passes.stage is not Stage.SYNCHRONIZED:
+            self.synchronize()
+        self.backward_passes.stage = Stage.FINAL
 
     @property
     def _optimizer(self) -> torch.optim.Optimizer:
@@ -126,11 +214,6 @@ class OptimizerRunner(Runner):
         """Whether several ranks step with one and the same gradient."""
         return self.algorithm.centralized
 
-    @property
-    def _overlapping(self) -> OverlappingMixer | None:
-        """The mixer, if it can average in the background."""
-        return self.mixer if isinstance(self.mixer, NeighborMixer) else None
-
     def _trained(self) -> list[Tensor]:
         """Return the parameters that are trained now, each once; frozen ones are neither moved nor averaged."""
         parameters = chain.from_iterable(map(itemgetter("params"), self._optimizer.param_groups))
@@ -155,9 +238,9 @@ class OptimizerRunner(Runner):
 
     def _bind(self) -> None:
         """Let the mixer know the parameters, unless the algorithm mixes a copy of them."""
-        can, mixer = self.algorithm.capabilities, self._overlapping
-        if mixer and not can.mixes_copy:
-            mixer.bind(self.flat, self._overlap)
+        can, mixer = self.algorithm.capabilities, self.mixer
+        if not can.mixes_copy:
+            mixer.bind(self.flat)
             # Only an average at the end of a step can run on into the next forward pass.
             self._deferred = DeferredAverage(mixer, self.flat) if self._overlap and can.overlaps_forward else None
 
@@ -173,25 +256,11 @@ class OptimizerRunner(Runner):
             self._may_not_fit = False
             super()._make_state()
             self._writes.start(self.flat, self._state)
-        if self._overlapping and self.algorithm.capabilities.mixes_copy:
+        if self.algorithm.capabilities.mixes_copy:
             self._mixed = FlatParameters(self._state.newest)
             with self.resources.collect():
-                self._overlapping.bind(self._mixed, self._overlap)
+                self.mixer.bind(self._mixed)
             self._state = self._state._replace(newest=self._mixed.buffers)
-
-    def begin_step(self) -> None:
-        """Prepare the step; parameters may have been replaced, added, frozen or freed, on all ranks alike."""
-        self._world.check_in_use()
-        if self._number is not None:
-            announce_step(self._number, self.step_count + 1)
-        self.before_step(self._optimizer)
-        self.finish()
-        if self.rejoin_step:
-            self._rejoin()
-        # `module.to(device)`, unfreezing layers, or `add_param_group` between two steps.
-        if not self.flat.has_room_for(self._trained()):
-            self._flatten_again()
-        super().begin_step()
 
     def _flatten_again(self) -> None:
         """Go on with other parameters; the algorithm's state is made anew, unless one was loaded for these."""
@@ -212,57 +281,8 @@ class OptimizerRunner(Runner):
         left = self._writes.saved["left"] if self._writes.saved else ()
         return not left or list(map(len, left)) == list(map(len, x))
 
-    def step(self, update: Callable[[], None]) -> None:
-        """Take one whole step; `update` is the optimizer's own."""
-        if self.shares_gradients and self.step_count < self.rejoin_step:
-            # This replica is the most advanced one already.
-            self.step_count += 1
-            return
-        scaler = unscale(self._optimizer)
-        overflow, shares_gradients = scaler.overflow, self.shares_gradients
-        if overflow and self.exchanges_gradients and not shares_gradients:
-            # Exchanged infinities would reach all ranks by and by: this rank has no gradient in this step.
-            overflow = False
-            for parameter in self._trained():
-                parameter.grad = None
-        if shares_gradients and self.backward_passes.stage is Stage.FINAL:
-            self.begin_step()
-        else:
-            self._exchange_gradients(overflow)
-        if shares_gradients:
-            overflow = self._shared_overflow.decide(self._optimizer, scaler)
-        recovery = self._world.recovery
-        if recovery and recovery.has_failed and shares_gradients:
-            # The gradient was not averaged everywhere.
-            overflow = True
-        with torch.no_grad():
-            self._update_and_mix((lambda: None) if overflow else update)
-            if self.warns_of_nan:
-                self._finite_check.finish(self.step_count)
-        if recovery:
-            recovery.repair()
-
-    def transform_gradient(self, g: Buffers) -> None:
-        with self.flat:
-            super().transform_gradient(g)
-
-    def _update_and_mix(self, update: Callable[[], None]) -> None:
-        """Do the second half of the step, with whatever has been written into the parameters."""
-
-        def update_parameters() -> None:
-            # Closures and optimizers may replace `.data` too.
-            self.flat.scatter()
-            update()
-            self.flat.gather()
-
-        with self.flat as x:
-            self._writes.before_step(self.buffers, self._state)
-            defers = not self.rejoin_step and not self.algorithm.keeps_parameters(self._state)
-            self.finish_step(update_parameters, self._deferred if defers else None)
-            self._writes.after_step(x, self._state)
-
     def _is_replaced(self) -> bool:
-        return not self.rejoin_step and bool(self._world.exchange(self._writes.vote))
+        return self._writes.vote()
 
     def _keep_result(self, values: Buffers) -> Buffers:
         return self._writes.keep_result(values)
@@ -273,9 +293,8 @@ class OptimizerRunner(Runner):
 
     def set_schedule(self, schedule: Schedule) -> None:
         """Follow another schedule from the next step on, on all ranks alike."""
-        assert isinstance(self._survivors, NeighborMixer | HierarchicalMixer)
-        old = self._survivors.schedule
-        self._survivors.set_schedule(schedule)
+        old = self.mixer.schedule
+        self.mixer.set_schedule(schedule)
         if self.algorithm.requirements.static and self.step_count and fingerprint(old) != fingerprint(schedule):
             # The state holds products with the old W.
             self._writes.has_replaced = True
@@ -290,77 +309,6 @@ class OptimizerRunner(Runner):
         self._optimizer.zero_grad()
         self._optimizer.step()
 
-    def recover(self, mixer: Mixer) -> None:
-        """Average with the ranks that are left from the first step on that none of them has taken.
-
-        A replica that is behind takes its missing steps alone. All replicas make the algorithm's state anew when they
-        meet, so that what it says of their sum holds again.
-
-        Args:
-            mixer: of the ranks that are left.
-        """
-        # An average that was under way is dropped, on all ranks alike.
-        if self._deferred:
-            self._deferred.forget()
-        self._writes = WriteFollower(self.algorithm, self.resources)
-        steps = self._world.allgather(self.step_count)
-        self.rejoin_step, self._survivors = max(steps), mixer
-        if self.shares_gradients:
-            with self.flat as x:
-                copy_replica(self._world, self._optimizer, x, steps.index(max(steps)))
-        self.replace_mixer(mixer)
-        self._flatten()
-
-    def _rejoin(self) -> None:
-        """Choose the mixer of this step: none as long as others are ahead."""
-        if self.step_count < self.rejoin_step:
-            self.mixer = IdentityMixer(self._survivors.size, self._survivors.traffic)
-            return
-        self.mixer, self.rejoin_step = self._survivors, 0
-        self.reset_state()
-
-    def synchronize(self) -> None:
-        """Average gradients now, where ranks step with their mean.
-
-        What other algorithms do with gradients enters their state or depends on parameters. It is left to the step,
-        when gradients are unscaled and clipped, and certain to be used.
-        """
-        self._world.check_in_use()
-        if self.backward_passes.stage is not Stage.FINAL:
-            if self.shares_gradients:
-                self._exchange_gradients()
-            self.backward_passes.reset(Stage.SYNCHRONIZED)
-
-    def synchronize_once(self) -> None:
-        """Average gradients for a framework that clips them, unless the script has; the step does not do so again."""
-        if self.backward_passes.stage is not Stage.SYNCHRONIZED:
-            self.synchronize()
-        self.backward_passes.stage = Stage.FINAL
-
-    @torch.no_grad()
-    def _exchange_gradients(self, overflow: bool = False) -> None:
-        """Begin the step, and do its gradient half if the algorithm has one."""
-        self.begin_step()
-        if self.warns_of_nan:
-            if self._finite_check.is_rolled_back() and self.exchanges_gradients and not is_finite(self._state):
-                warn_user(
-                    f"the parameters are finite again, but the state of algorithm {self.algorithm.name!r} is not, and "
-                    "spoils them in this step: load the state of the optimizer too, on all ranks",
-                    RuntimeWarning,
-                )
-            self._finite_check.begin(self.exchanges_gradients)
-        if self.exchanges_gradients:
-            if self._flat_gradients is None:
-                self._flat_gradients = self.flat.build_gradients()
-            buffers, shared = self._flat_gradients.gather(), self.shares_gradients
-            self._shared_overflow.before_average(buffers, overflow)
-            self.transform_gradient(buffers if shared else self._flat_gradients.values)
-            if self._scale != 1:
-                torch._foreach_mul_(buffers, self._scale)
-            if shared:
-                self._shared_overflow.after_average(buffers)
-            self._flat_gradients.scatter(shared)
-
     @torch.no_grad()
     def start(self) -> None:
         """Start the average that the step begins with, unless parameters have changed their optimizer or their kind."""
@@ -368,10 +316,10 @@ class OptimizerRunner(Runner):
             return
         if self.flat.has_room_for(self._trained()):
             self.begin_step()
-            if self._overlapping and not self._overlapping.is_pending:
+            if not self.mixer.is_pending:
                 with self.flat:
                     self._writes.before_step(self.buffers, self._state)
-                    self._overlapping.start_mix(self._mixed.buffers)
+                    self.mixer.start_mix(self._mixed.buffers)
 
     def finish(self) -> None:
         """Finish the average that the last step has left running."""
@@ -386,8 +334,7 @@ class OptimizerRunner(Runner):
     def cancel_pending(self) -> None:
         """Finish what the last step left, and discard what was started for the next: the parameters will change."""
         self.finish()
-        if self._overlapping:
-            self._overlapping.cancel()
+        self.mixer.cancel()
 
     def learning_rates(self) -> LearningRates:
         rates = {id(p): float(group["lr"]) for group in self._optimizer.param_groups for p in group["params"]}

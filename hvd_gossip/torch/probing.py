@@ -14,6 +14,7 @@ from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.metrics.probe import Probe, compute_probe
 from hvd_gossip.torch.averaging import averaged, check_averageable, consensus_distance
 from hvd_gossip.torch.overlap import exchanges_paused
+from hvd_gossip.torch.runners import cancel_exchanges
 
 __all__ = ["Loss", "Probe", "probe"]
 
@@ -54,6 +55,7 @@ def probe(model: nn.Module, loss: Loss | None, lr: float) -> Probe:
     error = None if math.isfinite(lr) else f"got lr = {lr!r}, expected a finite number"
     world.current().raise_collectively(error)
     distance = consensus_distance(model)
+    cancel_exchanges()
     with exchanges_paused(), buffers_restored(model):
         local = mean_gradient(model, loss)
         with averaged(model):

@@ -20,9 +20,10 @@ from hvd_gossip.comm.runtime.shutdown import takes_part
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner
-from hvd_gossip.torch.deferred_average import finish_averages
 from hvd_gossip.torch.mixer_builder import MixerBuilder
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
+from hvd_gossip.torch.overlap import finish_averages
+from hvd_gossip.torch.surviving_runner import SurvivingRunner
 
 __all__ = [
     "cancel_exchanges",
@@ -103,7 +104,8 @@ def recover(ranks: World) -> None:
     """Let optimizers go on with the ranks that are left, unless one of these has dropped them."""
     for entry in _entries[ranks]:
         optimizer, runner, entry.has_recovered = entry.optimizer(), entry.runner(), True
-        if not isinstance(runner, AsynchronousRunner) and all(ranks.allgather(optimizer is not None)) and runner:
+        if not isinstance(runner, AsynchronousRunner) and all(ranks.allgather(optimizer is not None)):
+            assert isinstance(runner, SurvivingRunner)
             runner.recover(entry.mixers.build())
 
 

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 import hvd_gossip.torch as hvd
+from hvd_gossip.comm.asynchronous import mixer
 from hvd_gossip.comm.asynchronous.memory import PairwiseParameters
 from hvd_gossip.comm.runtime import progress_thread
 
@@ -110,7 +111,7 @@ def test_the_model_does_not_change_while_it_computes(here, path):
 
 def test_parameters_that_are_copied_give_the_same(here, path, monkeypatch):
     """As those on a GPU are; here the copies are on the CPU too."""
-    monkeypatch.setattr(pairwise, "PairwiseParameters", partial(PairwiseParameters, is_staged=True))
+    monkeypatch.setattr(mixer, "PairwiseParameters", partial(PairwiseParameters, is_staged=True))
     (x,), optimizer = wrapped([torch.full((100_000,), float(here.rank), dtype=torch.float64)])
     address, before = x.data_ptr(), total(x)
     for _ in range(40):

@@ -9,9 +9,9 @@ from graph_specs import specs_for
 from test_dist_graph import GRAPHS
 
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
-from hvd_gossip.comm.transport import neighbor, staging
+from hvd_gossip.comm.transport import messages, staging
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
-from hvd_gossip.comm.transport.neighbor import NeighborAverage
+from hvd_gossip.comm.transport.messages import NeighborAverage
 from hvd_gossip.graphs import MatrixTopology, Row, StaticSchedule, exponential, ring, schedule
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage
@@ -176,6 +176,6 @@ def test_vectors_elsewhere_are_averaged_through_main_memory(here, graph, monkeyp
     mixer.mix([host])
     address = device.data_ptr()
     monkeypatch.setattr(staging, "is_on_device", lambda vector: vector.data_ptr() == address)
-    monkeypatch.setattr(neighbor, "is_mpi_accessible", lambda vector: vector.data_ptr() != address)
+    monkeypatch.setattr(messages, "is_mpi_accessible", lambda vector: vector.data_ptr() != address)
     mixer.mix([device])
     assert torch.equal(device, host)

@@ -12,6 +12,7 @@ from test_optimizer import OPTIMIZERS, backward, model, parameters_equal
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
+from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.runtime import progress_thread
 from hvd_gossip.graphs import FunctionSchedule, MatrixTopology, complete, ring, schedule
 from hvd_gossip.mixing.flat_buffers import FlatParameters
@@ -119,10 +120,10 @@ def test_a_part_is_used_while_the_average_of_a_later_one_goes_on(here, monkeypat
         pytest.skip("one rank exchanges nothing" if here.size == 1 else "MPI runs without MPI_THREAD_MULTIPLE")
     _, (module, optimizer) = pair("dpsgd", "ring", parts=True)
     mixer, reach, seen = optimizer.gossip.mixer, threading.Event(), []
-    mix = mixer._bound.mix
+    mix = mixer._mixer.transport.average
 
-    def slow(progress, aside):
-        messages = mix()
+    def slow(x, out, progress):
+        messages = mix(x, out)
         progress.report(0, end)
         assert reach.wait(60)
         return messages
@@ -130,7 +131,7 @@ def test_a_part_is_used_while_the_average_of_a_later_one_goes_on(here, monkeypat
     end = optimizer.gossip.flat.end_of(0)[1]  # of the convolution's weight
     step(module, optimizer, here.rank)
     optimizer.gossip.finish()
-    monkeypatch.setattr(mixer._bound, "mix", slow)
+    monkeypatch.setattr(mixer._mixer.transport, "average", slow)
     step(module, optimizer, here.rank)
 
     def reached(*_):
@@ -220,13 +221,14 @@ def test_memory_beyond_the_model_is_one_copy_whatever_the_degree(here, path, gra
     size, mixer = 80_000_000, NeighborMixer(here, schedule(graph, here.size))
     flat = FlatParameters([torch.nn.Parameter(torch.ones(size // 4))])
     before = memory()
-    mixer.bind(flat, overlap)
+    outer = OverlapMixer(mixer) if overlap else mixer
+    outer.bind(flat)
     for round in range(3):
-        mixer.set_round(round, 0)
-        mixer.start_mix(flat.buffers, in_place=True)
-        mixer.mix(flat.buffers)
-    copies = 1 if mixer._bound else 0
+        outer.set_round(round, 0)
+        outer.start_mix(flat.buffers, in_place=True)
+        outer.mix(flat.buffers)
+    copies = 1 if mixer.bound else 0
     # What neighbors hold in shared memory is counted as held by each who reads it.
-    read = here.size - 1 if mixer._bound and mixer._bound._memory else 0
+    read = here.size - 1 if mixer.bound and mixer.transport._memory else 0
     assert memory() - before < (copies + read) * size + here.size * (2 << 20) + 20_000_000
     mixer.free()

@@ -8,7 +8,7 @@ import pytest
 
 from hvd_gossip.comm.runtime import network
 from hvd_gossip.comm.runtime.progress_thread import ProgressThread
-from hvd_gossip.comm.transport import chunks
+from hvd_gossip.comm.transport import base
 
 
 class World:
@@ -30,13 +30,13 @@ class World:
 @pytest.mark.parametrize(("near", "fabric", "size"), [(4, False, 1 << 20), (2, False, 60_000), (2, True, 1 << 20)])
 def test_pieces_are_short_over_tcp_alone(monkeypatch: pytest.MonkeyPatch, near: int, fabric: bool, size: int) -> None:
     monkeypatch.delenv("HVD_GOSSIP_CHUNK_BYTES", raising=False)
-    monkeypatch.setattr(chunks, "has_rdma", lambda: fabric)
-    assert chunks.chunk_bytes(World(4, near)) == size  # type: ignore[arg-type]
+    monkeypatch.setattr(base, "has_rdma", lambda: fabric)
+    assert base.chunk_bytes(World(4, near)) == size  # type: ignore[arg-type]
 
 
 def test_the_environment_decides(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HVD_GOSSIP_CHUNK_BYTES", "4096")
-    assert chunks.chunk_bytes(World(4, 4)) == 4096  # type: ignore[arg-type]
+    assert base.chunk_bytes(World(4, 4)) == 4096  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("text", ["15", "-1", "1e6", "many"])
@@ -44,7 +44,7 @@ def test_nonsense_is_refused(text: str) -> None:
     with pytest.raises(
         ValueError, match=f"got HVD_GOSSIP_CHUNK_BYTES = '{text}': expected a number of bytes, at least 16"
     ):
-        chunks.parse_bytes(text)
+        base.parse_bytes(text)
 
 
 def test_a_fabric_is_a_folder_with_devices(monkeypatch: pytest.MonkeyPatch, tmp_path) -> None:

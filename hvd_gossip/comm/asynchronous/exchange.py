@@ -28,7 +28,7 @@ from hvd_gossip.comm.asynchronous.average import PairwiseAverage
 from hvd_gossip.comm.asynchronous.memory import MEETING, Learner, Stamp
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.failures import create_side_lock, failures_ignored, is_complete, is_rank_failure
-from hvd_gossip.comm.transport.mpi_buffer import mpi_buffer
+from hvd_gossip.comm.transport.staging import mpi_buffer
 from hvd_gossip.mixing.traffic import Traffic
 
 if TYPE_CHECKING:

@@ -17,12 +17,12 @@ from hvd_gossip.comm.asynchronous.average import PairwiseAverage
 from hvd_gossip.comm.asynchronous.counters import StepCounts
 from hvd_gossip.comm.asynchronous.exchange import ExchangeThread, PairwiseExchanger
 from hvd_gossip.comm.asynchronous.memory import Kinds, Learner, PairwiseParameters, library, map_learners
-from hvd_gossip.comm.mixers.neighbor import check_schedule
+from hvd_gossip.comm.mixers.base import RankMixer, check_schedule
 from hvd_gossip.comm.runtime import shutdown
 from hvd_gossip.comm.runtime.progress_thread import check_allowed
 from hvd_gossip.comm.runtime.stall import StallContext
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport import allreduce, chunks
+from hvd_gossip.comm.transport import allreduce, base
 from hvd_gossip.comm.transport.binding import use_shared_memory
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.resized import resized
@@ -34,7 +34,7 @@ from hvd_gossip.mixing.traffic import Traffic
 __all__ = ["PairwiseMixer"]
 
 
-class PairwiseMixer:
+class PairwiseMixer(RankMixer):
     """`x_i, x_j <- (x_i + x_j)/2` for one pair after the other, without a common clock: an `AsynchronousMixer`.
 
     Ranks of a node average in shared memory, and nobody has to answer. Between nodes the threads of both ranks take
@@ -109,7 +109,7 @@ class PairwiseMixer:
         node = self._world.attempt(lambda: self._map_learners(parameters.kinds))
         self._own, self._recorded = node[self._rank], (0, 0.0)
         self._parameters = PairwiseParameters(parameters, self._own)
-        size = chunks.chunk_bytes(self._world)
+        size = base.chunk_bytes(self._world)
         exchanger = PairwiseExchanger(self._rank, node, self._average, self._comm, size, self.traffic)
         # Nobody may average values that are not there yet.
         self._world.barrier("bind its parameters")
@@ -139,7 +139,7 @@ class PairwiseMixer:
         if self._comm is None:
             self._comm = self._world.duplicate()
 
-    def set_schedule(self, schedule: Schedule, momentum: Momentum | None) -> None:
+    def set_schedule(self, schedule: Schedule, momentum: Momentum | None = None) -> None:
         """Choose partners by another schedule of the learners that are left, on all ranks alike."""
         learners = list(self._steps.learners)
         check_schedule(self._world, schedule, len(learners))

@@ -18,7 +18,7 @@ import numpy as np
 from hvd_gossip.asynchronous.momentum import Momentum
 from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
-from hvd_gossip.comm.mixers.neighbor import check_schedule
+from hvd_gossip.comm.mixers.base import RankMixer, check_schedule
 from hvd_gossip.comm.runtime.failures import is_failure_on
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
@@ -35,7 +35,7 @@ __all__ = ["SuperLearnerMixer"]
 T = TypeVar("T")
 
 
-class SuperLearnerMixer:
+class SuperLearnerMixer(RankMixer):
     """Groups of ranks that average gradients inside, and parameters in pairs of groups: an `AsynchronousMixer`.
 
     Where ranks go on when others die, a group that loses one ends, and its other ranks are learners of their own.
@@ -84,7 +84,7 @@ class SuperLearnerMixer:
         if self._learner:
             self._learner.bind(parameters)
 
-    def set_schedule(self, schedule: Schedule, momentum: Momentum | None) -> None:
+    def set_schedule(self, schedule: Schedule, momentum: Momentum | None = None) -> None:
         """Let groups choose partners by another schedule, on all ranks alike."""
         check_schedule(self._world, schedule, schedule.n)
         if self._learner:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import torch
 
+from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.comm.transport.horovod import HorovodMean
@@ -16,7 +17,7 @@ __all__ = ["ALLREDUCE_BACKENDS", "AllreduceMixer"]
 ALLREDUCE_BACKENDS = ("horovod", "mpi")
 
 
-class AllreduceMixer:
+class AllreduceMixer(RankMixer):
     r"""`x <- 11^T/n x`: the exact mean over all ranks, whatever the round.
 
     Bytes and messages are those of a ring allreduce, the least that any allreduce can send: `2 (n - 1)/n` of the
@@ -48,7 +49,8 @@ class AllreduceMixer:
 
     def mix(self, buffers: Buffers) -> None:
         """Replace buffers by their means over all ranks."""
-        self._world.exchange(lambda: allreduce.mean_buffers(self._world, buffers, self.traffic, self._reduce))
+        self._world.check_in_use()
+        allreduce.mean_buffers(self._world, buffers, self.traffic, self._reduce)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         """Replace buffers by their means over all ranks."""

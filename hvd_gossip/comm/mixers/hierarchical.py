@@ -23,17 +23,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.mixers.neighbor import check_schedule
+from hvd_gossip.comm.mixers.base import RankMixer, check_schedule
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
-from hvd_gossip.comm.transport.chunks import chunk_bytes
+from hvd_gossip.comm.transport.base import chunk_bytes
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
-from hvd_gossip.comm.transport.mpi_buffer import mpi_buffer
-from hvd_gossip.comm.transport.neighbor import NeighborAverage, check_buffer
-from hvd_gossip.comm.transport.staging import Staging
+from hvd_gossip.comm.transport.messages import NeighborAverage, check_buffer
+from hvd_gossip.comm.transport.staging import Staging, mpi_buffer
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.topologies.slice_owners import SliceOwners
 from hvd_gossip.mixing.base import Buffers
@@ -51,7 +50,7 @@ PIECE_BYTES = 16 << 20
 __all__ = ["HierarchicalMixer", "check_group_size", "ranks_of_node"]
 
 
-class HierarchicalMixer:
+class HierarchicalMixer(RankMixer):
     """Averages inside groups, then between them.
 
     Args:
@@ -110,8 +109,9 @@ class HierarchicalMixer:
 
     def mix(self, buffers: Buffers) -> None:
         """Average buffers inside groups, then between them."""
+        self._world.check_in_use()
         with self.traffic.timed():
-            self._world.exchange(lambda: self._mix(buffers))
+            self._mix(buffers)
         self.traffic.waited = self._waited + self._average.waited
 
     def _mix(self, buffers: Buffers) -> None:
@@ -125,7 +125,7 @@ class HierarchicalMixer:
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         """Replace buffers by their means over all ranks."""
-        self._world.exchange(lambda: allreduce.mean_buffers(self._world, buffers, self.traffic))
+        allreduce.mean_buffers(self._world, buffers, self.traffic)
 
     def _mix_piece(self, piece: Tensor) -> None:
         """Scatter and average a piece in the group, gossip it, and gather it in the group."""

@@ -117,12 +117,15 @@ class Recovery:
 
     def exchange(self, operation: Callable[[], T]) -> T | None:
         """Return the result of an exchange with neighbors; from the death of a rank to `repair`, None without one."""
-        if self._has_failed:
-            return None
+        if not self._has_failed and self._world.comm.Is_revoked():
+            self._has_failed = True
+            self._world.revoke()
+        return None if self._has_failed else self.complete(operation)
+
+    def complete(self, operation: Callable[[], T]) -> T | None:
+        """Return the result of an exchange that may be under way already, or None if a death lets it fail."""
         was_nested, self._is_nested = self._is_nested, True
         try:
-            if self._world.comm.Is_revoked():
-                raise RankFailedError("another rank has died")
             return operation()
         except Exception as error:
             if not self._is_failure(error):

@@ -116,11 +116,6 @@ class World(CollectiveChecks):
         self.check_in_use()
         return operation() if self.recovery is None else self.recovery.attempt(operation)
 
-    def exchange(self, operation: Callable[[], T]) -> T | None:
-        """Return the result of an exchange with neighbors, or None without one if a rank dies and the others go on."""
-        self.check_in_use()
-        return operation() if self.recovery is None else self.recovery.exchange(operation)
-
     def unique_name(self, kind: str) -> str:
         """Return a new name for something that all ranks build in the same order, unique in this world."""
         self._names += 1

@@ -10,12 +10,10 @@ import warnings
 from typing import TYPE_CHECKING
 
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.bound_average import BoundAverage
-from hvd_gossip.comm.transport.chunks import CHUNK_BYTES
+from hvd_gossip.comm.transport.base import CHUNK_BYTES, Transport
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
-from hvd_gossip.comm.transport.message_average import MessageAverage
-from hvd_gossip.comm.transport.neighbor import NeighborAverage
-from hvd_gossip.comm.transport.shared_average import SharedAverage
+from hvd_gossip.comm.transport.messages import MessageTransport, NeighborAverage
+from hvd_gossip.comm.transport.shared_average import SharedTransport
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.kernels import compiled_mean
@@ -33,7 +31,7 @@ The keys tell whether the compiled functions average the parameters."""
 
 def bind_parameters(
     world: World, parameters: FlatParameters, average: NeighborAverage, node: Intracomm | None, overlap: bool
-) -> BoundAverage | None:
+) -> Transport | None:
     """Choose how parameters are averaged, alike on all ranks, and move them to shared memory where that helps.
 
     Args:
@@ -44,7 +42,7 @@ def bind_parameters(
         overlap: whether averages run in the background.
 
     Returns:
-        Their average, or None where they are averaged by messages as any other vector is.
+        Their transport, or None where they are averaged by messages as any other vector is.
     """
     memory = share_memory(world, parameters, node)
     compiled = average.compression is None and all(map(compiled_mean.can_average, parameters.buffers))
@@ -54,12 +52,12 @@ def bind_parameters(
         return None
     if memory is None or min(reached) < world.size:
         near = list(memory.segments) if memory else []
-        return MessageAverage(DistGraphs(world, exclude=near), parameters, memory, average)
+        return MessageTransport(DistGraphs(world, exclude=near), average, memory)
     if any(overlaps):
         # In the background nobody shall wait for more ranks than the neighbors.
-        return SharedAverage(world.rank, parameters, memory, average, piece_bytes=CHUNK_BYTES)
+        return SharedTransport(world.rank, parameters, memory, average.compression, piece_bytes=CHUNK_BYTES)
     sliced = memory.nbytes >= MIN_SLICED_BYTES[all(compiles)]
-    return SharedAverage(world.rank, parameters, memory, average, is_sliced=sliced)
+    return SharedTransport(world.rank, parameters, memory, average.compression, is_sliced=sliced)
 
 
 def share_memory(world: World, parameters: FlatParameters, node: Intracomm | None) -> SharedBuffers | None:

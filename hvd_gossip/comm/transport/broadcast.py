@@ -9,7 +9,7 @@ from torch import Tensor
 
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.mpi_buffer import mpi_buffer
+from hvd_gossip.comm.transport.staging import mpi_buffer
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm

@@ -13,10 +13,9 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime import mpi as MPI, stall
-from hvd_gossip.comm.transport.chunks import CHUNK_BYTES
-from hvd_gossip.comm.transport.mpi_buffer import mpi_buffer
-from hvd_gossip.comm.transport.neighbor import check_buffer, split
-from hvd_gossip.comm.transport.staging import Staging
+from hvd_gossip.comm.transport.base import CHUNK_BYTES, split
+from hvd_gossip.comm.transport.messages import check_buffer
+from hvd_gossip.comm.transport.staging import Staging, mpi_buffer
 from hvd_gossip.graphs import Row
 from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage
 

@@ -11,18 +11,17 @@ from torch import Tensor
 
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.transport import forks
-from hvd_gossip.comm.transport.bound_average import BoundAverage
-from hvd_gossip.comm.transport.chunks import CHUNK_BYTES
-from hvd_gossip.comm.transport.neighbor import NeighborAverage, split
-from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers
+from hvd_gossip.comm.transport.base import CHUNK_BYTES, Transport, split
+from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers, fingerprint_of
 from hvd_gossip.graphs import Row, Topology
+from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import as_real, round_to, sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage, matrix_average
 from hvd_gossip.mixing.layout import ALIGNMENT
 
-__all__ = ["SharedAverage", "fingerprint_of"]
+__all__ = ["SharedTransport"]
 
 
 class Kernel(NamedTuple):
@@ -45,17 +44,17 @@ class PreparedGraph(NamedTuple):
     Attributes:
         peers: ranks that are waited for.
         fingerprint: tells edges and weights from others.
-        prepare_kernels: return the kernels that average in place, or with True aside.
-        kernels: those that were needed so far.
+        prepare_kernels: return the kernels that write the average of some vectors to others.
+        kernels: those that were needed so far, by whether they write aside.
     """
 
     peers: Peers
     fingerprint: int
-    prepare_kernels: Callable[[SharedAverage, bool], list[Kernel]]
+    prepare_kernels: Callable[[SharedTransport, Buffers, Buffers], list[Kernel]]
     kernels: dict[bool, list[Kernel]]
 
 
-class SharedAverage(BoundAverage):
+class SharedTransport(Transport):
     """The average where all ranks of the job share memory.
 
     A rank publishes a copy of x and computes its own row. Of large vectors, which lie in shared memory themselves, it
@@ -66,25 +65,23 @@ class SharedAverage(BoundAverage):
         rank: this rank.
         parameters: x.
         memory: shared by all ranks of the job.
-        average: how vectors are averaged.
+        compression: the dtype that exchanged values are rounded to, or None.
         piece_bytes: pieces in which rows are computed, or 0 for whole vectors.
         is_sliced: whether slices are computed, which is never done aside.
     """
-
-    _memory: SharedBuffers
 
     def __init__(
         self,
         rank: int,
         parameters: FlatParameters,
         memory: SharedBuffers,
-        average: NeighborAverage,
+        compression: torch.dtype | None,
         piece_bytes: int = 0,
         is_sliced: bool = False,
     ) -> None:
-        super().__init__(parameters, memory)
+        self._memory, self._published = memory, memory.own.vectors
         self._rank, self._is_sliced = rank, is_sliced
-        self._compression, self._piece_bytes = average.compression, piece_bytes
+        self._compression, self._piece_bytes = compression, piece_bytes
         # The cache must not refer to this object, whose memory would then wait for the garbage collector.
         self._prepare = lru_cache(maxsize=16)(partial(prepare_graph, memory, rank, is_sliced))
         self._graph: PreparedGraph
@@ -95,12 +92,20 @@ class SharedAverage(BoundAverage):
     def prepare(self, topology: Topology, row: Row) -> None:
         self._graph = self._prepare(topology)
 
-    def mix(self, progress: BufferProgress | None = None, aside: bool = False) -> int:
-        memory, graph = self._memory, self._graph
+    @property
+    def waited(self) -> float:
+        return self._memory.waited
+
+    def publish(self, x: Buffers) -> Buffers:
+        self._memory.wait()
+        return super().publish(x)
+
+    def average(self, x: Buffers, out: Buffers, progress: BufferProgress | None = None) -> int:
+        memory, graph, aside = self._memory, self._graph, out is not x
         if aside not in graph.kernels:
-            graph.kernels[aside] = graph.prepare_kernels(self, aside)
+            graph.kernels[aside] = graph.prepare_kernels(self, x, out)
         if not (aside or self._is_sliced):
-            self.publish() if graph.peers.destinations else memory.wait()
+            self.publish(x) if graph.peers.destinations else memory.wait()
         memory.post_and_start(graph.peers, graph.fingerprint)
         for kernel in graph.kernels[aside]:
             kernel.compute()
@@ -113,10 +118,10 @@ class SharedAverage(BoundAverage):
             memory.wait()
         return 0
 
-    def row_kernels(self, aside: bool, row: Row) -> list[Kernel]:
+    def row_kernels(self, x: Buffers, results: Buffers, row: Row) -> list[Kernel]:
         """Return the pieces of this rank's row."""
         kernels = []
-        for index, (vector, result) in enumerate(self._operands(aside)):
+        for index, (vector, result) in enumerate(zip(x, results, strict=True)):
             dtype = sent_dtype(vector.dtype, self._compression)
             # The compiled functions need no temporaries; others stay in cache piece by piece.
             is_compiled = dtype == vector.dtype and compiled_mean.can_average(vector)
@@ -130,10 +135,10 @@ class SharedAverage(BoundAverage):
                 kernels.append(Kernel(prepared_average(weighted, out, own, parts, dtype), index, end))
         return kernels
 
-    def slice_kernels(self, aside: bool, topology: Topology) -> list[Kernel]:
+    def slice_kernels(self, x: Buffers, results: Buffers, topology: Topology) -> list[Kernel]:
         """Return this rank's slice of `W x` for all ranks."""
         matrix, n, kernels = matrix_average(topology, self._compression), topology.n, []
-        for index, length in enumerate(map(len, self.parameters.buffers)):
+        for index, length in enumerate(map(len, x)):
             # Slices begin where lines of the cache do.
             share = -(-length // (n * ALIGNMENT)) * ALIGNMENT
             part = slice(share * self._rank, share * (self._rank + 1))
@@ -146,11 +151,11 @@ def prepare_graph(memory: SharedBuffers, rank: int, is_sliced: bool, topology: T
     """Return whom a rank waits for in the rounds of a graph, and what it computes."""
     if is_sliced and topology.degree:
         others = [other for other in range(topology.n) if other != rank]
-        peers, kernels = memory.peers(others, others), partial(SharedAverage.slice_kernels, topology=topology)
+        peers, kernels = memory.peers(others, others), partial(SharedTransport.slice_kernels, topology=topology)
     else:
         row = topology.row(rank)
         peers = memory.peers(row.sources.tolist(), row.destinations.tolist())
-        kernels = partial(SharedAverage.row_kernels, row=row)
+        kernels = partial(SharedTransport.row_kernels, row=row)
     return PreparedGraph(peers, fingerprint_of(topology), kernels, {})
 
 
@@ -165,9 +170,3 @@ def prepared_average(
         addresses = compiled_mean.addresses_of([out]), compiled_mean.addresses_of(terms)
         return mean.compiled.prepare(*addresses, len(out), out.dtype)
     return lambda: weighted.compute(out, own, [round_to(part, dtype) for part in parts])
-
-
-@lru_cache(maxsize=4)
-def fingerprint_of(topology: Topology) -> int:
-    """Return 64 bits that tell edges and weights from others."""
-    return int.from_bytes(topology.fingerprint()[:8], "little", signed=True)

@@ -1,0 +1,81 @@
+"""What an optimizer asks of the mixer of a rank, beyond what its algorithm does."""
+
+from __future__ import annotations
+
+from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.graphs import Schedule
+from hvd_gossip.graphs.schedules import fingerprint
+from hvd_gossip.mixing.base import Buffers, DelegatingMixer, Mixer
+from hvd_gossip.mixing.flat_buffers import FlatParameters
+
+__all__ = ["MixerAround", "RankMixer", "check_schedule"]
+
+
+class RankMixer(Mixer):
+    """A mixer with one row of W; by default it needs to know no parameters, and does everything in `mix`.
+
+    Attributes:
+        schedule: round -> graph, where there are graphs.
+    """
+
+    schedule: Schedule
+
+    def set_schedule(self, schedule: Schedule) -> None:
+        """Follow another schedule from the next `set_round` on, on all ranks alike."""
+        self.schedule = schedule
+
+    def bind(self, parameters: FlatParameters) -> None:
+        """Move parameters to where they are mixed at the least cost."""
+
+    def unbind(self) -> None:
+        """Let go of the parameters and of their copies; a rank may call it alone."""
+
+    def start_mix(self, buffers: Buffers, in_place: bool = False) -> None:
+        """Start `mix` of bound parameters in the background; in place, they must not be used until it is called."""
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether `start_mix` has started an average that `mix` has not finished."""
+        return False
+
+    def wait_ready(self, buffer: int, length: int) -> bool:
+        """Wait until the first `length` values of a buffer are mixed; return False if no mix was started."""
+        return False
+
+    def cancel(self) -> None:
+        """Let what `start_mix` has started end, on every rank alike; what it has written aside is not used."""
+
+
+class MixerAround(DelegatingMixer, RankMixer):
+    """A mixer around that of a rank, on the same graphs."""
+
+    _mixer: RankMixer
+
+    @property
+    def schedule(self) -> Schedule:  # type: ignore[override]
+        """Round -> graph."""
+        return self._mixer.schedule
+
+    def set_schedule(self, schedule: Schedule) -> None:
+        self._mixer.set_schedule(schedule)
+
+
+def check_schedule(world: World, schedule: Schedule, groups: int | None = None) -> None:
+    """Check that a schedule fits the number of replicas and is the same everywhere.
+
+    Args:
+        world: the ranks.
+        schedule: round -> graph.
+        groups: the number of groups of ranks that the graph connects, or None where it connects single ranks.
+
+    Raises:
+        ValueError: on every rank.
+    """
+    size, replicas = (world.size, "ranks") if groups is None else (groups, "groups of ranks")
+    world.raise_collectively(
+        None
+        if schedule.n == size
+        else f"graph {schedule.name!r} is made for {schedule.n} replicas, but this job has {size} {replicas}"
+    )
+    world.check_same("the graph", schedule.name)
+    world.check_same(f"graph {schedule.name!r}: the fingerprint of edges and weights", fingerprint(schedule))

@@ -1,0 +1,184 @@
+"""Gradients that are not finite: a warning by the rank they come from, and the overflows of a `GradScaler`."""
+
+from __future__ import annotations
+
+import cmath
+import ctypes
+import inspect
+import math
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from hvd_gossip.algorithms.base import State
+from hvd_gossip.algorithms.runner import is_finite
+from hvd_gossip.utils.user_warning import warn_user
+
+__all__ = ["FiniteCheck", "ScalerState", "SharedOverflow", "unscale"]
+
+NUMBERS: dict[torch.dtype, type[ctypes.c_float | ctypes.c_double]] = {
+    torch.float32: ctypes.c_float,
+    torch.float64: ctypes.c_double,
+}
+
+
+class FiniteCheck:
+    """Looks in each step at a few numbers only: a loss that is not finite spoils the gradients of whole layers.
+
+    Ranks that receive such parameters from others have no finite ones before their own step, and say nothing.
+
+    Args:
+        rank: this process.
+        parameters: the trained parameters.
+    """
+
+    def __init__(self, rank: int, parameters: Sequence[Tensor]) -> None:
+        self._rank, self._parameters = rank, parameters
+        # Behind the loss and at the far end of the backward pass.
+        self._ends = [parameter for parameter in (*parameters[-1:], *parameters[:-1][:1]) if parameter.numel()]
+        self._old_parameters: list[Tensor | complex] = []
+        self._gradients: list[Tensor | complex] | None = None
+        self._is_done = not self._ends
+
+    def begin(self, exchanges_gradients: bool, state: State) -> None:
+        """Look at the parameters, and at this rank's gradients if they enter the algorithm's state now."""
+        if self._is_rolled_back() and exchanges_gradients and not is_finite(state):
+            warn_user(
+                "the parameters are finite again, but the state of the algorithm is not, and spoils them in this "
+                "step: load the state of the optimizer too, on all ranks",
+                RuntimeWarning,
+            )
+        if not self._is_done:
+            self._old_parameters = [first_number(parameter) for parameter in self._ends]
+            self._gradients = self._look_at_gradients() if exchanges_gradients else None
+
+    def _is_rolled_back(self) -> bool:
+        """Return True once when parameters that were not finite are so again, and watch them anew."""
+        if not (self._is_done and self._ends and are_finite(map(first_number, self._ends))):
+            return False
+        self._is_done = not all(bool(parameter.isfinite().all()) for parameter in self._parameters)
+        return not self._is_done
+
+    def _look_at_gradients(self) -> list[Tensor | complex]:
+        gradients = [parameter.grad for parameter in self._ends]
+        return [first_number(gradient) for gradient in gradients if gradient is not None and not gradient.is_sparse]
+
+    def finish(self, step: int) -> None:
+        """Warn if this step has made the parameters of this rank non-finite."""
+        if self._is_done:
+            return
+        # A closure computes gradients within the step. Values are read here, for until now a GPU had work left.
+        gradients = self._look_at_gradients() if self._gradients is None else self._gradients
+        if not are_finite(self._old_parameters):
+            self._is_done = True
+            return
+        if are_finite(gradients) or all(bool(parameter.isfinite().all()) for parameter in self._parameters):
+            return
+        self._is_done = True
+        warn_user(
+            f"rank {self._rank}: the gradient of step {step} is not finite, nor are the parameters since then, which "
+            "the other ranks receive: lower the learning rate, or look at the data of this rank",
+            RuntimeWarning,
+        )
+
+
+def first_number(tensor: Tensor) -> Tensor | complex:
+    """Return a copy of the first number of a tensor, on a GPU as a tensor, for which nobody has to wait yet."""
+    if tensor.is_cpu and (kind := NUMBERS.get(tensor.dtype)) and (address := tensor.data_ptr()):
+        # Indexing would be some percent of the step of a small model.
+        return kind.from_address(address).value
+    number = tensor[(0,) * tensor.dim()]
+    return number.detach().clone() if number.is_cuda else number.item()
+
+
+def are_finite(numbers: Iterable[Tensor | complex]) -> bool:
+    """Return whether all numbers are finite."""
+    return all(cmath.isfinite(number.item() if isinstance(number, Tensor) else number) for number in numbers)
+
+
+class ScalerState(NamedTuple):
+    """What a GradScaler has told.
+
+    Attributes:
+        present: whether there is one.
+        overflow: whether this rank's gradients are infinite or NaN somewhere.
+    """
+
+    present: bool = False
+    overflow: bool = False
+
+
+def gradients_of(optimizer: torch.optim.Optimizer) -> list[Tensor]:
+    """Return the gradients that an optimizer would step with, each once."""
+    parameters = {id(p): p for group in optimizer.param_groups for p in group["params"]}
+    return [p.grad for p in parameters.values() if p.grad is not None]
+
+
+def unscale(optimizer: Any) -> ScalerState:
+    """Divide gradients by a GradScaler's factor, where there is one, and return whether they overflowed."""
+    if getattr(optimizer, "found_inf", None) is None:
+        return ScalerState()
+    overflow = bool(optimizer.found_inf)
+    if optimizer.grad_scale is not None:
+        inverse = 1.0 / float(optimizer.grad_scale)
+        for gradient in gradients_of(optimizer):
+            gradient.mul_(inverse)
+    # An optimizer that unscales by itself finds nothing left to do.
+    optimizer.grad_scale, optimizer.found_inf = None, None
+    return ScalerState(True, overflow)
+
+
+class SharedOverflow:
+    """Lets ranks that average gradients skip the same steps and keep the same scale, without a further message.
+
+    An infinity of one rank is in the mean that all hold. It is looked for at once, since clipping by value hides it.
+    """
+
+    def __init__(self) -> None:
+        # Only a step tells whether there is a scaler.
+        self._expects_scaler = True
+        self._found: bool | None = None
+
+    def before_average(self, buffers: Sequence[Tensor], overflow: bool) -> None:
+        """Let the mean show an overflow that the scaler of this rank has seen."""
+        if overflow:
+            buffers[0][0] = math.inf
+
+    def after_average(self, buffers: Sequence[Tensor]) -> None:
+        """Look at the mean gradient."""
+        self._found = has_overflow(buffers) if self._expects_scaler else None
+
+    def decide(self, optimizer: torch.optim.Optimizer, scaler: ScalerState) -> bool:
+        """Return whether all ranks skip this update, and let the scaler of this one know."""
+        found, self._found, self._expects_scaler = self._found, None, scaler.present
+        if not scaler.present:
+            return False
+        if found is None or (scaler.overflow and not found):
+            found = has_overflow(gradients_of(optimizer))
+        if found != scaler.overflow:
+            correct_scaler(optimizer, found)
+        return found
+
+
+def has_overflow(gradients: Sequence[Tensor]) -> bool:
+    """Return whether a number is infinite or NaN."""
+    return not all(bool((g._values() if g.is_sparse else g).isfinite().all()) for g in gradients)
+
+
+def correct_scaler(optimizer: torch.optim.Optimizer, overflow: bool) -> None:
+    """Replace what the scaler that has called `step` has found, from which its `update` takes the next scale."""
+    # A scaler hands over a copy of its finding, and itself only by an argument that is deprecated.
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        scaler = frame.f_locals.get("self") if frame.f_code.co_name == "step" else None
+        if isinstance(scaler, torch.amp.GradScaler) and id(optimizer) in scaler._per_optimizer_states:
+            findings: dict[Any, Tensor] = scaler._found_inf_per_device(optimizer)
+            findings.clear()
+            findings[torch.device("cpu")] = torch.tensor(float(overflow))
+            return
+    warn_user(
+        "gradients overflowed on some ranks only, whose loss scales now differ from the others: call "
+        "optimizer.synchronize() right after backward(), and step inside optimizer.skip_synchronize()"
+    )

@@ -1,0 +1,69 @@
+"""The steps of a distributed optimizer whose ranks go on when others die."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+
+from hvd_gossip.comm.mixers.base import RankMixer
+from hvd_gossip.comm.mixers.surviving import SurvivingMixer
+from hvd_gossip.comm.transport.broadcast import broadcast_
+from hvd_gossip.torch.optimizer_runner import OptimizerRunner
+from hvd_gossip.torch.write_follower import WriteFollower
+
+__all__ = ["SurvivingRunner"]
+
+
+class SurvivingRunner(OptimizerRunner):
+    """Recovers after a step in which an exchange has failed; see `OptimizerRunner` for the arguments.
+
+    The ranks that are left average from the first step on that none of them has taken. A replica that is behind takes
+    its missing steps alone. All make the algorithm's state anew when they meet, so that what it says of their sum holds
+    again.
+    """
+
+    mixer: SurvivingMixer
+
+    def step(self, update: Callable[[], None]) -> None:
+        recovery = self._world.recovery
+        assert recovery is not None
+        if self.shares_gradients and self.step_count < self.rejoin_step:
+            # This replica is the most advanced one already.
+            self.step_count += 1
+            return
+        # A gradient that was not averaged everywhere would let equal replicas part.
+        super().step(lambda: None if recovery.has_failed and self.shares_gradients else update())
+        recovery.repair()
+
+    def begin_step(self) -> None:
+        self.mixer.is_alone = self.step_count < self.rejoin_step
+        if self.rejoin_step and not self.mixer.is_alone:
+            self.rejoin_step = 0
+            self.reset_state()
+        super().begin_step()
+
+    def _is_replaced(self) -> bool:
+        return bool(self.mixer.exchange(super()._is_replaced))
+
+    def recover(self, mixer: RankMixer) -> None:
+        """Go on with the mixer of the ranks that are left, which all call this."""
+        # An average that was under way is dropped, on all ranks alike.
+        if self._deferred:
+            self._deferred.forget()
+        self._writes = WriteFollower(self.algorithm, self.resources)
+        steps = self._world.allgather(self.step_count)
+        self.rejoin_step = max(steps)
+        if self.shares_gradients:
+            self._copy_replica(steps.index(max(steps)))
+        self.replace_mixer(mixer)
+        self._flatten()
+
+    def _copy_replica(self, rank: int) -> None:
+        """Give all ranks the parameters of one of them, and the state of its optimizer."""
+        world, optimizer = self._world, self._optimizer
+        with self.flat as x:
+            for buffer in x:
+                broadcast_(world, buffer, rank)
+        state = torch.optim.Optimizer.state_dict(optimizer) if world.rank == rank else None
+        torch.optim.Optimizer.load_state_dict(optimizer, world.bcast(state, rank))

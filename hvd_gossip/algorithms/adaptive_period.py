@@ -18,9 +18,9 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, copies
 from hvd_gossip.algorithms.learning_rates import max_rate
-from hvd_gossip.algorithms.option_checks import check_count, check_number
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.mixing.base import Buffers, Mixer, mean_scalar
+from hvd_gossip.utils.option_checks import check_integer, check_range
 
 __all__ = ["AdaptivePeriod"]
 
@@ -58,10 +58,10 @@ class AdaptivePeriod(Algorithm):
     capabilities = Capabilities(mixes_parameters=True)
 
     def __init__(self, period: int = 4, initial: int = 100, low: float = 0.7, high: float = 1.3) -> None:
-        self.period = check_count(self.name, "period", period)
-        self.initial = check_count(self.name, "initial", initial)
-        self.low = check_number(self.name, "low", low, 0, 1)
-        self.high = check_number(self.name, "high", high, 1, 1e6)
+        self.period = check_integer("period", period, algorithm=self.name)
+        self.initial = check_integer("initial", initial, algorithm=self.name)
+        self.low = check_range("low", low, 0, 1, algorithm=self.name)
+        self.high = check_range("high", high, 1, 1e6, algorithm=self.name)
 
     def init(self, x: Buffers) -> State:
         return State(self.period, 0, 0.0, 0)

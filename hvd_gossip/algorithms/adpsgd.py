@@ -15,19 +15,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from numbers import Real
 from typing import Any
 
 import torch
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
-from hvd_gossip.algorithms.option_checks import check_count
 from hvd_gossip.algorithms.requirements import Capabilities, Pairing
 from hvd_gossip.asynchronous.momentum import Momentum
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import PROBED_ROUNDS
 from hvd_gossip.mixing.base import Buffers, Mixer, require_asynchronous
 from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.option_checks import check_integer, check_number
 
 __all__ = ["ADPSGD", "decayed_for"]
 
@@ -67,11 +66,10 @@ class ADPSGD(Algorithm):
     ) -> None:
         spec_string.check_choice("partner", partner, PARTNERS)
         spec_string.check_choice("momentum", momentum, CLOCKS)
-        for option, value, most in (("rate", rate, 1000), ("weight", weight, 0.5)):
-            if isinstance(value, bool) or not isinstance(value, Real) or not 0 < value <= most:
-                raise ValueError(f"{self.name}: got {option} = {value!r}, expected a number above 0, at most {most}")
+        check_number("rate", rate, lambda r: 0 < r <= 1000, "a number above 0, at most 1000", algorithm=self.name)
+        check_number("weight", weight, lambda w: 0 < w <= 0.5, "a number above 0, at most 0.5", algorithm=self.name)
         if staleness is not None:
-            check_count(self.name, "staleness", staleness)
+            check_integer("staleness", staleness, algorithm=self.name)
         self.partner, self.rate, self.weight, self.staleness = partner, float(rate), float(weight), staleness
         self.has_global_momentum = momentum == "global"
 

@@ -17,10 +17,10 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign
-from hvd_gossip.algorithms.option_checks import check_number
 from hvd_gossip.algorithms.requirements import Capabilities, Requirements
 from hvd_gossip.compression import Compressor, compressor as build_compressor
 from hvd_gossip.mixing.base import Buffers, Mixer, require_neighborhood
+from hvd_gossip.utils.option_checks import check_range
 
 __all__ = ["Choco"]
 
@@ -56,7 +56,7 @@ class Choco(Algorithm):
         self.compressor = build_compressor(compressor)
         if not self.compressor.is_contraction:
             raise ValueError(f"algorithm 'choco' needs a contraction as its compressor, got {compressor!r}")
-        self.gamma = check_number(self.name, "gamma", gamma, 1e-6, 1)
+        self.gamma = check_range("gamma", gamma, 1e-6, 1, algorithm=self.name)
 
     def init(self, x: Buffers) -> State:
         return State([torch.zeros_like(b) for b in x], [torch.zeros_like(b) for b in x])

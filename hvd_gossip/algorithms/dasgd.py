@@ -16,9 +16,9 @@ from typing import NamedTuple
 from torch import Tensor
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, copies
-from hvd_gossip.algorithms.option_checks import check_count, check_number
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.writes import Write
+from hvd_gossip.utils.option_checks import check_integer, check_range
 
 __all__ = ["DaSGD"]
 
@@ -48,9 +48,9 @@ class DaSGD(Algorithm):
     name = "dasgd"
 
     def __init__(self, period: int = 4, delay: int = 1, xi: float = 0.25) -> None:
-        self.period = check_count(self.name, "period", period)
-        self.delay = check_count(self.name, "delay", delay, minimum=0)
-        self.xi = check_number(self.name, "xi", xi, 0, 1)
+        self.period = check_integer("period", period, algorithm=self.name)
+        self.delay = check_integer("delay", delay, minimum=0, algorithm=self.name)
+        self.xi = check_range("xi", xi, 0, 1, algorithm=self.name)
         if self.delay >= self.period:
             raise ValueError(
                 f"algorithm 'dasgd': got delay = {delay} with period = {period}, expected less: the next average begins"

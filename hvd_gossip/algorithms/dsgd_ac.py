@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, copies
 from hvd_gossip.algorithms.learning_rates import max_rate
-from hvd_gossip.algorithms.option_checks import check_number
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.utils.option_checks import check_range
 
 __all__ = ["DSGDAC"]
 
@@ -44,7 +44,7 @@ class DSGDAC(Algorithm):
     capabilities = Capabilities(allows_local_steps=True)
 
     def __init__(self, power: float = 1.0) -> None:
-        self.power = check_number(self.name, "power", power, 0, 100)
+        self.power = check_range("power", power, 0, 100, algorithm=self.name)
 
     def init(self, x: Buffers) -> State:
         return State(0.0)

@@ -15,10 +15,10 @@ from __future__ import annotations
 import dataclasses
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
-from hvd_gossip.algorithms.option_checks import check_count
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.writes import Write
+from hvd_gossip.utils.option_checks import check_integer
 
 __all__ = ["PeriodicGlobalAverage", "PeriodicGossip"]
 
@@ -35,7 +35,7 @@ class Periodic(Algorithm):
     """
 
     def __init__(self, period: int, base: Algorithm) -> None:
-        self.period, self.base = check_count(self.name, "period", period), base
+        self.period, self.base = check_integer("period", period, algorithm=self.name), base
         if not base.capabilities.allows_local_steps:
             raise ValueError(
                 f"algorithm {self.name!r} cannot wrap {base.name!r}, which carries state from each step to the next: "

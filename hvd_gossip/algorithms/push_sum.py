@@ -23,12 +23,12 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, copies
-from hvd_gossip.algorithms.option_checks import check_flag
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.reweighting import column_stochastic_schedule
 from hvd_gossip.mixing.base import Buffers, Mixer, require_neighborhood
 from hvd_gossip.mixing.writes import Write
+from hvd_gossip.utils.option_checks import check_flag
 
 __all__ = ["PushSum", "State"]
 
@@ -58,7 +58,7 @@ class PushSum(Algorithm):
     name = "push_sum"
 
     def __init__(self, stale: bool = False) -> None:
-        self.stale = check_flag(self.name, "stale", stale)
+        self.stale = check_flag("stale", stale, algorithm=self.name)
         self.capabilities = Capabilities(allows_compression=False, supports_groups=not self.stale)
 
     def prepare(self, schedule: Schedule) -> Schedule:

@@ -19,9 +19,9 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, copies
 from hvd_gossip.algorithms.learning_rates import divide_by_rate
-from hvd_gossip.algorithms.option_checks import check_flag, check_number
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.utils.option_checks import check_flag, check_range
 
 __all__ = ["QuasiGlobal"]
 
@@ -52,9 +52,9 @@ class QuasiGlobal(Algorithm):
     capabilities = Capabilities(uses_gradient=True, has_own_momentum=True, mixes_parameters=True)
 
     def __init__(self, momentum: float = 0.9, nesterov: bool = True, decay: float = 0.9) -> None:
-        self.momentum = check_number(self.name, "momentum", momentum, 0, 1)
-        self.nesterov = check_flag(self.name, "nesterov", nesterov)
-        self.decay = check_number(self.name, "decay", decay, 0, 1)
+        self.momentum = check_range("momentum", momentum, 0, 1, algorithm=self.name)
+        self.nesterov = check_flag("nesterov", nesterov, algorithm=self.name)
+        self.decay = check_range("decay", decay, 0, 1, algorithm=self.name)
 
     def init(self, x: Buffers) -> State:
         return State([torch.zeros_like(b) for b in x])

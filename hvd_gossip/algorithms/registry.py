@@ -19,7 +19,6 @@ from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.dsgd_ac import DSGDAC
 from hvd_gossip.algorithms.exact_diffusion import ExactDiffusion
 from hvd_gossip.algorithms.gradient_tracking import GradientTracking
-from hvd_gossip.algorithms.option_checks import check_count
 from hvd_gossip.algorithms.periodic import PeriodicGlobalAverage, PeriodicGossip
 from hvd_gossip.algorithms.push_diging import PushDIGing
 from hvd_gossip.algorithms.push_sum import PushSum
@@ -28,6 +27,7 @@ from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.compat.aliases import TableWithOldKeys
 from hvd_gossip.compat.spellings import current_spec
 from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.option_checks import check_integer
 
 __all__ = ["ALGORITHMS", "algorithm"]
 
@@ -49,12 +49,12 @@ def average_state(base: str = "dpsgd") -> Algorithm:
 
 def local_sgd(period: int = 4) -> Algorithm:
     """Build local SGD: local updates, and an average over all replicas at the end of each period."""
-    return PeriodicGlobalAverage(check_count("local_sgd", "period", period), Solo())
+    return PeriodicGlobalAverage(check_integer("period", period, algorithm="local_sgd"), Solo())
 
 
 def gossip_pga(period: int = 6, order: str = "atc") -> Algorithm:
     """Build Gossip-PGA: D-PSGD with an average over all replicas at the end of each period (the paper's is 6)."""
-    return PeriodicGlobalAverage(check_count("gossip_pga", "period", period), DPSGD(order))
+    return PeriodicGlobalAverage(check_integer("period", period, algorithm="gossip_pga"), DPSGD(order))
 
 
 ALGORITHMS: dict[str, Callable[..., Algorithm]] = {

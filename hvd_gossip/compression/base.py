@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.mixing.dtypes import as_real
+from hvd_gossip.utils.option_checks import check_integer
 
 __all__ = [
     "CHUNK_LENGTH",
@@ -123,8 +124,7 @@ def check_dtype(dtype: torch.dtype) -> None:
 def check_seed(seed: int) -> None:
     """Raise a ValueError if the seed is not an integer of at least 0."""
     # Compressors that draw no random numbers check it too, so that one can be exchanged for another.
-    if isinstance(seed, bool) or not isinstance(seed, int | np.integer) or seed < 0:
-        raise ValueError(f"got seed = {seed!r}: expected an integer of at least 0")
+    check_integer("seed", seed, 0)
 
 
 def check_vector(x: Tensor) -> None:

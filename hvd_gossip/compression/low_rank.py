@@ -10,6 +10,7 @@ from torch import Tensor
 from hvd_gossip.compression.base import Compressor, as_bytes, copy_saturating, empty_vector, from_bytes
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.mixing.dtypes import accumulation_dtype
+from hvd_gossip.utils.option_checks import check_integer
 
 __all__ = ["LowRank"]
 
@@ -44,8 +45,7 @@ class LowRank(Compressor):
     """
 
     def __init__(self, rank: int = 2) -> None:
-        if isinstance(rank, bool) or not isinstance(rank, int) or rank < 1:
-            raise ValueError(f"got rank = {rank!r}: expected an integer of at least 1")
+        rank = check_integer("rank", rank)
         self.rank = rank
 
     def _shape(self, length: int) -> tuple[int, int, int]:

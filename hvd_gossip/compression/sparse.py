@@ -12,6 +12,7 @@ from torch import Tensor
 from hvd_gossip.compression.base import CHUNK_LENGTH, Compressor, all_finite, as_bytes, copy_saturating, from_bytes
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.mixing.dtypes import accumulation_dtype
+from hvd_gossip.utils.option_checks import check_flag, check_number
 
 __all__ = ["RandomK", "TopK", "sample_indices", "top_k_indices"]
 
@@ -30,8 +31,7 @@ class SparseCompressor(Compressor):
     """
 
     def __init__(self, fraction: float) -> None:
-        if isinstance(fraction, bool) or not isinstance(fraction, int | float) or not 0 < fraction <= 1:
-            raise ValueError(f"got fraction = {fraction!r}: expected a number above 0 and at most 1")
+        check_number("fraction", fraction, lambda f: 0 < f <= 1, "a number above 0 and at most 1")
         self.fraction = float(fraction)
 
     def num_sent(self, length: int) -> int:
@@ -107,8 +107,7 @@ class RandomK(SparseCompressor):
 
     def __init__(self, fraction: float = 0.01, unbiased: bool = False) -> None:
         super().__init__(fraction)
-        if not isinstance(unbiased, bool):
-            raise ValueError(f"got unbiased = {unbiased!r}: expected true or false")
+        check_flag("unbiased", unbiased)
         self.unbiased, self.is_contraction = unbiased, not unbiased
 
     def _nbytes(self, length: int, dtype: torch.dtype) -> int:

@@ -13,13 +13,13 @@ from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from numbers import Real
 
 import numpy as np
 
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.number_tables import Header, Line, read_table, to_number
+from hvd_gossip.utils.option_checks import check_integer, check_range
 
 __all__ = ["COMPUTE_TIMES", "STRAGGLERS", "ComputeTimes", "read_times"]
 
@@ -38,7 +38,7 @@ def constant(seconds: float) -> Times:
 def lognormal(mean: float, sigma: float = 0.3) -> Times:
     """Return log-normal times with this mean; sigma is the standard deviation of their logarithm."""
     # The mean of a log-normal variable is exp(mu + sigma^2/2).
-    mu = math.log(check_seconds("mean", mean)) - check_number("sigma", sigma, 0, 10) ** 2 / 2
+    mu = math.log(check_seconds("mean", mean)) - check_range("sigma", sigma, 0, 10) ** 2 / 2
     return lambda n, seed, step: generator("compute times", seed, step).lognormal(mu, sigma, n)
 
 
@@ -56,7 +56,7 @@ def trace(path: str) -> Times:
 
 def slow(rank: int, factor: float) -> Delay:
     """Multiply the times of one replica."""
-    index, value = check_rank(rank), check_number("factor", factor, 1e-6, 1e6)
+    index, value = check_integer("rank", rank, 0), check_range("factor", factor, 1e-6, 1e6)
 
     def delay(times: np.ndarray, random: np.random.RandomState) -> None:
         times[index] *= value
@@ -66,8 +66,8 @@ def slow(rank: int, factor: float) -> Delay:
 
 def pause(probability: float, seconds: float, rank: int | None = None) -> Delay:
     """Add a pause to some steps of one replica, or of all."""
-    chance, length = check_number("probability", probability, 0, 1), check_seconds("seconds", seconds)
-    rows = slice(None) if rank is None else slice(check_rank(rank), rank + 1)
+    chance, length = check_range("probability", probability, 0, 1), check_seconds("seconds", seconds)
+    rows = slice(None) if rank is None else slice(check_integer("rank", rank, 0), rank + 1)
 
     def delay(times: np.ndarray, random: np.random.RandomState) -> None:
         times[rows] += length * (random.random_sample(len(times)) < chance)[rows]
@@ -128,35 +128,13 @@ class ComputeTimes:
         return times
 
 
-def check_number(option: str, value: float, minimum: float, maximum: float) -> float:
-    """Return an option as a float.
-
-    Raises:
-        ValueError: the value is no number, or lies outside of the bounds.
-    """
-    if isinstance(value, bool) or not isinstance(value, Real) or not minimum <= value <= maximum:
-        raise ValueError(f"got {option} = {value!r}, expected a number from {minimum:g} to {maximum:g}")
-    return float(value)
-
-
 def check_seconds(option: str, value: float) -> float:
     """Return a duration as a float.
 
     Raises:
         ValueError: the value is no number of seconds from a nanosecond to 1e6.
     """
-    return check_number(option, value, 1e-9, 1e6)
-
-
-def check_rank(value: int) -> int:
-    """Return a rank.
-
-    Raises:
-        ValueError: the value is no integer of at least 0.
-    """
-    if isinstance(value, bool) or not isinstance(value, int) or value < 0:
-        raise ValueError(f"got rank = {value!r}, expected an integer of at least 0")
-    return value
+    return check_range(option, value, 1e-9, 1e6)
 
 
 TIME = ("seconds", "secs", "sec", "s", "time", "times", "duration")

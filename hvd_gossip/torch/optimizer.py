@@ -29,6 +29,7 @@ from hvd_gossip.torch.replacements import FixedAttributes
 from hvd_gossip.torch.runners import make_way_for, register_runner
 from hvd_gossip.torch.surviving_runner import SurvivingRunner
 from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.option_checks import check_integer
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["DistributedOptimizer"]
@@ -176,8 +177,7 @@ def check_hints(passes: int, op: ReduceOp, predivide: float) -> None:
     Raises:
         ValueError: a value has no meaning.
     """
-    if isinstance(passes, bool) or not isinstance(passes, int) or passes < 1:
-        raise ValueError(f"got backward_passes_per_step = {passes!r}, expected an integer of at least 1")
+    check_integer("backward_passes_per_step", passes)
     if reduction(op) is not Average and predivide != 1.0:
         raise ValueError("got gradient_predivide_factor together with op=Sum: it belongs to op=Average")
     if not predivide > 0:

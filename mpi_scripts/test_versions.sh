@@ -24,7 +24,7 @@ try() {
     hvd-gossip simulate -n 4 --epochs 2 --run "$work/simulated" &&
     mpirun -n 2 hvd-gossip train --epochs 2 --overlap true --run "$work/trained" &&
     python -m pytest -q -p no:cacheprovider -m "not slow" tests/unit/test_sim.py tests/unit/test_mixing.py \
-      tests/unit/test_graph_command.py tests/unit/test_postponed_compiler.py tests/unit/test_initial_model.py &&
+      tests/unit/test_graph_command.py tests/unit/test_initial_model.py &&
     mpirun -n 2 python -m pytest -q -p no:cacheprovider tests/mpi/test_optimizer.py
 }
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import torch
-from conftest import models, records
+from harness import models, records
 
 from hvd_gossip.train.checkpoint import MANIFEST, complete_checkpoints, read_files
 

@@ -24,9 +24,9 @@ from typing import NamedTuple
 sys.path.append(str(Path(__file__).parents[2] / "tests" / "jobs"))
 
 from common import machine
-from conftest import forked_python
 from disturbed_job import SHARED_MEMORY, DisturbedJob, damage, difference, enter_own_namespace, is_unfinished
 from failure_kinds import FAILURES, Failure, System
+from harness import forked_python
 
 TRAIN = ("train", "--graph", "star", "--epochs", "6", "--checkpoint_every", "5", "--progress", "none", "--run", "run")
 KILLS_PER_RUN = 4

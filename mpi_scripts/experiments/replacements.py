@@ -28,7 +28,7 @@ from typing import Any
 sys.path.append(str(Path(__file__).parents[2] / "tests" / "jobs"))
 
 from common import machine
-from conftest import forked_python, ranks_of
+from harness import forked_python, ranks_of
 
 from hvd_gossip.train import log
 

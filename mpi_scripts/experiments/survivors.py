@@ -26,7 +26,7 @@ from random import Random
 sys.path.append(str(Path(__file__).parents[2] / "tests" / "jobs"))
 
 from common import machine
-from conftest import forked_python, ranks_of
+from harness import forked_python, ranks_of
 
 RANKS, STEPS, JOB_SECONDS = 6, 1500, 100
 METHODS = (

@@ -172,10 +172,10 @@ def test_rooms_without_mpi_reach_no_comm(edges: dict[str, set[str]], room: str) 
 
 
 def test_no_communicator_is_called_outside_comm() -> None:
-    """Calls on a world's communicator elsewhere would bypass the stall reports."""
+    """Calls on a world's communicator elsewhere would bypass the stall reports; benchmarks time bare calls."""
     call = re.compile(r"\.(comm|node)\.(?!Get_)")
     calling = [name for name, source in modules(Path(hvd_gossip.__file__).parent).items() if call.search(code(source))]
-    assert [name for name in calling if not name.startswith("hvd_gossip.comm.")] == []
+    assert [name for name in calling if not name.startswith(("hvd_gossip.comm.", "hvd_gossip.bench."))] == []
 
 
 def code(source: Source) -> str:

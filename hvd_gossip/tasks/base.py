@@ -20,6 +20,7 @@ __all__ = [
     "Task",
     "check_one_for_each",
     "correct",
+    "skew_labels",
 ]
 
 
@@ -183,3 +184,18 @@ def check_one_for_each(task: Task, name: str) -> None:
             f"task {task.name!r} has {len(values):,} {name} for {len(task.train):,} training samples: expected one for "
             "each"
         )
+
+
+def skew_labels(task: Task) -> Tensor:
+    """Return the labels by which shards are skewed.
+
+    Raises:
+        ValueError: the task has not one for each training sample.
+    """
+    if task.labels is None or task.labels.numel() != len(task.labels):
+        raise ValueError(
+            f"got data.dirichlet, but task {task.name!r} has no labels to skew shards by: leave it out, or give the "
+            "Task labels, one number for each training sample"
+        )
+    check_one_for_each(task, "labels")
+    return task.labels

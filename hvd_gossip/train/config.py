@@ -5,6 +5,9 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
+import re
+import warnings
+from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +20,11 @@ from hvd_gossip.graphs.analysis.machine import Machine, parse_links
 from hvd_gossip.models import MODELS
 from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.tasks import Task
-from hvd_gossip.train.failures import parse_failures
 from hvd_gossip.train.interruptions import parse_interval
 from hvd_gossip.train.options import OptimizerConfig, TrainConfig
 from hvd_gossip.train.recipe import fit
 from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.option_checks import check_number
 from hvd_gossip.utils.options import plain
 
 __all__ = [
@@ -35,12 +38,14 @@ __all__ = [
     "identity",
     "is_evaluated",
     "nested",
+    "parse_failures",
+    "remaining_failures",
     "resolve",
     "run_path",
     "stored",
     "unflatten",
+    "warn_of_late_failures",
 ]
-
 
 MAX_SEED = 2**32 - 1
 MAX_CONCENTRATION = 1e6
@@ -80,16 +85,12 @@ def check_values(config: TrainConfig, n: int) -> None:
     if config.n not in (None, n):
         ranks = "1 rank" if n == 1 else f"{n} ranks"
         raise ValueError(f"got n = {config.n}, but this job has {ranks}: use mpirun -n {config.n}, or leave n out")
-    if config.seed > MAX_SEED:
-        raise ValueError(f"got seed = {config.seed}: expected at most {MAX_SEED}")
-    if (config.data.dirichlet or 0) > MAX_CONCENTRATION:
-        raise ValueError(
-            f"got data.dirichlet = {config.data.dirichlet}: expected at most {MAX_CONCENTRATION:.0e}; leave it out for "
-            "even shards"
-        )
+    check_number("seed", config.seed, lambda seed: seed <= MAX_SEED, f"at most {MAX_SEED}")
     for name, value in flat(nested(config)).items():
-        if isinstance(value, float) and not math.isfinite(value):
-            raise ValueError(f"got {name} = {value}: expected a finite number")
+        if isinstance(value, float):
+            check_number(name, value, math.isfinite, "a finite number")
+    expected = f"at most {MAX_CONCENTRATION:.0e}; leave it out for even shards"
+    check_number("data.dirichlet", config.data.dirichlet or 0, lambda value: value <= MAX_CONCENTRATION, expected)
     if config.optimizer.nesterov and not (config.optimizer.name == "sgd" and config.optimizer.momentum > 0):
         raise ValueError("optimizer.nesterov needs optimizer.name sgd and optimizer.momentum above 0")
     if config.optimizer.name != "sgd" and config.optimizer.momentum != OptimizerConfig().momentum:
@@ -104,6 +105,56 @@ def check_values(config: TrainConfig, n: int) -> None:
     parse_failures(config.failures, n)
     if config.keep_epochs and not config.init_from:
         raise ValueError("got keep_epochs without init_from: name the run whose epochs are meant")
+
+
+def parse_failures(text: str | None, n: int) -> dict[int, list[int]]:
+    """Return the ranks that die, by the number of steps that they have taken before.
+
+    Args:
+        text: `RANK@STEP`, or several of them with commas between; None for no failure.
+        n: the number of ranks.
+
+    Raises:
+        ValueError: the text has another form, or names a rank twice or one that does not exist, or all ranks.
+
+    Example:
+        >>> parse_failures("2@120,5@300,1@120", 8)
+        {120: [2, 1], 300: [5]}
+    """
+    failures = defaultdict(list)
+    for entry in text.split(",") if text else ():
+        match = re.fullmatch(r"(\d+)@(\d+)", entry.strip())
+        if not match or int(match[1]) >= n:
+            raise ValueError(f"got failures = {text!r}: expected RANK@STEP,… with ranks from 0 to {n - 1}")
+        failures[int(match[2])].append(int(match[1]))
+    ranks = [rank for dead in failures.values() for rank in dead]
+    if len(set(ranks)) < len(ranks) or len(ranks) >= n:
+        raise ValueError(f"got failures = {text!r}: expected each rank once, and at least one of {n} that stays")
+    return dict(failures)
+
+
+def warn_of_late_failures(failures: dict[int, list[int]], steps: int) -> None:
+    """Warn of failures that a run of so many steps does not reach.
+
+    Warns:
+        UserWarning: names the ranks.
+    """
+    if late := remaining_failures(failures, steps):
+        named = ", ".join(f"{rank}@{step}" for step, ranks in sorted(late.items()) for rank in ranks)
+        warnings.warn(
+            f"got failures {named}, but the run has {steps:,} steps while nobody dies: these ranks may stay alive",
+            stacklevel=2,
+        )
+
+
+def remaining_failures(failures: dict[int, list[int]], taken: int) -> dict[int, list[int]]:
+    """Return the failures that are still to come after so many steps.
+
+    Example:
+        >>> remaining_failures({120: [2, 1], 300: [5]}, 200)
+        {300: [5]}
+    """
+    return {step: ranks for step, ranks in failures.items() if step >= taken}
 
 
 def clock_model(config: TrainConfig, n: int) -> tuple[ComputeTimes, Machine]:

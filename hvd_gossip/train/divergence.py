@@ -11,14 +11,15 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hvd_gossip.tasks import Metric, Samples, is_user_task
+from hvd_gossip.tasks import Samples, is_user_task
 from hvd_gossip.tasks.validation import SelectedSamples
 from hvd_gossip.train.backends.base import Backend
-from hvd_gossip.train.evaluate import loss_name, test_batches
-from hvd_gossip.train.sampling import Batches
+from hvd_gossip.train.backends.evaluation import test_batches
+from hvd_gossip.train.backends.sampling import Batches
+from hvd_gossip.train.records.entries import loss_name
 from hvd_gossip.train.setup import Setup
 
-__all__ = ["Divergence", "DivergenceCheck", "empty_entries"]
+__all__ = ["Divergence", "DivergenceCheck"]
 
 SEARCH_SECONDS = 10.0
 """How long samples are searched for NaN, while all other ranks wait."""
@@ -136,15 +137,3 @@ def not_finite(samples: Samples, indices: list[int]) -> str | None:
         if isinstance(values, torch.Tensor) and not (dense := values.to_dense()).isfinite().all():
             return f"{'NaN' if dense.isnan().any() else 'infinity'} in its {part}"
     return None
-
-
-def empty_entries(metric: Metric) -> dict[str, Any]:
-    """Return the entries of a record that an epoch lacks when it ends early because the run has diverged."""
-    values = dict.fromkeys((metric.name, *(f"{metric.name}_{end}" for end in ("mean", "worst"))), math.nan)
-    return {
-        "train_loss": math.nan,
-        "consensus_distance": math.nan,
-        "metric": metric.name,
-        **values,
-        f"{metric.name}_replicas": [],
-    }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 __all__ = ["ProcessGroup", "SingleProcess", "from_first"]
@@ -23,6 +23,8 @@ class ProcessGroup(Protocol):
     def gather(self, value: Any, root: int = 0) -> list[Any] | None: ...
     def bcast(self, value: Any, root: int = 0) -> Any: ...
     def run_collectively(self, action: Callable[[], Any]) -> Any: ...
+    def warn_on_rank_0(self, action: Callable[[], Any]) -> Any: ...
+    def maxima_of_last(self, values: Sequence[int]) -> list[int]: ...
     def barrier(self) -> None: ...
 
 
@@ -46,6 +48,12 @@ class SingleProcess:
     def run_collectively(self, action: Callable[[], Any]) -> Any:
         """Run the action, and return its value."""
         return action()
+
+    warn_on_rank_0 = run_collectively
+
+    def maxima_of_last(self, values: Sequence[int]) -> list[int]:
+        """Return the values at once, where ranks learn those of the last call."""
+        return list(values)
 
     def barrier(self) -> None:
         """Do nothing: there is nobody to wait for."""

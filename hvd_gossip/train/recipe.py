@@ -1,4 +1,7 @@
-"""The recipe of a task for n replicas, which share the samples: each epoch has fewer steps, at a higher rate."""
+"""How n replicas learn: the learning rate over the run, the local optimizer, and the recipe of a task fitted to n.
+
+Replicas share the samples: each epoch has fewer steps, at a higher rate.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +9,21 @@ import dataclasses
 import itertools
 import math
 import warnings
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
 
 from hvd_gossip.tasks import Recipe, Task
-from hvd_gossip.train import lr_schedule
-from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.options import LRScheduleConfig, OptimizerConfig, TrainConfig
 
-__all__ = ["fit", "warn_of_limits"]
+__all__ = ["build_optimizer", "factor", "fit", "scale", "warn_of_limits"]
 
+SCALING: dict[str, Callable[[int], float]] = {
+    "linear": float,
+    "sqrt": math.sqrt,
+    "none": lambda n: 1.0,
+}
 MIN_STEPS = 40
 """Steps that a fitted recipe takes at least."""
 SMALL_BATCH = 1 / 4
@@ -21,6 +32,60 @@ SAFE_SCALE = 8
 """Factor of the rate, and number of replicas, up to which no recipe is doubted."""
 WARMUP_STEPS = 100
 """Steps of a warm-up after which a higher factor is not doubted either."""
+
+
+def scale(config: LRScheduleConfig, n: int) -> float:
+    """Return the factor of the base rate for n replicas.
+
+    Sources: Goyal et al., Accurate, Large Minibatch SGD: Training ImageNet in 1 Hour (2017), arXiv:1706.02677 (linear);
+    Krizhevsky, One weird trick for parallelizing convolutional neural networks (2014), arXiv:1404.5997 (sqrt).
+    """
+    return SCALING[config.scaling](n)
+
+
+def factor(
+    config: LRScheduleConfig, n: int, steps_per_epoch: int, steps: int, count: Callable[[], int] | None = None
+) -> Callable[[int], float]:
+    """Return the function of the step that gives the rate over the scaled rate, for torch's LambdaLR.
+
+    Warm-up over w steps: `1/s + (1 - 1/s) t/w` with s the scale; then the cosine `(1 + cos(pi p))/2`, or the factor
+    to the power of milestones passed; p is the part of the steps after the warm-up that is done.
+
+    Args:
+        config: of the learning rate.
+        n: the number of replicas at the start.
+        steps_per_epoch: of n replicas.
+        steps: of the whole run.
+        count: return the number of replicas that are left, which counts if `on_failure` is "rescale".
+    """
+    warmup = round(min((config.warmup_epochs or 0.0) * steps_per_epoch, steps))
+    scaled = scale(config, n)
+
+    def at(step: int) -> float:
+        if count and config.on_failure == "rescale":
+            left = count()
+            return scale(config, left) / scaled * factor(config, left, steps_per_epoch, steps)(step)
+        if step < warmup:
+            return 1 / scaled + (1 - 1 / scaled) * step / warmup
+        if config.decay == "cosine":
+            return 0.5 * (1 + math.cos(math.pi * min(1.0, (step - warmup) / max(1, steps - warmup))))
+        if config.decay == "step":
+            return config.factor ** sum(step >= milestone * steps for milestone in config.milestones)
+        return 1.0
+
+    return at
+
+
+def build_optimizer(
+    config: OptimizerConfig, schedule: LRScheduleConfig, n: int, parameters: Iterable[torch.nn.Parameter]
+) -> torch.optim.Optimizer:
+    """Return a torch optimizer whose learning rate is scaled for n replicas."""
+    lr, decay = (schedule.base or 0.0) * scale(schedule, n), config.weight_decay or 0.0
+    if config.name == "sgd":
+        momentum, nesterov = config.momentum, config.nesterov
+        return torch.optim.SGD(parameters, lr=lr, momentum=momentum, nesterov=nesterov, weight_decay=decay)
+    kinds: dict[str, Any] = {"adam": torch.optim.Adam, "adamw": torch.optim.AdamW}
+    return kinds[config.name](parameters, lr=lr, weight_decay=decay)
 
 
 def fit(config: TrainConfig, task: Task, n: int) -> Recipe:
@@ -41,7 +106,7 @@ def fit(config: TrainConfig, task: Task, n: int) -> Recipe:
         recipe,
         batch_size=batch_size,
         epochs=max(recipe.epochs, math.ceil(MIN_STEPS / math.ceil(shard / batch_size))),
-        lr=min(recipe.lr, recipe.max_lr / lr_schedule.scale(config.lr, n)),
+        lr=min(recipe.lr, recipe.max_lr / scale(config.lr, n)),
     )
 
 
@@ -56,17 +121,17 @@ def warn_of_limits(given: TrainConfig, config: TrainConfig, task: Task) -> None:
     assert config.n and config.epochs and config.lr.base and config.data.batch_size
     if config.n <= SAFE_SCALE:
         return
-    recipe, scale = task.recipe, lr_schedule.scale(config.lr, config.n)
+    recipe, scaled = task.recipe, scale(config.lr, config.n)
     shard = math.ceil(len(task.train) / config.n)
     steps = math.ceil(shard / config.data.batch_size)
-    rate, limit = config.lr.base * scale, recipe.max_lr or SAFE_SCALE * recipe.lr
+    rate, limit = config.lr.base * scaled, recipe.max_lr or SAFE_SCALE * recipe.lr
     doubts = []
     if (
         given.lr.base is None
-        and config.lr.base > limit / scale
+        and config.lr.base > limit / scaled
         and (config.lr.warmup_epochs or 0) * steps < WARMUP_STEPS
     ):
-        doubts.append(f"the learning rate soon rises to {rate:.3g} (give --lr.base {limit / scale:.2g})")
+        doubts.append(f"the learning rate soon rises to {rate:.3g} (give --lr.base {limit / scaled:.2g})")
     if given.epochs is None and config.epochs * steps < MIN_STEPS:
         doubts.append(f"it ends after step {config.epochs * steps} (give --epochs {math.ceil(MIN_STEPS / steps)})")
     if given.data.batch_size is None and shard < (needed := SMALL_BATCH * recipe.batch_size):

@@ -15,9 +15,9 @@ from hvd_gossip.train.backends.mpi import MPIBackend
 from hvd_gossip.train.backends.mpi_asynchronous import AsynchronousMPIBackend
 from hvd_gossip.train.backends.simulated import SimulatedBackend
 from hvd_gossip.train.backends.simulated_asynchronous import AsynchronousSimulation
-from hvd_gossip.train.elastic import choose_part
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.process_group import from_first
+from hvd_gossip.train.records.run_folder import choose_part
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.train.trainer import Trainer
 

@@ -12,12 +12,13 @@ from hvd_gossip.algorithms.compatibility import check_combination
 from hvd_gossip.graphs import Schedule, schedule
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.tasks import Task
+from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.torch.arguments import check_can_overlap, check_exchange
 from hvd_gossip.torch.collective_ops.reduce_op import Average
-from hvd_gossip.train import config as configuration, recipe, run_folder
+from hvd_gossip.train import config as configuration, recipe
 from hvd_gossip.train.options import ClockConfig, DataConfig, TrainConfig
-from hvd_gossip.train.record_names import check_metric
-from hvd_gossip.train.sampling import skew_labels
+from hvd_gossip.train.records import run_folder
+from hvd_gossip.train.records.entries import check_metric
 
 __all__ = ["Setup", "build", "check"]
 
@@ -117,22 +118,13 @@ def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
     check_exchange(method, compression, Average)
     check_combination(method, [param_group], compression, config.group_size)
     check_pace(config, method)
-    check_failures(config)
+    if config.failures and config.clock != ClockConfig():
+        raise ValueError("got failures with clock, where replicas cannot go on without others: leave one out")
     if config.overlap:
         check_can_overlap(method, False, config.group_size)
     if not method.centralized:
         method.prepare(graph)
     return method, graph
-
-
-def check_failures(config: TrainConfig) -> None:
-    """Check that replicas can go on when others die on purpose.
-
-    Raises:
-        ValueError: an option with which they cannot.
-    """
-    if config.failures and config.clock != ClockConfig():
-        raise ValueError("got failures with clock, where replicas cannot go on without others: leave one out")
 
 
 def check_pace(config: TrainConfig, method: Algorithm) -> None:

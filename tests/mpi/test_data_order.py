@@ -8,8 +8,8 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from hvd_gossip import tasks, torch as hvd
+from hvd_gossip.train.backends.sampling import Batches
 from hvd_gossip.train.options import DataConfig
-from hvd_gossip.train.sampling import Batches
 
 SAMPLES = 37
 

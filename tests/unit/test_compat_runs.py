@@ -15,8 +15,10 @@ from hvd_gossip.compat.runs import MIGRATIONS
 from hvd_gossip.dbench import experiment_file, runs
 from hvd_gossip.dbench.experiment import run_specs
 from hvd_gossip.dbench.report import groups
-from hvd_gossip.train import checkpoint, config, initial_model, log, run_folder, setup
+from hvd_gossip.train import config, setup
+from hvd_gossip.train.backends import initial_model
 from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.records import checkpoint, log, run_folder
 
 RELEASED = Path(__file__).parents[1] / "released"
 SMALL = ["simulate", "-n=4", "--task=small.py", "--epochs=3", "--progress=none"]

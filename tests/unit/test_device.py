@@ -7,7 +7,7 @@ import os
 import pytest
 import torch
 
-from hvd_gossip.train.device import choose, describe, device_index, share_cores
+from hvd_gossip.train.backends.device import choose, describe, device_index, share_cores
 from hvd_gossip.utils import cores
 
 

@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from hvd_gossip.dbench import compare, runs
-from hvd_gossip.train import TrainConfig, log, run
+from hvd_gossip.train import TrainConfig, run
 from hvd_gossip.train.interruptions import DIVERGED_STATUS
 from hvd_gossip.train.options import DataConfig, LRScheduleConfig
+from hvd_gossip.train.records import log
 
 
 def simulate(folder: Path, **options: object) -> Path:

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from hvd_gossip.train.elastic import choose_part
 from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.records.run_folder import choose_part
 
 
 def train(run: Path, n: int, saves: bool = True) -> TrainConfig:

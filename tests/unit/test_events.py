@@ -11,8 +11,8 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from hvd_gossip.graphs import schedule
 from hvd_gossip.tasks import ACCURACY
 from hvd_gossip.tasks.text import PERPLEXITY
-from hvd_gossip.train import tensorboard
-from hvd_gossip.train.tensorboard import MAX_DRAWN_REPLICAS, Events
+from hvd_gossip.train.records import tensorboard
+from hvd_gossip.train.records.tensorboard import MAX_DRAWN_REPLICAS, Events
 
 HPARAMS = "_hparams_/session_start_info"
 

@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from hvd_gossip.train.config import TrainConfig, nested
-from hvd_gossip.train.run_folder import claim
+from hvd_gossip.train.records.run_folder import claim
 
 VALUES = {**nested(TrainConfig()), "n": 4}
 

@@ -7,9 +7,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from hvd_gossip.train import TrainConfig, checkpoint, optimizer_state, run, setup
+from hvd_gossip.train import TrainConfig, run, setup
+from hvd_gossip.train.backends import initial_model
 from hvd_gossip.train.backends.simulated import SimulatedBackend
 from hvd_gossip.train.options import OptimizerConfig
+from hvd_gossip.train.records import checkpoint
 
 MORE_CLASSES = """
 import dataclasses
@@ -99,6 +101,6 @@ def test_momenta_find_their_parameters_beside_frozen_ones(holds_frozen):
     optimizer = torch.optim.SGD((model if holds_frozen else model[1]).parameters(), lr=0.1, momentum=0.9)
     model(torch.ones(2)).backward()
     optimizer.step()
-    state = optimizer_state.mean(model, [optimizer.state_dict()])
+    state = initial_model.mean_optimizer_state(model, [optimizer.state_dict()])
     assert list(state) == ["1.weight", "1.bias"]
     assert torch.equal(state["1.weight"]["momentum_buffer"], model[1].weight.grad)

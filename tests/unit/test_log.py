@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from hvd_gossip.tasks import ACCURACY
-from hvd_gossip.train.log import Log, finite, line, read
 from hvd_gossip.train.options import TrainConfig
-from hvd_gossip.train.tensorboard import SCALARS
+from hvd_gossip.train.records.log import Log, finite, line, read
+from hvd_gossip.train.records.tensorboard import SCALARS
 
 VALUES = st.recursive(
     st.one_of(st.floats(), st.integers(), st.text(), st.none(), st.booleans()), st.lists, max_leaves=8

@@ -10,8 +10,8 @@ import torch
 from hypothesis import given, settings, strategies as st
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR
 
-from hvd_gossip.train.lr_schedule import factor, scale
 from hvd_gossip.train.options import LRScheduleConfig
+from hvd_gossip.train.recipe import factor, scale
 
 STEPS_PER_EPOCH, EPOCHS = 20, 10
 STEPS = STEPS_PER_EPOCH * EPOCHS

@@ -8,9 +8,10 @@ import pytest
 
 from hvd_gossip import tasks
 from hvd_gossip.cli.main import main
-from hvd_gossip.train import elastic, log, recipe, run_folder, setup
+from hvd_gossip.train import recipe, setup
 from hvd_gossip.train.config import nested, resolve
 from hvd_gossip.train.options import DataConfig, LRScheduleConfig, TrainConfig
+from hvd_gossip.train.records import log, run_folder
 
 DIGITS = tasks.load("digits")
 
@@ -43,7 +44,7 @@ def test_doubts_are_told_with_what_to_change():
 def test_an_elastic_run_keeps_its_length(tmp_path):
     config = TrainConfig(run=str(tmp_path / "run"), elastic=True)
     run_folder.claim(tmp_path / "run", nested(resolve(config, DIGITS, 48))).close()
-    assert resolve(elastic.choose_part(config, 4), DIGITS, 4).epochs == 40
+    assert resolve(run_folder.choose_part(config, 4), DIGITS, 4).epochs == 40
 
 
 @pytest.mark.slow

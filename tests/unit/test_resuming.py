@@ -7,11 +7,11 @@ import pytest
 
 from hvd_gossip.cli.main import main
 from hvd_gossip.dbench.experiment import to_arguments
-from hvd_gossip.train import log
-from hvd_gossip.train.checkpoint import complete_checkpoints
 from hvd_gossip.train.config import flat, nested
 from hvd_gossip.train.interruptions import EXIT_STATUS, Request
 from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.records import log
+from hvd_gossip.train.records.checkpoint import complete_checkpoints
 from hvd_gossip.train.trainer import Trainer
 
 BASE = {"task": "small.py", "n": 4, "epochs": 3, "progress": "none", "run": "run"}

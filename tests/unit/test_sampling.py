@@ -12,8 +12,8 @@ from hypothesis import example, given, settings, strategies as st
 from torch.utils.data import DistributedSampler
 
 from hvd_gossip.tasks import Images, Task
+from hvd_gossip.train.backends.sampling import Batches, DirichletSampler
 from hvd_gossip.train.options import DataConfig
-from hvd_gossip.train.sampling import Batches, DirichletSampler
 
 
 def numbered(count: int, classes: int = 3) -> Images:

@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 
-from hvd_gossip.train import TrainConfig, log, setup
+from hvd_gossip.train import TrainConfig, setup
 from hvd_gossip.train.backends.simulated import SimulatedBackend
-from hvd_gossip.train.failures import parse_failures
+from hvd_gossip.train.config import parse_failures
 from hvd_gossip.train.options import DataConfig
+from hvd_gossip.train.records import log
 from hvd_gossip.train.run import simulate
 
 

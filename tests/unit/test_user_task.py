@@ -11,9 +11,10 @@ import pytest
 import torch
 
 from hvd_gossip.tasks import load
-from hvd_gossip.train import log, setup
+from hvd_gossip.train import setup
 from hvd_gossip.train.options import ClockConfig, DataConfig, TrainConfig
-from hvd_gossip.train.record_names import ENTRIES
+from hvd_gossip.train.records import log
+from hvd_gossip.train.records.entries import ENTRIES
 from hvd_gossip.train.run import simulate
 
 LINE = """

@@ -1,1 +1,1 @@
-"""Where replicas live: one on each MPI rank, or all stacked in one process."""
+"""Data and replicas: one on each MPI rank, or all stacked in one process."""

@@ -1,74 +1,119 @@
-"""What the trainer needs of the replicas, wherever they live."""
+"""The replicas of this process with their data: all that is the same on a rank and in the simulator."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
 
-from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.traffic import Traffic
-from hvd_gossip.train.evaluate import Evaluation
+from hvd_gossip.train.backends.evaluation import means
+from hvd_gossip.train.backends.shards import Shards
+from hvd_gossip.train.backends.task_model import build_model, fit_batches
+from hvd_gossip.train.config import parse_failures
 from hvd_gossip.train.interruptions import Request
 from hvd_gossip.train.norms import NormRecorder
 from hvd_gossip.train.process_group import ProcessGroup
-from hvd_gossip.train.state import Stateful
+from hvd_gossip.train.records.entries import Evaluation, merged_entries
+from hvd_gossip.train.setup import Setup
 
 __all__ = ["Backend"]
 
 
-class Backend(Stateful, Protocol):
-    """The replicas of this process, with their data and optimizers.
+class Stepper(Protocol):
+    """What runs the algorithm: the gossip of a rank's optimizer, or the simulator."""
+
+    step_count: int
+
+    @property
+    def traffic(self) -> Traffic:
+        """What one replica has sent so far."""
+
+
+class Backend(ABC):
+    """Model, shards, position in the run, losses, norms and deaths; a subclass says how replicas step and are averaged.
+
+    Args:
+        setup: of the run.
+        group: the processes that share the run.
+        device: of this process.
+        rows: the number of replicas in each process.
+        take: of a `DynamicBatchSampler`, to train on an order that all replicas share.
 
     Attributes:
-        steps_per_epoch: until the last replica has used its shard.
         model: a model of the kind that is trained.
+        steps_per_epoch: until the last replica has used its shard.
+        optimizer: where the learning rate is set.
+        stepper: counts steps and traffic.
         norms: records the norms of parameters and gradients.
         is_simulated: whether one process holds all replicas.
         has_common_steps: whether all processes take the same step at the same time.
         device_text: the device of the first replica, and who shares it.
     """
 
-    steps_per_epoch: int
-    model: nn.Module
+    optimizer: torch.optim.Optimizer
+    stepper: Stepper
     norms: NormRecorder
     is_simulated: bool
-    has_common_steps: bool
+    has_common_steps = True
     device_text: str
 
-    @property
-    def group(self) -> ProcessGroup:
-        """The processes that share the run."""
+    def __init__(
+        self,
+        setup: Setup,
+        group: ProcessGroup,
+        device: torch.device,
+        rows: int,
+        take: Callable[[int], int] | None = None,
+    ) -> None:
+        self.group, self._device, self._rows = group, device, rows
+        self.model: nn.Module = group.run_collectively(lambda: group.warn_on_rank_0(lambda: build_model(setup, device)))
+        self._setup: Setup = group.run_collectively(lambda: fit_batches(setup, self.model, device))
+        self._task, self._shards = self._setup.task, Shards(self._setup, device, self.replicas, self._own, take)
+        self.steps_per_epoch = self._epoch_steps = self._count_steps()
+        self._epoch = 0
+        self._losses: list[Tensor] = []
+        self._failures = parse_failures(setup.config.failures, setup.config.n or self.replicas)
+        self._died: list[dict[str, Any]] = []
+        self._replacements: list[dict[str, Any]] = []
 
-    @property
-    def replicas(self) -> int:
-        """The number of replicas that are left."""
+    @abstractmethod
+    def load_batches(self) -> bool:
+        """Load the next batch of each replica; return False when the epoch has no further step."""
 
-    @property
-    def optimizer(self) -> torch.optim.Optimizer:
-        """Where the learning rate is set."""
+    @abstractmethod
+    def probe(self, rate: float) -> Probe:
+        """Probe decentralized SGD on the loaded batches; no result of the training changes."""
 
-    @property
-    def algorithm(self) -> Algorithm:
-        """The algorithm that is run."""
+    @abstractmethod
+    def step(self) -> None:
+        """Take one step on the loaded batches."""
 
-    @property
-    def traffic(self) -> Traffic:
-        """What one replica has sent so far."""
+    @abstractmethod
+    def newest_losses(self) -> list[float]:
+        """Return the losses of this process in the last step."""
 
-    def start_epoch(self, epoch: int, step: int = 0) -> None:
-        """Start the replicas' passes over their shards, or go on after so many steps of them."""
+    @abstractmethod
+    def losses(self) -> list[Tensor]:
+        """Return the losses of each replica of this process in the steps of the epoch, of shape [steps] each."""
 
-    @property
-    def position(self) -> int:
-        """The steps taken so far, as the learning-rate schedule counts them."""
+    @abstractmethod
+    def _consensus_distance(self) -> float:
+        """Return the distance of the replicas from their mean."""
 
-    def set_position(self, steps: int) -> None:
-        """Count so many steps as taken."""
+    @abstractmethod
+    def _evaluate(self, epoch: int) -> Evaluation:
+        """Evaluate every replica and their mean on the test set."""
 
+    @abstractmethod
+    def _average(self, epoch: int) -> tuple[nn.Module, Tensor]:
+        """Return the mean of all replicas, with BatchNorm's statistics from the training data, and its totals."""
+
+    @abstractmethod
     def start_new_replicas(self, saved: int) -> bool:
         """Let replicas without a state in the checkpoint start as the mean of the others.
 
@@ -81,41 +126,80 @@ class Backend(Stateful, Protocol):
             Whether there are such replicas.
         """
 
-    def load_batches(self) -> bool:
-        """Load the next batch of each replica; return False when the epoch has no further step."""
+    @property
+    def replicas(self) -> int:
+        """The number of replicas that are left."""
+        return self.group.size * self._rows
 
-    def probe(self, rate: float) -> Probe:
-        """Probe decentralized SGD on the loaded batches; no result of the training changes."""
+    @property
+    def _own(self) -> range:
+        return range(self.group.rank * self._rows, (self.group.rank + 1) * self._rows)
 
-    def step(self) -> None:
-        """Take one step on the loaded batches."""
+    def _count_steps(self) -> int:
+        """Return the steps of an epoch; a replica that is through with a shorter shard goes on averaging."""
+        return max(self.group.allgather(max(self._shards.lengths)))
+
+    def start_epoch(self, epoch: int, step: int = 0) -> None:
+        """Start the replicas' passes over their shards, or go on after so many steps of them."""
+        self.model.train()
+        while self._shards.size != self.replicas:
+            self._shards.divide(self.replicas, self._own)
+            self._epoch_steps = self._count_steps()
+        self._epoch = epoch
+        self._shards.start(epoch, step)
+        if not step:
+            self._losses = []
+
+    @property
+    def position(self) -> int:
+        """The steps taken so far; where fewer replicas take more steps in an epoch, each counts less."""
+        if self._epoch_steps == self.steps_per_epoch:
+            return self.stepper.step_count
+        return self._epoch * self.steps_per_epoch + self._shards.taken * self.steps_per_epoch // self._epoch_steps
+
+    def _observe_norms(self) -> None:
+        self.norms.observe(self.stepper.step_count + 1, is_last=self._shards.taken == self._epoch_steps)
 
     def compare_requests(self, values: Sequence[int]) -> Sequence[int]:
         """Return the largest of the numbers that processes have given, perhaps in an earlier step."""
+        return self.group.maxima_of_last(values)
 
     def finish_epoch(self) -> Request:
         """Wait for all replicas where they have their own pace; return what interrupts the epoch on all of them."""
-
-    def details(self) -> dict[str, Any]:
-        """Return further entries of an epoch's record: the pace of replicas that have their own, ranks that died."""
-
-    def newest_losses(self) -> list[float]:
-        """Return the losses of this process in the last step."""
-
-    def losses(self) -> list[Tensor]:
-        """Return the losses of each replica of this process in the steps of the epoch, of shape [steps] each."""
+        return Request.NOTHING
 
     def mean_losses(self) -> list[float | None]:
         """Return each replica's mean training loss of the epoch; None for one without data."""
+        return [float(losses.mean()) if len(losses) else None for losses in self.losses()]
 
-    def consensus_distance(self) -> float:
-        """Return the distance of the replicas from their mean."""
+    def results(self, epoch: int, is_evaluated: bool) -> dict[str, Any]:
+        """Return losses, what replicas and their mean reach, and their distance; all processes call it."""
+        losses = [loss for replicas in self.group.allgather(self.mean_losses()) for loss in replicas]
+        known = [loss for loss in losses if loss is not None]
+        return {
+            "train_loss": sum(known) / max(1, len(known)),
+            "train_loss_replicas": losses,
+            **(self._evaluate(epoch).record(self._task.metric) if is_evaluated else {}),
+            "consensus_distance": self._consensus_distance(),
+        }
 
-    def evaluate(self, epoch: int) -> Evaluation:
-        """Evaluate every replica and their mean on the test set."""
+    def details(self) -> dict[str, Any]:
+        """Return further entries of a record: which replicas have died or been replaced since the last call."""
+        events = {"failures": self._died, "replacements": self._replacements}
+        self._died, self._replacements = [], []
+        return {name: entries for name, entries in events.items() if entries}
 
-    def merge(self, epoch: int) -> tuple[nn.Module, Tensor]:
-        """Return the mean of all replicas, with BatchNorm's statistics from the training data, and its totals."""
+    def merge(self, epoch: int) -> tuple[nn.Module, dict[str, Any]]:
+        """Return one model made of all replicas, and its record; all processes call it."""
+        before, distance = self._evaluate(epoch), self._consensus_distance()
+        model, sums = self._average(epoch)
+        return model, merged_entries(self._task.metric, before, distance, *means(self._task, sums.tolist()))
 
-    def mpi_version(self) -> str | None:
-        """Return the name of the MPI library, or None without MPI."""
+    def state_dict(self) -> dict[str, Any]:
+        """Return what was recorded of this epoch; a subclass adds its replicas."""
+        return {"losses": self._losses, "norms": self.norms.state_dict()}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Continue bit for bit where `state_dict` was taken."""
+        self._losses = [loss.to(self._device) for loss in state_dict["losses"]]
+        self.norms.load_state_dict(state_dict["norms"])

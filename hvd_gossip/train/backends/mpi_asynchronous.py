@@ -14,7 +14,6 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.counters import Counters
 from hvd_gossip.train.backends.mpi import MPIBackend
 from hvd_gossip.train.interruptions import Request
-from hvd_gossip.train.sampling import Batches
 from hvd_gossip.train.setup import Setup
 
 __all__ = ["AsynchronousMPIBackend"]
@@ -41,10 +40,10 @@ class AsynchronousMPIBackend(MPIBackend):
         # The batches that all replicas together have taken of each epoch; behind them, how often each request was made.
         self._counters = ranks.attempt(partial(Counters, ranks, config.epochs + len(Request)))
         self._requests, self._known_requests = config.epochs, [0] * len(Request)
-        self._epoch = self._taken = 0
+        self._taken = 0
         self._request = Request.NOTHING
         self._replicas = ranks.size
-        super().__init__(setup, ranks)
+        super().__init__(setup, ranks, self._take if self._is_dynamic else None)
         # Norms are comparable when all replicas have finished an epoch, not step by step.
         self.optimizer.gossip.observers.clear()
 
@@ -54,21 +53,14 @@ class AsynchronousMPIBackend(MPIBackend):
         assert isinstance(mixer, PairwiseMixer | SuperLearnerMixer)
         return mixer
 
-    def _build_batches(self, setup: Setup) -> tuple[Batches, Batches]:
-        config, ranks = setup.config, self.group
-        arguments = (self._task, config.data, ranks.size, ranks.rank, config.seed)
-        shard = Batches(*arguments, is_exact=True)
-        # Statistics of BatchNorm are taken from shards: of the shared order nothing is left.
-        return Batches(*arguments, take=self._take) if self._is_dynamic else shard, shard
-
     def _take(self, epoch: int) -> int:
         """Return the number of the next batch of an epoch."""
         self._taken = self._counters.fetch_and_add(epoch)
         return self._taken
 
     def _count_steps(self) -> int:
-        lengths = self.group.allgather(len(self._batches))
-        return -(-lengths[0] // self.group.size) if self._is_dynamic else max(lengths)
+        batches = super()._count_steps()
+        return -(-batches // self.replicas) if self._is_dynamic else batches
 
     def start_epoch(self, epoch: int, step: int = 0) -> None:
         """Start this replica's pass over its shard, or over what all share, or go on after so many steps."""
@@ -83,7 +75,6 @@ class AsynchronousMPIBackend(MPIBackend):
 
     def load_batches(self) -> bool:
         """Load the next batch, and return whether there was one."""
-        self._steps_left -= 1
         self._load_batch()
         if self._is_global and not self._is_dynamic:
             self._take(self._epoch)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -10,8 +9,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.delayed import Delayed
 from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.graphs.resized import remaining_groups, resized
 from hvd_gossip.graphs.schedules import StaticSchedule
@@ -19,60 +16,47 @@ from hvd_gossip.graphs.topologies.cayley import Circulant
 from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.mixing.matrix import MatrixMixer
-from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim import Simulator, probe
 from hvd_gossip.sim.new_replicas import add_replicas
 from hvd_gossip.sim.simulator import build_mixer
 from hvd_gossip.sim.step_clock import StepClock
-from hvd_gossip.train import (
-    calibration,
-    config as configuration,
-    device as devices,
-    initial_model,
-    local_optimizer,
-    optimizer_state,
-)
-from hvd_gossip.train.backends.stacked_batches import Batch, StackedBatches
-from hvd_gossip.train.backends.stacked_evaluation import averaged_model, evaluate, measure_norms
-from hvd_gossip.train.backends.task_model import build_model, choose_chunk, fit_batches
-from hvd_gossip.train.evaluate import Evaluation, totals
-from hvd_gossip.train.failures import parse_failures, remaining
-from hvd_gossip.train.interruptions import Request
-from hvd_gossip.train.norms import NormRecorder
+from hvd_gossip.train import config as configuration
+from hvd_gossip.train.backends import device as devices, initial_model
+from hvd_gossip.train.backends.base import Backend
+from hvd_gossip.train.backends.evaluation import averaged_model, evaluate_stack, totals
+from hvd_gossip.train.backends.shards import Batch
+from hvd_gossip.train.backends.task_model import choose_chunk
+from hvd_gossip.train.config import remaining_failures
+from hvd_gossip.train.norms import NormRecorder, as_dense
 from hvd_gossip.train.options import ClockConfig
 from hvd_gossip.train.process_group import SingleProcess
+from hvd_gossip.train.recipe import build_optimizer
+from hvd_gossip.train.records.entries import Evaluation
 from hvd_gossip.train.setup import Setup
 
-__all__ = ["SimulatedBackend"]
+__all__ = ["SimulatedBackend", "clock_entries"]
 
 
-class SimulatedBackend:
-    """n simulated replicas with their data: a `Backend`.
+class SimulatedBackend(Backend):
+    """n simulated replicas with their data.
 
     Args:
         setup: of the run.
     """
 
     is_simulated = True
-    has_common_steps = True
 
     def __init__(self, setup: Setup) -> None:
         config, task, n = setup.config, setup.task, setup.config.n
         assert n is not None
-        self.group, self.replicas = SingleProcess(), n
-        self._failures, self._numbers = parse_failures(config.failures, n), list(range(n))
-        self._device = devices.choose(config.device, 0, 1)
-        self.device_text = devices.describe(self._device, 1)
-        self.model = build_model(setup, self._device)
-        self._setup = fit_batches(setup, self.model, self._device)
-        self._task, self._batches = self._setup.task, StackedBatches(self._setup, self._device)
-        self.steps_per_epoch = self._count_steps()
-        is_uneven = min(self._batches.lengths) < self.steps_per_epoch
+        super().__init__(setup, SingleProcess(), devices.choose(config.device, 0, 1), n)
+        self.device_text, self._numbers = devices.describe(self._device, 1), list(range(n))
+        is_uneven = min(self._shards.lengths) < self.steps_per_epoch
         state = initial_model.load(self.model, config) if config.init_from else {}
         self.sim = Simulator(
             self.model,
             n,
-            lambda parameters: local_optimizer.build(config.optimizer, config.lr, n, parameters),
+            lambda parameters: build_optimizer(config.optimizer, config.lr, n, parameters),
             lambda model, inputs, targets: task.loss(model(inputs), targets),
             graph=setup.schedule,
             algorithm=setup.algorithm,
@@ -82,70 +66,37 @@ class SimulatedBackend:
             uneven=is_uneven or setup.algorithm.asynchronous or bool(self._failures),
             seed=config.seed,
         )
-        self.optimizer = self.sim.optimizer
+        self.optimizer, self.stepper = self.sim.optimizer, self.sim
         for optimizer, parameters in zip(self.sim.optimizers.all, self.sim.optimizers.parameters, strict=True):
-            optimizer_state.install(optimizer, zip(self.sim.stack.parameters, parameters, strict=True), state)
+            initial_model.install_optimizer_state(
+                optimizer, zip(self.sim.stack.parameters, parameters, strict=True), state
+            )
         measure = partial(measure_norms, self.sim)
         self.norms = NormRecorder(list(self.sim.stack.parameters), measure, config.norms_every)
         self.sim.observers.append(self._observe_norms)
         self._loaded: list[Batch | None] = []
-        self._losses: list[Tensor] = []
-        self._epoch = 0
-        self._died: list[dict[str, Any]] = []
-        self._replacements: list[dict[str, Any]] = []
         self._clock = self._build_clock(setup)
-
-    def _count_steps(self) -> int:
-        """Return the steps of an epoch."""
-        return self._batches.steps
 
     def _build_clock(self, setup: Setup) -> StepClock | None:
         """Return the clock of synchronous steps, if an option turns it on."""
         config = setup.config
         if config.clock == ClockConfig() or setup.algorithm.asynchronous:
             return None
-        compression, is_delayed = COMPRESSION_DTYPES[config.compression], isinstance(setup.algorithm, Delayed)
+        can = setup.algorithm.capabilities
+        compression, is_delayed = COMPRESSION_DTYPES[config.compression], can.mixes_copy and can.mixes_parameters
         model = configuration.clock_model(config, self.replicas)
         clock = StepClock(self.sim.mixer, *model, compression, config.overlap or is_delayed, delay=int(is_delayed))
         self.sim.mixer = clock.mixer
         return clock
 
-    @property
-    def traffic(self) -> Traffic:
-        """What one replica has sent so far, the mean over all."""
-        return self.sim.traffic
-
-    @property
-    def algorithm(self) -> Algorithm:
-        """The algorithm that is run."""
-        return self.sim.algorithm
-
-    def _observe_norms(self) -> None:
-        self.norms.observe(self.sim.step_count + 1, is_last=self._batches.taken == self._batches.steps)
-
     def start_epoch(self, epoch: int, step: int = 0) -> None:
         """Start all replicas' passes over their shards, or go on after so many steps of them."""
-        self.model.train()
-        self.sim.epoch = self._epoch = epoch
-        self._batches.start(epoch, step)
-        if not step:
-            self._losses = []
-
-    @property
-    def position(self) -> int:
-        """The steps taken so far; where fewer replicas take more steps in an epoch, each counts less."""
-        steps = self._batches.steps
-        if steps == self.steps_per_epoch:
-            return self.sim.step_count
-        return self._epoch * self.steps_per_epoch + self._batches.taken * self.steps_per_epoch // steps
-
-    def set_position(self, steps: int) -> None:
-        """Count so many steps as taken."""
-        self.sim.step_count = steps
+        self.sim.epoch = epoch
+        super().start_epoch(epoch, step)
 
     def load_batches(self) -> bool:
         """Load the next batch of each replica that has one left."""
-        self._loaded = self._batches.load()
+        self._loaded = self._shards.load()
         return any(batch is not None for batch in self._loaded)
 
     def _lose(self, dead: list[int]) -> None:
@@ -161,7 +112,8 @@ class SimulatedBackend:
             mixer, self.sim.mixer = self.sim.mixer, MatrixMixer(no_edges)
             self._losses.append(self.sim.step(self._loaded))
             self.sim.mixer = mixer
-        self._batches.lose(dead)
+        self._shards.lose(dead, self._shards.taken)
+        self._epoch_steps = max(self._shards.lengths)
         self._losses = [losses[rows] for losses in self._losses]
         self.norms.keep(rows)
         self._died.append({"ranks": [self._numbers[row] for row in dead], "left": len(rows), "seconds": 0.0})
@@ -169,21 +121,13 @@ class SimulatedBackend:
 
     def _keep(self, rows: list[int]) -> None:
         """Go on with some of the replicas, on the graph of so many."""
-        config, self.replicas = self._setup.config, len(rows)
+        config, self._rows = self._setup.config, len(rows)
         self._numbers = [self._numbers[row] for row in rows]
         groups = remaining_groups(self._numbers, int(config.group_size or 1))
         graph = resized(self._setup.schedule, list(groups), check=self._setup.algorithm.prepare)
         compression = COMPRESSION_DTYPES[config.compression]
         self.sim.keep(rows, build_mixer(self._setup.algorithm, graph, compression, list(groups.values())))
-        self._batches.keep(rows)
-
-    def compare_requests(self, values: Sequence[int]) -> Sequence[int]:
-        """Return the numbers: there is one process."""
-        return values
-
-    def finish_epoch(self) -> Request:
-        """Return that nothing interrupts the epoch: replicas take their steps together."""
-        return Request.NOTHING
+        self._shards.generators = [self._shards.generators[row] for row in rows]
 
     def probe(self, rate: float) -> Probe:
         """Probe decentralized SGD on the loaded batches."""
@@ -202,53 +146,40 @@ class SimulatedBackend:
 
     def details(self) -> dict[str, Any]:
         """Return what virtual time shows since the last call, and which replicas have died or been replaced."""
-        events = {"failures": self._died, "replacements": self._replacements}
-        self._died, self._replacements = [], []
         clock = {} if self._clock is None else clock_entries(self._clock.seconds, self._clock.pace)
-        return {**clock, **{name: entries for name, entries in events.items() if entries}}
+        return {**clock, **super().details()}
 
     def newest_losses(self) -> list[float]:
         """Return the losses of the last step, of the replicas that had a batch."""
-        pairs = zip(self._losses[-1].tolist(), self._batches.lengths, strict=True) if self._losses else ()
+        pairs = zip(self._losses[-1].tolist(), self._shards.lengths, strict=True) if self._losses else ()
         return [loss for loss, length in pairs if len(self._losses) <= length]
 
     def losses(self) -> list[Tensor]:
         """Return each replica's losses in the steps of the epoch that had a batch for it."""
         losses = torch.stack(self._losses)
-        return [losses[:length, i] for i, length in enumerate(self._batches.lengths)]
+        return [losses[:length, i] for i, length in enumerate(self._shards.lengths)]
 
-    def mean_losses(self) -> list[float | None]:
-        """Return each replica's mean training loss of the epoch; None for one without data."""
-        return [float(losses.mean()) if len(losses) else None for losses in self.losses()]
-
-    def consensus_distance(self) -> float:
+    def _consensus_distance(self) -> float:
         """Return the distance of the replicas from their mean."""
         return self.sim.stack.consensus_distance()
 
-    def evaluate(self, epoch: int) -> Evaluation:
+    def _evaluate(self, epoch: int) -> Evaluation:
         """Evaluate every replica and their mean on the test set."""
-        inputs = (calibration.inputs(self.model, self._task, b, epoch, self._device) for b in self._batches.shards)
-        return evaluate(self.sim.stack, self._task, self._device, inputs)
+        return evaluate_stack(self.sim.stack, self._task, self._device, self._shards.first_inputs(epoch))
 
-    def merge(self, epoch: int) -> tuple[nn.Module, Tensor]:
+    def _average(self, epoch: int) -> tuple[nn.Module, Tensor]:
         """Return the mean of all replicas, and its totals over the test set."""
-        model = averaged_model(self.sim.stack, self._batches.inputs(epoch))
+        model = averaged_model(self.sim.stack, self._shards.all_inputs(epoch))
         return model, totals(model, self._task, self._device)
-
-    def mpi_version(self) -> str | None:
-        """Return None: there is no MPI."""
-        return None
 
     def state_dict(self) -> dict[str, Any]:
         """Return the simulator and the random numbers of the augmentation."""
-        generators = [generator.get_state() for generator in self._batches.generators]
         clock = self._clock and self._clock.state_dict()
         return {
             "simulator": self.sim.state_dict(),
-            "augmentation": generators,
+            "augmentation": self._shards.random_states(),
             "clock": clock,
-            "losses": self._losses,
-            "norms": self.norms.state_dict(),
+            **super().state_dict(),
             "numbers": self._numbers,
         }
 
@@ -256,8 +187,8 @@ class SimulatedBackend:
         """Return a state with further replicas in the places of dead ones."""
         dead = sorted(set(self._numbers).difference(numbers))
         self._replacements = [{"ranks": dead, "size": self.replicas, "seconds": 0.0}]
-        self._failures = remaining(self._failures, state_dict["simulator"]["step_count"])
-        augmentation = [generator.get_state() for generator in self._batches.generators[len(numbers) :]]
+        self._failures = remaining_failures(self._failures, state_dict["simulator"]["step_count"])
+        augmentation = self._shards.random_states()[len(numbers) :]
         return {
             **state_dict,
             "simulator": add_replicas(state_dict["simulator"], numbers, self.replicas),
@@ -276,14 +207,25 @@ class SimulatedBackend:
         elif len(numbers) < self.replicas:
             self._keep(numbers)
         self.sim.load_state_dict(state_dict["simulator"])
-        for generator, state in zip(self._batches.generators, state_dict["augmentation"], strict=True):
-            generator.set_state(state)
+        self._shards.set_random_states(state_dict["augmentation"])
         if self._clock:
             self._clock.load_state_dict(state_dict["clock"])
-        self._losses = [loss.to(self._device) for loss in state_dict["losses"]]
-        self.norms.load_state_dict(state_dict["norms"])
+        super().load_state_dict(state_dict)
 
 
 def clock_entries(seconds: float, pace: Pace) -> dict[str, Any]:
     """Return virtual time and what each replica has done in it, as entries of a record."""
     return {"modelled_seconds": seconds, "asynchrony": pace.record()}
+
+
+def measure_norms(sim: Simulator) -> Tensor:
+    """Return the L2 norms of parameters and gradients of all replicas, float32 `[2, n, tensors]`."""
+    gradients = stacked_norms(sim.gradients.views)
+    gradients[~sim.gradients.present] = torch.nan
+    return torch.stack([stacked_norms(list(sim.stack.parameters.values())), gradients])
+
+
+def stacked_norms(tensors: list[Tensor]) -> Tensor:
+    """Return the L2 norm of each tensor `[n, *shape]` on each replica, float32 `[n, tensors]`."""
+    vectors = (as_dense(tensor).flatten(1) for tensor in tensors)
+    return torch.stack([torch.linalg.vector_norm(vector, dim=1).float().cpu() for vector in vectors], dim=1)

@@ -11,9 +11,9 @@ from torch import Tensor
 from hvd_gossip.sim.event_simulator import EventSimulator
 from hvd_gossip.tasks import Task
 from hvd_gossip.train import config as configuration
+from hvd_gossip.train.backends.sampling import Batches, count_batches
+from hvd_gossip.train.backends.shards import Batch
 from hvd_gossip.train.backends.simulated import SimulatedBackend, clock_entries
-from hvd_gossip.train.backends.stacked_batches import Batch
-from hvd_gossip.train.sampling import Batches, count_batches
 from hvd_gossip.train.setup import Setup
 
 __all__ = ["AsynchronousSimulation", "Passes"]
@@ -34,17 +34,13 @@ class Passes:
     def __init__(self, batches: Batches, task: Task) -> None:
         self._batches, self._samples = batches, task.train
         self.epoch = self.position = 0
-        self._order = self._draw()
-
-    def _draw(self) -> list[list[int]]:
-        self._batches.sampler.set_epoch(self.epoch)
-        return list(self._batches.loader.batch_sampler or ())
+        self._order = self._batches.indices(self.epoch)
 
     def next(self) -> Batch | None:
         """Return the next batch, or None for an empty shard."""
         if self.position == len(self._order):
             self.epoch, self.position = self.epoch + 1, 0
-            self._order = self._draw()
+            self._order = self._batches.indices(self.epoch)
         if not self._order:
             return None
         self.position += 1
@@ -53,7 +49,7 @@ class Passes:
     def set(self, epoch: int, position: int) -> None:
         """Continue behind so many batches of a pass."""
         self.epoch, self.position = epoch, position
-        self._order = self._draw()
+        self._order = self._batches.indices(self.epoch)
 
 
 class AsynchronousSimulation(SimulatedBackend):
@@ -70,7 +66,8 @@ class AsynchronousSimulation(SimulatedBackend):
         data, seed = setup.config.data, setup.config.seed
         self._is_dynamic = data.sharding == "dynamic"
         super().__init__(setup)
-        orders = self._batches.shards
+        self._epoch_steps = max(self._shards.lengths)
+        orders = self._shards.batches
         if self._is_dynamic:
             # An order is drawn as a whole; the sampler asks once more than there are batches.
             numbers = cycle(range(self._count_shared_batches() + 1))
@@ -81,16 +78,15 @@ class AsynchronousSimulation(SimulatedBackend):
         self._epoch_losses: list[list[Tensor]] = []
 
     def _count_steps(self) -> int:
-        batches = self._count_shared_batches() if self._is_dynamic else sum(self._batches.lengths)
+        batches = self._count_shared_batches() if self._is_dynamic else sum(self._shards.lengths)
         return -(-batches // self.replicas)
 
     def _count_shared_batches(self) -> int:
-        return count_batches(len(self._task.train), self._batches.shards[0].batch_size, self._task.min_batch_size)
+        return count_batches(len(self._task.train), self._shards.batches[0].batch_size, self._task.min_batch_size)
 
     def _take_batch(self, replica: int) -> Batch | None:
         """Return the next batch of a replica as the model sees it."""
-        batch = self._passes[replica % len(self._passes)].next()
-        return None if batch is None else self._batches.augment(batch, replica)
+        return self._shards.augment(self._passes[replica % len(self._passes)].next(), replica)
 
     def start_epoch(self, epoch: int, step: int = 0) -> None:
         """Let graphs and records belong to an epoch, of which so many steps are done."""
@@ -127,7 +123,7 @@ class AsynchronousSimulation(SimulatedBackend):
         """Return replicas, events to come, and the place of each replica in its data."""
         return {
             "events": self._events.state_dict(),
-            "augmentation": [generator.get_state() for generator in self._batches.generators],
+            "augmentation": self._shards.random_states(),
             "passes": [(passes.epoch, passes.position) for passes in self._passes],
             "losses": self._epoch_losses,
             "norms": self.norms.state_dict(),
@@ -136,8 +132,7 @@ class AsynchronousSimulation(SimulatedBackend):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Continue bit for bit where `state_dict` was taken."""
         self._events.load_state_dict(state_dict["events"])
-        for generator, state in zip(self._batches.generators, state_dict["augmentation"], strict=True):
-            generator.set_state(state)
+        self._shards.set_random_states(state_dict["augmentation"])
         for passes, (epoch, position) in zip(self._passes, state_dict["passes"], strict=True):
             passes.set(epoch, position)
         self._epoch_losses = [list(losses) for losses in state_dict["losses"]]

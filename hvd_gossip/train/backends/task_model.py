@@ -16,7 +16,7 @@ from hvd_gossip.tasks import Task, is_user_task
 from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.torch import batch_norm
-from hvd_gossip.train.evaluate import batch_totals, test_batches
+from hvd_gossip.train.backends.evaluation import batch_totals, test_batches
 from hvd_gossip.train.setup import Setup
 
 __all__ = ["build_model", "choose_chunk", "fit_batches", "overlapping_parts"]

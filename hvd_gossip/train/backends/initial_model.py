@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,12 +18,14 @@ from torch import Tensor, nn
 from hvd_gossip import tasks
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.sim import Stack
-from hvd_gossip.train import log, optimizer_state, run_folder
-from hvd_gossip.train.checkpoint import Position, complete_checkpoints, read_files
-from hvd_gossip.train.optimizer_state import OptimizerState
 from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.records import log, run_folder
+from hvd_gossip.train.records.checkpoint import Position, complete_checkpoints, read_files
 
-__all__ = ["epochs_done", "load"]
+__all__ = ["install_optimizer_state", "load", "mean_optimizer_state", "newest"]
+
+OptimizerState = dict[str, dict[str, Tensor]]
+"""The tensors of an optimizer's state by name, for each parameter by name."""
 
 
 def newest(run: Path) -> tuple[Position, Path]:
@@ -50,15 +52,6 @@ def newest(run: Path) -> tuple[Position, Path]:
         f"got init_from = {run}, which has no complete checkpoint yet: go on with it by the command that started it, "
         "or name another run"
     )
-
-
-def epochs_done(run: Path) -> int:
-    """Return how many epochs of a run its newest checkpoint holds.
-
-    Raises:
-        ValueError: there is no checkpoint.
-    """
-    return newest(run)[0].epoch
 
 
 def check_epochs_left(config: TrainConfig, done: int) -> None:
@@ -141,7 +134,7 @@ def mean_tensors(model: nn.Module, place: Path) -> tuple[dict[str, Tensor], Opti
                 value = value.to(torch.promote_types(value.dtype, torch.float64))
                 totals[name] = totals[name] + value if name in totals else value
     means = {name: total / count for name, total in totals.items()}
-    return {**last, **means}, optimizer_state.mean(model, optimizers)
+    return {**last, **means}, mean_optimizer_state(model, optimizers)
 
 
 def replicas(model: nn.Module, place: Path) -> Iterator[tuple[Mapping[str, Tensor], list[dict[str, Any]]]]:
@@ -156,3 +149,46 @@ def replicas(model: nn.Module, place: Path) -> Iterator[tuple[Mapping[str, Tenso
         stack.load_state_dict(stacked)
         for index in range(stack.n):
             yield stack.replica(index).state_dict(), [] if index else stacked["optimizers"]
+
+
+def mean_optimizer_state(model: nn.Module, states: Sequence[Mapping[str, Any]]) -> OptimizerState:
+    """Return the mean state of the optimizers of all replicas.
+
+    Args:
+        model: names the parameters, in the order of the optimizers.
+        states: what `state_dict` of each optimizer has returned; one may serve several replicas, `[rows, *shape]`.
+    """
+    named = list(model.named_parameters())
+    rows: dict[tuple[str, str], list[Tensor]] = {}
+    for state in states:
+        # The optimizer of a rank holds frozen parameters too, that of the simulator does not.
+        has_all = sum(len(group["params"]) for group in state["param_groups"]) == len(named)
+        parameters = [(name, value.shape) for name, value in named if has_all or value.requires_grad]
+        for index, entries in state["state"].items():
+            if index >= len(parameters):
+                return {}
+            name, shape = parameters[index]
+            for key, value in entries.items():
+                if isinstance(value, Tensor):
+                    is_one = value.shape in (shape, torch.Size())
+                    rows.setdefault((name, key), []).append(value[None] if is_one else value)
+    result: OptimizerState = {}
+    for (name, key), values in rows.items():
+        result.setdefault(name, {})[key] = torch.cat(values).double().mean(dim=0).to(values[0].dtype)
+    return result
+
+
+def install_optimizer_state(
+    optimizer: torch.optim.Optimizer, named: Iterable[tuple[str, Tensor]], state: OptimizerState
+) -> None:
+    """Give an optimizer a state.
+
+    Args:
+        optimizer: a new one.
+        named: its parameters by name, `[rows, *shape]` where it serves several replicas.
+        state: what `load` has returned; parameters without one start anew.
+    """
+    for name, parameter in named:
+        for key, value in state.get(name, {}).items():
+            full = value.expand(parameter.shape).to(parameter.device) if value.dim() else value
+            optimizer.state[parameter][key] = full.clone()

@@ -1,0 +1,79 @@
+"""The device of a rank, who shares it, and how many threads the rank may use."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import torch
+
+from hvd_gossip.utils.cores import usable_cores
+
+__all__ = ["choose", "describe", "identify", "share_cores"]
+
+GPU_DRIVER = Path("/proc/driver/nvidia/version")
+
+
+def choose(device: str, local_rank: int, local_size: int) -> torch.device:
+    """Return the device on which this rank's model lives.
+
+    Args:
+        device: "cpu", "cuda", or "auto" for a CUDA device where torch sees one, which ranks then may share.
+        local_rank: this rank among those of its node.
+        local_size: the number of ranks of the node.
+
+    Raises:
+        ValueError: CUDA is asked for and missing, or ranks outnumber devices.
+    """
+    if device == "cpu" or (device == "auto" and not torch.cuda.is_available()):
+        return torch.device("cpu")
+    if device == "auto":
+        return torch.device("cuda", local_rank % torch.cuda.device_count())
+    if not torch.cuda.is_available():
+        raise ValueError("got device cuda, but torch sees no CUDA device: use device cpu, or a torch built for CUDA")
+    return torch.device("cuda", device_index(torch.cuda.device_count(), local_rank, local_size))
+
+
+def device_index(visible: int, local_rank: int, local_size: int) -> int:
+    """Return the index of a rank's device among the visible ones.
+
+    It is the only one where the launcher shows each rank its own, else that of the local rank.
+
+    Raises:
+        ValueError: several devices are visible, but fewer than there are ranks on this node.
+    """
+    if visible == 1:
+        return 0
+    if local_rank >= visible:
+        raise ValueError(
+            f"{local_size} ranks on this node, but {visible} CUDA devices are visible: start at most one rank for "
+            "each device, or let the launcher show each rank its own"
+        )
+    return local_rank
+
+
+def identify(device: torch.device) -> str:
+    """Return what tells a device from others of the node, also where launchers show each rank its own as number 0."""
+    return "cpu" if device.type == "cpu" else str(torch.cuda.get_device_properties(device).uuid)
+
+
+def describe(device: torch.device, ranks: int) -> str:
+    """Return a device with its name and the number of ranks that share it, and why it is no GPU where there is one.
+
+    Args:
+        device: of this rank.
+        ranks: the ranks of the node that use it.
+    """
+    if device.type == "cuda":
+        return f"{device} ({torch.cuda.get_device_name(device)})" + f", shared by {ranks} ranks" * (ranks > 1)
+    reason = ", since PyTorch sees no GPU: see hvd-gossip doctor" if GPU_DRIVER.exists() else ""
+    cores = usable_cores()
+    return f"cpu with {cores} cores" + f", shared by {ranks} ranks" * (ranks > 1) + reason
+
+
+def share_cores(local_size: int) -> None:
+    """Divide the usable cores among the ranks of a node, unless OMP_NUM_THREADS is set."""
+    threads = max(1, usable_cores() // local_size)
+    # PyTorch's own choice for one process leaves out hyperthreads, but knows no cgroups.
+    if "OMP_NUM_THREADS" not in os.environ and (local_size > 1 or threads < torch.get_num_threads()):
+        torch.set_num_threads(threads)

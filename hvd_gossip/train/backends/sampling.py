@@ -1,0 +1,252 @@
+"""The samples of each replica and their order: a function of seed, epoch, rank and size."""
+
+from __future__ import annotations
+
+import multiprocessing
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler
+
+from hvd_gossip.tasks import Samples, Task
+from hvd_gossip.tasks.base import SampleError, skew_labels
+from hvd_gossip.train.interruptions import follow_parent, start_shielded_server
+from hvd_gossip.train.options import DataConfig
+
+__all__ = ["Batches", "DirichletSampler", "DynamicBatchSampler", "ExactSampler", "count_batches"]
+
+
+class DirichletSampler(Sampler[int]):
+    """Shards skewed by label: of each label, a replica gets a part drawn from a symmetric Dirichlet distribution.
+
+    Every sample belongs to exactly one replica. Shards differ in size and may be empty.
+
+    Args:
+        labels: int64 of shape [samples].
+        concentration: large for even shards, small for strong skew.
+        size: the number of replicas.
+        rank: this replica.
+        seed: determines the shards and, with the epoch, their order.
+
+    Source: Hsu, Qi and Brown, Measuring the Effects of Non-Identical Data Distribution for Federated Visual
+    Classification (2019), arXiv:1909.06335.
+    """
+
+    def __init__(self, labels: Tensor, concentration: float, size: int, rank: int, seed: int) -> None:
+        generator = np.random.Generator(np.random.PCG64([seed, 0]))
+        shard: list[np.ndarray] = []
+        for label in np.unique(labels.numpy()):
+            members = generator.permutation(np.flatnonzero(labels.numpy() == label))
+            parts = generator.dirichlet(np.full(size, concentration)).cumsum()[:-1]
+            shard.append(np.split(members, np.round(parts * len(members)).astype(int))[rank])
+        self.indices = np.concatenate(shard)
+        self.seed, self.rank, self.epoch = seed, rank, 0
+
+    def set_epoch(self, epoch: int) -> None:
+        """Set the epoch, which determines the order."""
+        self.epoch = epoch
+
+    def __iter__(self) -> Iterator[int]:
+        generator = np.random.Generator(np.random.PCG64([self.seed, 1, self.rank, self.epoch]))
+        return iter(generator.permutation(self.indices).tolist())
+
+    def __len__(self) -> int:
+        return len(self.indices)
+
+
+class ExactSampler(DistributedSampler):
+    """The shards of torch's DistributedSampler without the samples that it repeats to make them equally long.
+
+    Example:
+        >>> shards = [list(ExactSampler(range(5), num_replicas=3, rank=rank)) for rank in range(3)]
+        >>> sorted(map(len, shards)), sorted(sum(shards, []))
+        ([1, 2, 2], [0, 1, 2, 3, 4])
+    """
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(list(super().__iter__())[: len(self)])
+
+    def __len__(self) -> int:
+        return len(range(self.rank, len(self.dataset), self.num_replicas))  # type: ignore[arg-type]
+
+
+def count_batches(samples: int, batch_size: int, minimum: int) -> int:
+    """Return the number of batches, if a last one with fewer than `minimum` samples joins the one before it."""
+    whole, rest = divmod(samples, batch_size)
+    return whole + (rest >= (minimum if whole else 1))
+
+
+def cut_batch(order: list[int], number: int, batch_size: int, minimum: int) -> list[int]:
+    """Return one of the batches of `count_batches`; samples that are too few for any batch are repeated.
+
+    Example:
+        >>> cut_batch([0, 1, 2, 3, 4], 1, 2, minimum=2), cut_batch([7], 0, 2, minimum=2)
+        ([2, 3, 4], [7, 7])
+    """
+    is_last = number == count_batches(len(order), batch_size, minimum) - 1
+    batch = order[number * batch_size : None if is_last else (number + 1) * batch_size]
+    return batch * -(-minimum // len(batch))
+
+
+class DynamicBatchSampler(Sampler[list[int]]):
+    """Batches that replicas take from one shared order, so that fast ones take more; each sample once an epoch.
+
+    Args:
+        samples: the number of samples.
+        batch_size: samples in a batch; the last one may be smaller.
+        take: return the number of the next batch of an epoch that nobody has taken, from 0.
+        seed: determines, with the epoch, the order.
+        minimum: a last batch with fewer samples joins the one before it.
+
+    Example:
+        >>> numbers = iter(range(3))
+        >>> batches = DynamicBatchSampler(5, 2, lambda epoch: next(numbers, 3), seed=1)
+        >>> sorted(sum(batches, []))
+        [0, 1, 2, 3, 4]
+    """
+
+    def __init__(self, samples: int, batch_size: int, take: Callable[[int], int], seed: int, minimum: int = 1) -> None:
+        self._minimum = minimum
+        self._samples, self._batch_size, self._take, self._seed = samples, batch_size, take, seed
+        self.epoch = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        """Set the epoch, which determines the order."""
+        self.epoch = epoch
+
+    def __iter__(self) -> Iterator[list[int]]:
+        order = np.random.Generator(np.random.PCG64([self._seed, 2, self.epoch])).permutation(self._samples).tolist()
+        while (number := self._take(self.epoch)) < len(self):
+            yield cut_batch(order, number, self._batch_size, self._minimum)
+
+    def __len__(self) -> int:
+        return count_batches(self._samples, self._batch_size, self._minimum)
+
+
+class ResumableBatchSampler(BatchSampler):
+    """Batches of a sampler, without the first ones of an epoch that were used before.
+
+    Attributes:
+        start: how many batches are left out.
+        minimum: a last batch with fewer samples joins the one before it.
+
+    Example:
+        >>> batches = ResumableBatchSampler(range(5), batch_size=2, drop_last=False)
+        >>> batches.start = 1
+        >>> list(batches), len(batches)
+        ([[2, 3], [4]], 3)
+    """
+
+    start, minimum = 0, 1
+
+    def __iter__(self) -> Iterator[list[int]]:
+        order = list(self.sampler)
+        return (cut_batch(order, number, self.batch_size, self.minimum) for number in range(self.start, len(self)))
+
+    def __len__(self) -> int:
+        return count_batches(len(self.sampler), self.batch_size, self.minimum)  # type: ignore[arg-type]
+
+
+def identity(batch: Any) -> Any:
+    """Return the batch: it is fetched as a whole, and nothing is left to collate."""
+    return batch
+
+
+class BatchesOrErrors:
+    """Samples that return their error: torch would put the traceback of a worker into its message."""
+
+    def __init__(self, samples: Samples) -> None:
+        self._samples = samples
+
+    def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor] | SampleError:
+        try:
+            return self._samples.__getitems__(indices)
+        except SampleError as error:
+            return error
+
+
+def raise_if_error(batch: tuple[Tensor, Tensor] | SampleError) -> tuple[Tensor, Tensor]:
+    """Return a batch of `BatchesOrErrors`, or raise its error."""
+    if isinstance(batch, SampleError):
+        raise batch
+    return batch
+
+
+class Batches:
+    """The batches of one replica, epoch by epoch.
+
+    Args:
+        task: whose training set it is.
+        config: batch size, skew, workers.
+        size: the number of replicas.
+        rank: this replica.
+        seed: determines shards and order.
+        is_exact: whether shards may differ by a sample in length, rather than repeat samples.
+        take: of a `DynamicBatchSampler`, to take batches from an order that all replicas share.
+
+    Raises:
+        ValueError: skewed shards of samples without labels.
+    """
+
+    def __init__(
+        self,
+        task: Task,
+        config: DataConfig,
+        size: int,
+        rank: int,
+        seed: int,
+        is_exact: bool = False,
+        take: Callable[[int], int] | None = None,
+    ) -> None:
+        assert config.batch_size is not None
+        self.replicas, self.rank, self.seed = size, rank, seed
+        self.batch_size, samples = config.batch_size, task.train
+        self.sampler: DirichletSampler | DistributedSampler | DynamicBatchSampler
+        if config.dirichlet is not None:
+            self.sampler = DirichletSampler(skew_labels(task), config.dirichlet, size, rank, seed)
+        elif take is not None:
+            self.sampler = DynamicBatchSampler(len(samples), config.batch_size, take, seed, task.min_batch_size)
+        else:
+            kind = ExactSampler if is_exact else DistributedSampler
+            self.sampler = kind(samples, num_replicas=size, rank=rank, seed=seed)  # type: ignore[arg-type]
+        self._batch_sampler: Any = self.sampler
+        if not isinstance(self.sampler, DynamicBatchSampler):
+            self._batch_sampler = ResumableBatchSampler(self.sampler, config.batch_size, drop_last=False)
+            self._batch_sampler.minimum = task.min_batch_size
+        if config.workers:
+            # Else each worker imports torch by itself, which takes seconds.
+            multiprocessing.set_forkserver_preload(["__main__", "torch"])
+            start_shielded_server()
+        self.loader: DataLoader[Any] = DataLoader(
+            BatchesOrErrors(samples),  # type: ignore[arg-type]
+            batch_sampler=self._batch_sampler,
+            num_workers=config.workers,
+            collate_fn=identity,
+            # A forked worker would inherit MPI's connections.
+            multiprocessing_context="forkserver" if config.workers else None,
+            # It seeds the workers, whose random transforms must differ between replicas.
+            generator=torch.Generator().manual_seed(seed + 4_000_037 * rank),
+            worker_init_fn=follow_parent,
+            persistent_workers=config.workers > 0,
+        )
+
+    def __len__(self) -> int:
+        return len(self.loader)
+
+    def indices(self, epoch: int) -> list[list[int]]:
+        """Return the samples of the batches of one epoch."""
+        self.sampler.set_epoch(epoch)
+        return list(self._batch_sampler)
+
+    def load(self, batches: list[list[int]]) -> Iterator[tuple[Tensor, Tensor]]:
+        """Return batches with these samples."""
+        return map(raise_if_error, DataLoader(self.loader.dataset, batch_sampler=batches, collate_fn=identity))
+
+    def epoch(self, epoch: int, start: int = 0) -> Iterator[tuple[Tensor, Tensor]]:
+        """Return the batches of one epoch, without the first `start`; of a shared order those that are left."""
+        self.sampler.set_epoch(epoch)
+        self._batch_sampler.start = start
+        return map(raise_if_error, self.loader)

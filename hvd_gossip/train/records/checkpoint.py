@@ -1,0 +1,326 @@
+"""Checkpoints of everything that changes in a run, so that a resumed run continues bit for bit.
+
+`checkpoints/epoch_00003/` holds one file for each process and, written last, `manifest.json` with their digests: only
+with it is the checkpoint complete. Files are written under a temporary name and renamed, and are safe to load with
+torch's `weights_only`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import re
+import shutil
+import time
+from collections.abc import Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from enum import IntEnum
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+
+from hvd_gossip.compat.runs import PARSER_TYPES, current_manifest, current_state
+from hvd_gossip.train import config as configuration
+from hvd_gossip.train.process_group import ProcessGroup, from_first
+from hvd_gossip.utils.files import digest, replace, write
+
+__all__ = ["Checkpoints", "Position", "Stage", "check_format", "complete_checkpoints", "read_files", "read_manifest"]
+
+FORMAT = 2
+"""A new one needs a migration in `compat.runs`, and stored examples in the tests."""
+MAX_CHECKPOINTS = 2
+"""Older complete checkpoints are removed once a newer one is complete."""
+MANIFEST = "manifest.json"
+NAME = re.compile(r"epoch_(\d+)(?:_step_(\d+))?")
+
+
+class Position(NamedTuple):
+    """A point in a run.
+
+    Attributes:
+        epoch: epochs that are done.
+        step: steps of the next one that are done.
+    """
+
+    epoch: int
+    step: int = 0
+
+    @property
+    def folder(self) -> str:
+        """The name of a checkpoint; names sort as positions do."""
+        return f"epoch_{self.epoch:05d}" + (f"_step_{self.step:08d}" if self.step else "")
+
+
+class Saved(NamedTuple):
+    """What a process has of a checkpoint.
+
+    Attributes:
+        position: when it was taken.
+        state: of this process; where it has saved nothing, of another one.
+        size: the number of processes that have saved something, those with the first numbers.
+    """
+
+    position: Position
+    state: dict[str, Any]
+    size: int
+
+
+class Stage(IntEnum):
+    """How far a process is with the newest checkpoint."""
+
+    COMPLETE = 0
+    WRITTEN = 1
+    """Once all processes have written, `finish` makes the checkpoint count."""
+    WRITING = 2
+
+
+def complete_checkpoints(folder: Path) -> list[tuple[Position, Path]]:
+    """Return positions and folders of the complete checkpoints in a folder, oldest first."""
+    names = [(NAME.fullmatch(path.parent.name), path.parent) for path in folder.glob(f"*/{MANIFEST}")]
+    return sorted((Position(int(name[1]), int(name[2] or 0)), place) for name, place in names if name)
+
+
+def file_of(place: Path, rank: int) -> Path:
+    """Return the file of a process in a checkpoint."""
+    return place / f"rank_{rank:05d}.pt"
+
+
+def read_file(place: Path, rank: int, manifest: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what a process has saved in a checkpoint, in today's format.
+
+    Args:
+        place: the checkpoint.
+        rank: the process.
+        manifest: of the checkpoint.
+
+    Raises:
+        ValueError: the file is missing or damaged, or holds other objects than tensors and plain values.
+    """
+    path = file_of(place, rank)
+    if not path.exists():
+        raise ValueError(f"checkpoint {path} is missing: {advice(place)}")
+    data = path.read_bytes()
+    if digest(data) != manifest["digests"][rank]:
+        raise ValueError(f"checkpoint {path} is damaged (its content does not match {MANIFEST}): {advice(place)}")
+    try:
+        with torch.serialization.safe_globals(PARSER_TYPES):
+            state = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
+    except Exception as error:
+        # The text of torch has many lines, and advises to load the file without `weights_only`.
+        raise ValueError(
+            f"{path} is no checkpoint: expected tensors and plain values only. The file is as it was written: if it is "
+            "yours, let your task file allow its other types by torch.serialization.add_safe_globals"
+        ) from error
+    return current_state(state, manifest["format"])
+
+
+def advice(place: Path) -> str:
+    """Return what to do about a damaged checkpoint, whose other files may be the only copies of their replicas."""
+    others = [other for _, other in complete_checkpoints(place.parent) if other != place]
+    rename = f", or rename {place} to {place.name}.damaged to go on from {others[-1].name}" if others else ""
+    return f"restore it{rename or ' from a copy; the run has no other checkpoint'}"
+
+
+def read_files(place: Path) -> Iterator[dict[str, Any]]:
+    """Yield what each process has saved in a checkpoint, one after the other.
+
+    Raises:
+        ValueError: a file is missing or damaged.
+    """
+    manifest = read_manifest(place)
+    for rank in range(len(manifest["digests"])):
+        yield read_file(place, rank, manifest)
+
+
+class NewerFormatError(ValueError):
+    """A later release has written the checkpoint."""
+
+
+def read_manifest(place: Path) -> dict[str, Any]:
+    """Return the manifest of a checkpoint, with today's entries and options.
+
+    Raises:
+        ValueError: it is damaged, or of a newer format.
+    """
+    path = place / MANIFEST
+    try:
+        manifest = json.loads(path.read_bytes())
+        # Nothing else is known about a newer format.
+        if (version := manifest["format"]) <= FORMAT:
+            if version < 1:
+                raise ValueError(f"there is no format {version}")
+            manifest = current_manifest(manifest)
+            entries = {name: manifest[name] for name in ("format", "epoch", "step", "size", "digests")}
+            return {**entries, "config": configuration.stored(dict(manifest["config"]))}
+    except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
+        raise ValueError(f"checkpoint {path} is damaged: {error!r}; {advice(place)}") from error
+    raise NewerFormatError(
+        f"checkpoint {place} has format {version} of a newer release, this one reads formats up to {FORMAT}: upgrade "
+        "hvd_gossip"
+    )
+
+
+def check_format(folder: Path) -> None:
+    """Check that no later release has written checkpoints in a folder; damage is told when one is loaded.
+
+    Raises:
+        ValueError: one has.
+    """
+    for path in sorted(folder.glob(f"*/{MANIFEST}")):
+        try:
+            read_manifest(path.parent)
+        except NewerFormatError:
+            raise
+        except ValueError:
+            continue
+
+
+class Checkpoints:
+    """The checkpoints of one run folder.
+
+    Args:
+        group: the processes of the run; each saves and loads its own file.
+        folder: where `epoch_…` folders lie.
+        identity: what must be the same when resuming: dotted configuration names and values.
+        size: the number of processes that the job began with, if some may have died since.
+    """
+
+    def __init__(self, group: ProcessGroup, folder: Path, identity: Mapping[str, Any], size: int = 0) -> None:
+        self._size = size or group.size
+        self.group, self.folder, self.identity = group, folder, dict(identity)
+        self._writer = ThreadPoolExecutor(1, "checkpoint")
+        self._pending: tuple[Position, Future[str], int] | None = None
+        self._seconds = 0.0
+
+    def save(self, position: Position, state: Mapping[str, Any]) -> None:
+        """Save the state on every process; a checkpoint that is complete is left as it is."""
+        self.start(position, state, copy=False)
+        self.finish()
+
+    def start(self, position: Position, state: Mapping[str, Any], copy: bool = True) -> None:
+        """Write a state in the background; the checkpoint counts once `finish` has been called.
+
+        Args:
+            position: when the state was taken.
+            state: of this process.
+            copy: whether training goes on, and changes the state, before it is written.
+        """
+        self.finish()
+        begin, place = time.perf_counter(), self.folder / position.folder
+        if not self.group.bcast((place / MANIFEST).exists(), root=0):
+            # The number of this process may change while the thread writes.
+            path = file_of(place, self.group.rank)
+            written = self._writer.submit(self._write, path, copy_state(state) if copy else state)
+            self._pending = position, written, self.group.size
+        self._seconds += time.perf_counter() - begin
+
+    @property
+    def stage(self) -> Stage:
+        """What this process does about the newest checkpoint."""
+        if self._pending is None:
+            return Stage.COMPLETE
+        return Stage.WRITTEN if self._pending[1].done() else Stage.WRITING
+
+    def reset_seconds(self) -> float:
+        """Return how long training has waited for checkpoints since the last call."""
+        seconds, self._seconds = self._seconds, 0.0
+        return seconds
+
+    def _write(self, path: Path, state: Mapping[str, Any]) -> str:
+        """Write this process's file, and return its digest."""
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with replace(path) as file:
+            torch.save(state, file)
+        return file.digest()
+
+    def finish(self) -> None:
+        """Wait for what is being written, and make it count; older checkpoints are removed.
+
+        Raises:
+            ValueError: on every rank, when one cannot write.
+        """
+        if self._pending is None:
+            return
+        begin = time.perf_counter()
+        (position, future, size), self._pending = self._pending, None
+        digests = self.group.gather(self.group.run_collectively(lambda: written(future)), root=0)
+        if self.group.size == size:
+            self.group.run_collectively(lambda: self._complete(position, digests) if digests else None)
+        # Otherwise ranks have died, and their files are missing: the next checkpoint is that of the others.
+        self._seconds += time.perf_counter() - begin
+
+    def _complete(self, position: Position, digests: list[str]) -> None:
+        """Write the manifest, and remove older checkpoints and what interrupted jobs have left of some."""
+        place = self.folder / position.folder
+        manifest = {"format": FORMAT, **position._asdict(), "size": self.group.size, "digests": digests}
+        with explained_errors():
+            write(place / MANIFEST, json.dumps({**manifest, "config": self.identity}, indent=1).encode())
+        kept = [place for _, place in complete_checkpoints(self.folder)[-MAX_CHECKPOINTS:]]
+        # Other names are those of copies that somebody has made.
+        for old in {path for path in self.folder.iterdir() if NAME.fullmatch(path.name)}.difference(kept):
+            (old / MANIFEST).unlink(missing_ok=True)
+            # Some file systems take seconds to remove a large file.
+            self._writer.submit(shutil.rmtree, old, ignore_errors=True)
+
+    def load(self) -> Saved | None:
+        """Return the newest complete checkpoint, or None without one.
+
+        Raises:
+            ValueError: on every rank, when it is damaged, or of another run; nothing is changed or removed.
+        """
+        newest = from_first(self.group, lambda: complete_checkpoints(self.folder)[-1:])
+        if not newest:
+            return None
+        position, place = newest[0]
+        return self.group.run_collectively(lambda: self._read(place, position))
+
+    def _read(self, place: Path, position: Position) -> Saved:
+        manifest = read_manifest(place)
+        self._check(manifest, place, position)
+        return Saved(position, read_file(place, self.group.rank % manifest["size"], manifest), manifest["size"])
+
+    def _check(self, manifest: Mapping[str, Any], place: Path, position: Position) -> None:
+        """Check that a manifest is of this run, epoch and number of processes."""
+        size, digests, config = manifest["size"], manifest["digests"], manifest["config"]
+        # Ranks may have died since the run began: as many as then go on from what the others have saved.
+        if not 0 < size <= self._size or len(digests) != size:
+            raise ValueError(
+                f"checkpoint {place} is of {size} ranks, this job has {self.group.size}: start as many, or use another "
+                "run folder"
+            )
+        other = [name for name, value in self.identity.items() if config.get(name, value) != value]
+        if other or (manifest["epoch"], manifest["step"]) != position:
+            raise ValueError(
+                f"checkpoint {place} is of another run or epoch ({', '.join(other) or MANIFEST} does not fit): choose "
+                f"another folder by --run; to go on from its models, add --init_from {self.folder.parent}"
+            )
+
+
+def copy_state(state: Any) -> Any:
+    """Return a state whose tensors are copies on the CPU, which training does not change."""
+    if isinstance(state, torch.Tensor):
+        return state.detach().to("cpu", copy=True)
+    if isinstance(state, Mapping):
+        return {name: copy_state(value) for name, value in state.items()}
+    return type(state)(map(copy_state, state)) if isinstance(state, list | tuple) else state
+
+
+def written(future: Future[str]) -> str:
+    """Return the digest of a file once it is written.
+
+    Raises:
+        ValueError: it could not be written.
+    """
+    with explained_errors():
+        return future.result()
+
+
+@contextlib.contextmanager
+def explained_errors() -> Iterator[None]:
+    """Turn the error of a file that cannot be written into a ValueError that says what is kept."""
+    try:
+        yield
+    except OSError as error:
+        raise ValueError(f"the checkpoint cannot be written: {error}; the last complete one is kept") from error

@@ -1,0 +1,270 @@
+"""The records of a run: metrics.jsonl, TensorBoard's events, and a bar or lines on standard output."""
+
+from __future__ import annotations
+
+import io
+import json
+import math
+import os
+import sys
+import time
+from itertools import count
+from pathlib import Path
+from typing import IO, Any
+
+import numpy as np
+import torch
+from rich.console import Console
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+from torch import nn
+
+from hvd_gossip.compat.runs import current_record
+from hvd_gossip.graphs import Schedule
+from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.tasks import Metric
+from hvd_gossip.train import config as configuration
+from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.process_group import ProcessGroup
+from hvd_gossip.train.records import run_folder
+from hvd_gossip.train.records.entries import loss_name
+from hvd_gossip.train.records.tensorboard import Events
+from hvd_gossip.utils.console import duration
+from hvd_gossip.utils.files import write
+from hvd_gossip.utils.terminal import is_terminal
+from hvd_gossip.utils.text_files import open_text
+
+__all__ = ["Log", "Recorder", "copy_records", "finite", "read"]
+
+
+def finite(value: Any) -> Any:
+    """Return a value with NaN and infinity as None, for JSON has neither."""
+    if isinstance(value, float) and not math.isfinite(value):
+        return None
+    if isinstance(value, dict):
+        return {key: finite(item) for key, item in value.items()}
+    return [finite(item) for item in value] if isinstance(value, list) else value
+
+
+def read(path: Path) -> list[dict[str, Any]]:
+    """Return the records of a metrics.jsonl; a last line cut short by an interruption is left out.
+
+    Raises:
+        ValueError: another line is damaged, or the lines are not those of epochs 1, 2, 3, …
+    """
+    if not path.exists():
+        return []
+    try:
+        with open_text(path) as file:
+            filled = [(number, text) for number, text in enumerate(file, start=1) if text.strip()]
+    except (OSError, UnicodeError) as error:
+        raise ValueError(f"{path} is damaged: {error}") from error
+    records = []
+    for epoch, (number, text) in enumerate(filled, start=1):
+        try:
+            record = json.loads(text)
+        except (ValueError, RecursionError) as error:
+            is_closed = text.count("}") >= text.count("{") > 0
+            if is_closed or epoch < len(filled):
+                raise ValueError(f"{path}, line {number} is damaged: {error}; {advice(path)}") from error
+            break
+        if not isinstance(record, dict) or record.get("epoch") != epoch:
+            raise ValueError(f"{path}, line {number} is damaged: expected the record of epoch {epoch}; {advice(path)}")
+        records.append(current_record(record))
+    return records
+
+
+def advice(path: Path) -> str:
+    """Return what to do about a metrics.jsonl that lacks records."""
+    return f"restore the file, or go on from the models of the run in another folder: --init_from {path.parent} --run …"
+
+
+def write_records(path: Path, records: list[dict[str, Any]]) -> None:
+    """Replace a metrics.jsonl by these records."""
+    write(path, "".join(json.dumps(record) + "\n" for record in records).encode())
+
+
+def copy_records(run: Path, folder: Path, epochs: int) -> None:
+    """Copy the records of another run's first epochs to a run folder that has none.
+
+    Raises:
+        ValueError: the records are damaged.
+    """
+    records = read(run / "metrics.jsonl")[:epochs]
+    write_records(folder / "metrics.jsonl", records)
+
+
+class Log:
+    """The records of a run, kept by process 0.
+
+    Args:
+        folder: the run folder.
+        done: epochs already trained; records of later ones, left by an interruption, are dropped.
+        epochs: length of the run.
+        steps: length of an epoch.
+        config: of the run.
+        metric: what the task is judged by.
+    """
+
+    def __init__(self, folder: Path, done: int, epochs: int, steps: int, config: TrainConfig, metric: Metric) -> None:
+        self.path = folder / "metrics.jsonl"
+        records = read(self.path)
+        if len(records) < done:
+            raise ValueError(
+                f"{self.path} holds {len(records)} epochs, but the checkpoint is of epoch {done}: {advice(self.path)}"
+            )
+        # An interruption leaves one record without its checkpoint. More of them are results that somebody has kept.
+        if len(records) > done + 1:
+            copy = next(path for number in count(1) if not (path := folder / f"metrics.{number}.jsonl").exists())
+            write_records(copy, records)
+            text = f"epochs {done + 1} to {len(records)} have no checkpoint and are trained again"
+            print(f"{folder}: {text}; their records are kept in {copy.name}", file=sys.stderr, flush=True)
+        write_records(self.path, records[:done])
+        values = configuration.flat(configuration.nested(config))
+        self.events, self.metric = Events(folder, done, values, metric), metric
+        self.epochs, self.steps = epochs, steps
+        self._done, self._start = done, time.monotonic()
+        kind = ("bar" if is_terminal() else "lines") if config.progress == "auto" else config.progress
+        self.lines = kind in ("bar", "lines")
+        console = Console(force_terminal=True if kind == "bar" else None)
+        columns = (TextColumn("epoch {task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+        self.bar = Progress(*columns, console=console, disable=kind != "bar", transient=True)
+        self.task = self.bar.add_task("", total=steps)
+        self.bar.start()
+
+    def begin(self, epoch: int, step: int = 0) -> None:
+        """Start an epoch, counted from 1, of which so many steps are done."""
+        self.bar.reset(self.task, total=self.steps, completed=step, description=f"{epoch}/{self.epochs}")
+
+    def step(self) -> None:
+        """Count a step."""
+        self.bar.advance(self.task)
+
+    def write(self, record: dict[str, Any]) -> None:
+        """Write the record of an epoch to metrics.jsonl."""
+        with self.path.open("a") as file:
+            file.write(json.dumps(finite(record)) + "\n")
+            file.flush()
+            # A node that crashes must not lose the record of a checkpoint that is safe on the disk.
+            os.fsync(file.fileno())
+
+    def epoch(self, record: dict[str, Any], topology: Topology | None = None) -> None:
+        """Write the record of an epoch, and show it; `topology` is a graph of it that may be drawn."""
+        self.write(record)
+        self.events.epoch(record, topology)
+        if self.lines:
+            text = line(record, self.epochs, self.metric) + self._time_left(record["epoch"])
+            self.bar.console.print(text, markup=False, highlight=False, soft_wrap=True)
+
+    def _time_left(self, epoch: int) -> str:
+        """Return how long the epochs to come take, if they take as long as those of this process so far."""
+        seconds = (time.monotonic() - self._start) / max(1, epoch - self._done) * (self.epochs - epoch)
+        return f", {duration(seconds)} left" if seconds else ""
+
+    def close(self) -> None:
+        """Close all files."""
+        self.bar.stop()
+        self.events.close()
+
+
+def line(record: dict[str, Any], epochs: int, metric: Metric) -> str:
+    """Return one epoch in one line."""
+    name, reached = metric.name, ""
+    if name in record:
+        value, mean, worst = (metric.text(record[name + end]) for end in ("", "_mean", "_worst"))
+        reached = f"{name}: averaged {value}, replicas {mean} (worst {worst})  "
+    staleness = ""
+    if pace := record.get("asynchrony"):
+        staleness = f"staleness {np.mean(pace['staleness_mean']):.1f} (max {max(pace['staleness_max'])})  "
+    speed = ""
+    if "samples" in record:
+        seconds = max(record["seconds"], 1e-9)
+        share = float(np.mean(record["communication_seconds"])) / seconds
+        speed = f", {record['samples'] / seconds:,.0f} samples/s, {100 * share:.0f} % communication"
+    return (
+        f"epoch {record['epoch']:>{len(str(epochs))}}/{epochs}  train loss {record['train_loss']:.4f}  {reached}"
+        f"consensus distance {record['consensus_distance']:.3g}  {staleness}{record['seconds']:.1f} s{speed}"
+    )
+
+
+class Recorder:
+    """What all processes tell of a run: process 0 keeps the folder and the `Log`, and if it dies the next one does.
+
+    Args:
+        group: the processes of the run.
+        config: of the run.
+        steps: length of an epoch.
+        metric: what the task is judged by.
+
+    Attributes:
+        log: None on processes that keep no records.
+    """
+
+    def __init__(self, group: ProcessGroup, config: TrainConfig, steps: int, metric: Metric) -> None:
+        assert config.run is not None and config.epochs is not None
+        self._group, self._config, self._metric = group, config, metric
+        self.folder, self._epochs, self._steps = Path(config.run), config.epochs, steps
+        self.log: Log | None = None
+        self._lock: IO[str] | None = None
+        self._last_record: dict[str, Any] = {}
+
+    def __enter__(self) -> Recorder:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        # Another run in this process, or the next part of this one, may use the folder.
+        if self._lock:
+            self._lock.close()
+
+    def say(self, text: str) -> None:
+        """Print a line about the run once, unless no progress is shown."""
+        if self._group.rank == 0 and self._config.progress != "none":
+            print(f"{self.folder}: {text}", flush=True)
+
+    def claim(self) -> None:
+        """Let this process hold the run folder until the end of the `with` block."""
+        self._lock = run_folder.claim(self.folder, configuration.nested(self._config))
+
+    def open(self, done: int) -> None:
+        """Open the records behind so many epochs."""
+        if self._group.rank == 0:
+            self.log = Log(self.folder, done, self._epochs, self._steps, self._config, self._metric)
+
+    def take_over(self, done: int) -> None:
+        """Keep the records from now on, if process 0, which has done so, has died."""
+        if self._group.rank or self.log:
+            return
+        # It may have died before it has written the last record.
+        if len(records := read(path := self.folder / "metrics.jsonl")) == done - 1:
+            write_records(path, [*records, finite(self._last_record)])
+        self._lock = run_folder.lock(self.folder)
+        self.open(done)
+
+    def epoch(self, record: dict[str, Any], schedule: Schedule | None) -> None:
+        """Keep the record of an epoch, with the graph of its first round where the algorithm uses one."""
+        self._last_record, epoch = record, record["epoch"] - 1
+        if self.log:
+            self.log.epoch(record, None if schedule is None else schedule(epoch * self._steps, epoch))
+
+    def close(self) -> None:
+        """Close the records."""
+        if self.log:
+            self.log.close()
+
+    def merged(self, model: nn.Module, record: dict[str, Any]) -> None:
+        """Write the mean of all replicas to merged.pt and its record to merged.json, and show it."""
+        if self._group.rank:
+            return
+        data = io.BytesIO()
+        torch.save(model.state_dict(), data)
+        write(self.folder / "merged.pt", data.getvalue())
+        write(self.folder / "merged.json", (json.dumps(finite(record), indent=1) + "\n").encode())
+        if self._config.progress != "none":
+            print(merged_line(record, self._metric), flush=True)
+
+
+def merged_line(record: dict[str, Any], metric: Metric) -> str:
+    """Return the record of the merged model in one line."""
+    name = metric.name
+    value, mean, worst = (metric.text(record[name + end]) for end in ("", "_mean", "_worst"))
+    loss = loss_name(metric)
+    return f"merged: {name} {value}, {loss} {record[loss]:.4f}; replicas before {mean} (worst {worst})"

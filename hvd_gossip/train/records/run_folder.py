@@ -1,0 +1,223 @@
+"""The run folder: it belongs to one configuration, and one job at a time uses it.
+
+config.yaml holds the options; about.json holds task, software versions and machine, for those who read the run later.
+Where the number of ranks changes, the folders RUN, RUN-part2, RUN-part3, … belong to one number of ranks each.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import fcntl
+import importlib.metadata
+import itertools
+import json
+import os
+import platform
+from datetime import date
+from pathlib import Path
+from typing import IO, Any
+
+import yaml
+from torch import nn
+
+from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.tasks import Task
+from hvd_gossip.train import config as configuration
+from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.records.checkpoint import check_format, complete_checkpoints
+from hvd_gossip.utils.cores import usable_cores
+from hvd_gossip.utils.files import write
+from hvd_gossip.utils.version import version as own_version
+from hvd_gossip.utils.yaml_files import read_mapping, values_of
+
+__all__ = ["CONFIG", "choose_part", "claim", "lock", "read_about", "read_config", "save_about"]
+
+CONFIG = "config.yaml"
+ABOUT = "about.json"
+LOCK = ".lock"
+PACKAGES = ("torch", "numpy", "mpi4py", "horovod")
+
+
+def claim(folder: Path, values: dict[str, Any]) -> IO[str]:
+    """Create the run folder, lock it, and save the configuration in it.
+
+    Args:
+        folder: the run folder; its parents are made too.
+        values: the nested configuration of this run.
+
+    Returns:
+        The locked file; the lock lasts until it is closed or the process ends.
+
+    Raises:
+        ValueError: the folder cannot be made, is in use, or holds something else; it is left as it was.
+    """
+    path = folder / CONFIG
+    if path.exists():
+        check_same_run(path, values)
+    elif folder.exists() and not folder.is_dir():
+        raise ValueError(f"run folder {folder} is a file: choose another folder by --run")
+    elif folder.is_dir() and any(not entry.name.startswith(".") for entry in folder.iterdir()):
+        raise ValueError(f"{folder} is not empty and holds no run: choose another folder by --run")
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        held = lock(folder)
+        if not path.exists():
+            write(path, yaml.safe_dump(values, sort_keys=False).encode())
+    except OSError as error:
+        raise ValueError(f"run folder {folder} cannot be used: {error}") from error
+    return held
+
+
+def lock(folder: Path) -> IO[str]:
+    """Lock the folder against other jobs, where its file system has locks.
+
+    Raises:
+        ValueError: another job holds it.
+    """
+    # A link that somebody else has put there must not lead to another file.
+    held = os.fdopen(os.open(folder / LOCK, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o666), "w")
+    try:
+        fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError as error:
+        held.close()
+        raise ValueError(
+            f"{folder} is in use by another job: wait for it, or choose another folder by --run"
+        ) from error
+    except OSError:
+        # Some parallel file systems are mounted without locks.
+        return held
+    return held
+
+
+def check_same_run(path: Path, new: dict[str, Any]) -> None:
+    """Check that a run folder belongs to this configuration.
+
+    Raises:
+        ValueError: it does not; says what differs.
+    """
+    old = configuration.flat(read_config(path))
+    if unknown := sorted(old.keys() - configuration.flat(new).keys() - set(configuration.RESUMABLE_OPTIONS)):
+        raise ValueError(
+            f"{path} has options that this release does not know ({', '.join(unknown)}): if a newer release has "
+            "written it, upgrade hvd_gossip"
+        )
+    if different := configuration.differences(old, configuration.flat(new)):
+        if old.get("n") != new["n"] and len(different) == 1:
+            raise ValueError(
+                f"{path.parent} is a run of {old.get('n')} replicas, got {new['n']}: start as many again, or add "
+                f"--elastic true to go on with {new['n']}"
+            )
+        raise ValueError(
+            f"{path.parent} holds another run ({'; '.join(different)}): choose another folder by --run; to go on from "
+            f"its models, add --init_from {path.parent}, and --keep_epochs true if its epochs count"
+        )
+
+
+def read_config(path: Path) -> dict[str, Any]:
+    """Return the nested configuration in the file of a run folder, with today's options.
+
+    Raises:
+        ValueError: the run is of a newer format, or the file is damaged.
+    """
+    check_format(path.parent / "checkpoints")
+    try:
+        values = values_of(read_mapping(path))
+    except ValueError as error:
+        raise ValueError(f"{path} is damaged ({error}): restore it, or choose another run folder") from error
+    return configuration.unflatten(configuration.stored(configuration.flat(values)))
+
+
+def choose_part(config: TrainConfig, n: int) -> TrainConfig:
+    """Return the configuration of the newest part of a run, or of a new one if that has another number of ranks.
+
+    A new part starts from the mean of all replicas in the newest checkpoint, and keeps the epochs that are done.
+
+    Args:
+        config: names the folder of the first part.
+        n: the number of ranks.
+
+    Raises:
+        ValueError: the name of the run folder is missing.
+    """
+    if config.run is None:
+        raise ValueError("got elastic without run: name the run folder by --run")
+    first = Path(config.run).expanduser()
+    folders = (first.with_name(f"{first.name}-part{number}") for number in itertools.count(2))
+    parts = list(itertools.takewhile(lambda part: (part / CONFIG).exists(), itertools.chain([first], folders)))
+    if not parts:
+        return config
+    saved = read_config(parts[-1] / CONFIG)
+    # Another number of ranks must not change the length of the run, as it would that of a fitted recipe.
+    kept: dict[str, Any] = {name: saved.get(name) for name in ("epochs", "fit_recipe") if getattr(config, name) is None}
+    config = dataclasses.replace(config, **kept)
+    if saved.get("n") == n:
+        origin = {name: saved[name] for name in ("init_from", "keep_epochs") if len(parts) > 1}
+        return dataclasses.replace(config, run=str(parts[-1]), **origin)
+    run = str(first.with_name(f"{first.name}-part{len(parts) + 1}"))
+    if trained := [part for part in parts if complete_checkpoints(part / "checkpoints")]:
+        return dataclasses.replace(config, run=run, init_from=str(trained[-1]), keep_epochs=True)
+    return dataclasses.replace(config, run=run)
+
+
+def save_about(folder: Path, task: Task, model: nn.Module, replicas: int, is_simulated: bool) -> None:
+    """Write about.json, unless a run that is resumed has done so."""
+    if (folder / ABOUT).exists():
+        return
+    versions = {
+        "python": platform.python_version(),
+        "hvd_gossip": own_version(),
+        **{name: installed_version(name) for name in PACKAGES},
+        "MPI": None if is_simulated else MPI.Get_library_version().split("\n")[0].strip(),
+    }
+    metric = task.metric
+    values = {
+        "task": {
+            "name": task.name,
+            "metric": {"name": metric.name, "higher_is_better": metric.higher_is_better, "unit": metric.unit},
+            "target": task.target,
+            "source": task.source,
+            "samples": len(task.train),
+        },
+        "parameters": sum(parameter.numel() for parameter in model.parameters()),
+        "replicas": replicas,
+        "simulated": is_simulated,
+        "versions": {name: version for name, version in versions.items() if version is not None},
+        "machine": machine(),
+        "started": date.today().isoformat(),
+    }
+    write(folder / ABOUT, (json.dumps(values, indent=1) + "\n").encode())
+
+
+def installed_version(package: str) -> str | None:
+    """Return the installed version of a package, or None."""
+    try:
+        return importlib.metadata.version(package)
+    except importlib.metadata.PackageNotFoundError:
+        return None
+
+
+def machine() -> str:
+    """Return the processor, the cores that this process may use, and the system."""
+    try:
+        lines = Path("/proc/cpuinfo").read_text().splitlines()
+    except OSError:
+        lines = []
+    name = next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), platform.machine())
+    return f"{name}, {usable_cores()} cores, {platform.system()} {platform.release()}"
+
+
+def read_about(folder: Path) -> dict[str, Any]:
+    """Return the entries of a run folder's about.json.
+
+    Raises:
+        ValueError: it is missing or damaged.
+    """
+    path = folder / ABOUT
+    try:
+        values = json.loads(path.read_bytes())
+        name, better = values["task"]["metric"]["name"], values["task"]["metric"]["higher_is_better"]
+    except (OSError, ValueError, RecursionError, TypeError, KeyError) as error:
+        raise ValueError(f"{path} is missing or damaged ({error}): it holds the task of the run") from error
+    if not isinstance(name, str) or not isinstance(better, bool):
+        raise ValueError(f"{path} is damaged: got metric {name!r} and higher_is_better {better!r}")
+    return values

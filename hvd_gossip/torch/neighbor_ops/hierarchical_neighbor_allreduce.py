@@ -9,7 +9,9 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.collectives.matching import check_operation
+from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer, ranks_of_node
+from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.graphs import StaticSchedule, Topology
 from hvd_gossip.torch.collective_ops.submission import describe
@@ -81,7 +83,9 @@ def hierarchical_neighbor_allreduce(
     )
     text = f"hierarchical_neighbor_allreduce of {describe(tensor)} on graph {topology.name!r} of machines"
     check_operation(ranks, lambda: text + describe_name(name), fingerprint_of(topology))
-    mixer = mixer_of(context, topology, per_machine)
+    mixer: RankMixer = mixer_of(context, topology, per_machine)
+    if ranks.recovery is not None:
+        mixer = SurvivingMixer(mixer, ranks.recovery)
     mixer.set_round(0, 0)
     # An inference tensor would have to be copied once more.
     with torch.inference_mode(False):

@@ -223,7 +223,7 @@ def _parse_shape(name: str, shape: str | int | tuple[int, ...], n: int) -> tuple
     parts = shape.lower().split("x") if isinstance(shape, str) else [shape] if is_integer else shape
     try:
         lengths = tuple(
-            check_integer("length", int(part) if isinstance(part, str) else part, graph=name)  # type: ignore[arg-type]
+            check_integer("length", int(part) if isinstance(part, str) else part, graph=name)
             for part in parts  # type: ignore[union-attr]
         )
     except (TypeError, ValueError):

@@ -18,9 +18,8 @@ from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.utils import plotting
-from hvd_gossip.utils.console import create_table
-from hvd_gossip.utils.plot_text import add_legend, labeled
-from hvd_gossip.utils.plotting import counted
+from hvd_gossip.utils.plotting import add_legend, counted, labeled
+from hvd_gossip.utils.tables import terminal_table
 
 __all__ = ["draw", "table", "theoretical_seconds", "write_files"]
 
@@ -43,21 +42,20 @@ def table(config: BenchConfig, result: Result, n: int) -> Table:
         result: the times.
         n: number of ranks.
     """
-    rows = create_table(f"{result.title}, {n} ranks, {len(result.timings[0].seconds)} turns")
-    rows.add_column("")
-    for name in ("ms", "quartiles", f"/ {result.baseline.name}", "/ theory" if config.bandwidth else ""):
-        rows.add_column(name, justify="right", no_wrap=True)
+    rows = []
     for timing in result.timings:
         theory = theoretical_seconds(config, timing)
         low, high = timing.quartiles()
-        rows.add_row(
-            timing.name,
-            f"{1e3 * timing.median:.4g}",
-            f"{1e3 * low:.4g} – {1e3 * high:.4g}",
-            f"{timing.ratio(result.baseline):.3f}",
-            f"{timing.median / theory:.2f}" if theory else "",
-        )
-    return rows
+        row = {
+            "": timing.name,
+            "ms": f"{1e3 * timing.median:.4g}",
+            "quartiles": f"{1e3 * low:.4g} – {1e3 * high:.4g}",
+            f"/ {result.baseline.name}": f"{timing.ratio(result.baseline):.3f}",
+        }
+        if config.bandwidth:
+            row["/ theory"] = f"{timing.median / theory:.2f}" if theory else ""
+        rows.append(row)
+    return terminal_table(rows, f"{result.title}, {n} ranks, {len(result.timings[0].seconds)} turns", wrapped=[""])
 
 
 def write_files(config: BenchConfig, world: World, results: list[Result]) -> None:
@@ -132,8 +130,7 @@ def draw_curves(axes: Any, results: list[Result]) -> None:
     for index, name in enumerate(timing.name for timing in results[0].timings):
         timings = [next(timing for timing in result.timings if timing.name == name) for result in results]
         ratios = [timing.ratio(result.baseline) for result, timing in zip(results, timings, strict=True)]
-        marker = plotting.MARKERS[index % len(plotting.MARKERS)]
-        axes.plot([result.bytes for result in results], ratios, label=name, marker=marker, **plotting.style(index))
+        plotting.draw_curve(axes, index, name, [result.bytes for result in results], ratios)
     axes.set(xscale="log", yscale="log", xlabel="bytes", ylabel=f"time / {results[0].baseline.name}")
     axes.grid(alpha=0.3, which="both")
     add_legend(axes, labeled(axes), fontsize=7, bbox_to_anchor=(0.5, -0.12), loc="upper center", ncols=2)

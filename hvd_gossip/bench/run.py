@@ -20,7 +20,7 @@ from hvd_gossip.graphs import schedule
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.models import IMAGE_MODELS
 from hvd_gossip.utils import plotting, spec_string
-from hvd_gossip.utils.console import print_table
+from hvd_gossip.utils.tables import print_table
 
 __all__ = ["check", "run"]
 

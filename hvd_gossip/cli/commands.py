@@ -79,7 +79,7 @@ def graph(arguments: Any) -> None:
     """Print a table or JSON of graphs, and plot them on request."""
     from hvd_gossip.cli import graph_tables
     from hvd_gossip.graphs.analysis.summary import describe
-    from hvd_gossip.utils.console import print_table
+    from hvd_gossip.utils.tables import print_table
 
     graph_tables.check_size(arguments.n)
     check_plot(arguments.plot)
@@ -101,7 +101,7 @@ def recommend(arguments: Any) -> None:
     """Print the graphs ranked by the duration of a step, and plot them on request."""
     from hvd_gossip.cli import graph_tables
     from hvd_gossip.graphs.analysis import machine, recommend as recommendation
-    from hvd_gossip.utils.console import print_table
+    from hvd_gossip.utils.tables import print_table
 
     graph_tables.check_size(arguments.n)
     check_plot(arguments.plot)
@@ -148,9 +148,9 @@ def dbench(arguments: Any) -> None:
 
 def report(arguments: Any) -> None:
     """Print a table of runs; plot their curves and write the HTML report on request."""
-    from hvd_gossip.dbench import compare, curves, runs
+    from hvd_gossip.dbench import compare, runs
     from hvd_gossip.dbench.report import groups, page, significance
-    from hvd_gossip.utils.console import print_table
+    from hvd_gossip.utils.tables import print_table
 
     check_plot(arguments.plot)
     paths = [Path(folder) for folder in arguments.runs]
@@ -164,7 +164,7 @@ def report(arguments: Any) -> None:
             print_table(compare.differences_table(rows, significance.baseline(data)))
         print(f"report: {page.write(data, Path(arguments.out))}")
     if arguments.plot:
-        print(f"curves: {curves.draw(compared, Path(arguments.plot))}")
+        print(f"curves: {compare.draw(compared, Path(arguments.plot))}")
 
 
 def bench(arguments: Any) -> None:

@@ -16,9 +16,9 @@ from hvd_gossip.graphs import Schedule, plots, registry, schedule, simulate_cons
 from hvd_gossip.graphs.analysis.consensus import MAX_DECAY_ROUNDS
 from hvd_gossip.graphs.analysis.recommend import Choice, Recommendation
 from hvd_gossip.graphs.analysis.summary import Description
-from hvd_gossip.utils.console import create_table
 from hvd_gossip.utils.plotting import counted
 from hvd_gossip.utils.spec_string import with_option
+from hvd_gossip.utils.tables import terminal_table
 
 __all__ = [
     "build_schedules",
@@ -91,27 +91,26 @@ def _format_rounds(rounds: float, gap: float) -> str:
 def description_table(descriptions: list[Description]) -> Table:
     """Return a table with one row for each graph."""
     n, epsilon, parameters = descriptions[0].n, descriptions[0].epsilon, descriptions[0].parameters
-    table = create_table(f"n = {n}; rounds until {epsilon:g} of the disagreement remains; {parameters:,.0f} parameters")
-    headings = ("graph", "in-degree", "out-degree", "edges", "symmetric", "keeps mean", "gap", "period")
-    for heading in (*headings, "rounds", "simulated", "MB/step", "messages/step"):
-        table.add_column(heading, justify="left" if heading == "graph" else "right", no_wrap=True)
-    for description in descriptions:
-        gap, rounds = description.gap, math.inf if description.rounds is None else description.rounds
-        table.add_row(
-            description.graph,
-            str(description.in_degree),
-            str(description.out_degree),
-            _format_number(description.edges),
-            "yes" if description.symmetric else "no",
-            "yes" if description.doubly_stochastic else "NO",
-            f"{gap:.5f}" if gap >= 1e-4 or gap == 0 else f"{gap:.2e}",
-            str(description.period or "-"),
-            _format_rounds(rounds, gap),
-            "-" if description.rounds_simulated is None else f"{description.rounds_simulated:,}",
-            _format_number(description.bytes_per_step / 1e6),
-            _format_number(description.messages_per_step),
-        )
-    return table
+    title = f"n = {n}; rounds until {epsilon:g} of the disagreement remains; {parameters:,.0f} parameters"
+    return terminal_table(list(map(_description_row, descriptions)), title)
+
+
+def _description_row(description: Description) -> dict[str, object]:
+    gap = description.gap
+    return {
+        "graph": description.graph,
+        "in-degree": description.in_degree,
+        "out-degree": description.out_degree,
+        "edges": _format_number(description.edges),
+        "symmetric": "yes" if description.symmetric else "no",
+        "keeps mean": "yes" if description.doubly_stochastic else "NO",
+        "gap": f"{gap:.5f}" if gap >= 1e-4 or gap == 0 else f"{gap:.2e}",
+        "period": description.period or "-",
+        "rounds": _format_rounds(math.inf if description.rounds is None else description.rounds, gap),
+        "simulated": "-" if description.rounds_simulated is None else f"{description.rounds_simulated:,}",
+        "MB/step": _format_number(description.bytes_per_step / 1e6),
+        "messages/step": _format_number(description.messages_per_step),
+    }
 
 
 def plot_graphs(
@@ -167,28 +166,22 @@ def recommendation_json(result: Recommendation, n: int, epsilon: float) -> str:
 def recommendation_table(result: Recommendation, n: int, epsilon: float, max_steps: float) -> Table:
     """Return a table with one row for each ranked graph, best first."""
     title = f"n = {n}; steps until {epsilon:g} of the disagreement remains; more than {max_steps:g} come last"
-    table = create_table(title)
-    for heading in ("graph", "options", "degree", "gap", "steps", "MB/exchange", "ms/exchange", "ms/step"):
-        table.add_column(heading, justify="left" if heading in ("graph", "options") else "right", no_wrap=True)
-    table.add_column("reason")
-    for choice in result.choices:
-        table.add_row(*_recommendation_row(choice))
-    return table
+    return terminal_table(list(map(_recommendation_row, result.choices)), title, left=["options"], wrapped=["reason"])
 
 
-def _recommendation_row(choice: Choice) -> tuple[str, ...]:
+def _recommendation_row(choice: Choice) -> dict[str, object]:
     gap = choice.rate.gap
-    return (
-        choice.graph,
-        choice.options,
-        str(choice.degree),
-        f"{gap:.4f}" if gap >= 1e-3 else f"{gap:.1e}",
-        _format_rounds(choice.steps, gap),
-        _format_number(choice.exchange.bytes / 1e6),
-        _format_number(1e3 * choice.exchange.seconds),
-        _format_number(1e3 * choice.seconds),
-        choice.reason,
-    )
+    return {
+        "graph": choice.graph,
+        "options": choice.options,
+        "degree": choice.degree,
+        "gap": f"{gap:.4f}" if gap >= 1e-3 else f"{gap:.1e}",
+        "steps": _format_rounds(choice.steps, gap),
+        "MB/exchange": _format_number(choice.exchange.bytes / 1e6),
+        "ms/exchange": _format_number(1e3 * choice.exchange.seconds),
+        "ms/step": _format_number(1e3 * choice.seconds),
+        "reason": choice.reason,
+    }
 
 
 def recommended_command(result: Recommendation) -> str:

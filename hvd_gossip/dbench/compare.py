@@ -1,38 +1,56 @@
-"""A table that compares the last epochs of several runs."""
+"""Runs beside each other: a table of their last epochs, and a plot of their curves against epoch and virtual time."""
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
 
 import numpy as np
 from rich.table import Table
 
 from hvd_gossip.dbench.naming import experiment_name
 from hvd_gossip.dbench.runs import Run
-from hvd_gossip.utils.console import create_table
+from hvd_gossip.utils.plotting import (
+    draw_curve,
+    label_axis,
+    legend,
+    new_figure,
+    save,
+    whole_ticks,
+)
+from hvd_gossip.utils.tables import terminal_table
 
-__all__ = ["bytes_per_step", "differences_table", "format_bytes", "labels", "seconds_per_epoch", "table"]
+__all__ = ["bytes_per_step", "differences_table", "draw", "format_bytes", "labels", "seconds_per_epoch", "table"]
+
+Panel = tuple[str, Callable[[Run], np.ndarray], bool]
+PANELS: tuple[Panel, ...] = (
+    ("test {} of the averaged model\nband: worst to best replica", Run.metric_values, False),
+    ("training loss\nmean of the replicas", lambda run: run.values("train_loss"), True),
+    ("consensus distance\nof the replicas", lambda run: positive(run.values("consensus_distance")), True),
+)
+"""For each panel its title, the values of a run, and whether their axis is logarithmic."""
 
 
 def table(runs: list[Run]) -> Table:
     """Return a table with one row for each run: the metric, the traffic and the time."""
     note = "bytes: counted for gossip; for an allreduce the fewest that any algorithm sends"
     has_allreduce = any(run.centralized for run in runs)
-    rows = create_table(caption=note if has_allreduce else None)
-    rows.add_column("implementation: " * any(map(experiment_name, runs)) + "algorithm, graph", no_wrap=True)
-    for name in ("n", "epochs", *metric_columns(runs), "bytes/step/rank", "s/epoch"):
-        rows.add_column(name, justify="right", no_wrap=True)
-    for name, run in zip(labels(runs), runs, strict=True):
-        rows.add_row(
-            name,
-            str(run.config["n"]),
-            f"{len(run.records)}/{run.config['epochs']}{' diverged' * run.diverged}",
-            *(run.format(run.final_metric(suffix)) for suffix in ("", "_mean", "_worst")),
-            format_bytes(bytes_per_step(run)),
-            f"{seconds_per_epoch(run):.2f}",
-        )
-    return rows
+    heading = "implementation: " * any(map(experiment_name, runs)) + "algorithm, graph"
+    metrics = dict(zip(metric_columns(runs), ("", "_mean", "_worst"), strict=True))
+    rows = [
+        {
+            heading: name,
+            "n": run.config["n"],
+            "epochs": f"{len(run.records)}/{run.config['epochs']}{' diverged' * run.diverged}",
+            **{column: run.format(run.final_metric(suffix)) for column, suffix in metrics.items()},
+            "bytes/step/rank": format_bytes(bytes_per_step(run)),
+            "s/epoch": f"{seconds_per_epoch(run):.2f}",
+        }
+        for name, run in zip(labels(runs), runs, strict=True)
+    ]
+    return terminal_table(rows, caption=note if has_allreduce else None)
 
 
 def differences_table(differences: Sequence[Mapping[str, object]], baseline: str) -> Table:
@@ -42,12 +60,9 @@ def differences_table(differences: Sequence[Mapping[str, object]], baseline: str
         differences: of the metric of the averaged model, as the report has them.
         baseline: the implementation that the others are compared with.
     """
-    rows = create_table(f"averaged model, compared with {baseline}")
-    for name in ("implementation", "n", "seeds", "difference", "p", "significant"):
-        rows.add_column(name, justify="left" if name == "implementation" else "right", no_wrap=True)
-    for difference in differences:
-        rows.add_row(*(str(difference[str(column.header)]) for column in rows.columns))
-    return rows
+    columns = ("implementation", "n", "seeds", "difference", "p", "significant")
+    rows = [{name: row[name] for name in columns} for row in differences]
+    return terminal_table(rows, f"averaged model, compared with {baseline}")
 
 
 def labels(runs: list[Run]) -> list[str]:
@@ -91,3 +106,69 @@ def format_bytes(count: float) -> str:
             return f"{count:.3g} {unit}"
         count /= 1000
     return f"{count:.3g} TB"
+
+
+def draw(runs: list[Run], path: Path) -> Path:
+    """Plot the curves of runs as a PNG file and return its path.
+
+    Args:
+        runs: the runs, one curve for each in every panel.
+        path: the PNG file.
+
+    Raises:
+        ValueError: the file cannot be written.
+    """
+    has_clock = any(np.isfinite(run.values("modelled_seconds")).any() for run in runs)
+    figure = new_figure(path, 14, 8.2 if has_clock else 4.4)
+    lines = figure.subplots(1 + has_clock, len(PANELS), squeeze=False)
+    names, axes = labels(runs), lines[0]
+    draw_panels(axes, runs, names, "epoch")
+    for axis in axes:
+        axis.set_xlim(0.5, max(len(run.records) for run in runs) + 0.5)
+        whole_ticks(axis)
+    if has_clock:
+        draw_panels(lines[1], runs, names, "modelled_seconds")
+    if equal := [name for run, name in zip(runs, names, strict=True) if always_equal(run)]:
+        text = "0, not shown:\n" + "\n".join(equal if len(equal) < 4 else [f"{len(equal)} runs"])
+        axes[-1].text(0.03, 0.03, text, transform=axes[-1].transAxes, color="0.4", fontsize=9)
+    legend(figure)
+    figure.suptitle(title_of(runs), fontweight="bold")
+    return save(figure, path)
+
+
+def draw_panels(axes: Any, runs: list[Run], names: list[str], x: str) -> None:
+    """Draw all panels against an entry of the records, "epoch" or "modelled_seconds"."""
+    metrics = {run.metric_title for run in runs}
+    metric = metrics.pop() if len(metrics) == 1 else "metric"
+    for axis, (title, value, logarithmic) in zip(axes, PANELS, strict=True):
+        for index, (run, name) in enumerate(zip(runs, names, strict=True)):
+            places, values = run.values(x), value(run)
+            shown = np.isfinite(places) & np.isfinite(values)
+            band = replica_range(run)[:, shown] if value is Run.metric_values else None
+            draw_curve(axis, index, name, places[shown], values[shown], band)
+            if logarithmic and (values[shown] > 0).any():
+                axis.set_yscale("log")
+        axis.set_title(title.format(metric))
+        label_axis(axis, "", x.replace("modelled_seconds", "modelled time (s)"))
+
+
+def positive(values: np.ndarray) -> np.ndarray:
+    """Return values with NaN in place of those that a logarithmic axis cannot show."""
+    return np.where(values > 0, values, np.nan)
+
+
+def title_of(runs: list[Run]) -> str:
+    """Return the tasks and the numbers of replicas of runs as a title."""
+    tasks, sizes = (sorted({run.config[name] for run in runs}) for name in ("task", "n"))
+    return f"{', '.join(tasks)}: {', '.join(map(str, sizes))} replica{'s' * (sizes != [1])}"
+
+
+def always_equal(run: Run) -> bool:
+    """Return whether the replicas of a run were equal after every epoch."""
+    return bool((run.values("consensus_distance") == 0).all())
+
+
+def replica_range(run: Run) -> np.ndarray:
+    """Return the lowest and the highest metric of a replica, of shape [2, epochs]; NaN without an evaluation."""
+    replicas = [list(map(run.scaled, record.get(f"{run.metric}_replicas", [None]))) for record in run.records]
+    return np.array([(np.min(metrics), np.max(metrics)) for metrics in replicas]).T

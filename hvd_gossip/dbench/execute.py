@@ -17,8 +17,8 @@ from hvd_gossip.dbench.launch import LaunchedCommand, exit_on_signals
 from hvd_gossip.dbench.results import best_learning_rates, has_diverged, is_finished
 from hvd_gossip.dbench.simulations import Simulation
 from hvd_gossip.train import run_folder
-from hvd_gossip.utils.console import duration
 from hvd_gossip.utils.cores import usable_cores
+from hvd_gossip.utils.terminal import duration
 
 __all__ = ["dry_run", "run"]
 

@@ -1,22 +1,54 @@
-"""Colors, markers and PNG files that all plots share."""
+"""The plotter of all commands and of the report: figures, curves, legends and PNG files.
+
+Names are drawn as they are, although matplotlib reads `$…$` as a formula and leaves `_name` out of legends.
+"""
 
 from __future__ import annotations
 
+import io
+import math
 import os
+import re
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from hvd_gossip.utils.plot_text import keep_text
+from hvd_gossip.utils.terminal import printable
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
+    from matplotlib.text import Text
 
-__all__ = ["COLORS", "LINES", "MARKERS", "check_path", "counted", "new_figure", "save", "style"]
+__all__ = [
+    "COLORS",
+    "LINES",
+    "MARKERS",
+    "add_legend",
+    "blank_figure",
+    "check_path",
+    "counted",
+    "draw_curve",
+    "grid",
+    "keep_text",
+    "label_axis",
+    "labeled",
+    "legend",
+    "new_figure",
+    "save",
+    "style",
+    "to_png",
+    "whole_ticks",
+]
 
 COLORS = ("#0072B2", "#E69F00", "#009E73", "#CC79A7", "#D55E00", "#56B4E9", "#000000")
 """The palette of Okabe and Ito, which color-blind readers can tell apart."""
 MARKERS = "osD^vPX"
 LINES = ("-", "--", ":", "-.")
+PANEL_WIDTH = 4.3
+"""Width of one plot of a grid in inches."""
+UNLABELED = re.compile(r"_child\d+|_nolegend_|")
+"""What matplotlib calls the curves that were given no label."""
 
 
 def style(index: int) -> dict[str, str]:
@@ -74,11 +106,86 @@ def new_figure(path: Path, width: float, height: float) -> Figure:
     """
     if path.suffix.lower() != ".png":
         raise ValueError(f"got {path} for the plot: expected a name that ends in .png")
+    return blank_figure(width, height)
+
+
+def blank_figure(width: float, height: float) -> Figure:
+    """Return an empty figure of so many inches."""
     try:
         from matplotlib.figure import Figure
     except ImportError as error:
         raise ValueError("plots need matplotlib: pip install matplotlib") from error
     return Figure(figsize=(width, height), layout="constrained")
+
+
+def grid(rows: int, columns: int, height: float = 3.1, shared: bool = True) -> tuple[Figure, Any]:
+    """Return a figure with a grid of plots, and its axes as an array of shape [rows, columns].
+
+    Args:
+        rows: number of rows.
+        columns: number of columns.
+        height: of each row in inches.
+        shared: whether the plots of a row share their vertical axis.
+    """
+    figure = blank_figure(PANEL_WIDTH * columns + 0.6, height * rows + 0.5)
+    return figure, figure.subplots(rows, columns, squeeze=False, sharey="row" if shared else False)
+
+
+def draw_curve(axis: Any, index: int, label: str, x: Any, y: Any, band: Any = None, **look: Any) -> None:
+    """Draw a line with markers.
+
+    Args:
+        axis: the axes of matplotlib to draw on.
+        index: selects color, line style and marker.
+        label: its name in legends.
+        x: of shape [points].
+        y: of the same shape.
+        band: the lower and the upper edge of an area around the line, each of this shape.
+        look: options of matplotlib for the line, in place of the usual ones.
+    """
+    usual = {"linewidth": 1.7, "marker": MARKERS[index % len(MARKERS)], "markersize": 4, **style(index)}
+    axis.plot(x, y, label=label, **(usual | look))
+    if band is not None:
+        axis.fill_between(x, *band, color=usual["color"], alpha=0.15, linewidth=0)
+
+
+def label_axis(axis: Any, ylabel: str, xlabel: str) -> None:
+    """Add labels, a grid and readable ticks to a plot, or a note that there is nothing to draw."""
+    from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
+
+    axis.set(xlabel=xlabel)
+    if ylabel:
+        axis.set_ylabel(ylabel)
+    axis.grid(alpha=0.3)
+    axis.xaxis.set_minor_formatter(NullFormatter())
+    low, high = axis.get_xlim()
+    if axis.get_xscale() == "log" and high < 50 * low:
+        # matplotlib labels only powers of ten, of which a short axis may have none.
+        axis.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high > 5 * low else (1, 1.5, 2, 3, 4, 5, 7)))
+        axis.xaxis.set_major_formatter(FuncFormatter(lambda x, _: f"{x:g}"))
+    if not any(math.isfinite(y) for line in axis.lines for y in line.get_ydata()) and not axis.collections:
+        axis.text(0.5, 0.5, "nothing to draw", transform=axis.transAxes, ha="center", color="0.5")
+        axis.set_xticks([])
+
+
+def whole_ticks(axis: Any) -> None:
+    """Put the ticks of the horizontal axis, where it has any, at whole numbers."""
+    if len(axis.get_xticks()):
+        axis.xaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
+
+
+def legend(figure: Figure) -> None:
+    """Add one legend for all plots below them, with each label once."""
+    handles = labeled(*figure.axes)
+    columns = max(1, min(6, len(handles), int(figure.get_figwidth() * 11 / max(map(len, handles), default=1))))
+    add_legend(figure, handles, loc="outside lower center", ncols=columns, frameon=False)
+
+
+def to_png(figure: Figure, dpi: int = 120, margin: float = 0.15) -> bytes:
+    """Return a figure as the bytes of a PNG file, with a margin in inches."""
+    file = io.BytesIO()
+    keep_text(figure).savefig(file, dpi=dpi, format="png", bbox_inches="tight", pad_inches=margin)
+    return file.getvalue()
 
 
 def save(figure: Figure, path: Path) -> Path:
@@ -93,7 +200,71 @@ def save(figure: Figure, path: Path) -> Path:
     """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        keep_text(figure).savefig(path, dpi=120, format="png", bbox_inches="tight", pad_inches=0.15)
+        path.write_bytes(to_png(figure))
     except OSError as error:
         raise ValueError(f"the plot cannot be written to {path}: {error}") from error
     return path
+
+
+def labeled(*axes: Any) -> dict[str, Any]:
+    """Return the first curve or set of points with each label."""
+    handles: dict[str, Any] = {}
+    for axis in axes:
+        for handle in (*axis.lines, *axis.collections):
+            if not UNLABELED.fullmatch(handle.get_label()):
+                handles.setdefault(handle.get_label(), handle)
+    return handles
+
+
+def add_legend(owner: Any, handles: dict[str, Any], **options: Any) -> None:
+    """Add a legend of the curves that `labeled` has found to a figure or to its axes, with options of matplotlib."""
+    box = owner.legend(list(handles.values()), ["label"] * len(handles), **options)
+    for text, label in zip(box.get_texts(), handles, strict=True):
+        text.set_text(label)
+
+
+def keep_text(figure: Figure) -> Figure:
+    """Return a finished figure, all of whose titles, legends and names on axes are now drawn letter by letter."""
+    for owner in (figure, *figure.axes):
+        for text in _titles_and_legends(owner):
+            _keep(text)
+    for axis in (axis for axes in figure.axes for axis in (axes.xaxis, axes.yaxis)):
+        _keep(axis.label)
+        # Other formatters write numbers, with powers of ten as formulas.
+        if type(axis.get_major_formatter()).__name__ in ("FuncFormatter", "FixedFormatter", "StrCategoryFormatter"):
+            texts = axis.get_majorticklabels()
+            before = [text.get_text() for text in texts]
+            if (after := [_keep(text) for text in texts]) != before:
+                axis.set_ticks(axis.get_majorticklocs(), after)
+    return figure
+
+
+def _titles_and_legends(owner: Any) -> list[Text]:
+    from matplotlib.legend import Legend
+    from matplotlib.text import Text
+
+    return [text for child in owner.get_children() if isinstance(child, Text | Legend) for text in child.findobj(Text)]
+
+
+def _keep(text: Text) -> str:
+    """Switch formulas off, add the fonts that the letters need, and return what is drawn."""
+    fonts = {letter: _font_with(letter) for letter in printable(text.get_text()) if not letter.isascii()}
+    # Without a font all letters would be the same box.
+    text.set_text(printable(text.get_text(), missing=[letter for letter, font in fonts.items() if font is None]))
+    text.set_fontfamily(list(dict.fromkeys([*text.get_fontfamily(), *filter(None, fonts.values())])))
+    text.set_parse_math(False)
+    text.set_usetex(False)
+    return text.get_text()
+
+
+@cache
+def _font_with(letter: str) -> str | None:
+    """Return the name of an installed font that has a letter."""
+    from matplotlib.font_manager import fontManager, get_font
+
+    for font in sorted(fontManager.ttflist, key=lambda font: (font.name != "DejaVu Sans", font.name)):
+        if (font.style, font.weight) == ("normal", 400) and not font.name.startswith("Last Resort"):
+            with suppress(OSError, RuntimeError):  # the list is a cache, and can name fonts that are gone
+                if get_font(font.fname).get_char_index(ord(letter)):
+                    return str(font.name)
+    return None

@@ -1,13 +1,15 @@
-"""Whether a person watches standard output, also behind launchers and containers."""
+"""Output for people: whether one watches, also behind launchers and containers, and text that can be shown."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import sys
+import unicodedata
+from collections.abc import Container
 from pathlib import Path
 
-__all__ = ["is_terminal"]
+__all__ = ["duration", "is_terminal", "printable"]
 
 TERMINALS = ("/dev/pts/", "/dev/tty", "/dev/console")
 
@@ -43,3 +45,30 @@ def launcher_output() -> str:
         parent = (process / "stat").read_bytes().rpartition(b")")[2].split()[1]
         process = Path("/proc", parent.decode())
     return str(output)
+
+
+def printable(text: str, missing: Container[str] = ()) -> str:
+    r"""Escape control characters but the end of a line, bytes of a file's name that are no UTF-8, and missing letters.
+
+    Example:
+        >>> print(printable("größe\x1b[0m"))
+        größe\x1b[0m
+    """
+    return "".join(
+        ascii(letter)[1:-1]
+        if letter != "\n" and (letter in missing or unicodedata.category(letter) in ("Cc", "Cs"))
+        else letter
+        for letter in text
+    )
+
+
+def duration(seconds: float) -> str:
+    """Return a duration in the unit that suits it.
+
+    Example:
+        >>> duration(7.2), duration(130), duration(7260)
+        ('7 s', '2 min', '2.0 h')
+    """
+    if seconds < 100:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 5400 else f"{seconds / 3600:.1f} h"

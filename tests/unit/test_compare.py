@@ -16,8 +16,7 @@ from hypothesis import example, given, settings, strategies as st
 from rich.console import Console
 
 from hvd_gossip.cli import main as cli
-from hvd_gossip.dbench.compare import format_bytes, seconds_per_epoch, table
-from hvd_gossip.dbench.curves import draw
+from hvd_gossip.dbench.compare import draw, format_bytes, seconds_per_epoch, table
 from hvd_gossip.dbench.runs import Run, read
 
 pytestmark = pytest.mark.slow

@@ -7,19 +7,15 @@ import io
 import pytest
 from rich.console import Console
 
-from hvd_gossip.utils.console import create_table, print_table
+from hvd_gossip.utils.tables import print_table, terminal_table
 
 ROWS = [("ring", "0.05075", "two neighbors each"), ("one_peer_exponential", "0.20160", "one neighbor in a round")]
 
 
 @pytest.mark.parametrize("width", [40, 50, 60, 80, 180])
 def test_nothing_of_a_table_is_cut_off(width: int) -> None:
-    table = create_table("graphs of 16 replicas")
-    for heading in ("graph", "spectral gap"):
-        table.add_column(heading, no_wrap=True)
-    table.add_column("reason")
-    for row in ROWS:
-        table.add_row(*row)
+    rows = [dict(zip(("graph", "spectral gap", "reason"), row, strict=True)) for row in ROWS]
+    table = terminal_table(rows, "graphs of 16 replicas", wrapped=["reason"])
     file = io.StringIO()
     print_table(table, Console(width=width, file=file))
     text = file.getvalue()
@@ -32,9 +28,6 @@ def test_nothing_of_a_table_is_cut_off(width: int) -> None:
 @pytest.mark.parametrize("width", [35, 180])
 @pytest.mark.parametrize("name", ["a[ring].edges", "[/b]", "a:star:b", "a\x1b[2J", "caf\udce9"])
 def test_names_are_shown_as_they_are(name: str, width: int) -> None:
-    table, file = create_table(name, name), io.StringIO()
-    for _ in range(3):
-        table.add_column(name, no_wrap=True)
-    table.add_row(name, name, name)
+    table, file = terminal_table([{f"{name}{column}": name for column in range(3)}], name, name), io.StringIO()
     print_table(table, Console(width=width, file=file))
     assert file.getvalue().count(ascii(name)[1:-1]) == 8

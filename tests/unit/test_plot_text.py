@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hvd_gossip.utils.plot_text import add_legend, labeled
-from hvd_gossip.utils.plotting import new_figure, save
+from hvd_gossip.utils.plotting import add_legend, labeled, new_figure, save
 
 
 def test_names_are_no_formulas_and_all_are_in_the_legend(tmp_path: Path) -> None:

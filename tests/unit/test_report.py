@@ -13,7 +13,7 @@ import pytest
 from run_folders import NAMES, change_records, write_experiment, write_run
 
 from hvd_gossip.cli import main as cli
-from hvd_gossip.dbench import curves
+from hvd_gossip.dbench import compare
 from hvd_gossip.dbench.report import epoch_correlation, groups, page, summary
 
 pytestmark = pytest.mark.slow
@@ -119,7 +119,7 @@ def test_epochs_may_be_without_evaluation(tmp_path: Path) -> None:
     check_page(tmp_path / "out")
     points = [r for r in rows(tmp_path / "out" / "learning_curves.csv") if "averaged" in r["quantity"]]
     assert {(int(r["epoch"]), float(r["value"])) for r in points} == {(2, 50.0), (4, 90.0)}
-    curves.draw(data.runs, tmp_path / "curves.png")
+    compare.draw(data.runs, tmp_path / "curves.png")
 
 
 def test_epochs_without_norms_keep_their_place_and_are_listed(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 import yaml
 from rich.console import Console
 
-from hvd_gossip.dbench import compare, curves, runs as run_folders
+from hvd_gossip.dbench import compare, runs as run_folders
 from hvd_gossip.train.config import TrainConfig, nested
 
 pytestmark = pytest.mark.slow
@@ -58,14 +58,14 @@ def test_runs_that_look_alike_are_told_apart(tmp_path: Path) -> None:
 def test_numbers_of_replicas_stand_in_labels_and_title_where_they_differ(tmp_path: Path) -> None:
     runs = [run(tmp_path / "a", [0.1]), run(tmp_path / "b", [0.1], n=2)]
     assert compare.labels(runs) == ["dpsgd, exponential, n=4", "dpsgd, exponential, n=2"]
-    assert curves.title_of(runs) == "digits: 2, 4 replicas"
-    assert curves.title_of(runs[:1]) == "digits: 4 replicas"
+    assert compare.title_of(runs) == "digits: 2, 4 replicas"
+    assert compare.title_of(runs[:1]) == "digits: 4 replicas"
 
 
 def test_only_replicas_that_never_differ_count_as_equal(tmp_path: Path) -> None:
-    assert curves.always_equal(run(tmp_path / "a", [0.0, 0.0]))
-    assert not curves.always_equal(run(tmp_path / "b", [0.0, 0.1]))
-    assert not curves.always_equal(run(tmp_path / "c", [None, 0.0]))
+    assert compare.always_equal(run(tmp_path / "a", [0.0, 0.0]))
+    assert not compare.always_equal(run(tmp_path / "b", [0.0, 0.1]))
+    assert not compare.always_equal(run(tmp_path / "c", [None, 0.0]))
 
 
 def test_diverged_and_equal_runs_are_drawn(tmp_path: Path) -> None:
@@ -74,8 +74,8 @@ def test_diverged_and_equal_runs_are_drawn(tmp_path: Path) -> None:
         run(tmp_path / "b", [0.0]),
         *(run(tmp_path / f"{i}", [0.1]) for i in range(9)),
     ]
-    assert curves.draw(runs, tmp_path / "x.png").read_bytes()[:8] == b"\x89PNG\r\n\x1a\n"
-    assert curves.draw(runs[:2], tmp_path / "y.png").exists()
+    assert compare.draw(runs, tmp_path / "x.png").read_bytes()[:8] == b"\x89PNG\r\n\x1a\n"
+    assert compare.draw(runs[:2], tmp_path / "y.png").exists()
 
 
 @pytest.mark.parametrize("line", ["{}", "[1]", "5", '{"epoch": 2}', '{"epoch": 1, "accuracy": null}'])
@@ -106,4 +106,4 @@ def test_damaged_configurations_are_refused(tmp_path: Path, wrong: dict[str, Any
 def test_a_plot_that_cannot_be_written_is_refused(tmp_path: Path, name: str) -> None:
     (tmp_path / "folder.png").mkdir()
     with pytest.raises(ValueError, match=r"ends in \.png|cannot be written"):
-        curves.draw([run(tmp_path / "a", [0.1])], tmp_path / name)
+        compare.draw([run(tmp_path / "a", [0.1])], tmp_path / name)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import numpy as np
 
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import Panel, Rows, plot_by_scale
+from hvd_gossip.dbench.report.panel import Panel, plot_by_scale
 from hvd_gossip.dbench.runs import Run
+from hvd_gossip.utils.tables import Rows
 
 __all__ = ["decisions", "plot"]
 
-TITLE = "Adaptive graphs"
+ADAPTIVE_TITLE = "Adaptive graphs"
 
 
 def neighbors(run: Run) -> np.ndarray:
@@ -27,11 +28,13 @@ def plot(data: ReportData) -> Panel:
     """Plot the number of neighbors of adaptive graphs against the epoch."""
     adaptive = ReportData([group for group in data.groups if is_adaptive(group)])
     if not adaptive.groups:
-        return Panel("adaptive_graphs", TITLE, "No plot: none of the implementations adapts its graph.", None, [])
-    lines = [("neighbors per step", lambda group: group.curves(neighbors), "linear")]
+        return Panel(
+            "adaptive_graphs", ADAPTIVE_TITLE, "No plot: none of the implementations adapts its graph.", None, []
+        )
+    lines = [("neighbors per step", neighbors, "linear")]
     figure, rows = plot_by_scale(adaptive, lines)
     caption = "Neighbors that each replica received from in a step of each epoch, as counted during training."
-    return Panel("adaptive_graphs", TITLE, caption, figure, rows)
+    return Panel("adaptive_graphs", ADAPTIVE_TITLE, caption, figure, rows)
 
 
 def decisions(data: ReportData) -> Rows:

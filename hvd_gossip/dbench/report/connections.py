@@ -13,11 +13,12 @@ import numpy as np
 from hvd_gossip.dbench import statistics
 from hvd_gossip.dbench.report.dispersion import mean_dispersion
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import Panel, Rows, grid, label_axis, legend
+from hvd_gossip.dbench.report.panel import Panel
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.graphs import schedule
 from hvd_gossip.graphs.analysis.consensus import consensus_rate
-from hvd_gossip.utils.plotting import MARKERS, style
+from hvd_gossip.utils.plotting import MARKERS, grid, label_axis, legend, style
+from hvd_gossip.utils.tables import Rows
 
 __all__ = ["QUANTITIES", "gini", "neighbors", "plot", "spectral_gap"]
 
@@ -92,7 +93,7 @@ def plot(data: ReportData) -> Panel:
                  "x": value(run), "metric": run.final_metric()}
                 for group in data.groups_at(n) for run in group.runs
             ]  # fmt: skip
-    legend(figure, axes)
+    legend(figure)
     caption = (
         f"Final test {data.first_run.metric} of the averaged model, one point for each run, with Kendall's tau and its "
         "95 % bootstrap interval over runs. An allreduce counts as n - 1 neighbors and a gap of 1. The gap of a graph "

@@ -7,9 +7,10 @@ import math
 import numpy as np
 
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import UNUSED_PATH, Panel, Rows
+from hvd_gossip.dbench.report.panel import Panel
 from hvd_gossip.dbench.runs import Run
-from hvd_gossip.utils.plotting import COLORS, new_figure
+from hvd_gossip.utils.plotting import COLORS, blank_figure
+from hvd_gossip.utils.tables import Rows
 
 __all__ = ["plot"]
 
@@ -36,7 +37,7 @@ def plot(data: ReportData) -> Panel:
     """Plot the parts of a step as a bar for each implementation and scale."""
     times = [{name: milliseconds(group, entry) for name, entry in PARTS.items()} for group in data.groups]
     labels = [f"{group.implementation}, n = {group.n:,}" for group in data.groups]
-    figure = new_figure(UNUSED_PATH, 9.5, 0.27 * len(labels) + 1.6)
+    figure = blank_figure(9.5, 0.27 * len(labels) + 1.6)
     axis, left = figure.subplots(), np.zeros(len(labels))
     for number, name in enumerate(PARTS):
         widths = np.nan_to_num([parts[name] for parts in times])

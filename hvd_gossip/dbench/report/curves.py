@@ -8,8 +8,10 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import Panel, Rows, curve_rows, draw_band, grid, label_axis, legend, plot_by_scale
+from hvd_gossip.dbench.report.panel import Panel, curve_rows, draw_band, plot_by_scale
 from hvd_gossip.dbench.runs import Run
+from hvd_gossip.utils.plotting import grid, label_axis, legend
+from hvd_gossip.utils.tables import Rows
 
 __all__ = ["MEGABYTES", "costs_so_far", "plot_costs", "plot_epochs"]
 
@@ -22,10 +24,10 @@ def plot_epochs(data: ReportData) -> Panel:
     """Plot metric, training loss and consensus distance against the epoch."""
     title = data.first_run.metric_title
     lines = (
-        (f"{title}, averaged model", lambda group: group.curves(Run.metric_values), "linear"),
-        (f"{title}, mean of replicas", lambda group: group.curves(lambda run: run.metric_values("_mean")), "linear"),
-        ("training loss", lambda group: group.curves(lambda run: run.values("train_loss")), "log"),
-        ("consensus distance", lambda group: group.curves(lambda run: run.values("consensus_distance")), "log"),
+        (f"{title}, averaged model", Run.metric_values, "linear"),
+        (f"{title}, mean of replicas", lambda run: run.metric_values("_mean"), "linear"),
+        ("training loss", lambda run: run.values("train_loss"), "log"),
+        ("consensus distance", lambda run: run.values("consensus_distance"), "log"),
     )
     figure, rows = plot_by_scale(data, lines)
     caption = (
@@ -62,7 +64,7 @@ def plot_costs(data: ReportData) -> Panel:
             if name == MEGABYTES and axis.lines:
                 axis.set_xscale("log")
             label_axis(axis, f"{title}, n = {n:,}" if axis is line[0] else "", name)
-    legend(figure, axes)
+    legend(figure)
     caption = (
         f"Test {data.first_run.metric} of the averaged model against the samples of all replicas, the megabytes that "
         f"one replica sent, and the training time. {BAND} For an allreduce the megabytes are the fewest that any "

@@ -31,7 +31,7 @@ def layer_dispersion(run: Run, is_averaged: bool = False) -> np.ndarray:
 
 def plot(data: ReportData) -> Panel:
     """Plot the Gini coefficient against the index of the layer."""
-    lines = [("gini before averaging", lambda group: group.curves(layer_dispersion), "log")]
+    lines = [("gini before averaging", layer_dispersion, "log")]
     figure, rows = plot_by_scale(data, lines, x="layer")
     norms = next((run.norms for run in data.runs if run.norms is not None), None)
     layers = list(layer_tensors(norms.names)) if norms else []

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hvd_gossip.dbench.report.groups import Group, ReportData
+from hvd_gossip.dbench.report.groups import ReportData
 from hvd_gossip.dbench.report.panel import Panel, plot_by_scale
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.metrics.dispersion import MEASURES
@@ -48,11 +48,7 @@ def mean_dispersion(run: Run, measure: str, is_averaged: bool = False) -> np.nda
 
 def plot(data: ReportData) -> Panel:
     """Plot the four measures of dispersion against the epoch."""
-
-    def values(measure: str, group: Group) -> np.ndarray:
-        return group.curves(partial(mean_dispersion, measure=measure))
-
-    lines = [(measure.replace("_", " "), partial(values, measure), "log") for measure in MEASURES]
+    lines = [(measure.replace("_", " "), partial(mean_dispersion, measure=measure), "log") for measure in MEASURES]
     figure, rows = plot_by_scale(data, lines)
     caption = (
         "Dispersion across replicas of the L2 norms of parameter tensors before they are averaged: the mean over all "
@@ -64,11 +60,10 @@ def plot(data: ReportData) -> Panel:
 
 def plot_averaging(data: ReportData) -> Panel:
     """Plot the Gini coefficient against the epoch, before and after the last average of each epoch."""
-
-    def values(is_averaged: bool, group: Group) -> np.ndarray:
-        return group.curves(partial(mean_dispersion, measure="gini", is_averaged=is_averaged))
-
-    lines = [(f"gini {when} averaging", partial(values, when == "after"), "log") for when in ("before", "after")]
+    lines = [
+        (f"gini {when} averaging", partial(mean_dispersion, measure="gini", is_averaged=when == "after"), "log")
+        for when in ("before", "after")
+    ]
     figure, rows = plot_by_scale(data, lines)
     share_heights(figure)
     caption = (

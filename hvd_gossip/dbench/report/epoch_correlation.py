@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from hvd_gossip.dbench import statistics
 from hvd_gossip.dbench.report.dispersion import mean_dispersion
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import Panel, Rows, grid, label_axis, legend
-from hvd_gossip.utils.plotting import COLORS
+from hvd_gossip.dbench.report.panel import Panel
+from hvd_gossip.utils.plotting import draw_curve, grid, label_axis, legend, whole_ticks
+from hvd_gossip.utils.tables import Rows
 
 __all__ = ["correlations", "plot"]
 
 RESAMPLES = 1000
 """Resamples for the interval of each epoch."""
-TITLE = "Dispersion and {} epoch by epoch"
 
 
 def correlations(groups: list[Group], is_averaged: bool) -> list[statistics.Interval]:
@@ -28,9 +26,9 @@ def correlations(groups: list[Group], is_averaged: bool) -> list[statistics.Inte
     """
     runs = [run for group in groups for run in group.runs]
     length = min(len(run.records) for run in runs)
-    gini = np.stack([mean_dispersion(run, "gini", is_averaged)[:length] for run in runs])
+    dispersion = np.stack([mean_dispersion(run, "gini", is_averaged)[:length] for run in runs])
     metric = np.stack([run.metric_values()[:length] for run in runs])
-    return [statistics.correlation(*pair, resamples=RESAMPLES) for pair in zip(gini.T, metric.T, strict=True)]
+    return [statistics.correlation(*pair, resamples=RESAMPLES) for pair in zip(dispersion.T, metric.T, strict=True)]
 
 
 def plot(data: ReportData) -> Panel:
@@ -40,7 +38,10 @@ def plot(data: ReportData) -> Panel:
     for axis, n in zip(axes[0], data.scales, strict=True):
         for number, when in enumerate(("before", "after")):
             found = correlations(data.groups_at(n), when == "after")
-            draw(axis, found, f"{when} averaging", COLORS[number])
+            values = np.array(found)
+            present = np.flatnonzero(np.isfinite(values[:, 0]))
+            estimates, *band = values[present].T
+            draw_curve(axis, number, f"{when} averaging", present + 1, estimates, band, marker="o")
             rows += [
                 {"n": n, "epoch": epoch, "dispersion": f"{when} averaging", "tau": tau, "low": low, "high": high}
                 for epoch, (tau, low, high) in enumerate(found, start=1)
@@ -48,22 +49,13 @@ def plot(data: ReportData) -> Panel:
             ]
         axis.axhline(0, color="0.4", linewidth=0.8)
         axis.set(title=f"n = {n:,}", ylim=(-1.05, 1.05))
-        axis.xaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
+        whole_ticks(axis)
         label_axis(axis, "Kendall's tau" if axis is axes[0, 0] else "", "epoch")
-    legend(figure, axes)
+    legend(figure)
     metric = data.first_run.metric
     caption = (
         f"Kendall's tau of the Gini coefficient of norms and the test {metric} of the averaged model after the same "
         "epoch, over all runs with so many replicas, with its 95 % bootstrap interval. Epochs in which all runs are "
         "equally dispersed, or were not evaluated, have none."
     )
-    return Panel("epoch_correlation", TITLE.format(metric), caption, figure, rows)
-
-
-def draw(axis: Any, found: list[statistics.Interval], label: str, color: str) -> None:
-    """Draw a correlation against the epoch, with a band for its interval."""
-    values = np.array(found)
-    epochs = np.arange(1, len(values) + 1)
-    present = np.isfinite(values[:, 0])
-    axis.plot(epochs[present], values[present, 0], color=color, marker="o", markersize=4, linewidth=1.7, label=label)
-    axis.fill_between(epochs[present], *values[present, 1:].T, color=color, alpha=0.15, linewidth=0)
+    return Panel("epoch_correlation", f"Dispersion and {metric} epoch by epoch", caption, figure, rows)

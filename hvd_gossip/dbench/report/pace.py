@@ -5,13 +5,19 @@ from __future__ import annotations
 import numpy as np
 
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import UNUSED_PATH, Panel, Rows
-from hvd_gossip.utils.plot_text import add_legend, labeled
-from hvd_gossip.utils.plotting import COLORS, new_figure
+from hvd_gossip.dbench.report.panel import Panel
+from hvd_gossip.utils.plotting import (
+    add_legend,
+    blank_figure,
+    draw_curve,
+    labeled,
+    whole_ticks,
+)
+from hvd_gossip.utils.tables import Rows
 
 __all__ = ["plot"]
 
-TITLE = "Pace of the replicas"
+PACE_TITLE = "Pace of the replicas"
 SUMS = ("steps", "exchanges", "compute_seconds", "wait_seconds", "exchange_seconds")
 
 
@@ -32,17 +38,19 @@ def plot(data: ReportData) -> Panel:
     """Plot how fast each replica was, and how long it waited."""
     groups = [(group, values) for group in data.groups if (values := totals(group))]
     if not groups:
-        return Panel("pace", TITLE, "No plot: no run has replicas with a pace of their own.", None, [])
-    figure = new_figure(UNUSED_PATH, 11, 3.8)
+        return Panel("pace", PACE_TITLE, "No plot: no run has replicas with a pace of their own.", None, [])
+    figure = blank_figure(11, 3.8)
     axes = figure.subplots(1, 2)
     for number, (group, values) in enumerate(groups):
-        label, color = f"{group.implementation}, n = {group.n:,}", COLORS[number % len(COLORS)]
+        label = f"{group.implementation}, n = {group.n:,}"
         for axis, name in zip(axes, ("steps per second", "wait_seconds"), strict=True):
-            axis.plot(values[name], marker="o", markersize=3, linewidth=1, color=color, label=label)
+            draw_curve(
+                axis, number, label, range(len(values[name])), values[name], marker="o", markersize=3, linewidth=1
+            )
     for axis, name in zip(axes, ("steps per second, without waiting", "seconds of waiting"), strict=True):
         axis.set(xlabel="replica", ylabel=name)
         axis.set_ylim(bottom=0)
-        axis.xaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
+        whole_ticks(axis)
         axis.grid(alpha=0.3)
     add_legend(
         axes[0], labeled(axes[0]), loc="lower left", bbox_to_anchor=(0.0, 1.0), ncols=2, frameon=False, fontsize=8
@@ -51,10 +59,12 @@ def plot(data: ReportData) -> Panel:
         "Replicas wait for a slow one at the end of an epoch at most. Means over seeds. The staleness of a gradient, "
         "in the table, is the number of steps that others took while it was computed."
     )
-    return Panel("pace", TITLE, caption, figure, [row for group, values in groups for row in rows(group, values)])
+    return Panel(
+        "pace", PACE_TITLE, caption, figure, [row for group, values in groups for row in pace_rows(group, values)]
+    )
 
 
-def rows(group: Group, values: dict[str, np.ndarray]) -> Rows:
+def pace_rows(group: Group, values: dict[str, np.ndarray]) -> Rows:
     """Return a row for each replica."""
     return [
         {

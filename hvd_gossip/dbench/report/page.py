@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import base64
-import io
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
@@ -24,14 +23,11 @@ from hvd_gossip.dbench.report import (
     significance,
     summary,
 )
-from hvd_gossip.dbench.report.csv_files import write_csv
 from hvd_gossip.dbench.report.groups import ReportData
-from hvd_gossip.dbench.report.panel import Panel, Rows
+from hvd_gossip.dbench.report.panel import Panel
 from hvd_gossip.train import config as configuration
-from hvd_gossip.utils.plot_text import keep_text
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
+from hvd_gossip.utils.plotting import to_png
+from hvd_gossip.utils.tables import Rows, html_table, write_csv
 
 __all__ = ["PAGE", "write"]
 
@@ -68,20 +64,13 @@ def write(data: ReportData, folder: Path) -> Path:
         folder.mkdir(parents=True, exist_ok=True)
         for name, rows in {**tables, **{panel.name: panel.rows for panel in panels}}.items():
             write_csv(folder / f"{name}.csv", rows)
-        images = {panel.name: to_png(panel.figure) for panel in panels if panel.figure is not None}
+        images = {panel.name: to_png(panel.figure, dpi=110, margin=0.1) for panel in panels if panel.figure is not None}
         for name, image in images.items():
             (folder / f"{name}.png").write_bytes(image)
         (folder / PAGE).write_text(render(data, panels, images), encoding="utf-8", errors="backslashreplace")
     except OSError as error:
         raise ValueError(f"the report cannot be written to {folder}: {error}") from error
     return folder / PAGE
-
-
-def to_png(figure: Figure) -> bytes:
-    """Return a figure as the bytes of a PNG file."""
-    file = io.BytesIO()
-    keep_text(figure).savefig(file, dpi=110, format="png", bbox_inches="tight", pad_inches=0.1)
-    return file.getvalue()
 
 
 def render(data: ReportData, panels: list[Panel], images: dict[str, bytes]) -> str:
@@ -94,6 +83,7 @@ def render(data: ReportData, panels: list[Panel], images: dict[str, bytes]) -> s
     common, differing = configurations(data)
     encoded = {name: base64.b64encode(image).decode() for name, image in images.items()}
     return environment.get_template("page.html.j2").render(
+        html_table=html_table,
         title=f"{data.first_run.config['task']}: {', '.join(f'{n:,}' for n in data.scales)} replicas",
         facts=facts(data),
         missing=data.missing,

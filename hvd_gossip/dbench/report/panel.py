@@ -1,31 +1,31 @@
-"""A plot of the report with its caption and its numbers, and what all plots share."""
+"""A plot of the report with its caption and its numbers, and curves over seeds with a plot for each scale."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.utils.plot_text import add_legend, labeled
-from hvd_gossip.utils.plotting import MARKERS, new_figure, style
+from hvd_gossip.dbench.runs import Run
+from hvd_gossip.utils.plotting import (
+    draw_curve,
+    grid,
+    label_axis,
+    legend,
+    whole_ticks,
+)
+from hvd_gossip.utils.tables import Rows
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-__all__ = ["Panel", "Rows", "curve_rows", "draw_band", "grid", "label_axis", "legend", "plot_by_scale"]
+__all__ = ["Panel", "curve_rows", "draw_band", "plot_by_scale"]
 
-Rows = list[dict[str, Any]]
-"""A table: one dictionary for each row, with the columns as keys."""
-Line = tuple[str, Callable[[Group], np.ndarray], str]
-"""A quantity with its name, its values of shape [seeds, epochs], and the scale of its axis, linear or log."""
-PANEL_WIDTH = 4.3
-"""Width of one plot in inches."""
-UNUSED_PATH = Path("panel.png")
-"""`new_figure` checks the name of a file; figures of the report are written by the page."""
+Line = tuple[str, Callable[[Run], np.ndarray], str]
+"""A quantity with its name, a run's values of shape [epochs], and the scale of its axis, linear or log."""
 
 
 @dataclass(frozen=True)
@@ -45,19 +45,6 @@ class Panel:
     caption: str
     figure: Figure | None
     rows: Rows
-
-
-def grid(rows: int, columns: int, height: float = 3.1, shared: bool = True) -> tuple[Figure, Any]:
-    """Return a figure with a grid of plots, and its axes as an array of shape [rows, columns].
-
-    Args:
-        rows: number of rows.
-        columns: number of columns.
-        height: of each row in inches.
-        shared: whether the plots of a row share their vertical axis.
-    """
-    figure = new_figure(UNUSED_PATH, PANEL_WIDTH * columns + 0.6, height * rows + 0.5)
-    return figure, figure.subplots(rows, columns, squeeze=False, sharey="row" if shared else False)
 
 
 def grid_by_scale(lines: int, scales: int) -> tuple[Figure, Any]:
@@ -89,7 +76,7 @@ def plot_by_scale(data: ReportData, lines: Sequence[Line], x: str = "epoch") -> 
         for column, n in enumerate(data.scales):
             axis, longest = axes[line, column], 1
             for group in data.groups_at(n):
-                values = value(group)
+                values = group.curves(value)
                 longest = max(longest, values.shape[1])
                 positive |= bool((values > 0).any())
                 epochs = np.arange(1, values.shape[1] + 1)
@@ -98,13 +85,12 @@ def plot_by_scale(data: ReportData, lines: Sequence[Line], x: str = "epoch") -> 
             label_axis(axis, name if column == 0 else "", x if single or line == len(lines) - 1 else "")
             # All plots show the same epochs, also where the first or last ones have no value.
             axis.set_xlim(1 - 0.04 * longest, 1.04 * longest)
-            if len(axis.get_xticks()):
-                axis.xaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
+            whole_ticks(axis)
         # The plots of a row share their vertical axis, so setting it once is enough.
         axes[line, 0].set_yscale(scale if positive else "linear")
     for axis, n in zip(axes[0], data.scales, strict=True):
         (figure.suptitle if single else axis.set_title)(f"n = {n:,}", fontsize=11)
-    legend(figure, axes)
+    legend(figure)
     return figure, rows
 
 
@@ -120,13 +106,8 @@ def draw_band(axis: Any, group: Group, x: np.ndarray, values: np.ndarray) -> Non
     present = np.isfinite(values).any(axis=0) & ~np.isinf(values).any(axis=0)
     x, values = x[present], values[:, present]
     middle, low, high = np.nanmean(values, axis=0), np.nanmin(values, axis=0), np.nanmax(values, axis=0)
-    look = style(group.number)
-    axis.plot(
-        x, middle, **look, linewidth=1.7, label=group.implementation,
-        marker=MARKERS[group.number % len(MARKERS)], markersize=4, markevery=max(1, len(x) // 8),
-    )  # fmt: skip
-    if len(values) > 1:
-        axis.fill_between(x, low, high, color=look["color"], alpha=0.15, linewidth=0)
+    band = (low, high) if len(values) > 1 else None
+    draw_curve(axis, group.number, group.implementation, x, middle, band, markevery=max(1, len(x) // 8))
 
 
 def curve_rows(group: Group, quantity: str, places: np.ndarray, values: np.ndarray, x: str = "epoch") -> Rows:
@@ -138,29 +119,3 @@ def curve_rows(group: Group, quantity: str, places: np.ndarray, values: np.ndarr
         for place, value in zip(places, curve, strict=True)
         if np.isfinite(value)
     ]  # fmt: skip
-
-
-def legend(figure: Figure, axes: Any) -> None:
-    """Add one legend for all plots below them, with each implementation once."""
-    handles = labeled(*np.ravel(axes))
-    columns = max(1, min(6, len(handles), int(figure.get_figwidth() * 11 / max(map(len, handles), default=1))))
-    add_legend(figure, handles, loc="outside lower center", ncols=columns, frameon=False)
-
-
-def label_axis(axis: Any, ylabel: str, xlabel: str) -> None:
-    """Add labels, a grid and readable ticks to a plot, or a note that there is nothing to draw."""
-    from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
-
-    axis.set(xlabel=xlabel)
-    if ylabel:
-        axis.set_ylabel(ylabel)
-    axis.grid(alpha=0.3)
-    axis.xaxis.set_minor_formatter(NullFormatter())
-    low, high = axis.get_xlim()
-    if axis.get_xscale() == "log" and high < 50 * low:
-        # matplotlib labels only powers of ten, of which a short axis may have none.
-        axis.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high > 5 * low else (1, 1.5, 2, 3, 4, 5, 7)))
-        axis.xaxis.set_major_formatter(FuncFormatter(lambda x, _: f"{x:g}"))
-    if not any(np.isfinite(line.get_ydata()).any() for line in axis.lines) and not axis.collections:
-        axis.text(0.5, 0.5, "nothing to draw", transform=axis.transAxes, ha="center", color="0.5")
-        axis.set_xticks([])

@@ -14,15 +14,16 @@ import numpy as np
 from hvd_gossip.dbench import ranking
 from hvd_gossip.dbench.report.dispersion import recorded_epochs, tensor_dispersion
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import UNUSED_PATH, Panel, Rows
+from hvd_gossip.dbench.report.panel import Panel
 from hvd_gossip.dbench.runs import Run
-from hvd_gossip.utils.plotting import new_figure
+from hvd_gossip.utils.plotting import blank_figure, whole_ticks
+from hvd_gossip.utils.tables import Rows
 
 __all__ = ["plot"]
 
 MAX_LABELS = 40
 """The largest number of tensors that are named on the axis."""
-TITLE = "Ranks of implementations by dispersion"
+RANKS_TITLE = "Ranks of implementations by dispersion"
 
 
 class TensorRanks(NamedTuple):
@@ -67,9 +68,9 @@ def plot(data: ReportData) -> Panel:
     scales = [scale for n in data.scales if (scale := tensor_ranks(data, n))]
     if not scales:
         text = "No plot: it takes two implementations at one scale with recorded norms."
-        return Panel("tensor_ranks", TITLE, text, None, [])
+        return Panel("tensor_ranks", RANKS_TITLE, text, None, [])
     tallest = max(len(data.groups_at(scale.groups[0].n)) for scale in scales)
-    figure = new_figure(UNUSED_PATH, 12.5, (0.36 * tallest + 1.0) * len(scales) + 1.6)
+    figure = blank_figure(12.5, (0.36 * tallest + 1.0) * len(scales) + 1.6)
     axes = figure.subplots(len(scales), 2, squeeze=False, width_ratios=(3, 2))
     for line, scale in zip(axes, scales, strict=True):
         image = draw_heat_maps(line, scale, tallest)
@@ -83,7 +84,7 @@ def plot(data: ReportData) -> Panel:
     )
     tensors = len(scales[-1].tensors)
     caption += "" if tensors <= MAX_LABELS else f" Only some of the {tensors} tensors are named."
-    return Panel("tensor_ranks", TITLE, caption, figure, [row for scale in scales for row in rank_rows(scale)])
+    return Panel("tensor_ranks", RANKS_TITLE, caption, figure, [row for scale in scales for row in rank_rows(scale)])
 
 
 def rank_rows(scale: TensorRanks) -> Rows:
@@ -118,7 +119,7 @@ def draw_heat_maps(axes: Any, scale: TensorRanks, tallest: int) -> Any:
         axis.set_title(f"n = {scale.groups[0].n:,}{agreement}", fontsize=11)
     axes[0].set_yticks(range(len(scale.groups)), [group.implementation for group in scale.groups])
     axes[1].set_yticks([])
-    axes[1].xaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
-    labeled = range(0, len(scale.tensors), -(-len(scale.tensors) // MAX_LABELS))
-    axes[0].set_xticks(list(labeled), [scale.tensors[index] for index in labeled], rotation=90, fontsize=8)
+    whole_ticks(axes[1])
+    named = range(0, len(scale.tensors), -(-len(scale.tensors) // MAX_LABELS))
+    axes[0].set_xticks(list(named), [scale.tensors[index] for index in named], rotation=90, fontsize=8)
     return image

@@ -6,8 +6,8 @@ import math
 
 from hvd_gossip.dbench.differences import POWER, Difference, differences, welch
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import Rows
 from hvd_gossip.dbench.statistics import Interval
+from hvd_gossip.utils.tables import Rows
 
 __all__ = ["baseline", "explanation", "numbers", "table"]
 

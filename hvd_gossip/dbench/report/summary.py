@@ -9,9 +9,9 @@ import numpy as np
 from hvd_gossip.dbench.compare import bytes_per_step, format_bytes, seconds_per_epoch
 from hvd_gossip.dbench.report.curves import MEGABYTES, costs_so_far
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.panel import Rows
 from hvd_gossip.dbench.report.tuning import learning_rate
 from hvd_gossip.dbench.runs import Run
+from hvd_gossip.utils.tables import Rows
 
 __all__ = ["mean_and_deviation", "numbers", "table"]
 

@@ -10,8 +10,7 @@ from typing import Any
 import numpy as np
 from rich.table import Table
 
-from hvd_gossip.dbench.naming import experiment_name
-from hvd_gossip.dbench.runs import Run
+from hvd_gossip.dbench.runs import Run, experiment_name
 from hvd_gossip.utils.plotting import (
     draw_curve,
     label_axis,

@@ -11,16 +11,21 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from hvd_gossip import tasks
-from hvd_gossip.dbench import experiment_file, simulations
+from hvd_gossip.dbench import experiment_file
 from hvd_gossip.dbench.experiment import Experiment, RunSpec, command, run_specs
-from hvd_gossip.dbench.launch import LaunchedCommand, exit_on_signals
-from hvd_gossip.dbench.results import best_learning_rates, has_diverged, is_finished
-from hvd_gossip.dbench.simulations import Simulation
-from hvd_gossip.train import run_folder
+from hvd_gossip.dbench.launch import (
+    LaunchedCommand,
+    Simulation,
+    exit_on_signals,
+    prepare_simulations,
+    simulation_arguments,
+)
+from hvd_gossip.dbench.runs import score
+from hvd_gossip.train import log, run_folder, run_info
 from hvd_gossip.utils.cores import usable_cores
 from hvd_gossip.utils.terminal import duration
 
-__all__ = ["dry_run", "run"]
+__all__ = ["best_learning_rates", "dry_run", "run"]
 
 Progress = Callable[[str], None]
 """A function that is called with each line of progress."""
@@ -56,7 +61,7 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
     """
     folder = Path(experiment.folder).expanduser()
     if is_simulated(experiment):
-        simulations.prepare()
+        prepare_simulations()
     for config in {config.task: config for config in (spec.config() for spec in run_specs(experiment))}.values():
         tasks.load(config.task, config.data.folder)
     with lock(experiment, folder), exit_on_signals():
@@ -148,16 +153,55 @@ def run_at_once(experiment: Experiment, specs: Sequence[RunSpec]) -> Generator[E
 
 def is_simulated(experiment: Experiment) -> bool:
     """Return whether the runs are simulations, which need one core each."""
-    return simulations.arguments_of(shlex.split(experiment.launch)) is not None
+    return simulation_arguments(shlex.split(experiment.launch)) is not None
 
 
 def start_run(experiment: Experiment, spec: RunSpec, jobs: int) -> LaunchedCommand | Simulation:
     """Start a run: a simulation in a process that has all imports, anything else by its command."""
     words = command(experiment, spec)
-    arguments = simulations.arguments_of(words)
+    arguments = simulation_arguments(words)
     return LaunchedCommand(words, log_path(spec)) if arguments is None else Simulation(arguments, log_path(spec), jobs)
 
 
 def log_path(spec: RunSpec) -> Path:
     """Return the file for the output of a run, which lies beside its folder."""
     return spec.folder.with_name(spec.name + ".log")
+
+
+def is_finished(spec: RunSpec) -> bool:
+    """Return whether all epochs of a run are done, or it has ended because it diverged."""
+    path = spec.folder / run_folder.CONFIG
+    if not path.exists():
+        return False
+    is_complete = len(log.read(spec.folder / "metrics.jsonl")) == run_folder.read_config(path).get("epochs")
+    return is_complete or has_diverged(spec)
+
+
+def has_diverged(spec: RunSpec) -> bool:
+    """Return whether a run has ended because it diverged."""
+    return any("diverged" in record for record in log.read(spec.folder / "metrics.jsonl")[-1:])
+
+
+def best_learning_rates(experiment: Experiment) -> dict[tuple[str, int], float]:
+    """Return by implementation and scale the learning rate with the best metric on the validation samples.
+
+    Of equals it is the smaller one. Where a learning rate has not been tried to the end, the choice is open.
+    """
+    tried: dict[tuple[str, int], list[RunSpec]] = {}
+    for spec in run_specs(experiment):
+        if spec.is_tuning:
+            tried.setdefault((spec.implementation, spec.n), []).append(spec)
+    return {key: best_learning_rate(specs) for key, specs in tried.items() if all(map(is_finished, specs))}
+
+
+def best_learning_rate(specs: list[RunSpec]) -> float:
+    """Return the learning rate of the run with the best final metric."""
+    return -max((final_score(spec), -(spec.learning_rate or 0.0)) for spec in specs)[1]
+
+
+def final_score(spec: RunSpec) -> float:
+    """Return the final metric of the averaged model of a finished run as a score, where higher is better."""
+    metric = run_info.read(spec.folder)["task"]["metric"]
+    # The last epoch is evaluated whatever evaluate_every is.
+    value = log.read(spec.folder / "metrics.jsonl")[-1].get(metric["name"])
+    return score(value, metric["higher_is_better"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -13,10 +13,11 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.algorithms import algorithm
+from hvd_gossip.dbench import experiment_file
 from hvd_gossip.train import config as configuration, log, norms, run_folder, run_info
 from hvd_gossip.train.norms import Norms
 
-__all__ = ["Run", "read", "read_all", "score"]
+__all__ = ["Run", "experiment_name", "position", "read", "read_all", "score"]
 
 REQUIRED_OPTIONS = {
     "n": int,
@@ -28,6 +29,8 @@ REQUIRED_OPTIONS = {
     "epochs": int,
 }
 """Options that a comparison needs, with their types."""
+
+names_in_folder = lru_cache(maxsize=16)(experiment_file.implementations)
 
 
 @dataclass(frozen=True)
@@ -226,3 +229,16 @@ def check_record(path: Path, record: dict[str, Any], metric: str, evaluated: boo
     wrong += [name for name in expected if name not in record]
     if wrong:
         raise ValueError(f"{path}, epoch {record['epoch']} is damaged: {', '.join(wrong)} missing or no number")
+
+
+def experiment_name(run: Run) -> str | None:
+    """Return the implementation's name in the experiment whose folder the run lies in, or None."""
+    suffix = f"-n{run.config['n']}-s{run.config['seed']}"
+    names = names_in_folder(run.folder.parent)
+    return next((name for name in names if run.folder.name.startswith(name + suffix)), None)
+
+
+def position(name: str, run: Run) -> int:
+    """Return the position of an implementation in its experiment, or 0 without one."""
+    names = names_in_folder(run.folder.parent)
+    return names.index(name) if name in names else 0

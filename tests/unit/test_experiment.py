@@ -9,8 +9,8 @@ import pytest
 import yaml
 
 from hvd_gossip.dbench import execute, experiment_file
+from hvd_gossip.dbench.execute import best_learning_rates
 from hvd_gossip.dbench.experiment import command, run_specs
-from hvd_gossip.dbench.results import best_learning_rates
 
 pytestmark = pytest.mark.slow
 

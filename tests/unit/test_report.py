@@ -14,7 +14,7 @@ from run_folders import NAMES, change_records, write_experiment, write_run
 
 from hvd_gossip.cli import main as cli
 from hvd_gossip.dbench import compare
-from hvd_gossip.dbench.report import epoch_correlation, groups, page, summary
+from hvd_gossip.dbench.report import connections, groups, page, summary
 
 pytestmark = pytest.mark.slow
 
@@ -101,7 +101,7 @@ def test_the_correlation_of_dispersion_and_accuracy_is_that_of_each_epoch(tmp_pa
         write_run(tmp_path / f"{k}", (0.9 - 0.1 * k, 0.5 + 0.1 * k), ((1.0, 1.0, 1.0, 2.0 + k),) * 3, seed=k)
         for k in range(5)
     ]
-    panel = epoch_correlation.plot(groups.load(runs))
+    panel = connections.plot_epochs(groups.load(runs))
     assert {(row["epoch"], row["tau"]) for row in panel.rows} == {(1, -1), (2, 1)}
     assert len(panel.rows) == 4 and all(row["low"] == row["tau"] == row["high"] for row in panel.rows)
 

@@ -12,7 +12,7 @@ from rich.console import Console
 from run_folders import change_records, write_experiment, write_run
 
 from hvd_gossip.dbench import compare
-from hvd_gossip.dbench.report import adaptive_graphs, connections, groups, significance, summary, tuning
+from hvd_gossip.dbench.report import connections, curves, groups, significance, summary
 from hvd_gossip.dbench.runs import read
 from hvd_gossip.graphs import complete, ring_lattice, spectral_gap
 
@@ -84,7 +84,7 @@ def test_runs_of_an_experiment_have_its_names_and_those_on_validation_samples_ar
         ("D_ring", [90.0, 90.0]),
         ("Ada", [90.0, 90.0]),
     ]
-    assert [tuning.learning_rate(run) for group in data.groups for run in group.runs] == [0.2, 0.2, 0.1, 0.1]
+    assert [groups.learning_rate(run) for group in data.groups for run in group.runs] == [0.2, 0.2, 0.1, 0.1]
     assert sorted(run.folder for run in data.untuned) == sorted(tried)
     with pytest.raises(ValueError, match="got 6 runs that try learning rates, and no result"):
         groups.load(tried)
@@ -144,7 +144,7 @@ def test_each_change_of_ada_feedback_is_listed(tmp_path: Path) -> None:
     for line, k in zip(lines, (4, 4, 2, 2), strict=True):
         line |= {"next_neighbors": k, "measured": 0.1 * k, "reason": f"because of {k}"}
     (folder / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
-    decisions = adaptive_graphs.decisions(groups.load([folder]))
+    decisions = curves.decisions(groups.load([folder]))
     assert [(row["after epoch"], row["neighbors"], row["reason"]) for row in decisions] == [
         (1, 4, "because of 4"),
         (3, 2, "because of 2"),

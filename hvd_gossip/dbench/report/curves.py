@@ -1,4 +1,4 @@
-"""Learning curves: against the epoch, and against samples, traffic and time."""
+"""The course of training: learning curves against epoch, samples, traffic and time, and how graphs have adapted."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from hvd_gossip.dbench.runs import Run
 from hvd_gossip.utils.plotting import grid, label_axis, legend
 from hvd_gossip.utils.tables import Rows
 
-__all__ = ["MEGABYTES", "costs_so_far", "plot_costs", "plot_epochs"]
+__all__ = ["MEGABYTES", "costs_so_far", "decisions", "plot_costs", "plot_epochs", "plot_neighbors"]
 
 BAND = "Lines are means over seeds, bands reach from the minimum to the maximum."
 MEGABYTES = "MB sent per replica"
 MODELLED_TIME = "modelled time (s)"
+ADAPTIVE_TITLE = "Adaptive graphs"
 
 
 def plot_epochs(data: ReportData) -> Panel:
@@ -94,3 +95,43 @@ def draw_costs(axis: Any, group: Group, name: str, title: str, value: Callable[[
         {**row, "axis": name, "spent": float(costs[seeds.index(row["seed"]), row["epoch"] - 1])}
         for row in curve_rows(group, title, np.arange(1, values.shape[1] + 1), values)
     ]
+
+
+def neighbors(run: Run) -> np.ndarray:
+    """Return the neighbors per step in each epoch, of shape [epochs]."""
+    return run.values("neighbors_per_step")
+
+
+def is_adaptive(group: Group) -> bool:
+    """Return whether the graph of a group changes its number of neighbors during training."""
+    return group.runs[0].config["graph"].startswith("ada") and not group.centralized
+
+
+def plot_neighbors(data: ReportData) -> Panel:
+    """Plot the number of neighbors of adaptive graphs against the epoch."""
+    adaptive = ReportData([group for group in data.groups if is_adaptive(group)])
+    if not adaptive.groups:
+        return Panel(
+            "adaptive_graphs", ADAPTIVE_TITLE, "No plot: none of the implementations adapts its graph.", None, []
+        )
+    lines = [("neighbors per step", neighbors, "linear")]
+    figure, rows = plot_by_scale(adaptive, lines)
+    caption = "Neighbors that each replica received from in a step of each epoch, as counted during training."
+    return Panel("adaptive_graphs", ADAPTIVE_TITLE, caption, figure, rows)
+
+
+def decisions(data: ReportData) -> Rows:
+    """Return a row for each change that `ada_feedback` made, with the measured value and the reason."""
+    rows: Rows = []
+    for group in data.groups:
+        for run in group.runs:
+            previous = None
+            for record in run.records:
+                if (k := record.get("next_neighbors")) is not None and k != previous:
+                    rows.append(
+                        {"implementation": group.implementation, "n": group.n, "seed": run.config["seed"],
+                         "after epoch": record["epoch"], "neighbors": k, "measured": record.get("measured"),
+                         "reason": record.get("reason", "")}
+                    )  # fmt: skip
+                    previous = k
+    return rows

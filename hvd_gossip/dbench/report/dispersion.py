@@ -1,21 +1,44 @@
-"""The dispersion of parameter tensors across replicas against the epoch."""
+"""The dispersion of parameter tensors across replicas: by epoch, by layer, and as ranks of the implementations.
+
+Source: Xie et al., Scaling Up Data Parallelism in Decentralized Deep Learning (2025), arXiv:2509.12213; that rank 1 is
+the least dispersed is our reading.
+"""
 
 from __future__ import annotations
 
-from functools import partial
-from typing import TYPE_CHECKING
+from functools import partial, reduce
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from hvd_gossip.dbench.report.groups import ReportData
+from hvd_gossip.dbench import ranking
+from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.report.panel import Panel, plot_by_scale
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.metrics.dispersion import MEASURES
+from hvd_gossip.metrics.layers import layer_tensors
+from hvd_gossip.utils.plotting import blank_figure, whole_ticks
+from hvd_gossip.utils.tables import Rows
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-__all__ = ["mean_dispersion", "plot", "plot_averaging", "recorded_epochs", "tensor_dispersion"]
+__all__ = [
+    "layer_dispersion",
+    "mean_dispersion",
+    "plot",
+    "plot_averaging",
+    "plot_depth",
+    "plot_ranks",
+    "recorded_epochs",
+    "tensor_dispersion",
+]
+
+MAX_NAMED_LAYERS = 30
+"""The largest number of layers that are named on the axis; others are numbered."""
+MAX_LABELS = 40
+"""The largest number of tensors that are named on the axis."""
+RANKS_TITLE = "Ranks of implementations by dispersion"
 
 
 def recorded_epochs(run: Run) -> np.ndarray:
@@ -81,3 +104,131 @@ def share_heights(figure: Figure) -> None:
     limits = [(low, high) for low, high in (axis.get_ylim() for axis in axes) if low > 0]
     for axis in axes if limits else []:
         axis.set_ylim(min(low for low, _ in limits), max(high for _, high in limits))
+
+
+def layer_dispersion(run: Run, is_averaged: bool = False) -> np.ndarray:
+    """Return the Gini coefficient of each layer, the mean over its tensors and all epochs, of shape [layers].
+
+    Args:
+        run: the run; without norms there are no layers.
+        is_averaged: as in `tensor_dispersion`.
+    """
+    if run.norms is None:
+        return np.empty(0)
+    coefficients = tensor_dispersion(run, "gini", is_averaged)
+    return np.array([coefficients[:, tensors].mean() for tensors in layer_tensors(run.norms.names).values()])
+
+
+def plot_depth(data: ReportData) -> Panel:
+    """Plot the Gini coefficient against the index of the layer."""
+    lines = [("gini before averaging", layer_dispersion, "log")]
+    figure, rows = plot_by_scale(data, lines, x="layer")
+    norms = next((run.norms for run in data.runs if run.norms is not None), None)
+    layers = list(layer_tensors(norms.names)) if norms else []
+    if 0 < len(layers) <= MAX_NAMED_LAYERS:
+        for axis in figure.axes:
+            axis.set_xticks(range(1, len(layers) + 1), layers, rotation=90, fontsize=8)
+    caption = (
+        "Gini coefficient of the norms of each layer's tensors across replicas, the mean over its tensors and all "
+        "epochs. Layers are in the order of the model, from the inputs to the outputs."
+    )
+    return Panel("dispersion_by_layer", "Dispersion against depth", caption, figure, rows)
+
+
+class TensorRanks(NamedTuple):
+    """The ranks of the implementations at one scale.
+
+    Attributes:
+        groups: the implementations.
+        epochs: the epochs that all runs have recorded, counted from 1.
+        tensors: names of the parameter tensors.
+        ranks: of shape [implementations, epochs, tensors], 1 for the least dispersed.
+    """
+
+    groups: list[Group]
+    epochs: np.ndarray
+    tensors: list[str]
+    ranks: np.ndarray
+
+
+def tensor_ranks(data: ReportData, n: int, measure: str = "gini") -> TensorRanks | None:
+    """Rank the implementations with n replicas by the mean dispersion over seeds.
+
+    Returns:
+        The ranks, or None where fewer than two implementations have norms of the same epochs.
+    """
+    groups = [group for group in data.groups_at(n) if all(run.norms is not None for run in group.runs)]
+    if len(groups) < 2:
+        return None
+    epochs = reduce(np.intersect1d, [recorded_epochs(run) for group in groups for run in group.runs])
+    if not len(epochs):
+        return None
+
+    def dispersion(run: Run) -> np.ndarray:
+        return tensor_dispersion(run, measure)[np.isin(recorded_epochs(run), epochs)]
+
+    means = np.stack([np.mean([dispersion(run) for run in group.runs], axis=0) for group in groups])
+    assert groups[0].runs[0].norms is not None
+    return TensorRanks(groups, epochs, list(groups[0].runs[0].norms.names), ranking.ranks(means))
+
+
+def plot_ranks(data: ReportData) -> Panel:
+    """Draw two heat maps for each scale: ranks by tensor on the left, and by epoch on the right."""
+    scales = [scale for n in data.scales if (scale := tensor_ranks(data, n))]
+    if not scales:
+        text = "No plot: it takes two implementations at one scale with recorded norms."
+        return Panel("tensor_ranks", RANKS_TITLE, text, None, [])
+    tallest = max(len(data.groups_at(scale.groups[0].n)) for scale in scales)
+    figure = blank_figure(12.5, (0.36 * tallest + 1.0) * len(scales) + 1.6)
+    axes = figure.subplots(len(scales), 2, squeeze=False, width_ratios=(3, 2))
+    for line, scale in zip(axes, scales, strict=True):
+        image = draw_heat_maps(line, scale, tallest)
+        if scale is not scales[-1]:
+            line[0].set_xticks([])
+    axes[-1, 1].set(xlabel="epoch")
+    figure.colorbar(image, ax=axes, label="rank by Gini coefficient", shrink=0.8)
+    caption = (
+        "Rank 1 is the least dispersed (our reading). Left: mean over epochs for each tensor. Right: mean over tensors "
+        "for each epoch. Kendall's W, from 0 to 1, measures how far the tensors, or the epochs, agree on the ranks."
+    )
+    tensors = len(scales[-1].tensors)
+    caption += "" if tensors <= MAX_LABELS else f" Only some of the {tensors} tensors are named."
+    return Panel("tensor_ranks", RANKS_TITLE, caption, figure, [row for scale in scales for row in rank_rows(scale)])
+
+
+def rank_rows(scale: TensorRanks) -> Rows:
+    """Return a row for each implementation, epoch and tensor."""
+    return [
+        {"n": group.n, "implementation": group.implementation, "epoch": epoch, "tensor": name, "rank": float(rank)}
+        for group, of_group in zip(scale.groups, scale.ranks, strict=True)
+        for epoch, of_epoch in zip(scale.epochs.tolist(), of_group, strict=True)
+        for name, rank in zip(scale.tensors, of_epoch, strict=True)
+    ]
+
+
+def draw_heat_maps(axes: Any, scale: TensorRanks, tallest: int) -> Any:
+    """Draw the two heat maps of a scale, and return an image whose colors the color bar explains.
+
+    Args:
+        axes: the two axes.
+        scale: the ranks.
+        tallest: the largest number of implementations at any scale, the highest rank of the color bar.
+    """
+    by_tensor, by_epoch = scale.ranks.mean(axis=1), scale.ranks.mean(axis=2)
+    first, last = scale.epochs[0], scale.epochs[-1]
+    # Epochs without records are blank.
+    columns = np.full((len(scale.groups), last - first + 1), np.nan)
+    columns[:, scale.epochs - first] = by_epoch
+    look = {"aspect": "auto", "cmap": "cividis", "vmin": 1, "vmax": max(2, tallest), "interpolation": "nearest"}
+    axes[0].imshow(by_tensor, **look)
+    image = axes[1].imshow(columns, **look, extent=(first - 0.5, last + 0.5, len(scale.groups) - 0.5, -0.5))
+    for axis, ranks, noun in zip(axes, (by_tensor, by_epoch), ("tensors", "epochs"), strict=True):
+        w = ranking.concordance(ranks).w
+        agreement = f": Kendall's W of {noun} {w:.2f}" if np.isfinite(w) else ""
+        axis.set_title(f"n = {scale.groups[0].n:,}{agreement}", fontsize=11)
+    axes[0].set_yticks(range(len(scale.groups)), [group.implementation for group in scale.groups])
+    axes[1].set_yticks([])
+    whole_ticks(axes[1])
+    named = range(0, len(scale.tensors), -(-len(scale.tensors) // MAX_LABELS))
+    axes[0].set_xticks(list(named), [scale.tensors[index] for index in named], rotation=90, fontsize=8)
+    return image

@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
-from hvd_gossip.dbench import naming, runs as run_folders
-from hvd_gossip.dbench.report import tuning
-from hvd_gossip.dbench.runs import Run
+from hvd_gossip.compat.runs import experiment_layout
+from hvd_gossip.dbench import runs as run_folders
+from hvd_gossip.dbench.runs import Run, experiment_name, position, score
+from hvd_gossip.train import config as configuration
 
-__all__ = ["Group", "ReportData", "load"]
+__all__ = ["VARYING_OPTIONS", "Group", "ReportData", "learning_rate", "load"]
+
+VARYING_OPTIONS = ("n", "seed", *configuration.RESUMABLE_OPTIONS)
+"""Options that may differ between the runs of one implementation."""
+FITTED_OPTIONS = ("epochs", "data.batch_size", "lr.base")
+"""Options that may differ between its scales, as they do with a recipe that is fitted to these."""
 
 
 @dataclass(frozen=True)
@@ -108,15 +116,15 @@ def load(paths: Sequence[Path]) -> ReportData:
     runs, missing = run_folders.read_all(paths)
     if len(tasks := sorted({run.config["task"] for run in runs})) > 1:
         raise ValueError(f"got runs of the tasks {', '.join(tasks)}: a report is of one task, give those of one")
-    results, untuned = tuning.split(runs)
+    results, untuned = split_tuning(runs)
     groups, duplicates = drop_duplicates(group_runs(results))
     return ReportData(groups, untuned, missing + duplicates + find_gaps(groups))
 
 
 def group_runs(runs: list[Run]) -> list[Group]:
     """Group runs by implementation and scale, with the implementations in the order of their experiment."""
-    named = list(zip(naming.implementation_names(runs), runs, strict=True))
-    order = sorted(named, key=lambda pair: naming.position(*pair))
+    named = list(zip(implementation_names(runs), runs, strict=True))
+    order = sorted(named, key=lambda pair: position(*pair))
     numbers = {name: number for number, name in enumerate(dict.fromkeys(name for name, _ in order))}
     named.sort(key=lambda pair: (numbers[pair[0]], pair[1].config["n"], pair[1].config["seed"]))
     groups = groupby(named, key=lambda pair: (pair[0], pair[1].config["n"]))
@@ -152,3 +160,69 @@ def find_gaps(groups: list[Group]) -> list[str]:
         others = f" and {len(single) - 3} others" if len(single) > 3 else ""
         messages.append(f"one seed only, so that differences may be due to chance: {', '.join(single[:3])}{others}")
     return messages
+
+
+def implementation_names(runs: list[Run]) -> list[str]:
+    """Return the name of each run's implementation.
+
+    Runs of an experiment have the name that the experiment gives them; others are named by algorithm, graph and all
+    options that differ between them.
+    """
+    names = [experiment_name(run) for run in runs]
+    options = [
+        {name: value for name, value in configuration.flat(run.config).items() if name not in VARYING_OPTIONS}
+        for run in runs
+    ]
+    unnamed = [values for values, name in zip(options, names, strict=True) if name is None]
+    in_label = ("graph", "algorithm", "allreduce_backend")
+    scales = [run.config["n"] for run, name in zip(runs, names, strict=True) if name is None]
+
+    def differs(key: str) -> bool:
+        pairs = {(n * (key in FITTED_OPTIONS), str(values.get(key))) for n, values in zip(scales, unnamed, strict=True)}
+        return len(pairs) > len(dict(pairs))
+
+    differing = [key for key in (unnamed[0] if unnamed else {}) if key not in in_label and differs(key)]
+    suffixes = [", ".join(f"{key}={values.get(key)}" for key in differing) for values in options]
+    return [
+        name or (f"{run.label} ({suffix})" if suffix else run.label)
+        for run, name, suffix in zip(runs, names, suffixes, strict=True)
+    ]
+
+
+def split_tuning(runs: list[Run]) -> tuple[list[Run], list[Run]]:
+    """Return the runs that show results, and those by which experiments have chosen learning rates.
+
+    The latter are evaluated on validation samples, and cannot be compared with results on the test set.
+
+    Raises:
+        ValueError: there are no results.
+    """
+    tuning = {id(run) for run in runs if run.is_validated and experiment_name(run)} | set(map(id, outdone(runs)))
+    results = [run for run in runs if id(run) not in tuning]
+    if not results:
+        raise ValueError(
+            f"got {len(runs)} runs that try learning rates, and no result: expected runs with the rates chosen, let "
+            "the experiment go on"
+        )
+    return results, [run for run in runs if id(run) in tuning]
+
+
+def outdone(runs: list[Run]) -> list[Run]:
+    """Return the runs whose rate was not chosen, of experiments that try rates without validation samples."""
+    tried: dict[tuple[Path, str, int], list[Run]] = {}
+    for run in runs:
+        if (name := experiment_name(run)) and not experiment_layout(run.folder.parent).validates:
+            tried.setdefault((run.folder.parent, name, run.config["n"]), []).append(run)
+    return [run for members in tried.values() for run in members if learning_rate(run) != chosen_rate(members)]
+
+
+def chosen_rate(runs: list[Run]) -> Any:
+    """Return the rate that further seeds have taken, or else the smallest one with the best result."""
+    seeds = Counter(map(learning_rate, runs))
+    results = ((learning_rate(run), score(run.final_metric(), run.higher_is_better)) for run in runs)
+    return min((-seeds[rate], -result, rate) for rate, result in results)[2]
+
+
+def learning_rate(run: Run) -> Any:
+    """Return the learning rate of one replica."""
+    return configuration.flat(run.config).get("lr.base")

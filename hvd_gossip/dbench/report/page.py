@@ -9,21 +9,8 @@ from typing import Any
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from hvd_gossip import __version__
-from hvd_gossip.dbench.naming import VARYING_OPTIONS
-from hvd_gossip.dbench.report import (
-    adaptive_graphs,
-    connections,
-    costs,
-    curves,
-    depth,
-    dispersion,
-    epoch_correlation,
-    pace,
-    rank_heatmaps,
-    significance,
-    summary,
-)
-from hvd_gossip.dbench.report.groups import ReportData
+from hvd_gossip.dbench.report import connections, curves, dispersion, significance, summary, times
+from hvd_gossip.dbench.report.groups import VARYING_OPTIONS, ReportData
 from hvd_gossip.dbench.report.panel import Panel
 from hvd_gossip.train import config as configuration
 from hvd_gossip.utils.plotting import to_png
@@ -35,14 +22,14 @@ PLOTS = (
     curves.plot_epochs,
     curves.plot_costs,
     connections.plot,
-    epoch_correlation.plot,
+    connections.plot_epochs,
     dispersion.plot,
     dispersion.plot_averaging,
-    depth.plot,
-    rank_heatmaps.plot,
-    adaptive_graphs.plot,
-    costs.plot,
-    pace.plot,
+    dispersion.plot_depth,
+    dispersion.plot_ranks,
+    curves.plot_neighbors,
+    times.plot_step,
+    times.plot_pace,
 )
 """The functions that draw the panels, in the order of the page."""
 PAGE = "report.html"
@@ -91,7 +78,7 @@ def render(data: ReportData, panels: list[Panel], images: dict[str, bytes]) -> s
         differences=differences,
         differences_text=significance.explanation(data, differences),
         panels=[(panel, encoded.get(panel.name)) for panel in panels],
-        decisions=adaptive_graphs.decisions(data),
+        decisions=curves.decisions(data),
         common=common,
         differing=differing,
         untuned=len(data.untuned),

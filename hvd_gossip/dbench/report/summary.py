@@ -8,8 +8,7 @@ import numpy as np
 
 from hvd_gossip.dbench.compare import bytes_per_step, format_bytes, seconds_per_epoch
 from hvd_gossip.dbench.report.curves import MEGABYTES, costs_so_far
-from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.report.tuning import learning_rate
+from hvd_gossip.dbench.report.groups import Group, ReportData, learning_rate
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.utils.tables import Rows
 

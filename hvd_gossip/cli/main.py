@@ -20,7 +20,7 @@ from jsonargparse import ArgumentError
 import hvd_gossip
 from hvd_gossip.cli.commands import COMMANDS, SINGLE_PROCESS_COMMANDS, is_first_rank
 from hvd_gossip.cli.parsers import config_first, make_parser, read_group_files
-from hvd_gossip.cli.usage_errors import check_command, explain_usage
+from hvd_gossip.cli.usage_errors import check_arguments, check_command
 from hvd_gossip.comm.runtime import launcher, mpi as MPI
 from hvd_gossip.compat.spellings import current_arguments
 from hvd_gossip.compat.warning import KEEPS_WORKING
@@ -106,15 +106,16 @@ def parse(argv: Sequence[str] | None) -> tuple[str, Any]:
     argv = current_arguments(sys.argv[1:] if argv is None else argv)
     try:
         check_command(argv)
-    except ValueError as error:
-        exit_with_error(str(error))
-    parser = make_parser(argv[0])
-    try:
-        with contextlib.nullcontext() if is_first_rank() else contextlib.redirect_stdout(io.StringIO()):
-            arguments = parser.parse_args(config_first(read_group_files(argv)))
+        parser, words = make_parser(argv[0]), config_first(read_group_files(argv))
+        try:
+            with contextlib.nullcontext() if is_first_rank() else contextlib.redirect_stdout(io.StringIO()):
+                arguments = parser.parse_args(words)
+        except (ArgumentError, OverflowError):
+            check_arguments(words[0], words[1:])
+            raise
         return arguments.command, plain(parser.instantiate(arguments)[arguments.command])
     except (ArgumentError, TypeError, ValueError, OSError) as error:
-        exit_with_error(explain_usage(argv[0], str(error)))
+        exit_with_error(str(error))
 
 
 def format_warning(message: Warning | str, category: type[Warning], filename: str, *rest: Any, **more: Any) -> str:

@@ -13,7 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from jsonargparse import ActionConfigFile, ArgumentParser, set_parsing_settings
+from jsonargparse import ActionConfigFile, set_parsing_settings
 from jsonargparse.typing import NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt
 
 import hvd_gossip
@@ -21,13 +21,13 @@ from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.cli.launch import LAUNCHERS, RANK_COMMANDS
 from hvd_gossip.compat.spellings import current_option
 from hvd_gossip.train.options import TrainConfig
-from hvd_gossip.utils.options import Parser, option_types, parse_values
+from hvd_gossip.utils.options import Option, Parser, option_types, parse_values
 from hvd_gossip.utils.yaml_files import parse_mapping, read_mapping
 
 __all__ = ["SUBCOMMANDS", "config_first", "make_parser", "read_group_files"]
 
 
-def make_parser(command: str | None = None) -> ArgumentParser:
+def make_parser(command: str | None = None) -> Parser:
     """Return the parser of `hvd-gossip` with all subcommands.
 
     Args:
@@ -50,43 +50,43 @@ def make_parser(command: str | None = None) -> ArgumentParser:
     return parser
 
 
-def train_parser() -> ArgumentParser:
+def train_parser() -> Parser:
     """Return the parser of `train`."""
     parser = Parser(
         description="Train on all ranks of the job, for example mpirun -n 4 hvd-gossip train --graph ring. Options on "
         "the command line override those of the --config file.",
     )
     add_config_option(parser, "train", TrainConfig)
-    parser.add_class_arguments(TrainConfig, None)
+    parser.add_dataclass(TrainConfig)
     return parser
 
 
-def launch_parser() -> ArgumentParser:
+def launch_parser() -> Parser:
     """Return the parser of `launch`."""
     parser = Parser(
         description="Start ranks by the launcher of the batch job, for example hvd-gossip launch -n 8 train --graph "
         "ring. The launcher is srun in a job of Slurm, jsrun in one of LSF on IBM's machines, flux in one of Flux, and "
         "mpirun elsewhere.",
     )
-    parser.add_argument("--dry_run", action="store_true", help="print the command and start nothing")
-    parser.add_argument("-n", "--n", type=PositiveInt | None, default=None, help="number of ranks (default: all slots)")
-    parser.add_argument("--ranks_per_node", type=PositiveInt | None, default=None, help="ranks on each node")
-    parser.add_argument("--cores_per_rank", type=PositiveInt | None, default=None, help="cores of each rank")
-    parser.add_argument(
+    parser.add_option("--dry_run", action="store_true", help="print the command and start nothing")
+    parser.add_option("-n", "--n", type=PositiveInt | None, default=None, help="number of ranks (default: all slots)")
+    parser.add_option("--ranks_per_node", type=PositiveInt | None, default=None, help="ranks on each node")
+    parser.add_option("--cores_per_rank", type=PositiveInt | None, default=None, help="cores of each rank")
+    parser.add_option(
         "--gpus_per_rank", type=NonNegativeInt | None, default=None, help="GPUs of each rank; mpirun shows it all GPUs"
     )
-    parser.add_argument("--launcher", choices=tuple(LAUNCHERS), default=None, help="launcher to use instead")
-    parser.add_argument(
+    parser.add_option("--launcher", choices=tuple(LAUNCHERS), default=None, help="launcher to use instead")
+    parser.add_option(
         "--hostfile", type=str | None, default=None, help="hosts for mpirun, one a line, for example host1 slots=4"
     )
-    parser.add_argument(
+    parser.add_option(
         "--max_restarts",
         type=NonNegativeInt,
         default=0,
         help="how often the program is started again after a rank or a host has died, on the hosts that are left; "
         "train then goes on from its last checkpoint",
     )
-    parser.add_argument(
+    parser.add_option(
         "program",
         nargs=argparse.REMAINDER,
         help=f"{', '.join(RANK_COMMANDS)}, or any program, with its arguments; options of launch come before it",
@@ -94,7 +94,7 @@ def launch_parser() -> ArgumentParser:
     return parser
 
 
-def simulate_parser() -> ArgumentParser:
+def simulate_parser() -> Parser:
     """Return the parser of `simulate`."""
     parser = Parser(
         description="Train n replicas in one process, without MPI. Each replica has the data, model, graph and "
@@ -102,12 +102,12 @@ def simulate_parser() -> ArgumentParser:
         "is a number. The options of the clock say how long computation and messages would take.",
     )
     add_config_option(parser, "train", TrainConfig)
-    parser.add_argument("-n", "--n", type=PositiveInt | None, default=None, help="number of replicas (required)")
-    parser.add_class_arguments(TrainConfig, None, skip={"n"})
+    parser.add_option("-n", "--n", type=PositiveInt | None, default=None, help="number of replicas (required)")
+    parser.add_dataclass(TrainConfig)
     return parser
 
 
-def graph_parser() -> ArgumentParser:
+def graph_parser() -> Parser:
     """Return the parser of `graph`."""
     from hvd_gossip.graphs import RULES
     from hvd_gossip.graphs.registry import help_text
@@ -119,21 +119,19 @@ def graph_parser() -> ArgumentParser:
         "required. Every graph takes weights=RULE. file:PATH reads a graph with one edge SOURCE DESTINATION [WEIGHT] "
         "on each line, which counts both ways unless directed=true.",
     )
-    parser.add_argument("graphs", nargs="+", type=str, help="spec strings, for example ring torus base_k:k=2")
-    parser.add_argument(
-        "--round", type=NonNegativeInt | None, default=None, help="measure the graph of this round only"
-    )
-    parser.add_argument("--epoch", type=NonNegativeInt, default=0, help="epoch, for graphs that change with it")
-    parser.add_argument("--seed", type=NonNegativeInt, default=0, help="seed of random graphs")
-    parser.add_argument("--weights", type=str | None, default=None, help=f"rule for weights: {', '.join(RULES)}")
-    parser.add_argument(
+    parser.add_option("graphs", nargs="+", type=str, help="spec strings, for example ring torus base_k:k=2")
+    parser.add_option("--round", type=NonNegativeInt | None, default=None, help="measure the graph of this round only")
+    parser.add_option("--epoch", type=NonNegativeInt, default=0, help="epoch, for graphs that change with it")
+    parser.add_option("--seed", type=NonNegativeInt, default=0, help="seed of random graphs")
+    parser.add_option("--weights", type=str | None, default=None, help=f"rule for weights: {', '.join(RULES)}")
+    parser.add_option(
         "--plot", type=str | None, default=None, help="draw the graph, or how fast several reach consensus, to this PNG"
     )
     add_graph_options(parser)
     return parser
 
 
-def recommend_parser() -> ArgumentParser:
+def recommend_parser() -> Parser:
     """Return the parser of `recommend`."""
     from hvd_gossip.graphs.analysis.recommend import MAX_STEPS
 
@@ -142,18 +140,18 @@ def recommend_parser() -> ArgumentParser:
         "more than --max_steps to reach consensus come last. The default links are assumptions, not measurements: "
         "shared memory of 20 GB/s within a node, and a network of 100 Gb/s.",
     )
-    parser.add_argument("graphs", nargs="*", type=str, default=[], help="spec strings (default: all graphs that fit n)")
-    parser.add_argument("--ranks_per_node", type=PositiveInt, default=1, help="replicas on each node")
-    parser.add_argument(
+    parser.add_option("graphs", nargs="*", type=str, default=[], help="spec strings (default: all graphs that fit n)")
+    parser.add_option("--ranks_per_node", type=PositiveInt, default=1, help="replicas on each node")
+    parser.add_option(
         "--compute",
         type=NonNegativeFloat,
         default=0.0,
         help="seconds that a replica computes for a step, behind which exchanges can hide",
     )
-    parser.add_argument(
+    parser.add_option(
         "--max_steps", type=PositiveFloat, default=MAX_STEPS, help="steps to consensus that are soon enough"
     )
-    parser.add_argument(
+    parser.add_option(
         "--link",
         type=str,
         action="append",
@@ -162,45 +160,45 @@ def recommend_parser() -> ArgumentParser:
         "that of each rank, between nodes all ranks of a node share it) and overhead (s per message), for example "
         "inter_node:latency=1.5e-6,bandwidth=25e9; may be given once for each of the two links",
     )
-    parser.add_argument("--seed", type=NonNegativeInt, default=0, help="seed of random graphs")
-    parser.add_argument("--plot", type=str | None, default=None, help="write a bar chart of the times to this PNG file")
+    parser.add_option("--seed", type=NonNegativeInt, default=0, help="seed of random graphs")
+    parser.add_option("--plot", type=str | None, default=None, help="write a bar chart of the times to this PNG file")
     add_graph_options(parser)
     return parser
 
 
-def add_graph_options(parser: ArgumentParser) -> None:
+def add_graph_options(parser: Parser) -> None:
     """Add the options that `graph` and `recommend` share."""
-    parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
-    parser.add_argument("-n", "--n", type=int | None, default=None, help="number of replicas (required)")
-    parser.add_argument(
+    parser.add_option("--json", action="store_true", help="print JSON instead of a table")
+    parser.add_option("-n", "--n", type=int | None, default=None, help="number of replicas (required)")
+    parser.add_option(
         "--parameters", type=PositiveFloat, default=25.6e6, help="parameters of the model (default: those of ResNet50)"
     )
-    parser.add_argument(
+    parser.add_option(
         "--bytes_per_parameter", type=PositiveFloat, default=4.0, help="bytes that are sent for each parameter"
     )
-    parser.add_argument(
+    parser.add_option(
         "--epsilon", type=PositiveFloat, default=1e-3, help="fraction of the disagreement that is left at consensus"
     )
 
 
-def dbench_parser() -> ArgumentParser:
+def dbench_parser() -> Parser:
     """Return the parser of `dbench`."""
     parser = Parser(
         description="Run an experiment: every combination of implementations, scales, seeds and learning "
         "rates. Finished runs are skipped and interrupted ones are resumed. Start it without mpirun: the "
         "experiment says how each run is launched.",
     )
-    parser.add_argument("experiment", type=str, help="YAML file of the experiment, see docs/dbench.rst")
-    parser.add_argument("--dry_run", action="store_true", help="print the commands of unfinished runs and start none")
+    parser.add_option("experiment", type=str, help="YAML file of the experiment, see docs/dbench.rst")
+    parser.add_option("--dry_run", action="store_true", help="print the commands of unfinished runs and start none")
     return parser
 
 
-def report_parser() -> ArgumentParser:
+def report_parser() -> Parser:
     """Return the parser of `report`."""
     parser = Parser(description="Compare runs in a table, a plot or an HTML report.")
-    parser.add_argument("runs", nargs="+", type=str, help="run folders")
-    parser.add_argument("--plot", type=str, default=None, help="plot the learning curves to this PNG file")
-    parser.add_argument(
+    parser.add_option("runs", nargs="+", type=str, help="run folders")
+    parser.add_option("--plot", type=str, default=None, help="plot the learning curves to this PNG file")
+    parser.add_option(
         "--out",
         type=str,
         default=None,
@@ -210,24 +208,24 @@ def report_parser() -> ArgumentParser:
     return parser
 
 
-def bench_parser() -> ArgumentParser:
+def bench_parser() -> Parser:
     """Return the parser of `bench`."""
     parser = Parser(
         description="Measure exchanges and training steps on all ranks of the job, for example mpirun -n 4 hvd-gossip "
         "bench. The candidates take turns, so that other load on the machine affects all of them alike.",
     )
     add_config_option(parser, "bench", BenchConfig)
-    parser.add_class_arguments(BenchConfig, None)
+    parser.add_dataclass(BenchConfig)
     return parser
 
 
-def doctor_parser() -> ArgumentParser:
+def doctor_parser() -> Parser:
     """Return the parser of `doctor`."""
     parser = Parser(
         description="Show versions of MPI, launcher, PyTorch and Horovod, and find what does not fit. Start it like "
         "the training, for example mpirun -n 4 hvd-gossip doctor.",
     )
-    parser.add_argument(
+    parser.add_option(
         "--network",
         action="store_true",
         help="instead, measure latency and bandwidth inside a node and between nodes, and print them as the options "
@@ -236,10 +234,11 @@ def doctor_parser() -> ArgumentParser:
     return parser
 
 
-def add_config_option(parser: ArgumentParser, command: str, kind: type) -> None:
+def add_config_option(parser: Parser, command: str, kind: type) -> None:
     """Add the option that reads other options, those of the dataclass `kind`, from a YAML file."""
-    action = parser.add_argument("--config", action=ConfigFile, help="YAML file with any of the options below")
+    action = parser.add_option("--config", action=ConfigFile, help="YAML file with any of the options below")
     action.command, action.kind = command, kind
+    parser.options["print_config"] = Option(["--print_config"], nargs="?")  # comes with --config
 
 
 def config_first(argv: Sequence[str]) -> list[str]:
@@ -306,7 +305,7 @@ class ConfigFile(ActionConfigFile):
             namespace[name] = parser.get_default(name) if value is None else value
 
 
-SUBCOMMANDS: dict[str, tuple[Callable[[], ArgumentParser], str]] = {
+SUBCOMMANDS: dict[str, tuple[Callable[[], Parser], str]] = {
     "train": (train_parser, "train on all ranks of the job"),
     "launch": (launch_parser, "start ranks by the launcher of the batch job: Slurm, LSF, PBS, Flux or none"),
     "simulate": (simulate_parser, "train n replicas in one process, without MPI"),

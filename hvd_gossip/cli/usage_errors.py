@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import re
+import argparse
+from typing import NoReturn
 
 from hvd_gossip.cli.launch import RANK_COMMANDS
 from hvd_gossip.cli.parsers import SUBCOMMANDS
 from hvd_gossip.utils import spec_string
-from hvd_gossip.utils.parser_errors import explain, unknown_option
+from hvd_gossip.utils.options import Parser, convert, flatten, load_argument, unknown_option
 
-__all__ = ["check_command", "explain_usage"]
+__all__ = ["check_arguments", "check_command"]
 
 EXAMPLES = {"graph": "ring torus -n 16", "report": "runs/*", "dbench": "experiment.yaml"}
 """Arguments that show what a subcommand needs."""
@@ -30,35 +31,63 @@ def check_command(words: list[str]) -> None:
         raise ValueError(f"got {words[0]} before the command: {expected}")
 
 
-def explain_usage(command: str, message: str) -> str:
-    """Return a message of the parser of a subcommand in plain words.
+def check_arguments(command: str, words: list[str]) -> None:
+    """Find the mistake in arguments that the parser of a subcommand has refused, by its options and their types.
 
-    Args:
-        command: the subcommand.
-        message: what the parser said.
+    Raises:
+        ValueError: the first mistake, in plain words.
     """
-    advice = f"see hvd-gossip {command} --help"
-    parser = SUBCOMMANDS[command][0]()
-    flags = re.findall(r"(?<![\w-])--?[a-z][\w.]*", parser.format_usage())
-    if found := re.match(r"unrecognized arguments: (.*)", message):
-        word = next((word for word in found[1].split() if word.startswith("-")), "")
-        if not word:
-            return f"got {found[1]!r} after {command}, expected options, which begin with --: {advice}"
-        if word == "-n" and command in RANK_COMMANDS:
-            return (
-                f"{command} runs on all ranks of a job: start them by mpirun -n N or hvd-gossip launch -n N before it"
-            )
-        return unknown_option(word.partition("=")[0], flags, advice)
-    if found := re.match(r"argument (?:\S+/)?--(\S+): expected one argument", message):
-        is_switch = parser.get_defaults(skip_validation=True).get(found[1]) is False
-        example = f", for example --{found[1]} true" if is_switch else ""
-        return f"the option --{found[1]} needs a value{example}: {advice}"
-    if found := re.match(r"argument --(\S+): invalid choice: '(.*)' \(choose from (.*)\)", message):
-        return f"got {found[2]} for {found[1]}: expected one of {found[3]}".replace("'", "")
-    if message.startswith("the following arguments are required"):
-        example = f", as in hvd-gossip {command} {EXAMPLES[command]}" if command in EXAMPLES else ""
-        return f"{explain(message.replace(f'{command}.', ''))}{example}: {advice}"
-    if found := re.match(r'Parser key "(\S+)": Unable to load config \'(.*?)\'', " ".join(message.split())):
-        members = [flag for flag in flags if flag.startswith(f"--{found[1]}.")]
-        return f"got {found[2]} for {found[1]}, which is a group of options: give {' or '.join(members[:2])}, …"
-    return explain(message)
+    advice, parser = f"see hvd-gossip {command} --help", SUBCOMMANDS[command][0]()
+    given, unknown = Splitter(parser).parse_known_args(words)
+    for name, option in parser.options.items():
+        if not option.flags or option.nargs is not None:
+            continue
+        for text in getattr(given, name) or []:
+            if text is None:
+                example = f", for example --{name} true" if option.hint is bool else ""
+                raise ValueError(f"the option --{name} needs a value{example}: {advice}")
+            if option.hint is dict:
+                check_group(parser, name, text)
+            elif option.hint:
+                convert(name, option.hint, text)
+    flag = next((word.partition("=")[0] for word in unknown if word.startswith("-")), None)
+    if flag == "-n" and command in RANK_COMMANDS:
+        raise ValueError(
+            f"{command} runs on all ranks of a job: start them by mpirun -n N or hvd-gossip launch -n N before it"
+        )
+    if flag:
+        flags = [known for option in parser.options.values() for known in option.flags]
+        raise ValueError(unknown_option(flag, flags, advice))
+    if unknown:
+        raise ValueError(f"got {' '.join(unknown)!r} after {command}, expected options, which begin with --: {advice}")
+    for name, option in parser.options.items():
+        if command in EXAMPLES and not option.flags and not getattr(given, name):
+            raise ValueError(f"{name} is missing, as in hvd-gossip {command} {EXAMPLES[command]}: {advice}")
+
+
+def check_group(parser: Parser, group: str, text: str) -> None:
+    """Check the value of an option that sets a whole group, as `--lr "{base: 0.1}"` does."""
+    types = {name: option.hint for name, option in parser.options.items() if name.startswith(f"{group}.")}
+    if not isinstance(values := load_argument(text), dict):
+        examples = " or ".join(f"--{name}" for name in list(types)[:2])
+        raise ValueError(f"got {text} for {group}, which is a group of options: give {examples}, …")
+    for name, value in flatten({group: values}, types).items():
+        convert(name, types[name], value)
+
+
+class Splitter(argparse.ArgumentParser):
+    """Tells which words belong to which option of a parser, and judges none of them; a missing value is None."""
+
+    def __init__(self, parser: Parser) -> None:
+        super().__init__(add_help=False)
+        for name, option in parser.options.items():
+            if not option.flags:
+                self.add_argument(name, nargs=option.nargs).required = False
+            elif option.nargs == 0:
+                self.add_argument(*option.flags, dest=name, action="store_true")
+            else:
+                self.add_argument(*option.flags, dest=name, action="append", nargs="?")
+
+    def error(self, message: str) -> NoReturn:
+        """Raise what cannot be split, such as an abbreviation of several options."""
+        raise ValueError(message)

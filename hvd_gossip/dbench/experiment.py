@@ -21,8 +21,7 @@ from jsonargparse.typing import NonNegativeInt, PositiveFloat, PositiveInt
 from hvd_gossip.compat.runs import experiment_layout
 from hvd_gossip.dbench import budgets
 from hvd_gossip.train.options import TrainConfig
-from hvd_gossip.utils.options import Parser, flatten, option_types, to_dataclass
-from hvd_gossip.utils.parser_errors import explain
+from hvd_gossip.utils.options import Parser, flatten, option_types, parse_values, to_dataclass
 
 __all__ = ["Experiment", "RunSpec", "command", "run_specs"]
 
@@ -103,7 +102,8 @@ class RunSpec:
         try:
             values = parser.instantiate(parser.parse_args(to_arguments(self.options)))
         except (ArgumentError, TypeError) as error:
-            raise ValueError(explain(str(error))) from error
+            parse_values(TrainConfig, self.options)  # names the value that does not fit
+            raise ValueError(str(error)) from error
         return to_dataclass(TrainConfig, values)
 
 
@@ -112,7 +112,7 @@ def train_parser() -> ArgumentParser:
     """Return a parser of the options of hvd-gossip train."""
     # Abbreviated options would be accepted here and then be missed where options are looked up by name.
     parser = Parser(allow_abbrev=False)
-    parser.add_class_arguments(TrainConfig, None)
+    parser.add_dataclass(TrainConfig)
     return parser
 
 

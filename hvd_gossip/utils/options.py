@@ -3,27 +3,59 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterator, Mapping
+import difflib
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from numbers import Integral, Real
-from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
+from types import UnionType
+from typing import Any, Literal, NamedTuple, TypeVar, Union, get_args, get_origin, get_type_hints
 
 import yaml
 from jsonargparse import ArgumentError, ArgumentParser, Namespace, set_loader
+from jsonargparse.typing import NonNegativeFloat, NonNegativeInt, OpenUnitInterval, PositiveFloat, PositiveInt
 
 from hvd_gossip.utils import yaml_files
-from hvd_gossip.utils.parser_errors import explain, unknown_option
 from hvd_gossip.utils.yaml_files import Scalar, values_of
 
-__all__ = ["Parser", "flatten", "option_types", "parse_values", "plain", "to_dataclass"]
+__all__ = [
+    "Option",
+    "Parser",
+    "convert",
+    "flatten",
+    "load_argument",
+    "option_types",
+    "parse_values",
+    "plain",
+    "to_dataclass",
+    "unknown_option",
+]
 
 Options = TypeVar("Options")
 Rename = Callable[[str], str]
 """A function that returns the dotted name of the option that a given one stands for."""
+EXPECTED: dict[Any, str] = {
+    PositiveInt: "a whole number above 0",
+    NonNegativeInt: "a whole number of at least 0",
+    PositiveFloat: "a number above 0",
+    NonNegativeFloat: "a number of at least 0",
+    OpenUnitInterval: "a number between 0 and 1",
+    bool: "true or false",
+    int: "a whole number",
+    float: "a number",
+    str: "text",
+}
+"""The types of single values in words."""
+SYNONYMS = {"learning_rate": "lr.base", "topology": "graph"}
+"""What options are called in other libraries."""
 
 
 def load_argument(text: str) -> Any:
     """Return what an argument may mean beside its text; `#12` is no comment, and only `null` is None."""
-    content = yaml_files.load(text)
+    try:
+        content = yaml_files.load(text)
+    except yaml.YAMLError:
+        return text
     if isinstance(content, list | dict):
         # The parser converts the text of each item where its type needs a number.
         return plain(content)
@@ -33,11 +65,49 @@ def load_argument(text: str) -> Any:
 set_loader("hvd_gossip", load_argument, (yaml.YAMLError,))
 
 
+class Option(NamedTuple):
+    """What a parser was told of an option.
+
+    Attributes:
+        flags: its spellings; none for a positional argument.
+        hint: the type of its value, or None where it has none.
+        nargs: as in argparse, None for one value.
+    """
+
+    flags: Sequence[str]
+    hint: Any = None
+    nargs: Any = None
+
+
 class Parser(ArgumentParser):
-    """A parser that raises its errors, and leaves text as it was given."""
+    """A parser that raises its errors, and leaves text as it was given.
+
+    Attributes:
+        options: by dotted name, to tell what is wrong with arguments that were refused.
+    """
 
     def __init__(self, **settings: Any) -> None:
+        self.options: dict[str, Option] = {"help": Option(["-h", "--help"], nargs=0)}
         super().__init__(**{**settings, "exit_on_error": False, "parser_mode": "hvd_gossip"})
+
+    def add_option(self, *flags: Any, **settings: Any) -> Any:
+        """Add an option as `add_argument` does, and remember it."""
+        action = self.add_argument(*flags, **settings)
+        hint = Literal[action.choices] if action.choices else settings.get("type")
+        self.options[action.dest] = Option(action.option_strings, hint, action.nargs)
+        return action
+
+    def add_dataclass(self, kind: type) -> None:
+        """Add the fields of a dataclass that are no options yet."""
+        types = option_types(kind)
+        self.add_class_arguments(kind, None, skip={name for name in types if name in self.options})
+        for name, hint in types.items():
+            self.options.setdefault(name, Option([f"--{name}"], hint))
+            if group := name.rpartition(".")[0]:
+                self.options[group] = Option([f"--{group}"], dict)
+            if get_origin(first := first_type(hint)) is list:
+                # This spelling appends to the list.
+                self.options[f"{name}+"] = Option([f"--{name}+"], get_args(first)[0] | hint)
 
 
 def plain(value: Any) -> Any:
@@ -162,10 +232,69 @@ def parse_values(kind: type, values: Mapping[Any, Any], rename: Rename = str) ->
     options = flatten(values, types, rename)
     for name, _, line in entries(values, types, rename):
         if options[name] is not None:
-            parser = Parser()
-            parser.add_argument(f"--{name}", type=types[name])
             try:
-                options[name] = plain(parser.parse_object({name: options[name]})[name])
-            except (ArgumentError, TypeError, OverflowError) as error:
-                raise ValueError(explain(str(error)) + line) from error
+                options[name] = convert(name, types[name], options[name])
+            except ValueError as error:
+                raise ValueError(f"{error}{line}") from error
     return options
+
+
+def convert(name: str, hint: Any, value: Any) -> Any:
+    """Return a value, or its text, as a plain value of an option's type.
+
+    Raises:
+        ValueError: it does not fit; names the option, the value or its first wrong item, and what fits.
+
+    Example:
+        >>> convert("epochs", PositiveInt | None, "many")
+        Traceback (most recent call last):
+        ValueError: got many for epochs: expected a whole number above 0
+    """
+    parser = Parser()
+    parser.add_argument("--value", type=hint)
+    value = "null" if value is None else value
+    with suppress(ArgumentError, TypeError, OverflowError):
+        return plain(parser.parse_object({"value": value})["value"])
+    hint, items = first_type(hint), load_argument(value) if isinstance(value, str) else value
+    if get_origin(hint) is list and isinstance(items, list):
+        for item in items:
+            convert(name, get_args(hint)[0], item)
+    raise ValueError(f"got {value} for {name}: expected {describe_type(hint, str(value))}")
+
+
+def first_type(hint: Any) -> Any:
+    """Return a type, or the first one of a union."""
+    return get_args(hint)[0] if get_origin(hint) in (Union, UnionType) else hint
+
+
+def describe_type(hint: Any, given: str) -> str:
+    """Return a type in words; for a list with an example that is made of the text that was given."""
+    if get_origin(hint) is Literal:
+        return f"one of {', '.join(get_args(hint))}"
+    if get_origin(hint) is list:
+        # Commas without a blank may be those of a spec string.
+        items = re.split(r"[,;]?\s+" if "=" in given else r"[,;\s]+", given.strip("[]() ,;"))
+        example = ", ".join(f'"{item}"' if "," in item else item for item in items)
+        return f"a list, for example [{example}]"
+    return EXPECTED.get(hint, str(hint))
+
+
+def unknown_option(name: str, names: Collection[str], advice: str = "") -> str:
+    """Return a message on an option that does not exist, with the one that was probably meant.
+
+    Args:
+        name: what was given.
+        names: the dotted names of all options.
+        advice: what to do if no name is similar (default: the message lists all names).
+
+    Example:
+        >>> unknown_option("batch_size", ["seed", "data.batch_size"])
+        "unknown option 'batch_size'; did you mean 'data.batch_size'?"
+    """
+    word = re.split(r"\.|--?", name)[-1]
+    endings = (f".{word}", f"--{word}", SYNONYMS.get(word, f".{word}"))
+    same = [known for known in names if known == word or known.endswith(endings)]
+    nearest = same or difflib.get_close_matches(name, names, n=1)
+    if nearest:
+        return f"unknown option {name!r}; did you mean {nearest[0]!r}?"
+    return f"unknown option {name!r}: {advice or 'expected one of ' + ', '.join(names)}"

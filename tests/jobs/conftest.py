@@ -6,7 +6,9 @@ starts ordinary processes, for tests of start-up itself.  The programs that rank
 
 from __future__ import annotations
 
+import ctypes
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -15,12 +17,23 @@ from collections.abc import Callable, Iterator, Sequence
 import pytest
 from harness import LIMIT, SCRIPTS, Job, finish, forked_python, start
 
+ENVIRONMENT = dict(os.environ)
+"""The variables before any test has run."""
+
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     # A test starts up to a dozen jobs, each with a limit of its own.
     item.add_marker(pytest.mark.timeout(12 * LIMIT))
     if shutil.which("mpirun") is None:
         item.add_marker(pytest.mark.skip(reason="no mpirun on the PATH: source mpi_scripts/env.sh"))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _environment() -> None:
+    """Keep from jobs what tests of other folders have set; MPI, when it starts, sets variables behind `os.environ`."""
+    os.environ.clear()
+    ctypes.CDLL(None).clearenv()
+    os.environ.update(ENVIRONMENT)
 
 
 @pytest.fixture(scope="session")

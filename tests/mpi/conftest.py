@@ -32,6 +32,9 @@ LIMIT = float(os.environ.get("HVD_GOSSIP_TEST_LIMIT", "110"))
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Let rank 0 alone write the junit file, and give each rank temporary folders that no other rank cleans up."""
+    if SIZE > 1 and config.args_source == pytest.Config.ArgsSource.TESTPATHS:
+        # The tests of the other folders are written for one process.
+        config.args = [str(Path(__file__).parent)]
     if RANK:
         config.option.xmlpath = None
     if config.option.basetemp is None:

@@ -2,7 +2,7 @@
 # Create the environment if it is missing, and run linters and tests. The last line is "N passed, N failed, N skipped".
 #
 #   bash mpi_scripts/test.sh              everything
-#   bash mpi_scripts/test.sh quick        lint, most unit tests, and the MPI tests of exchange and optimizer at n = 2
+#   bash mpi_scripts/test.sh quick        ruff, and one case of most unit tests and of the main MPI tests at n = 2
 #   bash mpi_scripts/test.sh lint unit    only these parts:
 #                                           lint    ruff and mypy
 #                                           docs    build of the manual without warnings, and its links if online
@@ -31,7 +31,7 @@ bash "$here/setup.sh" || { echo "0 passed, 1 failed"; exit 1; }
 # shellcheck disable=SC1091
 HVD_GOSSIP_ONE_MACHINE=1 . "$here/env.sh"
 # Some tests train with these frameworks, and are skipped without them.
-pip show -q accelerate lightning transformers 2>/dev/null ||
+[ "$parts" = quick ] || pip show -q accelerate lightning transformers 2>/dev/null ||
   pip install -qq --disable-pip-version-check accelerate lightning transformers
 results=$(mktemp -d)
 trap 'rm -rf "$results"' EXIT
@@ -60,7 +60,8 @@ chosen() { case " $parts " in *" $1 "*) ;; *) return 1 ;; esac }
 if chosen lint || chosen quick; then
   check lint ruff check --no-cache .
   check format ruff format --check .
-  check types mypy
+  # Without its cache mypy takes as long as the quick tests.
+  if chosen lint; then check types mypy; fi
   if command -v shellcheck >/dev/null; then
     check shellcheck shellcheck -x -P SCRIPTDIR -s bash -S warning mpi_scripts/*.sh mpi_scripts/launchers/*.sh \
       containers/*.sh
@@ -77,7 +78,7 @@ if chosen docs; then
   fi
 fi
 if chosen unit; then parallel_tests unit tests/unit hvd_gossip --doctest-modules
-elif chosen quick; then parallel_tests unit tests/unit hvd_gossip --doctest-modules -m 'not slow'; fi
+elif chosen quick; then parallel_tests unit tests/unit hvd_gossip --doctest-modules --quick; fi
 if chosen jobs; then parallel_tests jobs tests/jobs; fi
 if chosen mpi; then
   for n in ${HVD_GOSSIP_TEST_RANKS:-1 2 4}; do
@@ -86,8 +87,8 @@ if chosen mpi; then
   # shellcheck disable=SC2086
   tests mpi-n7 mpirun -n 7 python -m pytest $exchange
 elif chosen quick; then
-  # shellcheck disable=SC2086
-  tests mpi-n2 mpirun -n 2 python -m pytest $exchange tests/mpi/test_optimizer.py
+  tests mpi-n2 mpirun -n 2 python -m pytest --quick \
+    tests/mpi/test_{neighbor,shared,optimizer,algorithms,asynchronous,collective_operations,neighbor_operations}.py
 fi
 if chosen mpich; then
   if [ "${HVD_GOSSIP_TEST_MPICH:-1}" = 0 ]; then

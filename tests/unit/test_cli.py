@@ -264,16 +264,8 @@ def test_every_command_has_help(capsys: pytest.CaptureFixture, command: str) -> 
 
 def test_help_imports_neither_torch_nor_mpi() -> None:
     """It must appear at once, also on a login node where MPI cannot start."""
-    code = (
-        "import contextlib, io, json, sys\n"
-        "from hvd_gossip.cli.main import main\n"
-        f"for argv in {[['--help'], *([name, '--help'] for name in cli.COMMANDS)]}:\n"
-        "    with contextlib.suppress(SystemExit), contextlib.redirect_stdout(io.StringIO()) as text:\n"
-        "        main(argv)\n"
-        "    assert 'usage' in text.getvalue(), argv\n"
-        "print(json.dumps(list(sys.modules)))"
-    )
-    shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=100, check=True).stdout
+    script = Path(__file__).parent / "scripts" / "modules_after_help.py"
+    shown = subprocess.run([sys.executable, script], capture_output=True, text=True, timeout=100, check=True).stdout
     modules = set(json.loads(shown))
     assert "hvd_gossip.cli.main" in modules
     assert modules & {"torch", "mpi4py.MPI"} == set()

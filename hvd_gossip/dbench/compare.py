@@ -130,7 +130,7 @@ def draw(runs: list[Run], path: Path) -> Path:
     if equal := [name for run, name in zip(runs, names, strict=True) if always_equal(run)]:
         text = "0, not shown:\n" + "\n".join(equal if len(equal) < 4 else [f"{len(equal)} runs"])
         axes[-1].text(0.03, 0.03, text, transform=axes[-1].transAxes, color="0.4", fontsize=9)
-    legend(figure)
+    legend(figure, columns=max(1, min(4, len(runs), 200 // max(map(len, names)))))
     figure.suptitle(title_of(runs), fontweight="bold")
     return save(figure, path)
 

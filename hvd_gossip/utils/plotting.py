@@ -174,11 +174,11 @@ def whole_ticks(axis: Any) -> None:
         axis.xaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
 
 
-def legend(figure: Figure) -> None:
-    """Add one legend for all plots below them, with each label once."""
+def legend(figure: Figure, columns: int | None = None) -> None:
+    """Add one legend for all plots below them, with each label once, by default in as many columns as fit."""
     handles = labeled(*figure.axes)
-    columns = max(1, min(6, len(handles), int(figure.get_figwidth() * 11 / max(map(len, handles), default=1))))
-    add_legend(figure, handles, loc="outside lower center", ncols=columns, frameon=False)
+    fitting = max(1, min(6, len(handles), int(figure.get_figwidth() * 11 / max(map(len, handles), default=1))))
+    add_legend(figure, handles, loc="outside lower center", ncols=columns or fitting, frameon=False)
 
 
 def to_png(figure: Figure, dpi: int = 120, margin: float = 0.15) -> bytes:

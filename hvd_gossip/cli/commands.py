@@ -69,7 +69,8 @@ def launch(arguments: Any) -> None:
 
 def simulate(arguments: Any) -> None:
     """Train n replicas in this process."""
-    from hvd_gossip.train import device, run
+    from hvd_gossip.train import run
+    from hvd_gossip.train.backends import device
 
     device.share_cores(1)
     print_run_folder(run.simulate(to_dataclass(TrainConfig, arguments)))

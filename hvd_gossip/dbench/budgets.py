@@ -17,9 +17,9 @@ from hvd_gossip.graphs.schedules import needs_feedback
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.sim import Simulator
 from hvd_gossip.train import config as configuration
+from hvd_gossip.train.backends.sampling import Batches
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.recipe import fit
-from hvd_gossip.train.sampling import Batches
 
 __all__ = ["epochs", "epochs_of_equal_steps"]
 

@@ -21,7 +21,7 @@ from hvd_gossip.dbench.launch import (
     simulation_arguments,
 )
 from hvd_gossip.dbench.runs import score
-from hvd_gossip.train import log, run_folder, run_info
+from hvd_gossip.train.records import log, run_folder
 from hvd_gossip.utils.cores import usable_cores
 from hvd_gossip.utils.terminal import duration
 
@@ -201,7 +201,7 @@ def best_learning_rate(specs: list[RunSpec]) -> float:
 
 def final_score(spec: RunSpec) -> float:
     """Return the final metric of the averaged model of a finished run as a score, where higher is better."""
-    metric = run_info.read(spec.folder)["task"]["metric"]
+    metric = run_folder.read_about(spec.folder)["task"]["metric"]
     # The last epoch is evaluated whatever evaluate_every is.
     value = log.read(spec.folder / "metrics.jsonl")[-1].get(metric["name"])
     return score(value, metric["higher_is_better"])

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from multiprocessing import forkserver
 from pathlib import Path
 
-from hvd_gossip.train import device
+from hvd_gossip.train.backends import device
 
 __all__ = ["LaunchedCommand", "Simulation", "exit_on_signals", "prepare_simulations", "simulation_arguments"]
 
@@ -100,7 +100,8 @@ def simulation_arguments(command: Sequence[str]) -> list[str] | None:
 
 def prepare_simulations() -> None:
     """Start the process whose forks run the simulations; it imports what they need in the background."""
-    CONTEXT.set_forkserver_preload(["hvd_gossip.__main__", "hvd_gossip.train.run"])
+    # The first optimizer and the bundled data import the last two, which would take seconds in each fork.
+    CONTEXT.set_forkserver_preload(["hvd_gossip.__main__", "hvd_gossip.train.run", "torch._dynamo", "sklearn.datasets"])
     # An interrupt from the keyboard is for this process, which ends the others.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
     forkserver.ensure_running()

@@ -14,8 +14,9 @@ import numpy as np
 
 from hvd_gossip.algorithms import algorithm
 from hvd_gossip.dbench import experiment_file
-from hvd_gossip.train import config as configuration, log, norms, run_folder, run_info
+from hvd_gossip.train import config as configuration, norms
 from hvd_gossip.train.norms import Norms
+from hvd_gossip.train.records import log, run_folder
 
 __all__ = ["Run", "experiment_name", "position", "read", "read_all", "score"]
 
@@ -179,7 +180,7 @@ def read(folder: Path) -> Run:
     if not records:
         raise ValueError(f"{folder}: no epoch is done yet")
     check_config(path, config)
-    run = Run(folder, config, run_info.read(folder), records)
+    run = Run(folder, config, run_folder.read_about(folder), records)
     for record in records:
         evaluated = configuration.is_evaluated(record["epoch"], config.get("evaluate_every", 1), config["epochs"])
         check_record(folder / "metrics.jsonl", record, run.metric, evaluated)

@@ -114,7 +114,7 @@ class TrainConfig:
     """Ranks that hold the mean of their group, while groups gossip on the graph: a number, or node (default: none)."""
     on_failure: Literal["abort", "continue", "replace"] = "abort"
     """What the other ranks do when one dies: end too, train on without it, or do so until the next epoch, before which
-    another one takes its place; see docs/survivors.rst."""
+    another one takes its place; see docs/failures.rst."""
     on_divergence: Literal["stop", "continue"] = "stop"
     """Whether the run ends, with status 76, when a loss or a parameter is no longer finite, or only tells it."""
     failures: str | None = None

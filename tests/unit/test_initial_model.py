@@ -13,14 +13,7 @@ from hvd_gossip.train.backends.simulated import SimulatedBackend
 from hvd_gossip.train.options import OptimizerConfig
 from hvd_gossip.train.records import checkpoint
 
-MORE_CLASSES = """
-import dataclasses
-from hvd_gossip.tasks.digits import digits
-from hvd_gossip.tasks.images import image_models
-
-def task(folder):
-    return dataclasses.replace(digits(), models=image_models((1, 8, 8), 12, "cnn"))
-"""
+MORE_CLASSES = (Path(__file__).with_name("scripts") / "more_classes_task.py").read_text()
 
 
 @pytest.fixture(scope="module")

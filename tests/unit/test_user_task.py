@@ -17,31 +17,7 @@ from hvd_gossip.train.records import log
 from hvd_gossip.train.records.entries import ENTRIES
 from hvd_gossip.train.run import simulate
 
-LINE = """
-import torch
-from torch import nn
-from hvd_gossip.tasks import Metric, Recipe, Task
-
-
-class Points:
-    def __init__(self, count):
-        self.x = torch.linspace(-1, 1, count)[:, None]
-
-    def __len__(self):
-        return len(self.x)
-
-    def __getitems__(self, indices):
-        x = self.x[indices]
-        return x, 3 * x - 1
-
-
-def task(folder):
-    squares = Metric("error", lambda outputs, targets: (outputs - targets).square().mean(dim=1), higher_is_better=False)
-    return Task(
-        "line", Points(64), Points(33), {"linear": lambda: nn.Linear(1, 1)}, "made up", loss=nn.functional.mse_loss,
-        metric=squares, recipe=Recipe(epochs=20, batch_size=4, lr=0.1, weight_decay=0.0),
-    )
-"""
+LINE = (Path(__file__).with_name("scripts") / "line_task.py").read_text()
 
 
 @pytest.fixture(autouse=True)
@@ -98,25 +74,7 @@ def test_models_and_shards_that_the_task_does_not_have_are_refused(tmp_path: Pat
         )
 
 
-CLASSES = """
-import numpy as np, torch
-from torch import nn
-from torch.utils.data import *
-from hvd_gossip.tasks import Metric, Recipe, Task
-
-x, y = torch.randn(20, 2), torch.arange(20) % 2
-data = TensorDataset(x, y)
-spoiled = TensorDataset(x.index_fill(0, torch.tensor(13), torch.nan), y)
-
-class Branching(nn.Linear):
-    def forward(self, x):
-        outputs = super().forward(nn.functional.dropout(x, 0.1, self.training))
-        return outputs if outputs.sum() < 1e9 else outputs / 2
-
-def task(folder):
-    usual = dict(train=data, test=data, models=dict(a=lambda: nn.Linear(2, 2)), recipe=Recipe(1, 4))
-    return Task("classes", source="made up", **usual | dict({}))
-"""
+CLASSES = (Path(__file__).with_name("scripts") / "classes_task.py").read_text()
 
 
 def trained(folder: Path, parts: str, **options: object) -> dict:
@@ -156,7 +114,7 @@ def test_any_dataset_of_torch_gives_the_same_batches(tmp_path: Path, dataset: st
         ("train=[(x[0], 'cat')]", "the target of sample 0 is a str"),
         ("train=[(x[0], 0), (x, 1)]", r"sample 1 has the shape \(20, 2\)"),
         ("models=dict(a=nn.Linear(2, 2))", "functions that build them"),
-        ("models=dict(a=lambda: Branching(3, 2))", r"first test samples: RuntimeError.*line\.py, line 13"),
+        ("models=dict(a=lambda: Branching(3, 2))", r"first test samples: RuntimeError.*line\.py, line 19"),
         ("metric=len", "as metric, expected"),
         ("metric=Metric('seconds', None)", "the name 'seconds' of the metric is taken"),
         ("recipe=Recipe(epochs=0)", "epochs"),
@@ -222,7 +180,7 @@ def test_each_file_finds_the_modules_beside_it_and_can_be_pickled(tmp_path: Path
         path.with_name("helper.py").write_text(f"COUNT = {count}")
         if is_package := "/" in name:
             path.with_name("__init__.py").touch()
-        path.write_text(f"from {'.' * is_package}helper import COUNT" + LINE.replace("64", "COUNT"))
+        path.write_text(f"from {'.' * is_package}helper import COUNT\n" + LINE.replace("64", "COUNT"))
         assert len(pickle.loads(pickle.dumps(load(str(path)).train)).x) == count
     assert sys.modules["torch"] is torch
 
@@ -232,3 +190,9 @@ def test_a_random_split_is_the_same_every_time(tmp_path: Path) -> None:
     first = load(path).train.indices
     torch.rand(1)
     assert load(path).train.indices == first
+
+
+def test_augmented_replicas_are_merged_after_a_death_in_the_last_epoch(tmp_path: Path) -> None:
+    parts = "models=dict(a=lambda: nn.BatchNorm1d(2)), augment=lambda x, generator: x"
+    trained(tmp_path, parts, failures="1@1", merge=True)
+    assert (tmp_path / "run" / "merged.pt").exists()

@@ -355,3 +355,9 @@ def test_fast_replicas_take_more_of_a_shared_order():
     assert passes._order == order
     steps = replicas.details()["asynchrony"]["steps"]
     assert steps[0] < min(steps[1:])
+
+
+def test_the_learning_rate_follows_the_steps_of_replicas_with_skewed_shards():
+    replicas = backend("adpsgd", data=DataConfig(dirichlet=0.1))
+    train_epoch(replicas, 0, steps=2)
+    assert replicas.position == 2

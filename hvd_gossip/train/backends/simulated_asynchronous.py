@@ -66,7 +66,6 @@ class AsynchronousSimulation(SimulatedBackend):
         data, seed = setup.config.data, setup.config.seed
         self._is_dynamic = data.sharding == "dynamic"
         super().__init__(setup)
-        self._epoch_steps = max(self._shards.lengths)
         orders = self._shards.batches
         if self._is_dynamic:
             # An order is drawn as a whole; the sampler asks once more than there are batches.

@@ -12,7 +12,7 @@ import torch
 from hvd_gossip.cli.main import parse
 from hvd_gossip.comm.runtime import shutdown, world
 from hvd_gossip.comm.transport.horovod import HorovodMean
-from hvd_gossip.train import device as devices
+from hvd_gossip.train.backends import device as devices
 
 _, arguments = parse(["train", *sys.argv[1:]])
 ranks = world.start()

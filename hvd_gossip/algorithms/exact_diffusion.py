@@ -13,7 +13,7 @@ from __future__ import annotations
 from hvd_gossip.algorithms.d2 import D2
 from hvd_gossip.algorithms.requirements import check_schedule
 from hvd_gossip.graphs import Schedule
-from hvd_gossip.graphs.reweighting import lazy_schedule
+from hvd_gossip.graphs.weights import lazy_schedule
 
 __all__ = ["ExactDiffusion"]
 

@@ -25,7 +25,7 @@ from torch import Tensor
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, copies
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.graphs import Schedule
-from hvd_gossip.graphs.reweighting import column_stochastic_schedule
+from hvd_gossip.graphs.weights import column_stochastic_schedule
 from hvd_gossip.mixing.base import Buffers, Mixer, require_neighborhood
 from hvd_gossip.mixing.writes import Write
 from hvd_gossip.utils.option_checks import check_flag

@@ -14,7 +14,7 @@ from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod as horovod_transport
-from hvd_gossip.comm.transport.chunks import CHUNK_BYTES
+from hvd_gossip.comm.transport.base import CHUNK_BYTES
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
 from hvd_gossip.graphs import Row, ring, schedule

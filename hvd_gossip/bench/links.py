@@ -11,7 +11,7 @@ import numpy as np
 from hvd_gossip.bench.measure import Candidate, measure
 from hvd_gossip.comm.runtime import mpi as MPI, stall, world as worlds
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.chunks import chunk_bytes
+from hvd_gossip.comm.transport.base import chunk_bytes
 from hvd_gossip.graphs.analysis.machine import Link
 from hvd_gossip.utils import spec_string
 

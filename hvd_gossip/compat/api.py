@@ -10,6 +10,17 @@ MODULES = {
     "comm.compress": "compression",
     "dispersion": "metrics.dispersion",
     "matrix_mixer": "mixing.matrix",
+    # Pickles of release 502d5da name these.
+    "graphs.families.ada_feedback": "graphs.families.ada",
+    "graphs.topologies.edge_list": "graphs.topologies.matrix",
+    "graphs.topologies.local": "graphs.topologies.matrix",
+    "graphs.topologies.permuted": "graphs.topologies.derived",
+    "graphs.families.base_k_rounds": "graphs.families.base_k",
+    "graphs.families.erdos_renyi": "graphs.families.random_graphs",
+    "graphs.topologies.column_stochastic": "graphs.weights",
+    "graphs.topologies.hierarchical": "graphs.topologies.derived",
+    "graphs.analysis.schedule_spectral": "graphs.analysis.spectral",
+    "mixing.grouped": "mixing.matrix",
 }
 
 NAMES = {

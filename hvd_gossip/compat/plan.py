@@ -10,7 +10,7 @@ from hvd_gossip.graphs.analysis.consensus import Rate, check_epsilon
 from hvd_gossip.graphs.analysis.cost import Cost
 from hvd_gossip.graphs.analysis.machine import Link, Machine
 from hvd_gossip.graphs.analysis.recommend import CANDIDATES, Training, _allreduce_choices, _evaluate
-from hvd_gossip.graphs.option_checks import check_replicas
+from hvd_gossip.graphs.topologies.base import check_replicas
 from hvd_gossip.utils.spec_string import check_choice
 
 __all__ = ["plan"]

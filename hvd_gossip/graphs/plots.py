@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hvd_gossip.graphs.topologies.base import Topology
-from hvd_gossip.utils.plot_text import add_legend, keep_text, labeled
-from hvd_gossip.utils.plotting import COLORS, counted, new_figure, save, style
+from hvd_gossip.utils.plotting import COLORS, add_legend, counted, keep_text, labeled, new_figure, save, style
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

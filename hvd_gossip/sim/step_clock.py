@@ -13,9 +13,8 @@ from torch import Tensor
 
 from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.graphs import Topology
-from hvd_gossip.graphs.analysis.allreduce_cost import ring_allreduce_cost, tree_allreduce_cost
+from hvd_gossip.graphs.analysis.cost import group_cost, ring_allreduce_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.machine import Machine
-from hvd_gossip.graphs.analysis.schedule_cost import group_cost
 from hvd_gossip.mixing.base import Buffers, Compressor, DelegatingMixer, Mixer
 from hvd_gossip.mixing.dtypes import sent_dtype
 from hvd_gossip.mixing.matrix import GroupedMixer, MatrixMixer, real_numbers

@@ -12,7 +12,7 @@ from hvd_gossip.comm.collectives.operation import HorovodInternalError
 from hvd_gossip.comm.collectives.process_set import ProcessSet, add_process_set, global_process_set, remove_process_set
 from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.torch import elastic, mpi_ops
-from hvd_gossip.torch.averaging import averaged, consensus_distance
+from hvd_gossip.torch.averaging import averaged, consensus_distance, merge
 from hvd_gossip.torch.basics import (
     ccl_built,
     cross_rank,
@@ -93,7 +93,6 @@ from hvd_gossip.torch.collective_ops.reducescatter import (
 from hvd_gossip.torch.collective_ops.submission import poll, synchronize
 from hvd_gossip.torch.compression import Compression
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
-from hvd_gossip.torch.merging import merge
 from hvd_gossip.torch.neighbor_ops.hierarchical_neighbor_allreduce import hierarchical_neighbor_allreduce
 from hvd_gossip.torch.neighbor_ops.neighbor_allgather import neighbor_allgather, neighbor_allgather_nonblocking
 from hvd_gossip.torch.neighbor_ops.neighbor_allreduce import (

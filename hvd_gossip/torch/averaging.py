@@ -8,13 +8,13 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
+from hvd_gossip.comm.collectives.matching import check_operation
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
-from hvd_gossip.comm.transport.operation_signature import OperationSignature, check_operation
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.torch import batch_norm
-from hvd_gossip.torch.neighbor_ops.operands import describe, unexpanded
+from hvd_gossip.torch.collective_ops.submission import describe, unexpanded
 from hvd_gossip.torch.runners import cancel_exchanges, declare_replaced, parameters_restored
 
 __all__ = ["averageable", "averaged", "check_averageable", "consensus_distance", "copy_mean", "merge"]
@@ -39,11 +39,11 @@ def check_averageable(model: nn.Module, operation: str) -> list[Tensor]:
         ValueError: on every rank, when one has no model, or another kind than the others.
     """
 
-    def prepare() -> OperationSignature:
+    def prepare() -> str:
         if not isinstance(model, nn.Module):
             raise ValueError(f"got a model of type {type(model).__name__}: expected a torch.nn.Module")
         tensors = [describe(tensor) for tensor in averageable(model)]
-        return OperationSignature(f"{operation} of a model with {len(tensors)} tensors: {', '.join(tensors)}")
+        return f"{operation} of a model with {len(tensors)} tensors: {', '.join(tensors)}"
 
     check_operation(world.current(), prepare)
     cancel_exchanges()

@@ -12,8 +12,7 @@ from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.runner import check_combination
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
-from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set
-from hvd_gossip.comm.collectives.process_set_world import world_of
+from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set, world_of
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime.world import Resources

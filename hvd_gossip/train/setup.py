@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 from hvd_gossip import tasks
 from hvd_gossip.algorithms import Algorithm, algorithm
-from hvd_gossip.algorithms.compatibility import check_combination
+from hvd_gossip.algorithms.runner import check_combination
 from hvd_gossip.graphs import Schedule, schedule
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.base import skew_labels
-from hvd_gossip.torch.arguments import check_can_overlap, check_exchange
 from hvd_gossip.torch.collective_ops.reduce_op import Average
+from hvd_gossip.torch.optimizer import check_can_overlap, check_exchange
 from hvd_gossip.train import config as configuration, recipe
 from hvd_gossip.train.options import ClockConfig, DataConfig, TrainConfig
 from hvd_gossip.train.records import run_folder

@@ -19,7 +19,7 @@ from hvd_gossip.algorithms.optimizer_state import state_tensors
 from hvd_gossip.graphs import schedule
 from hvd_gossip.mixing.matrix import MatrixMixer
 from hvd_gossip.tasks import load
-from hvd_gossip.train.sampling import DirichletSampler
+from hvd_gossip.train.backends.sampling import DirichletSampler
 
 Callback = Callable[[int, Tensor], bool]
 """A function that is called after each step with the number of steps and all replicas [n, d]; True ends the run."""

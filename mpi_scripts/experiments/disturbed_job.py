@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 from harness import models, records
 
-from hvd_gossip.train.checkpoint import MANIFEST, complete_checkpoints, read_files
+from hvd_gossip.train.records.checkpoint import MANIFEST, complete_checkpoints, read_files
 
 CLONE_NEWNS = 0x00020000
 """Number of Linux for a mount namespace."""

@@ -16,10 +16,11 @@ from pathlib import Path
 
 import numpy as np
 
-from hvd_gossip.dbench import naming, statistics
+from hvd_gossip.dbench import statistics
 from hvd_gossip.dbench.differences import differences
-from hvd_gossip.dbench.report import connections, groups, significance, summary, tuning
+from hvd_gossip.dbench.report import connections, groups, significance, summary
 from hvd_gossip.dbench.report.groups import ReportData
+from hvd_gossip.dbench.runs import experiment_name
 
 
 def print_metrics(data: ReportData) -> None:
@@ -29,7 +30,7 @@ def print_metrics(data: ReportData) -> None:
         for group in data.groups_at(n):
             gini = np.mean([connections.gini(run) for run in group.runs])
             neighbors = np.mean([connections.neighbors(run) for run in group.runs])
-            lr = tuning.learning_rate(group.runs[0])
+            lr = groups.learning_rate(group.runs[0])
             metrics = f"{summary.mean_and_deviation(group):16} {summary.mean_and_deviation(group, '_mean'):18}"
             print(f"{n:<5} {group.implementation:16} {lr:<10g} {metrics} {gini:<10.4f} {neighbors:.2f}")
 
@@ -76,12 +77,10 @@ def print_learning_rates(data: ReportData) -> None:
     for n in data.scales:
         for name in dict.fromkeys(group.implementation for group in data.groups):
             tried = [
-                run
-                for run in runs
-                if (run.config["n"], run.config["seed"], naming.experiment_name(run)) == (n, seed, name)
+                run for run in runs if (run.config["n"], run.config["seed"], experiment_name(run)) == (n, seed, name)
             ]
-            tried.sort(key=tuning.learning_rate)
-            texts = [f"{tuning.learning_rate(run):g}: {run.final_metric():.2f}" for run in tried]
+            tried.sort(key=groups.learning_rate)
+            texts = [f"{groups.learning_rate(run):g}: {run.final_metric():.2f}" for run in tried]
             print(f"{n:<5} {name:16} " + "  ".join(texts))
 
 

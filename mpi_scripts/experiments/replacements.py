@@ -30,7 +30,7 @@ sys.path.append(str(Path(__file__).parents[2] / "tests" / "jobs"))
 from common import machine
 from harness import forked_python, ranks_of
 
-from hvd_gossip.train import log
+from hvd_gossip.train.records import log
 
 RANKS, EPOCHS, JOB_SECONDS = 4, 8, 400
 LAUNCHER = ("mpirun", "--with-ft", "ulfm", "--prtemca", "state_base_recoverable", "1", "-n", str(RANKS))

@@ -9,7 +9,7 @@ import torch
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.collectives import exchanges
-from hvd_gossip.comm.transport import mpi_buffer
+from hvd_gossip.comm.transport import staging
 
 pytestmark = pytest.mark.filterwarnings("ignore:ComplexHalf")
 
@@ -92,7 +92,7 @@ def test_random_layouts_and_forms(here, dtype):
 
 @pytest.mark.parametrize("dtype", [torch.uint8, torch.bfloat16, torch.complex64])
 def test_more_than_mpi_can_count(here, monkeypatch, dtype):
-    monkeypatch.setattr(mpi_buffer, "MAX_COUNT", 5)
+    monkeypatch.setattr(staging, "MAX_COUNT", 5)
     monkeypatch.setattr(exchanges, "CHUNK_BYTES", 16)
     for shape in [(7,), (1, 9)]:
         check_operations(here, dtype, shape, random.Random(0), random.Random(here.rank))

@@ -11,7 +11,7 @@ from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer, check_group_s
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.graphs import Topology, schedule
 from hvd_gossip.mixing.base import mean_scalar
-from hvd_gossip.mixing.grouped import GroupedMixer
+from hvd_gossip.mixing.matrix import GroupedMixer
 
 
 def divisions(n: int) -> list[list[int]]:

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.torch.mean_replica import copy_mean
+from hvd_gossip.torch.averaging import copy_mean
 
 
 def replica(rank: int) -> nn.Module:

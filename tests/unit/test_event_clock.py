@@ -12,8 +12,7 @@ from torch import nn
 from hvd_gossip.cli.parsers import make_parser
 from hvd_gossip.dbench.experiment import to_arguments
 from hvd_gossip.graphs import FunctionSchedule, MatrixTopology, ring, schedule
-from hvd_gossip.graphs.analysis.allreduce_cost import ring_allreduce_cost, tree_allreduce_cost
-from hvd_gossip.graphs.analysis.cost import gossip_cost
+from hvd_gossip.graphs.analysis.cost import gossip_cost, ring_allreduce_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.machine import Link, Machine
 from hvd_gossip.sim import EventSimulator, Simulator
 from hvd_gossip.sim.compute_times import ComputeTimes

@@ -11,7 +11,7 @@ from extending import examples, run
 from hvd_gossip.algorithms import ALGORITHMS, algorithm
 from hvd_gossip.compression import COMPRESSORS
 from hvd_gossip.graphs import GRAPHS
-from hvd_gossip.train import log
+from hvd_gossip.train.records import log
 
 
 @pytest.mark.slow

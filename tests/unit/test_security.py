@@ -27,7 +27,7 @@ from hvd_gossip.tasks.cifar10 import read_batch
 from hvd_gossip.tasks.imagenet import center_crop
 from hvd_gossip.tasks.kaldi_tables import read_archive
 from hvd_gossip.train import norms
-from hvd_gossip.train.run_folder import claim
+from hvd_gossip.train.records.run_folder import claim
 from hvd_gossip.utils.files import digest
 
 ROOT = Path(__file__).parents[2]

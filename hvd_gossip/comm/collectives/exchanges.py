@@ -17,7 +17,7 @@ from torch import Tensor
 from hvd_gossip.comm.runtime import mpi as MPI, stall
 from hvd_gossip.comm.transport.allreduce import CHUNK_BYTES
 from hvd_gossip.comm.transport.broadcast import broadcast_bytes
-from hvd_gossip.comm.transport.mpi_buffer import fits_one_call, mpi_buffer, pieces, row_bytes, spans
+from hvd_gossip.comm.transport.staging import fits_one_call, mpi_buffer, pieces, row_bytes, spans
 from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real, is_inexact
 
 if TYPE_CHECKING:

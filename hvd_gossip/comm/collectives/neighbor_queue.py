@@ -23,9 +23,9 @@ from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collecti
 from hvd_gossip.comm.runtime.progress_thread import ProgressThread
 from hvd_gossip.comm.runtime.stall import StallContext, Waiting
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.chunks import chunk_bytes
+from hvd_gossip.comm.transport.base import chunk_bytes
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
-from hvd_gossip.comm.transport.neighbor import NeighborAverage
+from hvd_gossip.comm.transport.messages import NeighborAverage
 from hvd_gossip.comm.transport.point_to_point import PointToPointAverage
 
 __all__ = ["Channel", "NeighborQueue"]

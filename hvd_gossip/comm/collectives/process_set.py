@@ -13,7 +13,7 @@ from hvd_gossip.comm.collectives.coordinator import Coordinator, InterruptibleCh
 from hvd_gossip.comm.collectives.joined_steps import prepare_requests, take_missing_steps
 from hvd_gossip.comm.collectives.operation import CollectiveError
 from hvd_gossip.comm.runtime import world
-from hvd_gossip.comm.runtime.communicators import check_communicator, create_group
+from hvd_gossip.comm.runtime.job import check_communicator, create_group
 from hvd_gossip.comm.runtime.progress_thread import is_allowed
 from hvd_gossip.comm.runtime.world import World
 

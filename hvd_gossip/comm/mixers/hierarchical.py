@@ -34,7 +34,7 @@ from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.messages import NeighborAverage, check_buffer
 from hvd_gossip.comm.transport.staging import Staging, mpi_buffer
 from hvd_gossip.graphs import Row, Schedule, Topology
-from hvd_gossip.graphs.topologies.slice_owners import SliceOwners
+from hvd_gossip.graphs.topologies.derived import SliceOwners
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import as_real, sent_dtype
 from hvd_gossip.mixing.kernels.weighted_average import WeightedMean

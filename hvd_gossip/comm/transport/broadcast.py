@@ -9,15 +9,13 @@ from torch import Tensor
 
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.allreduce import CHUNK_BYTES
 from hvd_gossip.comm.transport.staging import mpi_buffer
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 __all__ = ["broadcast_", "broadcast_bytes"]
-
-CHUNK_BYTES = 64 << 20
-"""Bytes sent in one call."""
 
 
 def broadcast_(world: World, tensor: Tensor, root: int, chunk_bytes: int = CHUNK_BYTES) -> Tensor:

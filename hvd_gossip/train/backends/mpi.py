@@ -18,7 +18,7 @@ from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.sim.random_streams import seed_of
 from hvd_gossip.torch import batch_norm
-from hvd_gossip.torch.mean_replica import copy_mean
+from hvd_gossip.torch.averaging import copy_mean
 from hvd_gossip.torch.probing import Loss
 from hvd_gossip.train.backends import device as devices, initial_model
 from hvd_gossip.train.backends.base import Backend

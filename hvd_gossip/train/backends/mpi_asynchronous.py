@@ -8,10 +8,10 @@ from functools import partial
 from typing import Any
 
 from hvd_gossip.asynchronous.pace import join_records
-from hvd_gossip.comm.mixers.pairwise import PairwiseMixer
-from hvd_gossip.comm.mixers.super_learners import SuperLearnerMixer
+from hvd_gossip.comm.asynchronous.counters import Counters
+from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
+from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.counters import Counters
 from hvd_gossip.train.backends.mpi import MPIBackend
 from hvd_gossip.train.interruptions import Request
 from hvd_gossip.train.setup import Setup

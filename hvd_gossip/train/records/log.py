@@ -28,9 +28,8 @@ from hvd_gossip.train.process_group import ProcessGroup
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.train.records.entries import loss_name
 from hvd_gossip.train.records.tensorboard import Events
-from hvd_gossip.utils.console import duration
 from hvd_gossip.utils.files import write
-from hvd_gossip.utils.terminal import is_terminal
+from hvd_gossip.utils.terminal import duration, is_terminal
 from hvd_gossip.utils.text_files import open_text
 
 __all__ = ["Log", "Recorder", "copy_records", "finite", "read"]

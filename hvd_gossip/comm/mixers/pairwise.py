@@ -1,3 +1,0 @@
-"""Forwards."""
-
-from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer  # noqa: F401

@@ -1,3 +1,0 @@
-"""Forwards."""
-
-from hvd_gossip.graphs.topologies.derived import Permuted  # noqa: F401

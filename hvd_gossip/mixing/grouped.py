@@ -1,3 +1,0 @@
-"""Forwards."""
-
-from hvd_gossip.mixing.matrix import GroupedMixer  # noqa: F401

@@ -1,3 +1,0 @@
-"""Forwards."""
-
-from hvd_gossip.torch.averaging import merge  # noqa: F401

@@ -1,3 +1,0 @@
-"""Forwards."""
-
-from hvd_gossip.utils.terminal import duration  # noqa: F401

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shlex
 import sys
@@ -23,8 +24,26 @@ def is_first_rank() -> bool:
     return (launcher.read_variable(launcher.RANK) or ("", 0))[1] == 0
 
 
+def import_training() -> None:
+    """Import PyTorch and the trainer, whose many objects the garbage collector would search in vain for seconds."""
+    if "torch" in sys.modules or not gc.isenabled():
+        return
+    gc.disable()
+    try:
+        import torch
+
+        import hvd_gossip.train.run  # noqa: F401
+
+        # The first optimizer imports PyTorch's compiler.
+        torch.optim.SGD([torch.zeros(1)], lr=1)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 def train(arguments: Any) -> None:
     """Train on all ranks; rank 0 prints the run folder."""
+    import_training()
     from hvd_gossip.comm.runtime import world
     from hvd_gossip.train import run
 
@@ -69,6 +88,7 @@ def launch(arguments: Any) -> None:
 
 def simulate(arguments: Any) -> None:
     """Train n replicas in this process."""
+    import_training()
     from hvd_gossip.train import run
     from hvd_gossip.train.backends import device
 

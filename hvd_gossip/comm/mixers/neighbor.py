@@ -86,7 +86,7 @@ class NeighborMixer(RankMixer):
         self._row_of = lru_cache(maxsize=16)(lambda topology: topology.row(world.rank))
         self._topology: Topology | None = None
         self._row: Row
-        self._round = self._epoch = self._mixes = 0
+        self._round = self._epoch = self._mixes = self._bound_bytes = 0
         self.waiting_for = world.stall_reporter.context(
             world.unique_name("mixer"), lambda: self._mixes, self._describe_wait
         )
@@ -103,6 +103,7 @@ class NeighborMixer(RankMixer):
         average = NeighborAverage(self._chunk_bytes, self._compression)
         if transport := bind_parameters(self._world, parameters, average, self._node, overlap):
             self.bound, self.transport = parameters.buffers, transport
+            self._bound_bytes = self._sent_bytes(self.bound)
             if self._topology:
                 transport.prepare(self._topology, self._row)
 
@@ -124,7 +125,8 @@ class NeighborMixer(RankMixer):
         if topology is not self._topology:
             self._topology, self._row = topology, self._row_of(topology)
             self._messages.prepare(topology, self._row)
-            self.transport.prepare(topology, self._row)
+            if self.bound is not None:
+                self.transport.prepare(topology, self._row)
         self.traffic.seconds += time.perf_counter() - start
 
     def mix(self, buffers: Buffers) -> None:
@@ -141,10 +143,7 @@ class NeighborMixer(RankMixer):
 
     def complete(self, buffers: Buffers, transport: Transport, messages: int) -> None:
         """Count an average that a transport has done, and let that get ready for the next one."""
-        nbytes = 0
-        for buffer in buffers:
-            nbytes += buffer.numel() * sent_dtype(buffer.dtype, self._compression).itemsize
-        self._count(nbytes, messages)
+        self._count(self._bound_bytes if buffers is self.bound else self._sent_bytes(buffers), messages)
         if transport.has_connections and self.schedule.period != 1 and self.thread:
             # The next round's communicator is built while this rank computes; another epoch may make it useless.
             self._next_graph = self.thread.submit(self._connect, transport, self._round + 1, self._epoch)
@@ -173,6 +172,9 @@ class NeighborMixer(RankMixer):
     def self_weight(self) -> float:
         """Return `W[i, i](t)`."""
         return self._row.self_weight
+
+    def _sent_bytes(self, buffers: Buffers) -> int:
+        return sum(buffer.numel() * sent_dtype(buffer.dtype, self._compression).itemsize for buffer in buffers)
 
     def _count(self, nbytes: int, messages: int) -> None:
         """Add that each out-neighbor received so many bytes of this rank, and how long it waited."""

@@ -5,7 +5,7 @@ import time
 import torch
 
 import hvd_gossip.torch as hvd
-from hvd_gossip.comm.transport import pairwise_exchange
+from hvd_gossip.comm.asynchronous.exchange import PairwiseExchanger
 
 hvd.init()
 if hvd.rank() == 1:
@@ -13,7 +13,7 @@ if hvd.rank() == 1:
     def fail(*arguments):
         raise ArithmeticError("what went wrong in the exchange")
 
-    pairwise_exchange.PairwiseExchanger.average = fail
+    PairwiseExchanger.average = fail
 x = torch.nn.Parameter(torch.ones(9))
 optimizer = hvd.DistributedOptimizer(torch.optim.SGD([x], lr=0.1), graph="ring", algorithm="adpsgd")
 while True:

@@ -73,7 +73,11 @@ def split(vector: Tensor, length: int) -> Sequence[Tensor]:
 class Transport(ABC):
     """Computes this rank's row of `W x`; all ranks make the same calls in the same order.
 
-    A transport knows nothing of rounds, reports or dead ranks. It waits for others by `stall.wait` alone.
+    A transport knows nothing of rounds, reports or dead ranks. It waits for others by `stall.wait` alone, which polls:
+    a library whose requests end only inside a blocking call, as those of Gloo do, needs a thread for that call.
+
+    It sends values as `sent_dtype` of the compression that `bind_parameters` is given. With `WeightedAverage` its sums
+    equal those of all other transports bit for bit.
 
     Attributes:
         has_connections: whether `connect` does something, so that the next graph is worth computing ahead.
@@ -98,7 +102,7 @@ class Transport(ABC):
         Args:
             x: the vectors, or what `publish` has returned.
             out: x itself; for a published x other vectors, the same in each call.
-            progress: told how many values of `out` are ready.
+            progress: may be told by `report(buffer, length)` how much of `out` is ready, for parts of a model.
         """
 
     def publish(self, x: Buffers) -> Buffers:

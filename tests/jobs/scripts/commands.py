@@ -6,12 +6,14 @@ import sys
 
 from hvd_gossip.cli.main import main
 
-for words in json.loads(sys.argv[1]):
-    status = 0
-    try:
-        main(words)
-    except SystemExit as error:
-        status = error.code
-    sys.stdout.flush()
-    # A single write, so that the lines of several ranks do not mix.
-    os.write(1, f"status {status}\n".encode())
+# Workers of a data loader import this file too.
+if __name__ == "__main__":
+    for words in json.loads(sys.argv[1]):
+        status = 0
+        try:
+            main(words)
+        except SystemExit as error:
+            status = error.code
+        sys.stdout.flush()
+        # A single write, so that the lines of several ranks do not mix.
+        os.write(1, f"status {status}\n".encode())

@@ -245,3 +245,9 @@ def test_a_launcher_that_ends_the_job_is_refused(train, tmp_path):
     job = train(2, "--on_failure", "continue", "--run", tmp_path / "run")
     assert job.status == 2
     assert "got on_failure = 'continue': ranks can go on without others only with" in job.err
+
+
+def test_the_limit_for_stalls_ends_ranks_inside_a_blocking_sum(python):
+    job = finish(start(0, "mpirun", "--with-ft", "ulfm", "-n", "2", *python, SCRIPTS / "stuck_sum.py"))
+    assert job.status == 1, job.text
+    assert "in sum_values" in job.err

@@ -10,16 +10,17 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
-from hvd_gossip.comm.runtime import job, mpi as MPI, shutdown
+from hvd_gossip.comm.runtime import job, mpi as MPI, process, shutdown
 from hvd_gossip.compat.spellings import read_variable
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
 
-__all__ = ["Monitor", "StallContext", "StallReporter", "Waiting", "describe", "monitor", "rank_list", "wait"]
+__all__ = ["Monitor", "StallContext", "StallReporter", "Waiting", "describe", "limited", "monitor", "rank_list", "wait"]
 
 STALL_CHECK_TIME_SECONDS = float(read_variable("HVD_GOSSIP_STALL_CHECK_TIME_SECONDS", "60"))
 """Seconds after which a waiting rank reports which ranks are missing."""
@@ -66,7 +67,7 @@ class StallContext:
         operation: what is known of an operation that all its ranks wait in.
     """
 
-    __slots__ = ("announce", "describe", "operation")
+    __slots__ = ("announce", "describe", "limited", "operation")
 
     def __init__(
         self,
@@ -140,6 +141,19 @@ def wait(done: Callable[[], bool], rank: int | None = None, needs_all: bool = Tr
             report(waited, waiting_for.describe(rank))
             limit = STALL_SHUTDOWN_TIME_SECONDS if limit < STALL_SHUTDOWN_TIME_SECONDS else math.inf
     return time.monotonic() - start
+
+
+@contextmanager
+def limited() -> Iterator[None]:
+    """Let `STALL_SHUTDOWN_TIME_SECONDS` hold for a blocking call of MPI too; the report is this rank's stack."""
+    if not 0 < STALL_SHUTDOWN_TIME_SECONDS < threading.TIMEOUT_MAX:
+        yield
+        return
+    process.set_time_limit(STALL_SHUTDOWN_TIME_SECONDS)
+    try:
+        yield
+    finally:
+        process.clear_time_limit()
 
 
 def report(waited: float, missing: str) -> None:

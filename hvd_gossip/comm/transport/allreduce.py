@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.comm.runtime import mpi as MPI, stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.mixing.base import Buffers
@@ -78,7 +78,8 @@ def sum_values(world: World, values: np.ndarray, operation: str) -> None:
     purpose = f"begin {operation} of {values.size} numbers over all ranks"
     if world.may_lose_ranks:
         # Nothing may be left behind that writes to these values later.
-        world.comm.Allreduce(MPI.IN_PLACE, values, op=MPI.SUM)
+        with stall.limited():
+            world.comm.Allreduce(MPI.IN_PLACE, values, op=MPI.SUM)
         return
     ranks = summing_ranks(world, purpose)
     if values.nbytes <= MAX_NONBLOCKING_BYTES:

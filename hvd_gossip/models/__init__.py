@@ -13,7 +13,9 @@ from torch import nn
 from hvd_gossip.models.blstm import AcousticBLSTM, blstm, blstm_small
 from hvd_gossip.models.cnn import SmallCNN
 from hvd_gossip.models.densenet import densenet100
+from hvd_gossip.models.gpt import SmallGPT
 from hvd_gossip.models.lstm import LSTMLanguageModel
+from hvd_gossip.models.mlp import mlp
 from hvd_gossip.models.resnet import resnet20
 from hvd_gossip.models.resnet50 import resnet50
 
@@ -22,9 +24,10 @@ IMAGE_MODELS: dict[str, Callable[..., nn.Module]] = {
     "resnet20": resnet20,
     "densenet100": densenet100,
     "resnet50": resnet50,
+    "mlp": mlp,
 }
 """Image classifiers by name; each is built from the shape of one image and the number of classes."""
-TEXT_MODELS: dict[str, Callable[..., nn.Module]] = {"lstm": LSTMLanguageModel}
+TEXT_MODELS: dict[str, Callable[..., nn.Module]] = {"lstm": LSTMLanguageModel, "gpt": SmallGPT}
 """Language models by name; each is built from the size of the vocabulary and the width."""
 SPEECH_MODELS: dict[str, Callable[..., nn.Module]] = {"blstm": blstm, "blstm_small": blstm_small}
 """Classifiers of speech frames by name; each is built from the number of features and the number of classes."""

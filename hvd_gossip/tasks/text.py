@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from hvd_gossip.models import LSTMLanguageModel
+from hvd_gossip.models import TEXT_MODELS
 from hvd_gossip.tasks.base import Metric, Task
 
 __all__ = ["END", "PERPLEXITY", "UNKNOWN", "Tokens", "encode", "language_task", "split_sequences", "vocabulary"]
@@ -116,7 +116,7 @@ PERPLEXITY = Metric("perplexity", sequence_cross_entropy, finish=exponential, hi
 def language_task(
     name: str, train: Tokens, test: Tokens, words: int, source: str, *, width: int, dropout: float, **more: Any
 ) -> Task:
-    """Build a language modeling task for an LSTM of two layers.
+    """Build a language modeling task for models of two layers.
 
     Args:
         name: as in `Task`.
@@ -128,6 +128,6 @@ def language_task(
         dropout: probability of dropout.
         more: other attributes of `Task`.
     """
-    models = {"lstm": partial(LSTMLanguageModel, words, width, 2, dropout)}
+    models = {key: partial(model, words, width, 2, dropout) for key, model in TEXT_MODELS.items()}
     passages = torch.arange(len(train)) // PASSAGE_LENGTH
     return Task(name, train, test, models, source, loss=cross_entropy, metric=PERPLEXITY, groups=passages, **more)

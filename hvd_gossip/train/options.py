@@ -95,8 +95,8 @@ class TrainConfig:
     again acoustic, from files in data.folder; or a Python file of your own, FILE.py, with a function task(folder): see
     docs/tasks.rst."""
     model: str | None = None
-    """The model: cnn, resnet20, densenet100 or resnet50 for images, lstm for text, blstm or blstm_small for speech
-    (default: the task's own)."""
+    """The model: cnn, mlp, resnet20, densenet100 or resnet50 for images, lstm or gpt for text, blstm or blstm_small
+    for speech (default: the task's own)."""
     graph: str = "exponential"
     """Who averages with whom, as NAME:option=value,…: see hvd-gossip graph --help; random ones follow the seed."""
     algorithm: str = "dpsgd"

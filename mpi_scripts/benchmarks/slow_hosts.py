@@ -1,0 +1,52 @@
+#!/usr/bin/env python
+"""Run a program by mpirun on hosts with slow links, all on this machine.
+
+    python mpi_scripts/benchmarks/slow_hosts.py --hosts 4 --mbit 100 hvd-gossip bench --sizes '[1MB]'
+
+Each host has a name, a /dev/shm and a link of its own, limited in both directions, in a network without a way out. All
+end with the program. This needs root, Open MPI 5 and the package iproute2 of Debian.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from hvd_gossip.cli.launch import Ranks, command_line
+
+sys.path.append(str(Path(__file__).parents[2] / "tests" / "jobs"))
+import nodes
+
+
+def main() -> None:
+    """Start the hosts, and end with the status of the program."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--hosts", type=int, default=4)
+    parser.add_argument("--ranks_per_host", type=int, default=1)
+    parser.add_argument("--mbit", type=float, default=100, help="of each link in each direction, per second")
+    parser.add_argument("program", nargs=argparse.REMAINDER)
+    options = parser.parse_args()
+    if not options.program or min(options.hosts, options.ranks_per_host, options.mbit) <= 0:
+        parser.error("expected positive numbers, and a program")
+    if reason := nodes.why_not():
+        parser.error(reason)
+    limit = f"root tbf rate {options.mbit}mbit burst 64kb limit 1mb"
+    with nodes.hosts(options.hosts, options.ranks_per_host) as (settings, _):
+        environment = os.environ | settings | {"PATH": nodes.PATH}
+        for number in range(1, options.hosts + 1):
+            on_host = [settings["PRTE_MCA_plm_ssh_agent"], f"host{number}"]
+            for where, device in (([], f"port{number}"), (on_host, "eth0")):
+                subprocess.run([*where, *f"tc qdisc add dev {device} {limit}".split()], env=environment, check=True)
+        hostfile = environment.pop("PRTE_MCA_prte_default_hostfile")
+        ranks = Ranks(options.hosts * options.ranks_per_host, options.ranks_per_host, hostfile=hostfile)
+        words = command_line(options.program, ranks, environment, "mpirun")
+        # All hosts would bind their first rank to the same core.
+        environment |= {"PRTE_MCA_hwloc_default_binding_policy": "none", "GLOO_SOCKET_IFNAME": "eth0"}
+        sys.exit(subprocess.run(words, env=environment, check=False).returncode)
+
+
+if __name__ == "__main__":
+    main()

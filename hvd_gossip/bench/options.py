@@ -14,7 +14,7 @@ PATHS = ("shared", "messages")
 
 @dataclass
 class BenchConfig:
-    """Times of exchanges and of training steps beside those of Horovod and MPI."""
+    """Times of exchanges, of training steps and to a target, beside those of PyTorch, Horovod and MPI."""
 
     sizes: list[str] = field(default_factory=lambda: ["4KB", "64KB", "1MB", "10MB", "100MB"])
     """Sizes of the float32 buffers to exchange, in bytes; [] for none."""
@@ -27,11 +27,11 @@ class BenchConfig:
     compressions: list[str] = field(default_factory=lambda: ["none"])
     """What parameters are rounded to before they are sent: none, bf16, fp16."""
     model: str | None = None
-    """Model whose whole training step is measured as well, on random images: cnn, resnet20, densenet100 or resnet50."""
+    """Model whose whole training step is measured as well, on random images, such as mlp; or a model of the task."""
     batch_size: PositiveInt = 32
     """Samples for each rank in that training step."""
     seconds: PositiveFloat = 10.0
-    """Time for each size in seconds; every candidate takes at least five turns."""
+    """Time for each size in seconds; every candidate takes at least five turns. With a task, of each method."""
     latency: NonNegativeFloat = 0.0
     """Latency of a message between neighbors in seconds, for a comparison with theory."""
     bandwidth: NonNegativeFloat = 0.0
@@ -40,3 +40,13 @@ class BenchConfig:
     """JSON file to write all times to."""
     plot: str | None = None
     """PNG file to plot the times to."""
+    task: str | None = None
+    """Task that all methods train to its target, a name or a Python file as for train."""
+    folder: str | None = None
+    """Folder with the data of that task."""
+    target: float | None = None
+    """Value of its metric to reach, such as 0.86 (default: that of the task)."""
+    lr: PositiveFloat | None = None
+    """Constant learning rate of all methods on that task (default: that of its recipe for one replica)."""
+    seeds: PositiveInt = 1
+    """How often the methods train it, with the seeds 1, 2, …"""

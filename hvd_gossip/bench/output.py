@@ -15,13 +15,14 @@ from rich.table import Table
 from hvd_gossip import __version__
 from hvd_gossip.bench.measure import Result, Timing
 from hvd_gossip.bench.options import BenchConfig
+from hvd_gossip.bench.race import Race
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.utils import plotting
 from hvd_gossip.utils.plotting import add_legend, counted, labeled
 from hvd_gossip.utils.tables import terminal_table
 
-__all__ = ["draw", "table", "theoretical_seconds", "write_files"]
+__all__ = ["draw", "race_table", "table", "theoretical_seconds", "write_files"]
 
 
 def theoretical_seconds(config: BenchConfig, timing: Timing) -> float | None:
@@ -58,16 +59,36 @@ def table(config: BenchConfig, result: Result, n: int) -> Table:
     return terminal_table(rows, f"{result.title}, {n} ranks, {len(result.timings[0].seconds)} turns", wrapped=[""])
 
 
-def write_files(config: BenchConfig, world: World, results: list[Result]) -> None:
+def race_table(race: Race, seed: int, n: int) -> Table:
+    """Return a table of the last seed; the best rival is the quickest one that communicates, and is not ours."""
+    curves, metric, rows = {name: curves[-1] for name, curves in race.curves.items()}, race.task.metric, []
+    rivals = [curve.seconds_to_target for name, curve in curves.items() if not name.startswith(("gossip", "no "))]
+    best = min(filter(None, rivals), default=None)
+    for name, curve in curves.items():
+        reached = curve.seconds_to_target
+        rows.append(
+            {
+                "": name,
+                "ms a step": f"{1e3 * curve.seconds[-1] / curve.steps[-1]:.4g}",
+                "seconds": f"{reached:.1f}" if reached else f"over {curve.seconds[-1]:.1f}",
+                "/ best rival": f"{reached / best:.2f}" if reached and best else "",
+                f"last {metric.name}": metric.text(curve.values[-1]),
+            }
+        )
+    title = f"{race.model} on {race.task.name} to {metric.text(race.target)}, {counted(n, 'rank')}, seed {seed}"
+    return terminal_table(rows, title, wrapped=[""])
+
+
+def write_files(config: BenchConfig, world: World, results: list[Result], race: Race | None = None) -> None:
     """Write the JSON file and the plot that the options name."""
     if config.json:
-        Path(config.json).write_text(json.dumps(to_dict(config, world, results), indent=1) + "\n")
+        Path(config.json).write_text(json.dumps(to_dict(config, world, results, race), indent=1) + "\n")
         sys.stdout.write(f"times: {config.json}\n")
     if config.plot:
-        sys.stdout.write(f"plot: {draw(results, world.size, Path(config.plot))}\n")
+        sys.stdout.write(f"plot: {draw(results, world.size, Path(config.plot), race)}\n")
 
 
-def to_dict(config: BenchConfig, world: World, results: list[Result]) -> dict[str, Any]:
+def to_dict(config: BenchConfig, world: World, results: list[Result], race: Race | None = None) -> dict[str, Any]:
     """Return all times with the versions and the machine, as entries of the JSON file."""
     return {
         "hvd_gossip": __version__,
@@ -77,6 +98,7 @@ def to_dict(config: BenchConfig, world: World, results: list[Result]) -> dict[st
         "ranks": world.size,
         "ranks_per_node": world.local_size,
         "config": dataclasses.asdict(config),
+        "race": race and {name: list(map(dataclasses.asdict, curves)) for name, curves in race.curves.items()},
         "results": [
             {
                 "title": result.title,
@@ -99,7 +121,7 @@ def to_dict(config: BenchConfig, world: World, results: list[Result]) -> dict[st
     }
 
 
-def draw(results: list[Result], n: int, path: Path) -> Path:
+def draw(results: list[Result], n: int, path: Path, race: Race | None = None) -> Path:
     """Plot the times relative to the baseline as a PNG file, and return its path.
 
     Exchanges of single buffers share a panel with a curve over the sizes; all others have a panel with bars.
@@ -108,20 +130,23 @@ def draw(results: list[Result], n: int, path: Path) -> Path:
         results: the measured times.
         n: number of ranks.
         path: the PNG file.
+        race: gets a panel with the curves of its first seed.
 
     Raises:
         ValueError: the file cannot be written.
     """
     sized = [result for result in results if result.bytes is not None and "'" not in result.title]
     others = [result for result in results if result not in sized]
-    panels = bool(sized) + len(others)
+    panels = bool(sized) + len(others) + bool(race)
     figure = plotting.new_figure(path, 7.5 * panels, 5.5)
     axes = iter(figure.subplots(1, panels, squeeze=False)[0])
     if sized:
         draw_curves(next(axes), sorted(sized, key=lambda result: result.bytes or 0))
     for result in others:
         draw_bars(next(axes), result)
-    figure.suptitle(f"{counted(n, 'rank')}: medians, in bars with quartiles")
+    if race:
+        draw_race(next(axes), race)
+    figure.suptitle(counted(n, "rank") + ": medians, in bars with quartiles" * bool(results))
     return plotting.save(figure, path)
 
 
@@ -150,3 +175,12 @@ def draw_bars(axes: Any, result: Result) -> None:
     axes.invert_yaxis()
     axes.set(title=result.title, xlabel=f"time / {result.baseline.name}")
     axes.margins(x=0.2)
+
+
+def draw_race(axes: Any, race: Race) -> None:
+    """Draw the metric of each method over the seconds on its clock, and the target."""
+    for index, (name, curves) in enumerate(race.curves.items()):
+        plotting.draw_curve(axes, index, name, curves[0].seconds, curves[0].values)
+    axes.axhline(race.target, color="0.4", linewidth=0.8)
+    axes.set(title=f"{race.model} on {race.task.name}, seed 1", xlabel="seconds", ylabel=race.task.metric.name)
+    add_legend(axes, labeled(axes), fontsize=7, bbox_to_anchor=(0.5, -0.12), loc="upper center", ncols=2)

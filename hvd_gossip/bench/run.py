@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from functools import partial
 from pathlib import Path
 
 import torch
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.bench import steps
+from hvd_gossip.bench import methods
 from hvd_gossip.bench.exchanges import exchanges
 from hvd_gossip.bench.measure import MIN_TURN_SECONDS, Candidate, Result, measure
 from hvd_gossip.bench.options import PATHS, BenchConfig
-from hvd_gossip.bench.output import table, write_files
+from hvd_gossip.bench.output import race_table, table, write_files
+from hvd_gossip.bench.race import Race
 from hvd_gossip.comm.runtime import world as worlds
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import schedule
@@ -43,17 +45,37 @@ def run(config: BenchConfig) -> list[Result]:
     world = worlds.current()
     torch.set_num_threads(1)
     results = []
-    for title, shapes in world.run_collectively(lambda: check(config, world.size)):
+    exchanged = world.run_collectively(lambda: check(config, world.size))
+    race = world.run_collectively(lambda: Race(world, config)) if config.task else None
+    for title, shapes in exchanged:
         nbytes = 4 * sum(shape.numel() for shape in shapes)
         compared = exchanges(world, shapes, config.graphs, config.paths, config.compressions)
         results.append(measure_and_print(world, config, title, nbytes, compared))
-    if config.model:
+    if race:
+        racing = methods.rivals(world) | methods.settings_of_gossip(config.graphs)
+        for seed in range(1, config.seeds + 1):
+            race.run(racing, seed)
+            if world.rank == 0:
+                print_table(race_table(race, seed, world.size))
+    elif config.model:
         title = f"training step of {config.model}, batch {config.batch_size}"
-        compared = steps.training_steps(world, config.model, config.batch_size, config.graphs)
+        compared = training_steps(world, config.model, config.batch_size, config.graphs)
         results.append(measure_and_print(world, config, title, None, compared))
     if world.rank == 0:
-        write_files(config, world, results)
+        write_files(config, world, results, race)
     return results
+
+
+def training_steps(world: World, model: str, batch_size: int, graphs: list[str]) -> Iterator[Candidate]:
+    """Yield the training step of each method on one batch of random images."""
+    shape, classes = (3, 32, 32), 10
+    for name, method in (methods.rivals(world) | methods.orders_of_gossip(graphs)).items():
+        # The median of short turns would miss its averages.
+        if method is not methods.periodic_average:
+            torch.manual_seed(0)
+            training = method(IMAGE_MODELS[model](shape, classes), 1e-3)
+            batch = torch.randn(batch_size, *shape), torch.randint(0, classes, (batch_size,))
+            yield Candidate(name, partial(training.step, torch.nn.functional.cross_entropy, *batch))
 
 
 def measure_and_print(
@@ -84,13 +106,16 @@ def check(config: BenchConfig, n: int) -> list[tuple[str, list[torch.Size]]]:
     Raises:
         ValueError: a name is unknown, a size cannot be read, or there is nothing to measure.
     """
-    if not (config.sizes or config.shapes or config.model):
+    if not (config.sizes or config.shapes or config.model or config.task):
         raise ValueError("got no sizes, no shapes and no model: expected something to measure, for example sizes [1MB]")
+    for option in ("folder", "target", "lr", "seeds"):
+        if not config.task and getattr(config, option) != getattr(BenchConfig, option):
+            raise ValueError(f"got {option} without a task: give --task, or leave it out")
     for what, values, choices in (
         ("path", config.paths, PATHS),
         ("compression", config.compressions, COMPRESSION_DTYPES),
         ("shapes", config.shapes, SHAPES),
-        ("model", [config.model] if config.model else [], IMAGE_MODELS),
+        ("model", [config.model] if config.model and not config.task else [], IMAGE_MODELS),
     ):
         for value in values:
             spec_string.check_choice(what, value, choices)

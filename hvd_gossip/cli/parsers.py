@@ -313,7 +313,7 @@ SUBCOMMANDS: dict[str, tuple[Callable[[], Parser], str]] = {
     "recommend": (recommend_parser, "rank graphs for a machine by the duration of a step"),
     "dbench": (dbench_parser, "run an experiment of many training runs"),
     "report": (report_parser, "compare runs in a table, a plot or an HTML report"),
-    "bench": (bench_parser, "measure gossip beside Horovod and MPI"),
+    "bench": (bench_parser, "measure gossip beside PyTorch, Horovod and MPI"),
     "doctor": (doctor_parser, "check the installation of MPI and Horovod"),
 }
 """For each subcommand the function that builds its parser, and its help."""

@@ -101,6 +101,21 @@ def test_bench_measures_what_was_asked_for(cli, tmp_path):
     assert plot.read_bytes().startswith(b"\x89PNG")
 
 
+def test_methods_race_to_a_target_on_the_same_batches(cli, tmp_path):
+    options = "--sizes=[] --graphs=[] --task=digits --model=mlp --target=0.6 --seconds=0.4 --seeds=2".split()
+    cli(2, "bench", *options, "--json", tmp_path / "race.json", "--plot", tmp_path / "race.png").check()
+    race = json.loads((tmp_path / "race.json").read_text())["race"]
+    assert {"DDP, fp16", "DDP, PowerSGD of rank 4", "PeriodicModelAverager(25)", "gossip AD-PSGD"} < set(race)
+    for first, second in race.values():
+        for curve in (first, second):
+            assert all(value < 0.6 for value in curve["values"][:-1])
+            assert curve["seconds_to_target"] == (curve["seconds"][-1] if curve["values"][-1] >= 0.6 else None)
+            assert curve["seconds_to_target"] or curve["seconds"][-1] >= 0.4
+    # The first turn has the same steps for all, and gossip between two ranks is their mean.
+    for ours, theirs in zip(race["gossip, default"], race["DistributedDataParallel"], strict=True):
+        assert ours["values"][0] == pytest.approx(theirs["values"][0], abs=0.003)
+
+
 def test_bench_refuses_what_it_cannot_measure(commands):
     mistakes = {
         "got size '4KX': expected bytes": "--sizes=[4KX]",
@@ -109,6 +124,8 @@ def test_bench_refuses_what_it_cannot_measure(commands):
         "did you mean 'messages'": "--paths=[mesages]",
         "unknown compression 'fp8'": "--compressions=[fp8]",
         "unknown model 'resnet'": "--model=resnet",
+        "got target without a task": "--target=0.9",
+        "did you mean 'digits'": "--task=digit",
         "expected something to measure": "--sizes=[]",
         "expected a name that ends in .png": "--plot=times.pdf",
     }

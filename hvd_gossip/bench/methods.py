@@ -1,0 +1,178 @@
+"""The ways to train that benchmarks compare: those of PyTorch, of other packages, and gossip."""
+
+from __future__ import annotations
+
+import fcntl
+import importlib.util
+import os
+import socket
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.distributed import TCPStore
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+
+from hvd_gossip import torch as hvd
+from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport import horovod as horovod_transport
+
+__all__ = ["Method", "Training", "orders_of_gossip", "rivals", "settings_of_gossip"]
+
+PERIOD = 25
+"""Steps from one average to the next, for PyTorch's local SGD and for ours."""
+SIOCGIFADDR = 0x8915
+"""Asks Linux for the address of an interface."""
+
+
+class Training(NamedTuple):
+    """A model as a method trains it.
+
+    Attributes:
+        forward: the model, as the method wraps it.
+        optimizer: None where the backward pass updates the parameters.
+        finish: complete what goes on in the background.
+    """
+
+    forward: nn.Module
+    optimizer: torch.optim.Optimizer | None
+    finish: Callable[[], None] = lambda: None
+
+    def step(self, loss: Callable[[Tensor, Tensor], Tensor], inputs: Tensor, targets: Tensor) -> None:
+        """Take one step on a batch."""
+        if self.optimizer:
+            self.optimizer.zero_grad()
+        loss(self.forward(inputs), targets).backward()
+        if self.optimizer:
+            self.optimizer.step()
+
+
+Method = Callable[[nn.Module, float], Training]
+"""Given a model and the learning rate, on all ranks together."""
+
+
+def rivals(world: World) -> dict[str, Method]:
+    """Return all methods but gossip that are available in this job, by name."""
+    methods: dict[str, Method] = {"no communication": lambda model, lr: Training(model, sgd(model.parameters(), lr))}
+    if horovod_transport.installed():
+        methods["Horovod"] = partial(horovod, world)
+    if world.size == 1:
+        return methods
+    start_gloo(world)
+    methods["DistributedDataParallel"] = data_parallel
+    methods["DDP, fp16"] = partial(data_parallel, hook=default_hooks.fp16_compress_hook)
+    methods["DDP, PowerSGD of rank 4"] = power_sgd
+    methods[f"PeriodicModelAverager({PERIOD})"] = periodic_average
+    if importlib.util.find_spec("decent_dp"):
+        methods["decent-dp ring"] = partial(decent_dp, world)
+    return methods
+
+
+def orders_of_gossip(graphs: Sequence[str]) -> dict[str, Method]:
+    """Return D-PSGD on each graph in both orders, with and without overlap."""
+    return {
+        f"gossip {graph}, {order}{', overlap' * overlap}": partial(
+            gossip, graph=graph, algorithm=f"dpsgd:order={order}", overlap=overlap
+        )
+        for graph in graphs
+        for order in ("atc", "awc")
+        for overlap in (False, True)
+    }
+
+
+def settings_of_gossip(graphs: Sequence[str]) -> dict[str, Method]:
+    """Return the default, D-PSGD on each graph, and the settings for slow links."""
+    one_peer = partial(gossip, graph="one_peer_exponential", compression=hvd.Compression.bf16)
+    return {
+        "gossip, default": gossip,
+        **{f"gossip {graph}": partial(gossip, graph=graph) for graph in graphs},
+        "gossip one peer, bf16, overlap": partial(one_peer, algorithm="dpsgd:order=awc", overlap=True),
+        f"gossip one peer, bf16, period {PERIOD}": partial(one_peer, algorithm=f"periodic_gossip:period={PERIOD}"),
+        "gossip CHOCO, 1 %": partial(
+            gossip, graph="ring", algorithm="choco:compressor=(top_k:fraction=0.01),gamma=0.1"
+        ),
+        "gossip AD-PSGD": partial(gossip, graph="ring", algorithm="adpsgd"),
+    }
+
+
+def sgd(parameters: Iterable[Tensor], lr: float) -> torch.optim.Optimizer:
+    """Return the local optimizer of all methods."""
+    return torch.optim.SGD(parameters, lr, momentum=0.9)
+
+
+def gossip(model: nn.Module, lr: float, overlap: bool = False, **options: Any) -> Training:
+    """Train by this package."""
+    optimizer = hvd.DistributedOptimizer(sgd(model.parameters(), lr), overlap=model if overlap else None, **options)
+    return Training(model, optimizer, optimizer.gossip.cancel_pending)
+
+
+def horovod(world: World, model: nn.Module, lr: float) -> Training:
+    """Train by Horovod's own optimizer, which begins during the backward pass."""
+    distribute = horovod_transport.start(world).DistributedOptimizer
+    return Training(model, distribute(sgd(model.parameters(), lr), model.named_parameters()))
+
+
+def data_parallel(model: nn.Module, lr: float, hook: Any = None, state: Any = None, **options: Any) -> Training:
+    """Train by DistributedDataParallel over Gloo."""
+    wrapped = nn.parallel.DistributedDataParallel(model, **options)
+    if hook:
+        wrapped.register_comm_hook(state, hook)
+    return Training(wrapped, sgd(model.parameters(), lr))
+
+
+def power_sgd(model: nn.Module, lr: float) -> Training:
+    """Train by PowerSGD, from the earliest step that it allows."""
+    state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=4, start_powerSGD_iter=2)
+    # The hook starts sums from callbacks: with several buckets, ranks could start them in different orders.
+    one_bucket = 1 + sum(parameter.nbytes for parameter in model.parameters()) // 2**20
+    return data_parallel(model, lr, powerSGD_hook.powerSGD_hook, state, bucket_cap_mb=one_bucket)
+
+
+def periodic_average(model: nn.Module, lr: float) -> Training:
+    """Train by PyTorch's local SGD, whose first average follows as many steps as the later ones."""
+    optimizer, averager = sgd(model.parameters(), lr), PeriodicModelAverager(PERIOD, warmup_steps=PERIOD - 1)
+    optimizer.register_step_post_hook(lambda *_: averager.average_parameters(model.parameters()))
+    return Training(model, optimizer)
+
+
+def decent_dp(world: World, model: nn.Module, lr: float) -> Training:
+    """Train by decent-dp on its ring, where a rank exchanges with one neighbor in each round."""
+    from decent_dp.ddp import DecentralizedDataParallel
+
+    wrapped = DecentralizedDataParallel(
+        model,
+        lambda named: sgd([parameter for _, parameter in named], lr),
+        topology="ring",
+        _local_world_size=world.node.Get_size(),
+    )
+    return Training(wrapped, None)
+
+
+def start_gloo(world: World) -> None:
+    """Start torch.distributed on the ranks of the job, if it has not been started."""
+    if torch.distributed.is_initialized():
+        return
+    on_one_node = world.node.Get_size() == world.size
+    host = "127.0.0.1" if on_one_node else own_address()
+    store = None
+    if world.rank == 0:
+        # Listening before the port is named, and on this address alone, keeps others away from it.
+        server = socket.create_server((host, 0))
+        port = server.getsockname()[1]
+        store = TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=server.detach())
+    host, port = world.bcast((host, store.port) if store else None)
+    if on_one_node:
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+    store = store or TCPStore(host, port, is_master=False)
+    torch.distributed.init_process_group("gloo", store=store, rank=world.rank, world_size=world.size)
+
+
+def own_address() -> str:
+    """Return the address that Gloo uses: that of the interface it is given, or that of this host's name."""
+    if not (interface := os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]):
+        return socket.gethostbyname(socket.gethostname())
+    with socket.socket() as probe:
+        return socket.inet_ntoa(fcntl.ioctl(probe, SIOCGIFADDR, interface.encode().ljust(40, b"\0"))[20:24])

@@ -1,0 +1,138 @@
+"""Seconds to a target: methods train one task in turns, from the same model and on the same batches.
+
+The clock runs for steps and for the exchanges that a turn leaves under way. It stands while the mean of the replicas is
+evaluated after each turn, which changes no replica.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor, nn
+
+from hvd_gossip import tasks
+from hvd_gossip.bench.methods import Method
+from hvd_gossip.bench.options import BenchConfig
+from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport import allreduce
+from hvd_gossip.tasks import Task
+from hvd_gossip.utils import spec_string
+
+__all__ = ["Curve", "Race"]
+
+TURNS = 20
+"""A method that misses the target takes about so many."""
+TEST_BATCH = 256
+
+
+@dataclass
+class Curve:
+    """How one method has trained with one seed.
+
+    Attributes:
+        steps: taken by each rank until the end of each turn.
+        seconds: on the clock then.
+        values: the metric of the mean model then.
+        seconds_to_target: the first of the seconds with a value as good as the target, or None.
+    """
+
+    steps: list[int] = field(default_factory=list)
+    seconds: list[float] = field(default_factory=list)
+    values: list[float] = field(default_factory=list)
+    seconds_to_target: float | None = None
+
+    def next_steps(self, turn_seconds: float) -> int:
+        """Return the steps that fill a turn, by the pace so far; early steps may not have met a periodic average."""
+        if not self.steps:
+            return 2
+        return max(1, min(8 * self.steps[-1], round(turn_seconds * self.steps[-1] / self.seconds[-1])))
+
+
+class Race:
+    """A task with its model, learning rate and target.
+
+    Args:
+        world: the ranks.
+        config: the options, with a task.
+
+    Attributes:
+        curves: by the name of the method, one for each seed that was run.
+
+    Raises:
+        ValueError: the data or the model is not there, or there is no target.
+    """
+
+    def __init__(self, world: World, config: BenchConfig) -> None:
+        assert config.task is not None
+        self._world, self._config = world, config
+        self.task: Task = tasks.load(config.task, config.folder)
+        self.model, self.lr = config.model or self.task.model, float(config.lr or self.task.recipe.lr)
+        spec_string.check_choice("model", self.model, self.task.models)
+        if (target := self.task.target if config.target is None else config.target) is None:
+            raise ValueError(f"task {self.task.name!r} has no target: give --target")
+        if self.task.metric.unit == "%" and not 0 <= target <= 1:
+            raise ValueError(f"got target = {target:g}, expected a fraction of 1, such as 0.86 for 86 %")
+        if len(self.task.train) < world.size * config.batch_size:
+            raise ValueError(f"task {self.task.name!r} has no batch for each rank: give a smaller batch_size")
+        self.target = target
+        self.curves: dict[str, list[Curve]] = {}
+
+    def run(self, methods: Mapping[str, Method], seed: int) -> None:
+        """Let the methods take turns until each has reached the target or used its time; all ranks call this."""
+        runs = []
+        for name, method in methods.items():
+            self.curves.setdefault(name, []).append(curve := Curve())
+            runs.append(self._turns(method, seed, curve))
+        while runs:
+            runs = [run for run in runs if next(run, False)]
+
+    def _turns(self, method: Method, seed: int, curve: Curve) -> Iterator[bool]:
+        """Train by one method, and yield after each turn."""
+        world, task, limit = self._world, self.task, self._config.seconds
+        torch.manual_seed(seed)
+        model, mean = task.models[self.model](), task.models[self.model]().eval()
+        training, batches = method(model, self.lr), self._batches(seed)
+        torch.manual_seed(seed * world.size + world.rank)
+        steps, seconds = 0, 0.0
+        while seconds < limit and curve.seconds_to_target is None:
+            count = curve.next_steps(limit / TURNS)
+            world.comm.Barrier()
+            begin = time.perf_counter()
+            for batch in itertools.islice(batches, count):
+                training.step(task.loss, *batch)
+            training.finish()
+            steps, seconds = steps + count, seconds + max(world.allgather(time.perf_counter() - begin))
+            mean.load_state_dict(model.state_dict())
+            value = self._evaluate_mean(mean)
+            curve.steps.append(steps)
+            curve.seconds.append(seconds)
+            curve.values.append(value)
+            if value >= self.target if task.metric.higher_is_better else value <= self.target:
+                curve.seconds_to_target = seconds
+            yield True
+
+    def _batches(self, seed: int) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield this rank's whole batches, epoch after epoch."""
+        world, task, size = self._world, self.task, self._config.batch_size
+        common, own = (torch.Generator().manual_seed(s) for s in (seed, (seed + 1) * world.size + world.rank))
+        while True:
+            shard = torch.randperm(len(task.train), generator=common)[world.rank :: world.size]
+            for indices in shard.split(size)[: len(task.train) // (world.size * size)]:
+                inputs, targets = task.train.__getitems__(indices.tolist())
+                yield task.augment(inputs, own) if task.augment else inputs, targets
+
+    @torch.no_grad()
+    def _evaluate_mean(self, model: nn.Module) -> float:
+        """Make a model the mean of those of all ranks, and return its metric on the test set."""
+        world, task, total = self._world, self.task, 0.0
+        for tensor in itertools.chain(model.parameters(), model.buffers()):
+            if tensor.is_floating_point():
+                allreduce.mean_(world, tensor)
+        for indices in torch.arange(len(task.test)).split(TEST_BATCH)[world.rank :: world.size]:
+            inputs, targets = task.test.__getitems__(indices.tolist())
+            total += float(task.metric.per_sample(model(inputs), targets).sum())
+        return task.metric.finish(sum(world.allgather(total)) / len(task.test))

@@ -102,7 +102,15 @@ def test_bench_measures_what_was_asked_for(cli, tmp_path):
 
 
 def test_methods_race_to_a_target_on_the_same_batches(cli, tmp_path):
-    options = "--sizes=[] --graphs=[] --task=digits --model=mlp --target=0.6 --seconds=0.4 --seeds=2".split()
+    options = [
+        "--sizes=[]",
+        "--graphs=[]",
+        "--task=digits",
+        "--model=mlp",
+        "--target=0.6",
+        "--seconds=0.4",
+        "--seeds=2",
+    ]
     cli(2, "bench", *options, "--json", tmp_path / "race.json", "--plot", tmp_path / "race.png").check()
     race = json.loads((tmp_path / "race.json").read_text())["race"]
     assert {"DDP, fp16", "DDP, PowerSGD of rank 4", "PeriodicModelAverager(25)", "gossip AD-PSGD"} < set(race)

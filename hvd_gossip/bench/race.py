@@ -20,13 +20,13 @@ from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.tasks import Task
+from hvd_gossip.train.backends.evaluation import means, totals
 from hvd_gossip.utils import spec_string
 
 __all__ = ["Curve", "Race"]
 
 TURNS = 20
 """A method that misses the target takes about so many."""
-TEST_BATCH = 256
 
 
 @dataclass
@@ -94,7 +94,7 @@ class Race:
         """Train by one method, and yield after each turn."""
         world, task, limit = self._world, self.task, self._config.seconds
         torch.manual_seed(seed)
-        model, mean = task.models[self.model](), task.models[self.model]().eval()
+        model, mean = task.models[self.model](), task.models[self.model]()
         training, batches = method(model, self.lr), self._batches(seed)
         torch.manual_seed(seed * world.size + world.rank)
         steps, seconds = 0, 0.0
@@ -128,11 +128,10 @@ class Race:
     @torch.no_grad()
     def _evaluate_mean(self, model: nn.Module) -> float:
         """Make a model the mean of those of all ranks, and return its metric on the test set."""
-        world, task, total = self._world, self.task, 0.0
+        world, task = self._world, self.task
         for tensor in itertools.chain(model.parameters(), model.buffers()):
             if tensor.is_floating_point():
                 allreduce.mean_(world, tensor)
-        for indices in torch.arange(len(task.test)).split(TEST_BATCH)[world.rank :: world.size]:
-            inputs, targets = task.test.__getitems__(indices.tolist())
-            total += float(task.metric.per_sample(model(inputs), targets).sum())
-        return task.metric.finish(sum(world.allgather(total)) / len(task.test))
+        sums = allreduce.sum_(world, totals(model, task, torch.device("cpu"), world.size, world.rank))
+        _, value = means(task, sums.tolist())
+        return value

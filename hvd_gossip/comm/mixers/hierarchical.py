@@ -14,10 +14,9 @@ has an owner in every group.
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import torch
@@ -32,7 +31,7 @@ from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.comm.transport.base import chunk_bytes
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.messages import NeighborAverage, check_buffer
-from hvd_gossip.comm.transport.staging import Staging, mpi_buffer
+from hvd_gossip.comm.transport.staging import Staging, mpi_buffer, spans
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.topologies.derived import SliceOwners
 from hvd_gossip.mixing.base import Buffers
@@ -132,26 +131,22 @@ class HierarchicalMixer(RankMixer):
         # Slices of almost equal length: every rank that has one sends and averages the same amount.
         slices = min(self._sizes)
         ends = [len(piece) * min(place, slices) // slices for place in range(len(self._members) + 1)]
-        bounds = list(itertools.pairwise(ends))
-        start, end = bounds[self._position]
-        own = piece[start:end]
+        own = piece[ends[self._position] : ends[self._position + 1]]
         if len(self._members) == 1:
             self._gossip(own, own)
             return
+        in_slices = spans(piece, np.diff(ends))
         # The piece changes only once the exchange with other groups has succeeded.
-        self._gossip(self._group_mean(piece, bounds), own)
-        gathered = [mpi_buffer(piece), *spans(bounds, piece), MPI.BYTE]
-        self._wait(self._group.Iallgatherv(MPI.IN_PLACE, gathered), piece)
+        self._gossip(self._group_mean(piece, in_slices, len(own)), own)
+        self._wait(self._group.Iallgatherv(MPI.IN_PLACE, in_slices), piece)
         self._count((len(self._members) - 1) * own.nbytes)
 
-    def _group_mean(self, piece: Tensor, bounds: list[tuple[int, int]]) -> Tensor:
+    def _group_mean(self, piece: Tensor, in_slices: list[Any], length: int) -> Tensor:
         """Return the group's mean of this rank's slice."""
-        start, end = bounds[self._position]
-        received = piece.new_empty(len(self._members), end - start)
+        received = piece.new_empty(len(self._members), length)
         size = received[0].nbytes
         sizes, places = [size] * len(received), [size * place for place in range(len(received))]
-        sent = [mpi_buffer(piece), *spans(bounds, piece), MPI.BYTE]
-        request = self._group.Ialltoallv(sent, [mpi_buffer(received), sizes, places, MPI.BYTE])
+        request = self._group.Ialltoallv(in_slices, [mpi_buffer(received), sizes, places, MPI.BYTE])
         self._wait(request, piece, received)
         self._count(piece.nbytes - size)
         self._mean.compute(received[0], list(received))
@@ -219,9 +214,3 @@ def ranks_of_node(world: World) -> int:
             "size of groups"
         )
     return size
-
-
-def spans(bounds: list[tuple[int, int]], piece: Tensor) -> tuple[list[int], list[int]]:
-    """Return the bytes and the first byte of each slice."""
-    width = piece.element_size()
-    return [(end - start) * width for start, end in bounds], [start * width for start, _ in bounds]

@@ -13,8 +13,9 @@ VERSION = runpy.run_path("hvd_gossip/utils/version.py")
 MEAN = Extension(
     "hvd_gossip.mixing.kernels._mean",
     ["hvd_gossip/mixing/kernels/mean.c"],
-    depends=["hvd_gossip/mixing/kernels/mean.h"],
-    extra_compile_args=["-O3", "-ffp-contract=off"],
+    depends=["hvd_gossip/mixing/kernels/mean.h", "hvd_gossip/mixing/kernels/sixteen_bits.h"],
+    # Nothing looks at floating-point exceptions, and without them conversions are vectorized.
+    extra_compile_args=["-O3", "-ffp-contract=off", "-fno-trapping-math"],
     optional=True,
 )
 # Ranks of a node wait for each other in shared memory; without a compiler Python's own loop does it.

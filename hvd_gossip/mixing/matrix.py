@@ -113,7 +113,7 @@ class MatrixMixer:
     def _mix_buffer(self, buffer: Tensor) -> None:
         assert self._topology is not None
         exact = sent_dtype(buffer.dtype, self._compression) == buffer.dtype and compiled_mean.can_average(buffer)
-        means = matrix_average(self._topology, None).means if exact else None
+        means = matrix_average(self._topology, None).compiled() if exact else None
         if means:
             pieces = column_pieces(buffer)
             if (count := min(torch.get_num_threads(), len(pieces))) <= 1:
@@ -183,8 +183,7 @@ def mix_rows(means: CompiledMeans, pieces: Sequence[Tensor]) -> None:
     for piece in pieces:
         assert space is not None
         mixed = space[:, : piece.shape[1]]
-        outs, vectors = (t.data_ptr() + np.arange(len(t)) * t.stride(0) * t.element_size() for t in (mixed, piece))
-        means.prepare(outs.astype(np.uint64), vectors.astype(np.uint64), piece.shape[1], piece.dtype)()
+        means.compute_rows(mixed, piece)
         piece.copy_(mixed)
 
 

@@ -6,9 +6,10 @@ import numpy as np
 import pytest
 import torch
 
-from hvd_gossip.graphs import Row
+from hvd_gossip.graphs import MatrixTopology, Row, ring
+from hvd_gossip.mixing.dtypes import round_to
 from hvd_gossip.mixing.kernels import compiled_mean
-from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage, WeightedMean
+from hvd_gossip.mixing.kernels.weighted_average import MatrixAverage, WeightedAverage, WeightedMean, rounded
 
 LENGTHS = [0, 1, 7, 255, 256, 257, 511, 512, 513, 5000]
 BOTH = [torch.float32, torch.float64]
@@ -130,6 +131,55 @@ def test_rounded_parts_leave_replicas_that_agree(by, dtype):
     torch.testing.assert_close(out, value, rtol=1e-7, atol=1e-7)
 
 
-def test_a_gpu_or_short_numbers_are_for_torch():
-    assert not compiled_mean.can_average(torch.empty(3, dtype=torch.bfloat16))
+SHORT = [torch.bfloat16, torch.float16]
+
+
+def bits(values):
+    return values.nan_to_num(7.0, torch.inf, -torch.inf).view(torch.int16 if values.itemsize == 2 else torch.int32)
+
+
+@pytest.mark.parametrize("dtype", SHORT)
+def test_every_short_number_and_every_tie_is_rounded_as_by_torch(by, dtype):
+    every = torch.arange(-(2**15), 2**15, dtype=torch.int16).view(dtype)
+    wide = every.float().view(torch.int32)
+    half_unit = 1 << (15 if dtype == torch.bfloat16 else 12)
+    near = [wide + shift for shift in (0, 1, half_unit - 1, half_unit, half_unit + 1)]
+    anywhere = torch.randint(-(2**31), 2**31, (100_000,), generator=torch.Generator().manual_seed(0)).int()
+    between_subnormals = (torch.arange(4100) * 2.0**-26).view(torch.int32)
+    values = torch.cat([*near, anywhere, between_subnormals]).view(torch.float32)
+    assert torch.equal(bits(rounded(values, dtype)), bits(round_to(values, dtype)))
+    out = torch.empty_like(every)
+    WeightedMean([1.0]).compute(out, [every])
+    assert torch.equal(bits(out), bits(every))
+
+
+@pytest.mark.parametrize("dtype", SHORT)
+@pytest.mark.parametrize("weights", [[1.0], [0.5, 0.5], [0.0, 0.25, 0.75], [1 / 7] * 7])
+def test_rounded_differences_are_added_wherever_they_were_rounded(by, dtype, weights):
+    own, *parts = terms_of(len(weights), 1300, torch.float32)
+    average, early, late = WeightedAverage(row_of(weights), dtype), torch.empty(1300), own.clone()
+    average.compute(early, own, [part.to(dtype) for part in parts])
+    average.compute(late, late, parts)
+    assert torch.equal(early, late)
+    differences = [part.to(dtype).double() - own.to(dtype).double() for part in parts]
+    expected = own.double() + sum(w * difference for w, difference in zip(weights[1:], differences, strict=True))
+    torch.testing.assert_close(late.double(), expected, rtol=0, atol=2e-6)
+
+
+@pytest.mark.parametrize(
+    ("dtype", "compression"), [*((torch.float32, short) for short in SHORT), *((short, None) for short in SHORT)]
+)
+@pytest.mark.parametrize("graph", [ring(5), MatrixTopology("no own weight", (1 - np.eye(5)) / 4)], ids=["ring", "others"])
+def test_all_rows_in_place_are_what_each_rank_computes_of_short_numbers(by, dtype, compression, graph):
+    before = terms_of(5, 1300, dtype)
+    vectors = [vector.clone() for vector in before]
+    MatrixAverage(graph, compression).prepare(vectors)()
+    for rank, vector in enumerate(vectors):
+        row, alone = graph.row(rank), torch.empty_like(vector)
+        WeightedAverage(row, compression).compute(alone, before[rank], [before[j] for j in row.sources])
+        assert torch.equal(vector, alone)
+
+
+def test_a_gpu_or_rounded_float64_is_for_torch():
+    assert not compiled_mean.can_average(torch.empty(3, dtype=torch.float64), torch.bfloat16)
     assert not compiled_mean.can_average(torch.empty(3, device="meta"))

@@ -15,6 +15,7 @@ from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.messages import MessageTransport, NeighborAverage
 from hvd_gossip.comm.transport.shared_average import SharedTransport
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
+from hvd_gossip.mixing.dtypes import sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.kernels import compiled_mean
 
@@ -45,7 +46,7 @@ def bind_parameters(
         Their transport, or None where they are averaged by messages as any other vector is.
     """
     memory = share_memory(world, parameters, node)
-    compiled = average.compression is None and all(map(compiled_mean.can_average, parameters.buffers))
+    compiled = all(compiled_mean.can_average(x, sent_dtype(x.dtype, average.compression)) for x in parameters.buffers)
     reports = world.allgather((overlap, memory is not None, len(memory.segments) if memory else 1, compiled))
     overlaps, shares, reached, compiles = zip(*reports, strict=True)
     if not any(overlaps) and not any(shares):

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import NamedTuple
 
 import torch
-from torch import Tensor
 
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.transport import forks
@@ -15,10 +14,9 @@ from hvd_gossip.comm.transport.base import CHUNK_BYTES, Transport, split
 from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers, fingerprint_of
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.mixing.base import Buffers
-from hvd_gossip.mixing.dtypes import as_real, round_to, sent_dtype
+from hvd_gossip.mixing.dtypes import as_real, sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
-from hvd_gossip.mixing.kernels import compiled_mean
-from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage, matrix_average
+from hvd_gossip.mixing.kernels.weighted_average import matrix_average, weighted_average
 from hvd_gossip.mixing.layout import ALIGNMENT
 
 __all__ = ["SharedTransport"]
@@ -123,16 +121,15 @@ class SharedTransport(Transport):
         kernels = []
         for index, (vector, result) in enumerate(zip(x, results, strict=True)):
             dtype = sent_dtype(vector.dtype, self._compression)
+            weighted, numbers = weighted_average(row, dtype), 2 if vector.is_complex() else 1
             # The compiled functions need no temporaries; others stay in cache piece by piece.
-            is_compiled = dtype == vector.dtype and compiled_mean.can_average(vector)
-            piece_bytes = self._piece_bytes or (vector.nbytes if is_compiled else CHUNK_BYTES)
+            piece_bytes = self._piece_bytes or (vector.nbytes if weighted.is_compiled(vector) else CHUNK_BYTES)
             length = max(1, piece_bytes // dtype.itemsize)
-            weighted, numbers = WeightedAverage(row, dtype), 2 if vector.is_complex() else 1
             neighbors = [self._memory.segments[rank].vectors[index] for rank in row.sources.tolist()]
             pieces = zip(*(split(v, length) for v in (result, vector, *neighbors)), strict=True)
             for i, (out, own, *parts) in enumerate(pieces):
                 end = min(len(vector), (i + 1) * length // numbers)
-                kernels.append(Kernel(prepared_average(weighted, out, own, parts, dtype), index, end))
+                kernels.append(Kernel(weighted.prepare(out, own, parts), index, end))
         return kernels
 
     def slice_kernels(self, x: Buffers, results: Buffers, topology: Topology) -> list[Kernel]:
@@ -157,16 +154,3 @@ def prepare_graph(memory: SharedBuffers, rank: int, is_sliced: bool, topology: T
         peers = memory.peers(row.sources.tolist(), row.destinations.tolist())
         kernels = partial(SharedTransport.row_kernels, row=row)
     return PreparedGraph(peers, fingerprint_of(topology), kernels, {})
-
-
-def prepared_average(
-    weighted: WeightedAverage, out: Tensor, own: Tensor, parts: Sequence[Tensor], dtype: torch.dtype
-) -> Callable[[], object]:
-    """Return a function that writes an average of vectors that stay where they are."""
-    mean = weighted.mean
-    if dtype == own.dtype and mean and not mean.scaled and compiled_mean.can_average(out):
-        terms = mean.select([own, *parts])
-        # Addresses are looked up once: for small models that would take longer than the average.
-        addresses = compiled_mean.addresses_of([out]), compiled_mean.addresses_of(terms)
-        return mean.compiled.prepare(*addresses, len(out), out.dtype)
-    return lambda: weighted.compute(out, own, [round_to(part, dtype) for part in parts])

@@ -128,6 +128,11 @@ class Topology(ABC):
         matrix.sort_indices()
         return matrix
 
+    def coordinates(self) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Return the row, the column and the value of each weight that `matrix` holds."""
+        entries = self.matrix().tocoo()
+        return entries.row, entries.col, entries.data
+
     def max_nnz(self) -> int:
         """Return an upper bound of the number of nonzero weights of W, without building W."""
         rows = (self.row(rank) for rank in range(self.n))

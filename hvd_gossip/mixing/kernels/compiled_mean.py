@@ -1,4 +1,4 @@
-"""Running means in one pass over memory, whatever the number of terms, by the compiled functions of `mean.c`.
+"""Averages in one pass over memory, whatever the number of terms, by the compiled functions of `mean.c`.
 
 PyTorch has no function that averages more than two vectors at once. Where the package was installed without a compiler,
 its functions are called one after the other instead.
@@ -7,6 +7,7 @@ its functions are called one after the other instead.
 from __future__ import annotations
 
 import ctypes
+import struct
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 
@@ -16,9 +17,10 @@ from torch import Tensor
 
 from hvd_gossip.utils.compiled import load_library
 
-__all__ = ["CompiledMeans", "addresses_of", "can_average", "library"]
+__all__ = ["CompiledMeans", "can_average", "library", "round_into"]
 
-FUNCTIONS = {torch.float32: "means_float32", torch.float64: "means_float64"}
+NAMES = {torch.float32: "float32", torch.float64: "float64", torch.bfloat16: "bfloat16", torch.float16: "float16"}
+SIXTEEN_BITS = (torch.bfloat16, torch.float16)
 BLOCK_BYTES = 2048
 """As in `mean.c`."""
 
@@ -29,66 +31,70 @@ def library() -> ctypes.CDLL | None:
     return load_library("hvd_gossip.mixing.kernels._mean")
 
 
-def can_average(vector: Tensor) -> bool:
-    """Return whether the compiled functions can average vectors like this one."""
-    return vector.dtype in FUNCTIONS and vector.device.type == "cpu" and library() is not None
+def can_average(vector: Tensor, sent: torch.dtype | None = None) -> bool:
+    """Return whether the compiled functions can average vectors like this one, whose values are sent in a dtype."""
+    dtype = vector.dtype
+    is_known = dtype in NAMES if sent is None or sent == dtype else dtype == torch.float32 and sent in SIXTEEN_BITS
+    return is_known and vector.is_cpu and library() is not None
+
+
+def round_into(out: Tensor, values: Tensor) -> None:
+    """Write float32 values into a vector of 16 bits, as `round_to` rounds them."""
+    function = getattr(library(), f"round_to_{NAMES[out.dtype]}")
+    function(ctypes.c_void_p(out.data_ptr()), ctypes.c_void_p(values.data_ptr()), ctypes.c_size_t(values.numel()))
 
 
 class CompiledMeans:
-    """`out_r <- t_0, t_1, …` of row r, folded by `t <- t + fraction_j (t_j - t)`, for any number of rows at once.
+    """`out_r <- t_0, t_1, …` of row r, folded by `t <- t + number_j (t_j - t)`, for any number of rows at once.
+
+    With a compression Q it is `out_r <- t_0 + sum_j number_j (Q(t_j) - Q(t_0))` of float32.
 
     Args:
-        fractions: one for each term, row by row; that of a row's first term is not used.
+        numbers: one for each term, row by row; that of a row's first term is not used.
         starts: the index of each row's first term, and the number of terms (default: there is one row).
         terms: indices into the vectors given (default: all of them in order).
+        compression: the dtype that Q rounds to, or None.
     """
 
     def __init__(
-        self, fractions: Sequence[float] | np.ndarray, starts: np.ndarray | None = None, terms: np.ndarray | None = None
+        self,
+        numbers: Sequence[float] | np.ndarray,
+        starts: np.ndarray | None = None,
+        terms: np.ndarray | None = None,
+        compression: torch.dtype | None = None,
     ) -> None:
-        self._fractions = np.ascontiguousarray(fractions, dtype=np.float64)
-        self._starts = np.array([0, len(fractions)] if starts is None else starts, dtype=np.int64)
-        self._terms = terms
-        self._rows = (pointer(self._fractions), pointer(self._starts), ctypes.c_size_t(len(self._starts) - 1))
+        bounds = np.array([0, len(numbers)] if starts is None else starts, dtype=np.int64)
+        # Arrays are handed over as bytes, which ctypes converts at no cost.
+        self._rows = np.asarray(numbers, np.float64).tobytes(), bounds.tobytes(), ctypes.c_size_t(len(bounds) - 1)
+        self._terms, self._compression = terms, compression
 
     def compute(self, outs: Sequence[Tensor], vectors: Sequence[Tensor]) -> None:
         """Write the mean of each row.
 
         Args:
-            outs: one contiguous vector for each row, all of one length, float32 or float64; with one row, it may be one
-                of its terms.
-            vectors: vectors like `outs`.
+            outs: one contiguous vector for each row, all of one length; with one row, it may be one of its terms.
+            vectors: vectors like `outs`. With a compression, all after the first may have been rounded.
         """
-        self.prepare(addresses_of(outs), addresses_of(vectors), outs[0].numel(), outs[0].dtype)()
+        self.prepare(outs, vectors)()
 
-    def prepare(self, outs: np.ndarray, vectors: np.ndarray, length: int, dtype: torch.dtype) -> Callable[[], object]:
-        """Return a function that writes the mean of each row, for vectors that stay where they are.
+    def prepare(self, outs: Sequence[Tensor], vectors: Sequence[Tensor]) -> Callable[[], object]:
+        """Return a function that does `compute`, for vectors that stay where they are; in place if `outs` is them."""
+        if self._compression is None:
+            name = f"means_{NAMES[outs[0].dtype]}"
+        else:
+            name = f"{'shared' if vectors[-1].dtype == torch.float32 else 'received'}_as_{NAMES[self._compression]}"
+        space = (ctypes.c_double * (len(outs) * BLOCK_BYTES // 8))() if outs is vectors else None
+        terms = vectors if self._terms is None else [vectors[index] for index in self._terms.tolist()]
+        length = ctypes.c_size_t(outs[0].numel())
+        return partial(getattr(library(), name), addresses(outs), addresses(terms), *self._rows, length, space)
 
-        Args:
-            outs: addresses of the vectors to write, uint64.
-            vectors: addresses of the terms, uint64.
-            length: of each vector.
-            dtype: float32 or float64.
-        """
-        terms = vectors if self._terms is None else vectors[self._terms]
-        function = getattr(library(), FUNCTIONS[dtype])
-        return partial(function, pointer(outs), pointer(terms), *self._rows, ctypes.c_size_t(length))
-
-    def prepare_in_place(self, vectors: Sequence[Tensor]) -> Callable[[], object]:
-        """Return a function that replaces each vector by the mean of its row."""
-        outs, space = addresses_of(vectors), torch.empty(len(vectors) * BLOCK_BYTES, dtype=torch.uint8).numpy()
-        function, length = getattr(library(), f"{FUNCTIONS[vectors[0].dtype]}_in_place"), len(vectors[0])
-        terms = pointer(outs[self._terms])
-        return partial(function, pointer(outs), terms, *self._rows, ctypes.c_size_t(length), pointer(space))
+    def compute_rows(self, out: Tensor, x: Tensor) -> None:
+        """Do `compute` without a compression for the rows of two matrices, of which there may be many thousands."""
+        outs, vectors = (t.data_ptr() + np.arange(len(t), dtype=np.intp) * t.stride(0) * t.itemsize for t in (out, x))
+        function = getattr(library(), f"means_{NAMES[x.dtype]}")
+        function(outs.tobytes(), vectors[self._terms].tobytes(), *self._rows, ctypes.c_size_t(x.shape[1]), None)
 
 
-def addresses_of(vectors: Sequence[Tensor]) -> np.ndarray:
-    """Return the address of each vector's first value, uint64."""
-    return np.array([vector.data_ptr() for vector in vectors], dtype=np.uint64)
-
-
-def pointer(values: np.ndarray) -> ctypes.c_void_p:
-    """Return a pointer to the values of an array, which keeps the array alive."""
-    address = ctypes.c_void_p(values.ctypes.data)
-    address.array = values  # type: ignore[attr-defined]
-    return address
+def addresses(vectors: Sequence[Tensor]) -> bytes:
+    """Return an array of C with the address of each vector's first value."""
+    return struct.pack(f"{len(vectors)}P", *map(Tensor.data_ptr, vectors))

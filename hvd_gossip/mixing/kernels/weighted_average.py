@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import accumulate
 from typing import TypeVar
 
 import numpy as np
-import scipy.sparse as sp
 import torch
 from torch import Tensor
 
@@ -17,9 +16,29 @@ from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to, sent_dtype
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
 
-__all__ = ["MatrixAverage", "WeightedAverage", "WeightedMean", "matrix_average"]
+__all__ = ["MatrixAverage", "WeightedAverage", "WeightedMean", "matrix_average", "rounded", "weighted_average"]
 
 T = TypeVar("T")
+
+
+def weighted_average(row: Row, compression: torch.dtype | None = None) -> WeightedAverage:
+    """Return the average of a row; rows with the same weights share it, whoever their neighbors are."""
+    return _average_of(row.self_weight, tuple(row.source_weights.tolist()), compression)
+
+
+@lru_cache(maxsize=64)
+def _average_of(self_weight: float, weights: tuple[float, ...], compression: torch.dtype | None) -> WeightedAverage:
+    anybody = np.arange(len(weights))
+    return WeightedAverage(Row(self_weight, anybody, np.array(weights), anybody), compression)
+
+
+def rounded(values: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return `round_to(values, dtype)` of a contiguous vector, in one pass over memory."""
+    if dtype == values.dtype or not compiled_mean.can_average(values, dtype):
+        return round_to(values, dtype)
+    out = torch.empty_like(values, dtype=dtype)
+    compiled_mean.round_into(out, values)
+    return out
 
 
 class WeightedAverage:
@@ -27,22 +46,33 @@ class WeightedAverage:
 
     Args:
         row: the weights.
-        compression: the dtype that parts were rounded to, or None where they were not.
+        compression: the dtype that parts are rounded to, or None.
     """
 
     def __init__(self, row: Row, compression: torch.dtype | None = None) -> None:
-        self._row, self._compression = row, compression
+        self._compression = compression
         self.weights = [row.self_weight, *row.source_weights.tolist()]
         self.mean = WeightedMean(self.weights) if min(self.weights) >= 0 else None
+        self._differences = CompiledMeans(self.weights, compression=compression)
 
     def compute(self, out: Tensor, own: Tensor, parts: Sequence[Tensor]) -> None:
-        """Write the average of one chunk; `out` may be `own`."""
-        if self._compression not in (None, own.dtype):
-            self._add_differences(out, own, parts)
-        elif self.mean:
-            self.mean.compute(out, [own, *parts])
-        else:
-            weighted_sum(out, self.weights, [own, *parts])
+        """Write the average of one chunk; `out` may be `own`, and either all parts are rounded already or none is."""
+        self.prepare(out, own, parts)()
+
+    def prepare(self, out: Tensor, own: Tensor, parts: Sequence[Tensor]) -> Callable[[], object]:
+        """Return a function that does `compute`, for vectors that stay where they are."""
+        mean, terms, is_rounded = self.mean, [own, *parts], self._compression not in (None, own.dtype)
+        if mean and self.is_compiled(out):
+            if is_rounded:
+                return self._differences.prepare([out], terms)
+            return mean.compiled.prepare([out], mean.select(terms))
+        if is_rounded:
+            return partial(self._add_differences, out, own, parts)
+        return partial(mean.compute, out, terms) if mean else partial(weighted_sum, out, self.weights, terms)
+
+    def is_compiled(self, vector: Tensor) -> bool:
+        """Return whether vectors like this one take one pass over memory, and no temporaries."""
+        return self.mean is not None and not self.mean.scaled and compiled_mean.can_average(vector, self._compression)
 
     def _add_differences(self, out: Tensor, own: Tensor, parts: Sequence[Tensor]) -> None:
         """Write `own + sum_j W[i, j] (part_j - Q(own))`, with Q the rounding that the parts went through.
@@ -50,11 +80,11 @@ class WeightedAverage:
         Were the parts averaged as they are, every round would draw replicas that agree towards rounded values.
         """
         weights, dtype = self.weights[1:], accumulation_dtype(own.dtype)
-        sent = parts[0].dtype if parts else own.dtype
-        rounded = round_to(own, sent).to(dtype)
-        total = torch.mul(rounded, self._row.self_weight + sum(weights) - 1)
+        sent = self._compression or own.dtype
+        own_rounded = round_to(own, sent).to(dtype)
+        total = torch.mul(own_rounded, self.weights[0] + sum(weights) - 1)
         for weight, part in zip(weights, parts, strict=True):
-            total.add_(part.to(dtype) - rounded, alpha=weight)
+            total.add_(round_to(part, sent).to(dtype) - own_rounded, alpha=weight)
         torch.add(own, total, out=out) if dtype == own.dtype else out.copy_(own.to(dtype) + total)
 
 
@@ -81,7 +111,8 @@ class WeightedMean:
         terms = self.select(terms)
         if not terms:
             out.zero_()
-        elif compiled_mean.can_average(out):
+        # A factor after the compiled function would round 16 bits a second time.
+        elif compiled_mean.can_average(out) and (out.itemsize > 2 or not self.scaled):
             self.compiled.compute([out], terms)
             if self.scaled:
                 out.mul_(self._total)
@@ -138,20 +169,25 @@ class MatrixAverage:
 
     Attributes:
         size: the number of replicas.
-        means: W for the compiled functions, or None where it has negative weights, rows that do not sum to 1, or too
-            many weights.
     """
 
     def __init__(self, topology: Topology, compression: torch.dtype | None) -> None:
         self.size, self._compression, self._topology = topology.n, compression, topology
-        matrix = topology.matrix()
-        self.means = compiled_means(matrix)
+        self._compiled: dict[torch.dtype | None, CompiledMeans | None] = {}
+
+    def compiled(self, compression: torch.dtype | None = None) -> CompiledMeans | None:
+        """Return W for the compiled functions; None for negative or too many weights, or rows that do not sum to 1."""
+        if compression not in self._compiled:
+            self._compiled[compression] = compiled_means(self._topology, compression)
+        return self._compiled[compression]
 
     def prepare(self, vectors: Sequence[Tensor]) -> Callable[[], object]:
         """Return a function that computes `X <- W X` in place, for contiguous real vectors of one length."""
         dtype = sent_dtype(vectors[0].dtype, self._compression)
-        if self.means and dtype == vectors[0].dtype and compiled_mean.can_average(vectors[0]):
-            return self.means.prepare_in_place(vectors)
+        if compiled_mean.can_average(vectors[0], dtype) and (
+            means := self.compiled(None if dtype == vectors[0].dtype else dtype)
+        ):
+            return means.prepare(vectors, vectors)
         return lambda: self._compute_by_torch(vectors, dtype)
 
     def _compute_by_torch(self, vectors: Sequence[Tensor], dtype: torch.dtype) -> None:
@@ -160,16 +196,20 @@ class MatrixAverage:
         averages = [(WeightedAverage(row, dtype), row.sources.tolist()) for row in rows]
         for start in range(0, len(vectors[0]), length):
             pieces = [vector[start : start + length] for vector in vectors]
-            rounded = [piece.clone() if dtype == piece.dtype else round_to(piece, dtype) for piece in pieces]
+            sent = [piece.clone() if dtype == piece.dtype else round_to(piece, dtype) for piece in pieces]
             for rank, (average, sources) in enumerate(averages):
-                average.compute(pieces[rank], pieces[rank], [rounded[j] for j in sources])
+                average.compute(pieces[rank], pieces[rank], [sent[j] for j in sources])
 
 
-def compiled_means(matrix: sp.csr_array) -> CompiledMeans | None:
-    """Return every row of W as a running mean: its own term first, then the others in order, without zero weights."""
-    entries, n = matrix.tocoo(), matrix.shape[0]
-    kept = entries.data != 0
-    rows, columns, weights = entries.row[kept], entries.col[kept], entries.data[kept]
+def compiled_means(topology: Topology, compression: torch.dtype | None) -> CompiledMeans | None:
+    """Return every row of W as a rank computes it: its own term first, then the others in order."""
+    n, (rows, columns, weights) = topology.n, topology.coordinates()
+    kept = weights != 0
+    rows, columns, weights = rows[kept], columns[kept], weights[kept]
+    if compression is not None:
+        # Differences are added to the own term, also where that has no weight.
+        without = np.setdiff1d(np.arange(n), rows[rows == columns], assume_unique=True)
+        rows, columns, weights = np.r_[rows, without], np.r_[columns, without], np.r_[weights, 0.0 * without]
     # Ranks fold their own term first, then the others in order; another order would round differently.
     order = np.lexsort((columns, columns != rows, rows))
     rows, columns, weights = rows[order], columns[order], weights[order]
@@ -183,4 +223,5 @@ def compiled_means(matrix: sp.csr_array) -> CompiledMeans | None:
     partial_sums = np.cumsum(partial_sums, axis=1)
     if (np.abs(partial_sums[:, -1] - 1) > 1e-12 * (counts + 1)).any():
         return None
-    return CompiledMeans(weights / partial_sums[rows, place], starts, columns)
+    numbers = weights / partial_sums[rows, place] if compression is None else weights
+    return CompiledMeans(numbers, starts, columns, compression)

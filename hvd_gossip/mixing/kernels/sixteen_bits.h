@@ -1,0 +1,59 @@
+/* Averages of numbers that are stored or sent in 16 bits: included once for each such type, which OF_TYPE names. */
+
+/* The running mean of stored numbers, in float32 and rounded once. */
+INLINE void
+OF_TYPE(mean_of_block)(uint16_t *out, void *const *terms, const double *fractions, size_t count, size_t begin,
+                       size_t length)
+{
+    float mean[FLOATS], term[FLOATS];
+    for (size_t j = 0; j < count; j++) {
+        const uint16_t *stored = (const uint16_t *)terms[j] + begin;
+        float *wide = j ? term : mean;
+        for (size_t i = 0; i < length; i++)
+            wide[i] = OF_TYPE(widen)(stored[i]);
+        if (j)
+            mean_of_block_float32(mean, (void *[]){mean, term}, fractions + j - 1, 2, 0, length);
+    }
+    for (size_t i = 0; i < length; i++)
+        out[i] = (uint16_t)OF_TYPE(narrow)(mean[i]);
+}
+
+/* out <- t_0 + sum_j weight_j (Q(t_j) - Q(t_0)) of float32; the terms after the first may have been rounded. */
+INLINE void
+OF_TYPE(differences)(float *out, void *const *terms, const double *weights, size_t count, size_t begin, size_t length,
+                     int are_rounded)
+{
+    float rounded[FLOATS], total[FLOATS];
+    const float *own = (const float *)terms[0] + begin;
+    for (size_t i = 0; i < length; i++) {
+        rounded[i] = OF_TYPE(widen)(OF_TYPE(narrow)(own[i]));
+        total[i] = 0;
+    }
+    for (size_t j = 1; j < count; j++) {
+        const float weight = (float)weights[j];
+        if (are_rounded)
+            for (size_t i = 0; i < length; i++)
+                total[i] += weight * (OF_TYPE(widen)(((const uint16_t *)terms[j])[begin + i]) - rounded[i]);
+        else
+            for (size_t i = 0; i < length; i++)
+                total[i] += weight * (OF_TYPE(widen)(OF_TYPE(narrow)(((const float *)terms[j])[begin + i])) - rounded[i]);
+    }
+#pragma GCC ivdep
+    for (size_t i = 0; i < length; i++)
+        out[i] = own[i] + total[i];
+}
+
+#define OF_SHARED(...) OF_TYPE(differences)(__VA_ARGS__, 0)
+#define OF_RECEIVED(...) OF_TYPE(differences)(__VA_ARGS__, 1)
+ROWS(OF_TYPE(means), uint16_t, FLOATS, OF_TYPE(mean_of_block))
+ROWS(OF_TYPE(shared_as), float, FLOATS, OF_SHARED)
+ROWS(OF_TYPE(received_as), float, FLOATS, OF_RECEIVED)
+
+CLONES void
+OF_TYPE(round_to)(uint16_t *out, const float *values, size_t length)
+{
+    for (size_t i = 0; i < length; i++)
+        out[i] = (uint16_t)OF_TYPE(narrow)(values[i]);
+}
+
+#undef OF_TYPE

@@ -169,7 +169,9 @@ def test_rounded_differences_are_added_wherever_they_were_rounded(by, dtype, wei
 @pytest.mark.parametrize(
     ("dtype", "compression"), [*((torch.float32, short) for short in SHORT), *((short, None) for short in SHORT)]
 )
-@pytest.mark.parametrize("graph", [ring(5), MatrixTopology("no own weight", (1 - np.eye(5)) / 4)], ids=["ring", "others"])
+@pytest.mark.parametrize(
+    "graph", [ring(5), MatrixTopology("no own weight", (1 - np.eye(5)) / 4)], ids=["ring", "others"]
+)
 def test_all_rows_in_place_are_what_each_rank_computes_of_short_numbers(by, dtype, compression, graph):
     before = terms_of(5, 1300, dtype)
     vectors = [vector.clone() for vector in before]

@@ -41,7 +41,8 @@ class Channel:
 
     def __init__(self, ranks: World, size: int) -> None:
         self.graphs = DistGraphs(ranks)
-        self.average, self.dynamic = NeighborAverage(size), PointToPointAverage(ranks.duplicate(), size)
+        self.average = NeighborAverage(size, latency=ranks.latency)
+        self.dynamic = PointToPointAverage(ranks.duplicate(), size)
         # Operations also run in the background, while the main thread uses the world's own communicator.
         self.checks = CollectiveChecks(ranks.duplicate(), ranks.name and ranks.unique_name("neighbor operations"))
         self._calls = 0

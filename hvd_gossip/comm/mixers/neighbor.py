@@ -73,11 +73,11 @@ class NeighborMixer(RankMixer):
         self.size, self.schedule, self.traffic = world.size, schedule, Traffic()
         self._world, self._compression = world, compression
         self._chunk_bytes = chunk_bytes or base.chunk_bytes(world)
-        self._compressed = CompressedAverage(self._chunk_bytes)
+        self._compressed = CompressedAverage(self._chunk_bytes, world.latency)
         shared = world.run_collectively(lambda: use_shared_memory(shared_memory))
         self._node = (node or world.node) if shared else None
         self.graphs = DistGraphs(world)
-        self._messages = MessageTransport(self.graphs, NeighborAverage(self._chunk_bytes, compression))
+        self._messages = MessageTransport(self.graphs, NeighborAverage(self._chunk_bytes, compression, world.latency))
         self.bound: Buffers | None = None
         self.transport: Transport = self._messages
         self.thread = ProgressThread() if progress_thread.is_allowed() else None
@@ -100,7 +100,7 @@ class NeighborMixer(RankMixer):
         if self.bound is not None:
             self.transport.free()
             self.unbind()
-        average = NeighborAverage(self._chunk_bytes, self._compression)
+        average = NeighborAverage(self._chunk_bytes, self._compression, self._world.latency)
         if transport := bind_parameters(self._world, parameters, average, self._node, overlap):
             self.bound, self.transport = parameters.buffers, transport
             self._bound_bytes = self._sent_bytes(self.bound)

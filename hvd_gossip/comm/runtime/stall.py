@@ -102,7 +102,7 @@ def describe(rank: int) -> str:
     return _thread.contexts[-1].describe(rank)
 
 
-def wait(done: Callable[[], bool], rank: int | None = None, needs_all: bool = True) -> float:
+def wait(done: Callable[[], bool], rank: int | None = None, needs_all: bool = True, nap: float = 0.0) -> float:
     """Wait until something is done, and return the seconds that it took.
 
     After `STALL_CHECK_TIME_SECONDS` the rank reports once and waits on; after `STALL_SHUTDOWN_TIME_SECONDS` it ends the
@@ -112,20 +112,20 @@ def wait(done: Callable[[], bool], rank: int | None = None, needs_all: bool = Tr
         done: return whether the wait is over.
         rank: the rank that is missing, where it is known.
         needs_all: whether the wait may never be over once any rank has died; then it ends with an error.
+        nap: seconds to sleep between all looks, where it is known to take that long.
     """
     start = time.monotonic()
-    for _ in range(SPINS):
+    for _ in range(0 if nap else SPINS):
         if done():
             return time.monotonic() - start
         os.sched_yield()
     waiting_for = _thread.contexts[-1]
-    limit, nap = min(STALL_CHECK_TIME_SECONDS, STALL_SHUTDOWN_TIME_SECONDS), MIN_NAP_SECONDS
+    limit, waited = min(STALL_CHECK_TIME_SECONDS, STALL_SHUTDOWN_TIME_SECONDS), 0.0
     half, next_look, next_inspection = limit / 2, WATCH_SECONDS, INSPECT_SECONDS
     while not done():
-        time.sleep(nap)
-        waited = time.monotonic() - start
         # A long wait is looked at rarely: the core belongs to whoever computes.
-        nap = min(max(MIN_NAP_SECONDS, waited / 8), MAX_NAP_SECONDS)
+        time.sleep(nap or min(max(MIN_NAP_SECONDS, waited / 8), MAX_NAP_SECONDS))
+        waited = time.monotonic() - start
         if waited > next_look:
             next_look = waited + WATCH_SECONDS
             shutdown.check_wait(waited)

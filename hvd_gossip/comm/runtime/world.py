@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import timeit
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -54,6 +55,7 @@ class World(CollectiveChecks):
         cross_rank: the place of this node among those that have a process with this local rank.
         cross_size: the number of these nodes.
         is_homogeneous: whether all nodes have the same number of processes.
+        latency: seconds of a barrier, which are at least those of a message between nodes; 0 on one node.
         recovery: lets the ranks go on when others die, or None.
         monitor: what waits do and know; worlds within the current one share it.
         may_lose_ranks: whether the job goes on when ranks die.
@@ -93,6 +95,9 @@ class World(CollectiveChecks):
         nodes = [rank for rank, (local_rank, _) in enumerate(places) if local_rank == self.local_rank]
         self.cross_rank, self.cross_size = nodes.index(self.rank), len(nodes)
         self.is_homogeneous = len({local_size for _, local_size in places}) == 1
+        self.latency = (
+            min(timeit.repeat(self.comm.Barrier, number=2, repeat=3)) / 2 if self.local_size < self.size else 0.0
+        )
 
     def revoke(self) -> None:
         super().revoke()

@@ -12,8 +12,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.runtime import mpi as MPI, stall
+from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.transport.base import CHUNK_BYTES, split
+from hvd_gossip.comm.transport.chunks import Edges
 from hvd_gossip.comm.transport.messages import check_buffer
 from hvd_gossip.comm.transport.staging import Staging, mpi_buffer
 from hvd_gossip.graphs import Row
@@ -81,9 +82,4 @@ class PointToPointAverage:
 
     def _exchange(self, row: Row, sent: Sequence[Any], received: Sequence[Any], tag: int) -> None:
         """Exchange one message for each edge."""
-        pairs = zip(received, row.sources.tolist(), strict=True)
-        # Receives are posted first: sends can then write directly into their memory.
-        requests = [self._comm.Irecv([space, MPI.BYTE], rank, tag) for space, rank in pairs]
-        pairs = zip(sent, row.destinations.tolist(), strict=True)
-        requests += [self._comm.Isend([values, MPI.BYTE], rank, tag) for values, rank in pairs]
-        stall.wait(lambda: MPI.Request.Testall(requests))
+        stall.wait(Edges(self._comm, row.sources.tolist(), row.destinations.tolist(), tag).start(sent, received))

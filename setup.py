@@ -18,6 +18,8 @@ MEAN = Extension(
     extra_compile_args=["-O3", "-ffp-contract=off", "-fno-trapping-math"],
     optional=True,
 )
+# The graph of a random round in microseconds; without a compiler NumPy draws the same one.
+PERMUTATION = Extension("hvd_gossip.graphs._permutation", ["hvd_gossip/graphs/permutation.c"], optional=True)
 # Ranks of a node wait for each other in shared memory; without a compiler Python's own loop does it.
 FLAGS = Extension("hvd_gossip.comm.transport._flags", ["hvd_gossip/comm/transport/flags.c"], optional=True)
 # Pairs of ranks average in shared memory without a common clock; without a compiler they send messages.
@@ -68,6 +70,6 @@ class SourcesWithCommit(sdist):
 
 setup(
     version=VERSION["version"](),
-    ext_modules=[MEAN, FLAGS, PAIRWISE, FATAL_ERRORS, GUARD],
+    ext_modules=[MEAN, PERMUTATION, FLAGS, PAIRWISE, FATAL_ERRORS, GUARD],
     cmdclass={"build_py": BuildWithCommit, "sdist": SourcesWithCommit},
 )

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import ctypes
 import zlib
+from collections.abc import Callable
+from functools import lru_cache
 
 import numpy as np
 
+from hvd_gossip.utils.compiled import load_library
 from hvd_gossip.utils.option_checks import check_integer
 
-__all__ = ["generator", "hash64"]
+__all__ = ["generator", "hash64", "permutations"]
 
 
 def hash64(values: np.ndarray) -> np.ndarray:
@@ -48,3 +52,23 @@ def generator(purpose: str, seed: int, round: int = 0) -> np.random.RandomState:
     # numpy guarantees the streams of RandomState for ever, but not those of the newer Generator. PCG64 as its source of
     # bits is seeded ten times as fast as the default one.
     return np.random.RandomState(np.random.PCG64(sequence))
+
+
+def permutations(purpose: str, seed: int, n: int) -> Callable[[int], np.ndarray]:
+    """Return the function from a round to `generator(purpose, seed, round).permutation(n)`, compiled if possible."""
+    functions, key = library(), zlib.crc32(purpose.encode())
+
+    def permutation(round: int) -> np.ndarray:
+        if functions is None or seed >> 32 or round >> 32:
+            return generator(purpose, seed, round).permutation(n)
+        memory = (ctypes.c_int64 * n)()
+        functions.permutation(memory, n, key, seed, round)
+        return np.frombuffer(memory, np.int64)
+
+    return permutation
+
+
+@lru_cache(maxsize=1)
+def library() -> ctypes.CDLL | None:
+    """Return the compiled function of `permutation.c`, or None where there is none."""
+    return load_library("hvd_gossip.graphs._permutation")

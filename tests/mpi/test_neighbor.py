@@ -9,7 +9,7 @@ from graph_specs import specs_for
 from test_dist_graph import GRAPHS
 
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
-from hvd_gossip.comm.transport import messages, staging
+from hvd_gossip.comm.transport import dist_graph, messages, staging
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.messages import NeighborAverage
 from hvd_gossip.graphs import MatrixTopology, Row, StaticSchedule, exponential, ring, schedule
@@ -179,3 +179,18 @@ def test_vectors_elsewhere_are_averaged_through_main_memory(here, graph, monkeyp
     monkeypatch.setattr(messages, "is_mpi_accessible", lambda vector: vector.data_ptr() != address)
     mixer.mix([device])
     assert torch.equal(device, host)
+
+
+@pytest.mark.parametrize(("limit", "builds"), [(4000, False), (3999, True)])
+def test_a_random_round_gets_a_communicator_only_for_large_vectors(here, monkeypatch, limit, builds):
+    monkeypatch.setattr(dist_graph, "MAX_DIRECT_BYTES", limit)
+    graphs, values = schedule("random_ring", here.size), stacked(here.size, 500, torch.float64)
+    mixer, x = NeighborMixer(here, graphs, chunk_bytes=CHUNK), values[here.rank].clone()
+    for round in range(6):
+        mixer.set_round(round, 0)
+        mixer.mix([x])
+        values = torch.from_numpy(graphs(round).matrix().toarray()) @ values
+    torch.testing.assert_close(x, values[here.rank], rtol=0, atol=1e-14)
+    mixer.join()
+    assert (mixer.graphs.built > 0) == (builds and here.size > 1)
+    mixer.free()

@@ -10,16 +10,22 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.comm.runtime import mpi as MPI, stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error, raise_collectively
 from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.chunks import Edges, Neighbors
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.graphs.seeds import hash64
+from hvd_gossip.graphs.topologies.derived import Shuffled
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Distgraphcomm, Intracomm
 
 __all__ = ["DistGraphs", "edge_balance", "raise_edge"]
+
+
+MAX_DIRECT_BYTES = 32 << 20
+"""Larger vectors take so long that a new communicator for each round does not count."""
 
 
 class DistGraphs:
@@ -29,6 +35,9 @@ class DistGraphs:
         world: the ranks; every rank asks for the same topologies in the same order.
         limit: how many communicators are cached; the one unused for longest is freed first.
         exclude: neighbors of this rank that the communicators leave out.
+
+    Attributes:
+        comm: all ranks, for messages without a graph communicator; in one thread at a time.
 
     Example:
         >>> from hvd_gossip.graphs import ring
@@ -44,7 +53,7 @@ class DistGraphs:
         self.limit = limit
         # Communicators are also built in the background, while the main thread uses the world's own.
         self._checks = CollectiveChecks(world.comm.Dup(), world.name and world.unique_name("graphs"))
-        self._exclude = list(exclude)
+        self.comm, self._exclude = self._checks.comm, list(exclude)
         self.built = 0
         self._cache: OrderedDict[Hashable, Distgraphcomm] = OrderedDict()
         world.register_cleanup(self.free)
@@ -60,6 +69,15 @@ class DistGraphs:
             self.built += 1
         self._cache.move_to_end(key)
         return self._cache[key]
+
+    def neighbors(self, topology: Topology, row: Row, nbytes: int) -> Neighbors:
+        """Return the way to the neighbors of this rank's row for vectors of so many bytes."""
+        # A communicator for a single round makes all ranks wait for each other, and takes longer than it is used.
+        if not isinstance(topology, Shuffled) or nbytes > MAX_DIRECT_BYTES:
+            return self[topology]
+        row = without_neighbors(row, self._exclude)
+        # Ranks that are in different rounds by mistake do not take each other's messages.
+        return Edges(self.comm, row.sources.tolist(), row.destinations.tolist(), topology.short_fingerprint % stall.TAG)
 
     @contextmanager
     def of_row(self, row: Row) -> Iterator[Distgraphcomm]:

@@ -14,9 +14,9 @@ from torch import Tensor
 
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.transport.base import CHUNK_BYTES, MIN_CHUNK_BYTES, Transport, split
-from hvd_gossip.comm.transport.chunks import NeighborExchange, Neighbors
+from hvd_gossip.comm.transport.chunks import Edges, NeighborExchange, Neighbors
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
-from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers, fingerprint_of
+from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers
 from hvd_gossip.comm.transport.staging import Staging, is_mpi_accessible
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.mixing.base import Buffers, Compressor
@@ -34,8 +34,6 @@ class MessageTransport(Transport):
         average: how vectors are averaged.
         memory: shared by the ranks of this node; without it, any vectors can be averaged.
     """
-
-    has_connections = True
 
     def __init__(self, graphs: DistGraphs, average: NeighborAverage, memory: SharedBuffers | None = None) -> None:
         self._graphs, self._average, self._memory = graphs, average, memory
@@ -64,10 +62,12 @@ class MessageTransport(Transport):
 
     def average(self, x: Buffers, out: Buffers, progress: BufferProgress | None = None) -> int:
         # Building a communicator is collective: it waits until a round that really mixes.
-        graph, memory, near = self._graphs[self._topology], self._memory, self._peers
+        nbytes, memory, near = sum(vector.nbytes for vector in x), self._memory, self._peers
+        graph = self._graphs.neighbors(self._topology, self._row, nbytes)
+        self.has_connections = not isinstance(graph, Edges)
         if memory:
             self.publish(x) if near.destinations and out is x else memory.wait()
-            memory.post_and_start(near, fingerprint_of(self._topology))
+            memory.post_and_start(near, self._topology.short_fingerprint)
         chunks = 0
         for index, own in enumerate(x):
             shared = {rank: memory.segments[rank].vectors[index] for rank in near.sources} if memory else {}

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import lru_cache, partial
+from collections.abc import Callable, Hashable
+from functools import partial
 from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.transport import forks
 from hvd_gossip.comm.transport.base import CHUNK_BYTES, Transport, split
-from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers, fingerprint_of
+from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import as_real, sent_dtype
@@ -20,6 +21,9 @@ from hvd_gossip.mixing.kernels.weighted_average import matrix_average, weighted_
 from hvd_gossip.mixing.layout import ALIGNMENT
 
 __all__ = ["SharedTransport"]
+
+MAX_PREPARED = 256
+"""Rows or graphs that stay prepared."""
 
 
 class Kernel(NamedTuple):
@@ -41,13 +45,11 @@ class PreparedGraph(NamedTuple):
 
     Attributes:
         peers: ranks that are waited for.
-        fingerprint: tells edges and weights from others.
         prepare_kernels: return the kernels that write the average of some vectors to others.
         kernels: those that were needed so far, by whether they write aside.
     """
 
     peers: Peers
-    fingerprint: int
     prepare_kernels: Callable[[SharedTransport, Buffers, Buffers], list[Kernel]]
     kernels: dict[bool, list[Kernel]]
 
@@ -80,15 +82,31 @@ class SharedTransport(Transport):
         self._memory, self._published = memory, memory.own.vectors
         self._rank, self._is_sliced = rank, is_sliced
         self._compression, self._piece_bytes = compression, piece_bytes
-        # The cache must not refer to this object, whose memory would then wait for the garbage collector.
-        self._prepare = lru_cache(maxsize=16)(partial(prepare_graph, memory, rank, is_sliced))
+        # Nothing in here may refer to this object, whose memory would then wait for the garbage collector.
+        self._prepared: dict[Hashable, PreparedGraph] = {}
         self._graph: PreparedGraph
+        self._fingerprint = 0
         if is_sliced:
             parameters.move_to(memory.own.vectors)
+            others = [other for other in memory.segments if other != rank]
+            self._everybody = memory.peers(others, others)
+            self._slices = [self._slices_of(index) for index in range(len(memory.own.vectors))]
             forks.keep_private(memory.own.memory, memory.own.flags.address)
 
     def prepare(self, topology: Topology, row: Row) -> None:
-        self._graph = self._prepare(topology)
+        key: Hashable = topology
+        if not (by_slices := self._is_sliced and topology.degree):
+            # Graphs that are drawn at random give a rank the same row again and again.
+            key = row.self_weight, row.sources.tobytes(), row.source_weights.tobytes(), row.destinations.tobytes()
+        if (graph := self._prepared.get(key)) is None:
+            if len(self._prepared) == MAX_PREPARED:
+                del self._prepared[next(iter(self._prepared))]
+            if by_slices:
+                graph = PreparedGraph(self._everybody, partial(SharedTransport.slice_kernels, topology=topology), {})
+            else:
+                graph = prepare_row(self._memory, row)
+            self._prepared[key] = graph
+        self._graph, self._fingerprint = graph, topology.short_fingerprint
 
     @property
     def waited(self) -> float:
@@ -104,7 +122,7 @@ class SharedTransport(Transport):
             graph.kernels[aside] = graph.prepare_kernels(self, x, out)
         if not (aside or self._is_sliced):
             self.publish(x) if graph.peers.destinations else memory.wait()
-        memory.post_and_start(graph.peers, graph.fingerprint)
+        memory.post_and_start(graph.peers, self._fingerprint)
         for kernel in graph.kernels[aside]:
             kernel.compute()
             if progress is not None:
@@ -134,23 +152,18 @@ class SharedTransport(Transport):
 
     def slice_kernels(self, x: Buffers, results: Buffers, topology: Topology) -> list[Kernel]:
         """Return this rank's slice of `W x` for all ranks."""
-        matrix, n, kernels = matrix_average(topology, self._compression), topology.n, []
-        for index, length in enumerate(map(len, x)):
-            # Slices begin where lines of the cache do.
-            share = -(-length // (n * ALIGNMENT)) * ALIGNMENT
-            part = slice(share * self._rank, share * (self._rank + 1))
-            vectors = [as_real(self._memory.segments[rank].vectors[index][part]) for rank in range(n)]
-            kernels.append(Kernel(matrix.prepare(vectors), index, length))
-        return kernels
+        matrix = matrix_average(topology, self._compression)
+        return [Kernel(matrix.prepare(vectors), index, len(x[index])) for index, vectors in enumerate(self._slices)]
+
+    def _slices_of(self, index: int) -> list[Tensor]:
+        """Return this rank's slice of a vector of every rank."""
+        segments, n = self._memory.segments, len(self._memory.segments)
+        # Slices begin where lines of the cache do.
+        share = -(-len(segments[0].vectors[index]) // (n * ALIGNMENT)) * ALIGNMENT
+        return [as_real(segments[rank].vectors[index][share * self._rank :][:share]) for rank in range(n)]
 
 
-def prepare_graph(memory: SharedBuffers, rank: int, is_sliced: bool, topology: Topology) -> PreparedGraph:
-    """Return whom a rank waits for in the rounds of a graph, and what it computes."""
-    if is_sliced and topology.degree:
-        others = [other for other in range(topology.n) if other != rank]
-        peers, kernels = memory.peers(others, others), partial(SharedTransport.slice_kernels, topology=topology)
-    else:
-        row = topology.row(rank)
-        peers = memory.peers(row.sources.tolist(), row.destinations.tolist())
-        kernels = partial(SharedTransport.row_kernels, row=row)
-    return PreparedGraph(peers, fingerprint_of(topology), kernels, {})
+def prepare_row(memory: SharedBuffers, row: Row) -> PreparedGraph:
+    """Return whom a rank waits for where it computes its own row."""
+    peers = memory.peers(row.sources.tolist(), row.destinations.tolist())
+    return PreparedGraph(peers, partial(SharedTransport.row_kernels, row=row), {})

@@ -27,13 +27,12 @@ from torch import Tensor
 
 from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.graphs import Topology
 from hvd_gossip.utils.compiled import load_library
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-__all__ = ["Flags", "Peers", "SharedBuffers", "fingerprint_of", "memory_fence", "waiter"]
+__all__ = ["Flags", "Peers", "SharedBuffers", "memory_fence", "waiter"]
 
 FOLDER = "/dev/shm"
 PAGE_BYTES = 4096
@@ -222,12 +221,6 @@ def map_file(path: str, size: int) -> mmap.mmap:
         return mmap.mmap(file, size)
     finally:
         os.close(file)
-
-
-@lru_cache(maxsize=4)
-def fingerprint_of(topology: Topology) -> int:
-    """Return 64 bits that tell edges and weights from others."""
-    return int.from_bytes(topology.fingerprint()[:8], "little", signed=True)
 
 
 @lru_cache(maxsize=1)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import zlib
+
 import numpy as np
 
 from hvd_gossip.graphs.families.static import ring
 from hvd_gossip.graphs.registry import register
 from hvd_gossip.graphs.schedules import FunctionSchedule
-from hvd_gossip.graphs.seeds import generator
+from hvd_gossip.graphs.seeds import generator, permutations
 from hvd_gossip.graphs.topologies.base import Topology, check_replicas
 from hvd_gossip.graphs.topologies.cayley import Circulant
-from hvd_gossip.graphs.topologies.derived import Permuted
+from hvd_gossip.graphs.topologies.derived import Shuffled
 from hvd_gossip.graphs.topologies.matrix import LocalTopology
 from hvd_gossip.utils.spec_string import label
 
@@ -60,11 +62,11 @@ def permuted_schedule(name: str, base: Topology, seed: int) -> FunctionSchedule:
         ValueError: seed is no integer of at least 0.
     """
     generator(name, seed)
-    purpose = name.partition(":")[0]
+    permutation = permutations(name.partition(":")[0], int(seed), base.n)
+    first = zlib.crc32(name.encode()) << 31
 
     def permute(round: int, epoch: int) -> Topology:
-        permutation = generator(purpose, seed, round).permutation(base.n)
-        return Permuted(f"{name} round {round}", base, permutation)
+        return Shuffled(f"{name} round {round}", base, permutation(int(round)), first ^ int(round) % 2**63)
 
     second_moment = _second_moment(base)
     return FunctionSchedule(name, base.n, permute, degree=base.degree, random=True, second_moment=second_moment)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable
+from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -165,6 +166,11 @@ class Topology(ABC):
         The name is part of the digest and stands for the weights, except where they do not follow from it.
         """
         return hashlib.blake2b(repr((self.name, self.n, self.edge_key)).encode(), digest_size=16).digest()
+
+    @cached_property
+    def short_fingerprint(self) -> int:
+        """63 bits that tell this graph from others in the same job."""
+        return int.from_bytes(self.fingerprint()[:8], "little") >> 1
 
     def in_degrees(self, ranks: np.ndarray) -> np.ndarray:
         """Return the number of in-neighbors of each of the ranks, an int64 array of the same shape [m]."""

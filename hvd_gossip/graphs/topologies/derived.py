@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 
 import numpy as np
 import scipy
 
 from hvd_gossip.graphs.topologies.base import Row, Topology
 
-__all__ = ["Hierarchical", "Permuted", "SliceOwners"]
+__all__ = ["GroupMeans", "Hierarchical", "Permuted", "Shuffled"]
 
 
 class Permuted(Topology):
@@ -41,23 +41,31 @@ class Permuted(Topology):
 
     def row(self, rank: int) -> Row:
         self.check_rank(rank)
-        row = _base_row(self.base, int(np.flatnonzero(self.permutation == rank)[0]))
-        sources = self.permutation[row.sources]
-        order = np.argsort(sources)
-        destinations = np.sort(self.permutation[row.destinations])
-        return Row(row.self_weight, sources[order], row.source_weights[order], destinations)
+        row = _base_row(self.base, int((self.permutation == rank).argmax()))
+        sources, destinations = self.permutation[row.sources], self.permutation[row.destinations]
+        weights = row.source_weights[sources.argsort()]
+        sources.sort()
+        destinations.sort()
+        return Row(row.self_weight, sources, weights, destinations)
 
     @property
     def edge_key(self) -> Hashable:
         return ("relabeled", self.base.edge_key, self.permutation.tobytes())
 
     def matrix(self) -> scipy.sparse.csr_array:
-        edges = self.base.matrix().tocoo()
-        indices = (self.permutation[edges.row], self.permutation[edges.col])
-        return scipy.sparse.coo_array((edges.data, indices), shape=(self.n, self.n)).tocsr()
+        rows, columns, weights = self.coordinates()
+        return scipy.sparse.coo_array((weights, (rows, columns)), shape=(self.n, self.n)).tocsr()
+
+    def coordinates(self) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        rows, columns, weights = _base_coordinates(self.base)
+        return self.permutation[rows], self.permutation[columns], weights
 
     def max_nnz(self) -> int:
         return self.base.max_nnz()
+
+    @property
+    def degree(self) -> int:
+        return _base_degree(self.base)
 
     @property
     def symmetric(self) -> bool:
@@ -66,6 +74,25 @@ class Permuted(Topology):
     @property
     def doubly_stochastic(self) -> bool:
         return self.base.doubly_stochastic
+
+
+class Shuffled(Permuted):
+    """A round of a random schedule: made in microseconds, used once, and alike on all ranks by construction.
+
+    Args:
+        name: that of the round.
+        base: the graph to permute.
+        permutation: p, which is not checked.
+        short_fingerprint: follows from the schedule and the round.
+    """
+
+    def __init__(self, name: str, base: Topology, permutation: np.ndarray, short_fingerprint: int) -> None:
+        self.name, self.n, self.base, self.permutation = name, base.n, base, permutation
+        self.short_fingerprint = short_fingerprint
+
+
+_base_coordinates = lru_cache(maxsize=4)(lambda base: base.coordinates())
+_base_degree = lru_cache(maxsize=4)(lambda base: base.degree)
 
 
 @lru_cache(maxsize=1024)
@@ -145,6 +172,60 @@ class Hierarchical(Topology):
     @property
     def doubly_stochastic(self) -> bool:
         return self.outer.doubly_stochastic
+
+
+class GroupMeans(Topology):
+    r"""Ranks of a group take its mean, and groups average on a graph V: `W[i, j] = V[a, b]/g_b`.
+
+    Here i is a rank of group a, and j one of the g_b ranks of group b. For groups of g ranks that follow each other,
+    `W = V x 11^T/g` with the Kronecker product x.
+
+    Args:
+        name: the name of the graph.
+        between: V.
+        groups: the group of each rank, int64 of shape [n].
+
+    Example:
+        >>> from hvd_gossip.graphs import ring
+        >>> means = GroupMeans("two groups", ring(2), np.array([0, 1, 0, 1]))
+        >>> means.row(2).source_weights.tolist(), means.owners.row(2).sources.tolist()
+        ([0.25, 0.25, 0.25], [3])
+    """
+
+    def __init__(self, name: str, between: Topology, groups: np.ndarray) -> None:
+        super().__init__(name, len(groups))
+        self.between, self.groups, self._sizes = between, groups, np.bincount(groups)
+
+    @cached_property
+    def owners(self) -> Topology:
+        """The edges that suffice where each rank of a group sends one slice of its mean."""
+        owners, ranks = SliceOwners(self.between, self._sizes.tolist()), np.argsort(self.groups, kind="stable")
+        return owners if np.array_equal(ranks, np.arange(self.n)) else Permuted(owners.name, owners, ranks)
+
+    def row(self, rank: int) -> Row:
+        self.check_rank(rank)
+        group = int(self.groups[rank])
+        row, weights = self.between.row(group), np.zeros(self.between.n)
+        weights[row.sources], weights[group] = row.source_weights, row.self_weight
+        weights /= self._sizes
+        sources, destinations = (
+            np.setdiff1d(np.flatnonzero(np.isin(self.groups, [group, *others])), [rank])
+            for others in (row.sources, row.destinations)
+        )
+        return Row(float(weights[group]), sources, weights[self.groups[sources]], destinations)
+
+    @property
+    def edge_key(self) -> Hashable:
+        return ("group means", self.between.edge_key, self.groups.tobytes())
+
+    def matrix(self) -> scipy.sparse.csr_array:
+        members = scipy.sparse.csr_array((np.ones(self.n), (np.arange(self.n), self.groups)))
+        matrix = scipy.sparse.csr_array(members @ self.between.matrix().multiply(1 / self._sizes) @ members.T)
+        matrix.sort_indices()
+        return matrix
+
+    def max_nnz(self) -> int:
+        return (self.between.max_nnz() + self.between.n) * int(self._sizes.max()) ** 2
 
 
 class SliceOwners(Topology):

@@ -87,8 +87,7 @@ def averaged(model: nn.Module, batches: Iterable[Tensor] | None = None) -> Itera
     with parameters_restored():
         try:
             with torch.no_grad():
-                for tensor in tensors:
-                    allreduce.mean_(ranks, tensor)
+                allreduce.means_(ranks, tensors)
             batch_norm.recalibrate(model, batches)
             yield model
         finally:
@@ -156,8 +155,7 @@ def merge(model: nn.Module, batches: Iterable[Tensor] | None = None) -> nn.Modul
     """
     ranks = world.current()
     tensors = check_averageable(model, "hvd.merge")
-    for tensor in tensors:
-        allreduce.mean_(ranks, tensor)
+    allreduce.means_(ranks, tensors)
     declare_replaced(tensors)
     batch_norm.recalibrate(model, batches)
     return model

@@ -14,6 +14,7 @@ from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.comm.transport.broadcast import broadcast_
 from hvd_gossip.comm.transport.horovod import HorovodMean
+from hvd_gossip.comm.transport.ring import Ring
 from hvd_gossip.graphs import schedule
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 
@@ -120,3 +121,35 @@ def test_without_horovod_the_baseline_says_what_to_do(here, monkeypatch):
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
     with pytest.raises(RuntimeError, match="allreduce_backend='mpi'"):
         AllreduceMixer(here)
+
+
+@pytest.mark.parametrize("length", [1, 3, 64, 1001])
+def test_the_ring_gives_every_rank_the_same_sum(here, length):
+    if here.size == 1:
+        pytest.skip("a ring has two members at least")
+    values = torch.randn(here.size, length, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
+    ring, x = Ring(here.duplicate(), range(here.size)[::-1], chunk_bytes=100), values[here.rank].clone()
+    slices = ring.slices(x, x.dtype)
+    ring.reduce_scatter(slices)
+    ring.allgather(slices, x)
+    torch.testing.assert_close(x, values.sum(dim=0), rtol=0, atol=1e-14)
+    assert all(torch.equal(x, other) for other in here.allgather(x))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex128], ids=str)
+def test_between_nodes_many_tensors_are_averaged_as_on_one(here, monkeypatch, dtype):
+    monkeypatch.setattr(here, "latency", 1e-4)
+    monkeypatch.setenv("HVD_GOSSIP_CHUNK_BYTES", "20000")
+    shapes, draw = [(3,), (0, 2), (300, 201), (), (7, 5)], torch.Generator().manual_seed(2)
+    values = [
+        torch.randn(here.size, *shape, dtype=kind, generator=draw)
+        for kind in (dtype, torch.float64)
+        for shape in shapes
+    ]
+    tensors = [value[here.rank].clone() for value in values]
+    tensors[2] = tensors[2].T.contiguous().T
+    allreduce.means_(here, tensors)
+    for tensor, value in zip(tensors, values, strict=True):
+        torch.testing.assert_close(
+            tensor, value.to(torch.promote_types(value.dtype, torch.float64)).mean(dim=0).to(value.dtype)
+        )

@@ -52,6 +52,7 @@ class World(CollectiveChecks):
         node: the communicator of the processes that share this one's memory.
         local_rank: this process in it.
         local_size: the number of its processes.
+        node_of: the node of each rank, named by its first rank.
         cross_rank: the place of this node among those that have a process with this local rank.
         cross_size: the number of these nodes.
         is_homogeneous: whether all nodes have the same number of processes.
@@ -91,10 +92,13 @@ class World(CollectiveChecks):
         self.node = cast("Intracomm", node)
         self.local_rank: int = self.node.Get_rank()
         self.local_size: int = self.node.Get_size()
-        places: list[tuple[int, int]] = self.comm.allgather((self.local_rank, self.local_size))
-        nodes = [rank for rank, (local_rank, _) in enumerate(places) if local_rank == self.local_rank]
+        first = min(self.node.allgather(self.rank))
+        local_ranks, local_sizes, self.node_of = zip(
+            *self.comm.allgather((self.local_rank, self.local_size, first)), strict=True
+        )
+        nodes = [rank for rank, local_rank in enumerate(local_ranks) if local_rank == self.local_rank]
         self.cross_rank, self.cross_size = nodes.index(self.rank), len(nodes)
-        self.is_homogeneous = len({local_size for _, local_size in places}) == 1
+        self.is_homogeneous = len(set(local_sizes)) == 1
         self.latency = (
             min(timeit.repeat(self.comm.Barrier, number=2, repeat=3)) / 2 if self.local_size < self.size else 0.0
         )
@@ -150,7 +154,7 @@ class World(CollectiveChecks):
 
     def nodes(self) -> list[int]:
         """Return the node of each rank, named by its first rank."""
-        return self.attempt(lambda: self.allgather(min(self.node.allgather(self.rank))))
+        return list(self.node_of)
 
     def free(self) -> None:
         """Give the communicators back to MPI; calling it again, or after MPI has ended, does nothing."""

@@ -1,29 +1,34 @@
-"""Sum or mean of a tensor over all ranks by MPI's own allreduce, in chunks whose counts never overflow."""
+"""Sum or mean of a tensor over all ranks by MPI, in chunks whose counts never overflow; over TCP around a ring."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from weakref import WeakKeyDictionary
+import weakref
+from collections.abc import Callable, Sequence
+from itertools import zip_longest
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime import mpi as MPI, stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport import base
+from hvd_gossip.comm.transport.ring import Ring
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real
 from hvd_gossip.mixing.traffic import Traffic
 
-__all__ = ["mean_", "mean_buffers", "sum_"]
+__all__ = ["Sums", "mean_", "mean_buffers", "means_", "sum_"]
 
 CHUNK_BYTES = 64 << 20
 """Bytes reduced in one call."""
 MAX_NONBLOCKING_BYTES = 64 << 10
 """Bytes up to which a nonblocking allreduce takes no longer than a blocking one."""
+MIN_SLICE_BYTES = 16 << 10
+"""Bytes for each rank from which the time of sending counts more than the 2 (n - 1) latencies of a ring."""
+STEP = "optimizer.step, an average"
 
-_summing_ranks: WeakKeyDictionary[World, CollectiveChecks] = WeakKeyDictionary()
+_sums: weakref.WeakKeyDictionary[World, Sums] = weakref.WeakKeyDictionary()
 
 
 def sum_(world: World, tensor: Tensor, chunk_bytes: int = CHUNK_BYTES) -> Tensor:
@@ -57,7 +62,26 @@ def mean_(world: World, tensor: Tensor, chunk_bytes: int = CHUNK_BYTES, operatio
     return tensor.copy_(world.attempt(lambda: reduced(world, tensor, world.size, chunk_bytes, operation)))
 
 
-def reduced(world: World, tensor: Tensor, divisor: int, chunk_bytes: int, operation: str) -> Tensor:
+def means_(world: World, tensors: Sequence[Tensor]) -> None:
+    """Do `mean_` for floating-point tensors; between nodes many at once, for a small one does not fill a link."""
+    bucket: list[Tensor] = []
+    for tensor, following in zip_longest(tensors, tensors[1:]):
+        bucket.append(tensor)
+        is_alike = following is not None and (following.dtype, following.device) == (tensor.dtype, tensor.device)
+        if world.latency and is_alike and sum(t.nbytes for t in (*bucket, following)) <= CHUNK_BYTES:
+            continue
+        if len(bucket) == 1:
+            mean_(world, tensor)
+        else:
+            means = mean_(world, torch.cat([t.flatten() for t in bucket])).split([t.numel() for t in bucket])
+            for member, mean in zip(bucket, means, strict=True):
+                member.copy_(mean.view(member.shape))
+        bucket = []
+
+
+def reduced(
+    world: World, tensor: Tensor, divisor: int, chunk_bytes: int, operation: str, sums: Sums | None = None
+) -> Tensor:
     """Return `sum_i x_i / divisor`; x stays as it is, for the ranks begin again if one of them dies."""
     if world.size == 1:
         return tensor
@@ -67,34 +91,58 @@ def reduced(world: World, tensor: Tensor, divisor: int, chunk_bytes: int, operat
     values = as_real(work.view(-1))
     # The shape is the same everywhere, so a tensor without elements is skipped by all ranks alike.
     for chunk in values.split(max(1, chunk_bytes // values.element_size())) if values.numel() else ():
-        sum_values(world, chunk.numpy(), operation)
+        sum_values(world, chunk, operation, sums)
     if divisor != 1:
         work = work.div_(divisor) if work.dtype.is_floating_point or work.is_complex() else work // divisor
     return work
 
 
-def sum_values(world: World, values: np.ndarray, operation: str) -> None:
-    """Replace values by their sums over ranks; a rank that waits for long says so, which it cannot inside MPI."""
-    purpose = f"begin {operation} of {values.size} numbers over all ranks"
+def sum_values(world: World, values: Tensor, operation: str, sums: Sums | None) -> None:
+    """Replace values by their sums over ranks, by the world's own `Sums` unless others are given."""
+    purpose = f"begin {operation} of {values.numel()} numbers over all ranks"
     if world.may_lose_ranks:
         # Nothing may be left behind that writes to these values later.
         with stall.limited():
-            world.comm.Allreduce(MPI.IN_PLACE, values, op=MPI.SUM)
+            world.comm.Allreduce(MPI.IN_PLACE, values.numpy(), op=MPI.SUM)
         return
-    ranks = summing_ranks(world, purpose)
-    if values.nbytes <= MAX_NONBLOCKING_BYTES:
-        ranks.wait(ranks.comm.Iallreduce(MPI.IN_PLACE, values, op=MPI.SUM).Test, purpose)
-    else:
-        ranks.wait(ranks.comm.Ibarrier().Test, purpose)
-        ranks.comm.Allreduce(MPI.IN_PLACE, values, op=MPI.SUM)
-
-
-def summing_ranks(world: World, purpose: str) -> CollectiveChecks:
-    """Return the ranks on a communicator for sums that begin without a check, and so must meet no other operation."""
-    if world not in _summing_ranks:
+    if sums is None and world not in _sums:
         world.barrier(purpose)
-        _summing_ranks[world] = CollectiveChecks(world.duplicate(), world.name and f"{world.name} sums")
-    return _summing_ranks[world]
+        _sums[world] = Sums(world, "sums")
+    (sums or _sums[world]).add_up(values, purpose)
+
+
+class Sums:
+    """The ranks on a communicator for sums that begin without a check, and so must meet no other operation.
+
+    Args:
+        world: the ranks, which create this together.
+        name: the same on all of them, and of no other sums.
+    """
+
+    def __init__(self, world: World, name: str) -> None:
+        self._world = weakref.proxy(world)
+        self._ranks = CollectiveChecks(world.duplicate(), world.name and f"{world.name} {name}")
+        size = base.chunk_bytes(world) if world.latency else base.CHUNK_BYTES
+        is_tcp = size <= base.EAGER_BYTES
+        self._ring = Ring(self._ranks.comm, range(world.size), size, world.latency) if is_tcp else None
+
+    def mean_of(self, buffer: Tensor) -> Tensor:
+        """Return the mean of a buffer of a step, bit for bit as `mean_` does."""
+        return reduced(self._world, buffer, self._ranks.size, CHUNK_BYTES, STEP, self)
+
+    def add_up(self, values: Tensor, purpose: str) -> None:
+        """Replace values by their sums over ranks; a rank that waits for long says so, which it cannot inside MPI."""
+        ranks, ring = self._ranks, self._ring
+        if values.nbytes <= MAX_NONBLOCKING_BYTES:
+            ranks.wait(ranks.comm.Iallreduce(MPI.IN_PLACE, values.numpy(), op=MPI.SUM).Test, purpose)
+            return
+        ranks.wait(ranks.comm.Ibarrier().Test, purpose)
+        if ring and values.is_floating_point() and values.nbytes >= ranks.size * MIN_SLICE_BYTES:
+            slices = ring.slices(values, values.dtype)
+            ring.reduce_scatter(slices)
+            ring.allgather(slices, values)
+        else:
+            ranks.comm.Allreduce(MPI.IN_PLACE, values.numpy(), op=MPI.SUM)
 
 
 def mean_buffers(
@@ -106,14 +154,14 @@ def mean_buffers(
         world: the ranks.
         buffers: `[d]` each.
         traffic: what is counted.
-        reduce: averages a buffer, given its index too (default: MPI's own allreduce).
+        reduce: averages a buffer, given its index too (default: `mean_`).
     """
     if world.size == 1:
         return
     with traffic.timed():
         for index, buffer in enumerate(buffers):
             if reduce is None:
-                mean_(world, buffer, operation="optimizer.step, an average")
+                mean_(world, buffer, operation=STEP)
             else:
                 reduce(buffer, index)
             traffic.count_allreduce(buffer, world.size)

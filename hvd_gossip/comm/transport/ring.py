@@ -1,0 +1,68 @@
+"""Sums around a ring of ranks, for TCP, where those of MPI take twice the time that the link needs.
+
+Each rank sends `2 (n - 1)/n` of the vector to the next one, in the chunks of any exchange with neighbors.
+Source: Patarasuk and Yuan, Bandwidth optimal all-reduce algorithms for clusters of workstations (2009),
+doi:10.1016/j.jpdc.2008.09.002.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from hvd_gossip.comm.transport.chunks import Edges, NeighborExchange
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+__all__ = ["Ring"]
+
+
+class Ring:
+    """The two halves of an allreduce.
+
+    Args:
+        comm: the ranks.
+        members: at least two of them, this one included, in the order of the ring.
+        chunk_bytes: at most so many bytes travel in one message.
+        latency: that of the world.
+    """
+
+    def __init__(self, comm: Intracomm, members: Sequence[int], chunk_bytes: int, latency: float = 0.0) -> None:
+        self._size, self._place, self._chunk_bytes = len(members), members.index(comm.Get_rank()), chunk_bytes
+        self._edges = Edges(comm, [members[self._place - 1]], [members[(self._place + 1) % self._size]])
+        self._exchange = NeighborExchange(latency)
+
+    @property
+    def waited(self) -> float:
+        """Seconds spent waiting for messages so far."""
+        return self._exchange.waited
+
+    def slices(self, values: Tensor, dtype: torch.dtype) -> Tensor:
+        """Return a copy of a real vector, filled up with zeros, as [members, chunks, length]."""
+        share = -(-len(values) // self._size)
+        count = -(-share // max(1, self._chunk_bytes // dtype.itemsize))
+        slices = torch.zeros(self._size, count, -(-share // count), dtype=dtype)
+        slices.view(-1)[: len(values)] = values
+        return slices
+
+    def reduce_scatter(self, slices: Tensor) -> Tensor:
+        """Make this rank's slice the sum of those of all members, and return it as a vector."""
+        self._pass_on(slices, self._place - 1, Tensor.add_)
+        return slices[self._place].view(-1)
+
+    def allgather(self, slices: Tensor, out: Tensor) -> None:
+        """Write the slices of all members, each as its owner has it, into the vector that they were made of."""
+        self._pass_on(slices, self._place, Tensor.copy_)
+        out.copy_(slices.view(-1)[: len(out)])
+
+    def _pass_on(self, slices: Tensor, first: int, take: Callable[[Tensor, Tensor], Tensor]) -> None:
+        """Send one slice, and then each chunk as soon as it has taken what has arrived."""
+        count = slices.shape[1]
+        chunks = [chunk for step in range(self._size) for chunk in slices[(first - step) % self._size]]
+        arrivals = self._exchange.exchange(self._edges, 1, chunks[:-count], slices.dtype, ahead=count)
+        for (received,), chunk in zip(arrivals, chunks[count:], strict=True):
+            take(chunk, received)

@@ -67,6 +67,8 @@ PERIODIC: dict[str, Fits] = {
     "simple_base:k=2": any_number,
     "hyper_hypercube": any_number,
     "hyper_hypercube:k=5": lambda n: smooth(n, 6),
+    "node_peers:ranks_per_node=2": any_number,
+    "node_peers:nodes=0+1+0+2+0": any_number,
     "alternating": any_number,
     "alternating:outer=ring": any_number,
     "periodic:period=3,base=ring": any_number,

@@ -17,6 +17,7 @@ from hvd_gossip.graphs.families.edge_file import file
 from hvd_gossip.graphs.families.equitopo import d_equistatic, od_equidyn, ou_equidyn, u_equistatic
 from hvd_gossip.graphs.families.irregular import binary_tree, margulis, star
 from hvd_gossip.graphs.families.matcha import matcha
+from hvd_gossip.graphs.families.node_peers import node_peers
 from hvd_gossip.graphs.families.random_graphs import erdos_renyi, random_regular, watts_strogatz
 from hvd_gossip.graphs.families.static import (
     complete,
@@ -77,6 +78,7 @@ __all__ = [
     "limit_weights",
     "margulis",
     "matcha",
+    "node_peers",
     "od_equidyn",
     "one_peer_exponential",
     "ou_equidyn",

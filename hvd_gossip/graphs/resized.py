@@ -8,9 +8,11 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
 from hvd_gossip.graphs.edges import from_networkx
+from hvd_gossip.graphs.families.node_peers import spec_of_nodes
 from hvd_gossip.graphs.registry import schedule
 from hvd_gossip.graphs.schedules import Schedule
 from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.graphs.weights import lazy_schedule
 
 __all__ = ["remaining_groups", "resized"]
@@ -52,7 +54,7 @@ def resized(
             continue
         if is_lazy:
             warnings.warn(f"the algorithm needs other weights for {n} replicas: {result.name!r} is used", stacklevel=2)
-        elif candidate != graph.name:
+        elif candidate != graph.name and not isinstance(result(0), GroupMeans):
             warnings.warn(
                 f"graph {graph.name!r} does not exist for {n} replicas: {result.name!r} is used", stacklevel=2
             )
@@ -77,6 +79,8 @@ def remaining_groups(survivors: Sequence[int], group_size: int) -> dict[int, int
 def candidates(graph: Schedule, survivors: Sequence[int]) -> Iterator[str | Topology]:
     """Yield graphs that may take the place of another one, the best first."""
     name = graph.name.partition(":")[0]
+    if isinstance(first := graph(0), GroupMeans):
+        yield spec_of_nodes(first.groups[list(survivors)].tolist())
     yield from (graph.name, name)
     if name in NEAREST:
         yield NEAREST[name]

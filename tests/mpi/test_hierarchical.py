@@ -136,3 +136,17 @@ def test_a_graph_for_ranks_instead_of_groups_is_refused(here):
 
 def test_a_node_is_found(here):
     assert ranks_of_node(here) == here.local_size
+
+
+@pytest.mark.parametrize("dtype", [torch.float64, torch.complex128], ids=str)
+def test_groups_that_span_nodes_give_the_same_around_rings(here, monkeypatch, dtype):
+    monkeypatch.setattr(here, "node_of", range(here.size))
+    monkeypatch.setenv("HVD_GOSSIP_CHUNK_BYTES", str(CHUNK))
+    for sizes in even_divisions(here.size):
+        made, values = schedule("ring", len(sizes)), stacked(here.size, 1001, dtype)
+        mixer, x = HierarchicalMixer(here, made, sizes, piece_bytes=20 * CHUNK), values[here.rank].clone()
+        mixer.set_round(0, 0)
+        mixer.mix([x])
+        assert (mixer._transport._ring is not None) == (sizes[0] > 1)
+        torch.testing.assert_close(x, torch.from_numpy(dense(made(0), sizes)[here.rank]).to(dtype) @ values)
+        mixer.free()

@@ -20,8 +20,10 @@ from hvd_gossip.comm.transport import allreduce, base
 from hvd_gossip.comm.transport.base import Transport
 from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
+from hvd_gossip.comm.transport.groups import GroupTransport
 from hvd_gossip.comm.transport.messages import CompressedAverage, MessageTransport, NeighborAverage
 from hvd_gossip.graphs import Row, Schedule, Topology
+from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.mixing.base import Buffers, Compressor
 from hvd_gossip.mixing.dtypes import sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
@@ -37,7 +39,7 @@ class NeighborMixer(RankMixer):
     """`x_i <- sum_j W[i, j](t) x_j` on graphs that follow the schedule.
 
     Neighbors on the same node read bound parameters directly from shared memory. Everything else travels by
-    neighborhood collectives on graph communicators.
+    neighborhood collectives on graph communicators; where W takes the means of groups, slice by slice.
 
     Args:
         world: the ranks.
@@ -50,6 +52,7 @@ class NeighborMixer(RankMixer):
         node: the ranks that share this rank's memory (default: those of its node).
 
     Attributes:
+        world: the ranks.
         bound: the buffers of the parameters that have a transport of their own, or None.
         transport: that one.
         graphs: the communicators of all other vectors.
@@ -71,13 +74,16 @@ class NeighborMixer(RankMixer):
     ) -> None:
         check_schedule(world, schedule)
         self.size, self.schedule, self.traffic = world.size, schedule, Traffic()
-        self._world, self._compression = world, compression
+        self.world, self._compression = world, compression
         self._chunk_bytes = chunk_bytes or base.chunk_bytes(world)
         self._compressed = CompressedAverage(self._chunk_bytes, world.latency)
         shared = world.run_collectively(lambda: use_shared_memory(shared_memory))
         self._node = (node or world.node) if shared else None
         self.graphs = DistGraphs(world)
         self._messages = MessageTransport(self.graphs, NeighborAverage(self._chunk_bytes, compression, world.latency))
+        between_groups = NeighborAverage(self._chunk_bytes, compression, world.latency)
+        self._groups = GroupTransport(self.graphs, between_groups, self.traffic)
+        self._by_groups = self._overlaps = False
         self.bound: Buffers | None = None
         self.transport: Transport = self._messages
         self.thread = ProgressThread() if progress_thread.is_allowed() else None
@@ -100,9 +106,9 @@ class NeighborMixer(RankMixer):
         if self.bound is not None:
             self.transport.free()
             self.unbind()
-        average = NeighborAverage(self._chunk_bytes, self._compression, self._world.latency)
-        if transport := bind_parameters(self._world, parameters, average, self._node, overlap):
-            self.bound, self.transport = parameters.buffers, transport
+        average = NeighborAverage(self._chunk_bytes, self._compression, self.world.latency)
+        if transport := bind_parameters(self.world, parameters, average, self._node, overlap):
+            self.bound, self.transport, self._overlaps = parameters.buffers, transport, overlap
             self._bound_bytes = self._sent_bytes(self.bound)
             if self._topology:
                 transport.prepare(self._topology, self._row)
@@ -112,7 +118,7 @@ class NeighborMixer(RankMixer):
 
     def set_schedule(self, schedule: Schedule) -> None:
         self.join()
-        check_schedule(self._world, schedule)
+        check_schedule(self.world, schedule)
         self.schedule = schedule
 
     def set_round(self, round: int, epoch: int) -> None:
@@ -127,14 +133,23 @@ class NeighborMixer(RankMixer):
             self._messages.prepare(topology, self._row)
             if self.bound is not None:
                 self.transport.prepare(topology, self._row)
+            self._by_groups = isinstance(topology, GroupMeans)
+            if self._by_groups:
+                self._groups.prepare(topology)
         self.traffic.seconds += time.perf_counter() - start
+
+    def transport_of(self, buffers: Buffers) -> Transport:
+        """Return what averages these buffers in this round."""
+        if self._by_groups:
+            return self._groups
+        return self.transport if buffers is self.bound else self._messages
 
     def mix(self, buffers: Buffers) -> None:
         """Replace x by `W(t) x` in place, for each buffer."""
         if self.size == 1 or self._topology is None:
             return
-        self._world.check_in_use()
-        start, transport = time.perf_counter(), self.transport if buffers is self.bound else self._messages
+        self.world.check_in_use()
+        start, transport = time.perf_counter(), self.transport_of(buffers)
         self.join()
         with self.waiting_for:
             messages = transport.average(buffers, buffers)
@@ -143,20 +158,25 @@ class NeighborMixer(RankMixer):
 
     def complete(self, buffers: Buffers, transport: Transport, messages: int) -> None:
         """Count an average that a transport has done, and let that get ready for the next one."""
-        self._count(self._bound_bytes if buffers is self.bound else self._sent_bytes(buffers), messages)
-        if transport.has_connections and self.schedule.period != 1 and self.thread:
+        if transport is self._groups:
+            self.traffic.waited = self._waited()
+            return
+        is_bound = buffers is self.bound
+        self._count(self._bound_bytes if is_bound else self._sent_bytes(buffers), messages)
+        # With overlap, ranks may start the averages of a step at different times: only the last one has one place.
+        if transport.has_connections and self.schedule.period != 1 and self.thread and (is_bound or not self._overlaps):
             # The next round's communicator is built while this rank computes; another epoch may make it useless.
             self._next_graph = self.thread.submit(self._connect, transport, self._round + 1, self._epoch)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         """Replace x by `11^T/n x` in place, whatever the graph."""
         self.join()
-        allreduce.mean_buffers(self._world, buffers, self.traffic)
+        allreduce.mean_buffers(self.world, buffers, self.traffic)
 
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
         """Return C(x) and W(t) C(x); only C(x) is sent."""
         assert self._topology is not None
-        self._world.check_in_use()
+        self.world.check_in_use()
         with self.traffic.timed(), self.waiting_for:
             self.join()
             graph, row = self.graphs[self._topology], self._row
@@ -182,7 +202,11 @@ class NeighborMixer(RankMixer):
         traffic.bytes += degree * nbytes
         traffic.messages += messages
         traffic.neighbors += degree
-        traffic.waited = self._messages.waited + self._compressed.waited + (self.transport.waited if self.bound else 0)
+        traffic.waited = self._waited()
+
+    def _waited(self) -> float:
+        bound = self.transport.waited if self.bound else 0
+        return self._messages.waited + self._compressed.waited + self._groups.waited + bound
 
     def _connect(self, transport: Transport, round: int, epoch: int) -> None:
         # Errors are raised, and failures of ranks noticed, when that round comes.
@@ -197,7 +221,8 @@ class NeighborMixer(RankMixer):
 
     def _describe_wait(self) -> Waiting:
         assert self._topology is not None
-        ranks = sorted({*self._row.sources.tolist(), *self._row.destinations.tolist()})
+        row = self._row
+        ranks = self._groups.peers if self._by_groups else sorted({*row.sources.tolist(), *row.destinations.tolist()})
         return Waiting(ranks, f"in round {self._round} of graph {self._topology.name!r} (optimizer.step)")
 
     def free(self) -> None:

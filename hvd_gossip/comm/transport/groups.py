@@ -1,0 +1,141 @@
+"""The average of groups: `x_i <- sum_b V[a, b] mean_b` for a rank i of group a, where mean_b is that of group b.
+
+Each rank owns one slice of the vector: it averages that slice over its group, gossips it with the ranks that own the
+same slice in other groups, and sends it to its group. So one vector leaves a node for each neighbor of its group,
+whatever the number of its ranks. There are as many slices as the smallest group has ranks, so that each slice has an
+owner in every group.
+
+Source: Zhang et al., Improving Efficiency in Large-Scale Decentralized Distributed Training (2020), arXiv:2002.01119
+(super-learners).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from itertools import pairwise
+from typing import cast
+
+import numpy as np
+from torch import Tensor
+
+from hvd_gossip.comm.runtime import stall
+from hvd_gossip.comm.runtime.progress_thread import BufferProgress
+from hvd_gossip.comm.transport.base import EAGER_BYTES, Transport, split
+from hvd_gossip.comm.transport.chunks import Edges, memory_of
+from hvd_gossip.comm.transport.dist_graph import DistGraphs
+from hvd_gossip.comm.transport.messages import NeighborAverage, check_buffer
+from hvd_gossip.comm.transport.ring import Ring
+from hvd_gossip.comm.transport.staging import Staging
+from hvd_gossip.graphs import Row, Topology
+from hvd_gossip.graphs.topologies.derived import GroupMeans
+from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
+from hvd_gossip.mixing.kernels.weighted_average import WeightedMean
+from hvd_gossip.mixing.traffic import Traffic
+
+__all__ = ["PIECE_BYTES", "GroupTransport"]
+
+PIECE_BYTES = 16 << 20
+"""Bytes of a vector that are averaged at a time."""
+
+
+class GroupTransport(Transport):
+    """Computes a row of `GroupMeans` slice by slice.
+
+    Args:
+        graphs: communicators of all ranks, on which a call that waits for others ends when any rank dies.
+        average: how slices are averaged between groups.
+        traffic: counts what this transport sends, which is less than the edges of its graph would carry.
+        piece_bytes: at most so many bytes of a vector are averaged at a time.
+
+    Attributes:
+        peers: the ranks that this one exchanges with in the current round.
+    """
+
+    def __init__(
+        self, graphs: DistGraphs, average: NeighborAverage, traffic: Traffic, piece_bytes: int = PIECE_BYTES
+    ) -> None:
+        self._graphs, self._average, self._traffic, self._piece_bytes = graphs, average, traffic, piece_bytes
+        self._rank, self._staging = graphs.world.rank, Staging()
+        self._row_of = lru_cache(maxsize=32)(lambda owners, rank=self._rank: owners.row(rank))
+        self._groups, self._waited, self._memory = np.empty(0), 0.0, tuple[Tensor, ...]()
+        self._ring: Ring | None = None
+        self.peers: list[int] = []
+
+    @property
+    def waited(self) -> float:
+        return self._waited + self._average.waited + (self._ring.waited if self._ring else 0.0)
+
+    def prepare(self, topology: Topology, row: Row | None = None) -> None:
+        self._topology = cast("GroupMeans", topology)
+        if self._topology.groups is not self._groups:
+            self._join(self._topology.groups)
+        self._row = self._row_of(self._topology.owners)
+        self.peers = sorted({*self._others, *self._row.sources.tolist(), *self._row.destinations.tolist()})
+
+    def _join(self, groups: np.ndarray) -> None:
+        """Find this rank's group, and whether groups pass their slices around rings; all ranks decide alike."""
+        world, sizes, chunk_bytes = self._graphs.world, np.bincount(groups), self._average.chunk_bytes
+        members = np.flatnonzero(groups == groups[self._rank]).tolist()
+        self._groups, self._slices, self._place = groups, int(sizes.min()), members.index(self._rank)
+        self._others = [rank for rank in members if rank != self._rank]
+        self._mean = WeightedMean([1 / len(members)] * len(members))
+        spans_nodes = len(set(zip(groups.tolist(), world.node_of, strict=True))) > len(sizes)
+        is_ring = spans_nodes and chunk_bytes <= EAGER_BYTES and sizes.min() == sizes.max()
+        self._ring = Ring(self._graphs.comm, members, chunk_bytes, world.latency) if is_ring else None
+
+    def average(self, x: Buffers, out: Buffers, progress: BufferProgress | None = None) -> int:
+        for index, (buffer, result) in enumerate(zip(x, out, strict=True)):
+            check_buffer(buffer)
+            with self._staging.staged(result if result is buffer else result.copy_(buffer), always=True) as values:
+                for piece in split(values, max(1, self._piece_bytes // values.dtype.to_real().itemsize)):
+                    self._mix_around(self._ring, piece) if self._ring else self._mix_piece(piece)
+            if progress:
+                progress.report(index, len(buffer))
+        self._traffic.neighbors += len(self._row.destinations)
+        return 0
+
+    def _mix_piece(self, piece: Tensor) -> None:
+        """Scatter and average a piece in the group, gossip it, and gather it in the group."""
+        if not self._others:
+            self._gossip(piece, piece)
+            return
+        # Slices of almost equal length: every rank that has one sends and averages the same amount.
+        ends = [len(piece) * min(place, self._slices) // self._slices for place in range(len(self._others) + 2)]
+        slices = [piece[begin:end] for begin, end in pairwise(ends)]
+        own = slices.pop(self._place)
+        mean, *terms = piece.new_empty(len(slices) + 1, len(own))
+        self._exchange(slices, terms)
+        self._mean.compute(mean, [*terms[: self._place], own, *terms[self._place :]])
+        # The piece changes only once the exchange with other groups has succeeded.
+        self._gossip(mean, own)
+        self._exchange([own] * len(slices), slices)
+
+    def _exchange(self, sent: Sequence[Tensor], received: Sequence[Tensor]) -> None:
+        """Send a slice to each other rank of the group, and receive one."""
+        # A request that a failure leaves behind goes on reading and writing its memory, which must not be freed.
+        self._memory = (*sent, *received)
+        edges = Edges(self._graphs.comm, self._others, self._others)
+        self._waited += stall.wait(edges.start(list(map(memory_of, sent)), list(map(memory_of, received))))
+        self._traffic.bytes += sum(vector.nbytes for vector in sent)
+        self._traffic.messages += len(sent)
+
+    def _mix_around(self, ring: Ring, piece: Tensor) -> None:
+        """Do the same where a group has TCP inside."""
+        slices = ring.slices(piece, accumulation_dtype(piece.dtype))
+        self._memory = (slices,)
+        own = ring.reduce_scatter(slices).div_(len(slices))
+        self._gossip(own, own)
+        ring.allgather(slices, piece)
+        self._traffic.count_allreduce(slices, len(slices))
+
+    def _gossip(self, mean: Tensor, own: Tensor) -> None:
+        """Average the mean of this rank's slice with those of its other owners, and write it to the slice."""
+        if self._topology.between.n == 1:
+            own.copy_(mean)
+            return
+        # Owners of different slices are no neighbors, and may differ in the number of chunks that they exchange.
+        graph, degree = self._graphs[self._topology.owners], len(self._row.destinations)
+        self._traffic.messages += degree * self._average.average(graph, self._row, mean, own)
+        self._traffic.bytes += degree * len(own) * sent_dtype(own.dtype, self._average.compression).itemsize

@@ -14,12 +14,13 @@ Non-Convex Optimization (2019), arXiv:1905.03817.
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
 
 import torch
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
 from hvd_gossip.graphs import Schedule
-from hvd_gossip.mixing.base import Buffers, DelegatingMixer, Mixer, mean_scalar
+from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer, Mixer, mean_scalar
 from hvd_gossip.mixing.writes import Write
 
 __all__ = ["AverageState"]
@@ -62,6 +63,9 @@ class AverageState(Algorithm):
 
     def init(self, x: Buffers) -> State:
         return self.base.init(x)
+
+    def first_averages(self, x: Buffers, state: State) -> Sequence[Average]:
+        return self.base.first_averages(x, state)
 
     def keeps_parameters(self, state: State) -> bool:
         return self.base.keeps_parameters(state)

@@ -16,7 +16,7 @@ from torch import Tensor
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.requirements import Capabilities, Pairing, Requirements, check_schedule
 from hvd_gossip.graphs import Schedule
-from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.base import Average, Buffers, Mixer, assign, copies
 from hvd_gossip.mixing.writes import Write
 
 __all__ = ["Algorithm", "LearningRates", "LocalOptimizer", "State", "assign", "copies"]
@@ -46,7 +46,7 @@ class LocalOptimizer:
     learning_rates: Callable[[], LearningRates] = lambda: ()
     state_tensors: Callable[[], StateTensors] = StateTensors
     is_replaced: Callable[[], bool] = lambda: False
-    keep_result: Callable[[Buffers], Buffers] = lambda values: copies(values)
+    keep_result: Callable[[Buffers], Buffers] = copies
 
 
 class Algorithm(ABC):
@@ -93,6 +93,15 @@ class Algorithm(ABC):
         """Return the state before the first step."""
         return None
 
+    def first_averages(self, x: Buffers, state: State) -> Sequence[Average]:
+        """Return the averages of a step that need no gradient, in their order, for `overlaps_backward`.
+
+        Args:
+            x: the parameters, or with `mixes_copy` that copy.
+            state: as the step will get it.
+        """
+        return [Average(x)]
+
     def keeps_parameters(self, state: State) -> bool:
         """Return whether the state holds versions of x, so that what a script writes into x has to be looked for."""
         return False
@@ -107,14 +116,3 @@ class Algorithm(ABC):
     @abstractmethod
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         """Move x in place; return the new state."""
-
-
-def copies(x: Buffers) -> list[Tensor]:
-    """Return copies of the buffers."""
-    return [buffer.clone() for buffer in x]
-
-
-def assign(x: Buffers, values: Buffers) -> None:
-    """Copy values into the buffers: `x <- values`."""
-    for buffer, value in zip(x, values, strict=True):
-        buffer.copy_(value)

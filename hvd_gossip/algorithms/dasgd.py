@@ -11,12 +11,14 @@ Source: Zhou et al., DaSGD: Squeezing SGD Parallelization Performance in Distrib
 
 from __future__ import annotations
 
+from functools import partial
 from typing import NamedTuple
 
 from torch import Tensor
 
-from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, copies
-from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign, copies
+from hvd_gossip.algorithms.requirements import Capabilities
+from hvd_gossip.mixing.base import Average, Buffers, Mixer, average_later, finish_later
 from hvd_gossip.mixing.writes import Write
 from hvd_gossip.utils.option_checks import check_integer, check_range
 
@@ -46,6 +48,7 @@ class DaSGD(Algorithm):
     """
 
     name = "dasgd"
+    capabilities = Capabilities(averages_later=True)
 
     def __init__(self, period: int = 4, delay: int = 1, xi: float = 0.25) -> None:
         self.period = check_integer("period", period, algorithm=self.name)
@@ -70,8 +73,9 @@ class DaSGD(Algorithm):
         steps = local.step_index + 1
         if steps % self.period == 0:
             state = State(copies(x))
-            mixer.allreduce_mean(state.pending_average)
+            average_later(mixer, Average(state.pending_average, is_global=True), partial(assign, state.pending_average))
         if state.pending_average and steps % self.period == self.delay:
+            finish_later(mixer)
             for b, m in zip(x, state.pending_average, strict=True):
                 b.lerp_(m, 1 - self.xi)
             state = State([])

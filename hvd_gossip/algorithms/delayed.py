@@ -2,11 +2,10 @@
 
 `X(t+1) = W X(t) + u(W X(t), g(X(t-1)))`,  X(-1) = X(0)
 
-The staleness is exactly one, so average and gradient can be computed at the same time, which `overlap` does with the
-average of the neighborhood. The abstract of the paper does not say what W is; our readings are the global average 11ᵀ/n
-and the neighborhood's. The model that a user sees is
-X(t-1). Assumes W doubly stochastic. Keeps one copy of the model between steps. Sends, for each step and rank, the model
-once to each out-neighbor, or `2 (n - 1)/n` of it.
+The staleness is exactly one, so average and gradient can be computed at the same time, which `overlap` does. The
+abstract of the paper does not say what W is; our readings are the global average 11ᵀ/n and the neighborhood's. The
+model that a user sees is X(t-1). Assumes W doubly stochastic. Keeps one copy of the model between steps. Sends, for
+each step and rank, the model once to each out-neighbor, or `2 (n - 1)/n` of it.
 Source: Zhang et al., Improving Efficiency in Large-Scale Decentralized Distributed Training (2020), arXiv:2002.01119;
 the equation is our reading.
 """
@@ -19,7 +18,7 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign, copies
 from hvd_gossip.algorithms.requirements import Capabilities
-from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.base import Average, Buffers, Mixer
 from hvd_gossip.mixing.writes import Write
 from hvd_gossip.utils import spec_string
 
@@ -49,16 +48,17 @@ class Delayed(Algorithm):
     """
 
     name = "delayed"
+    capabilities = Capabilities(overlaps_backward=True, mixes_parameters=True, mixes_copy=True)
 
     def __init__(self, average: str = "neighbors") -> None:
         spec_string.check_choice("average", average, AVERAGES)
         self.average = average
-        self.capabilities = Capabilities(
-            overlaps_backward=average == "neighbors", mixes_parameters=True, mixes_copy=True
-        )
 
     def init(self, x: Buffers) -> State:
         return State(copies(x))
+
+    def first_averages(self, x: Buffers, state: State) -> list[Average]:
+        return [Average(x, is_global=self.average == "global")]
 
     def keeps_parameters(self, state: State) -> bool:
         return True

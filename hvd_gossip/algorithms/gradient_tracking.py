@@ -20,7 +20,7 @@ from torch import Tensor
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign
 from hvd_gossip.algorithms.dpsgd import ORDERS
 from hvd_gossip.algorithms.requirements import Capabilities, Requirements
-from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.base import Average, Buffers, Mixer
 from hvd_gossip.utils import spec_string
 
 __all__ = ["GradientTracking", "State"]
@@ -50,14 +50,19 @@ class GradientTracking(Algorithm):
 
     name = "gradient_tracking"
     requirements = Requirements(doubly_stochastic=True)
-    capabilities = Capabilities(uses_gradient=True, mixes_parameters=True)
 
     def __init__(self, order: str = "awc") -> None:
         spec_string.check_choice("order", order, ORDERS)
         self.order = order
+        self.capabilities = Capabilities(
+            uses_gradient=True, overlaps_backward=True, overlaps_forward=order == "atc", mixes_parameters=True
+        )
 
     def init(self, x: Buffers) -> State:
         return State([torch.zeros_like(b) for b in x], [torch.zeros_like(b) for b in x])
+
+    def first_averages(self, x: Buffers, state: State) -> list[Average]:
+        return [Average(state.tracked), Average(x)] if self.order == "awc" else [Average(state.tracked)]
 
     def transform_gradient(self, x: Buffers, g: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         mixer.mix(state.tracked)

@@ -17,6 +17,7 @@ arXiv:1811.10792.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import NamedTuple
 
 import torch
@@ -26,7 +27,7 @@ from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, copies
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.weights import column_stochastic_schedule
-from hvd_gossip.mixing.base import Buffers, Mixer, require_neighborhood
+from hvd_gossip.mixing.base import Average, Buffers, Mixer, average_later, require_neighborhood
 from hvd_gossip.mixing.writes import Write
 from hvd_gossip.utils.option_checks import check_flag
 
@@ -59,7 +60,9 @@ class PushSum(Algorithm):
 
     def __init__(self, stale: bool = False) -> None:
         self.stale = check_flag("stale", stale, algorithm=self.name)
-        self.capabilities = Capabilities(allows_compression=False, supports_groups=not self.stale)
+        self.capabilities = Capabilities(
+            allows_compression=False, supports_groups=not self.stale, averages_later=self.stale
+        )
 
     def prepare(self, schedule: Schedule) -> Schedule:
         """Return the schedule with column-stochastic weights on its edges."""
@@ -98,8 +101,15 @@ class PushSum(Algorithm):
         """Compute `z <- P_ii z + (what was pushed in the last step)`, and w alike."""
         share = require_neighborhood(mixer).self_weight()
         kept = [b * torch.as_tensor(share, dtype=b.dtype, device=b.device) for b in (*z, weight)]
-        self._push(z, weight, mixer)
-        pushed = [b - own for b, own in zip((*z, weight), kept, strict=True)]
+        pushed = [-own for own in kept]
+        average_later(mixer, Average(z), partial(add, pushed[:-1]))
+        average_later(mixer, Average([weight]), partial(add, pushed[-1:]))
         for b, own, arriving in zip((*z, weight), kept, state.in_flight, strict=True):
             torch.add(own, arriving, out=b)
         return State(weight, pushed)
+
+
+def add(x: Buffers, values: Buffers) -> None:
+    """Add values to the buffers."""
+    for buffer, value in zip(x, values, strict=True):
+        buffer.add_(value)

@@ -33,9 +33,11 @@ class Capabilities:
 
     Attributes:
         uses_gradient: `transform_gradient` does something, so gradients are gathered into flat buffers.
-        overlaps_backward: `step` mixes x before the local update, so the exchange can run behind the passes of the
-            model that compute the gradient.
+        overlaps_backward: the step begins with averages that need no gradient, as that of x before the local update,
+            so they can run behind the passes of the model.
         overlaps_forward: `step` ends with mixing x, so the exchange can run until the next forward pass.
+        averages_later: `step` calls `average_later`, so the exchange can run behind the next steps.
+        streams: the method is the step around a mixer that fits its exchanges to the links.
         allows_compression: what is mixed may be rounded to 16 bits.
         allows_local_steps: a step may be the plain local update, so `periodic_gossip` can wrap the method.
         has_own_momentum: the method brings a momentum, so the local optimizer must have none.
@@ -55,6 +57,8 @@ class Capabilities:
     mixes_parameters: bool = False
     mixes_copy: bool = False
     averages_state: bool = False
+    averages_later: bool = False
+    streams: bool = False
 
 
 class Pairing(NamedTuple):

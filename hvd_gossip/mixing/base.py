@@ -6,9 +6,9 @@ Over MPI a mixer holds one row of W and x is this rank's flat buffer, `[d]`; in 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
@@ -17,12 +17,17 @@ from hvd_gossip.mixing.traffic import Traffic
 
 __all__ = [
     "AsynchronousMixer",
+    "Average",
     "Buffers",
     "Compressor",
     "DelegatingMixer",
     "IdentityMixer",
     "Mixer",
     "NeighborhoodMixer",
+    "assign",
+    "average_later",
+    "copies",
+    "finish_later",
     "mean_scalar",
     "require_asynchronous",
     "require_neighborhood",
@@ -30,6 +35,29 @@ __all__ = [
 
 Buffers = Sequence[Tensor]
 """A point in parameter space: one contiguous tensor for each dtype and device."""
+
+
+def copies(x: Buffers) -> list[Tensor]:
+    """Return copies of the buffers."""
+    return [buffer.clone() for buffer in x]
+
+
+def assign(x: Buffers, values: Buffers) -> None:
+    """Copy values into the buffers: `x <- values`."""
+    for buffer, value in zip(x, values, strict=True):
+        buffer.copy_(value)
+
+
+class Average(NamedTuple):
+    """A call of a mixer.
+
+    Attributes:
+        buffers: what is averaged.
+        is_global: whether it is `allreduce_mean` rather than `mix`.
+    """
+
+    buffers: Buffers
+    is_global: bool = False
 
 
 class Mixer(Protocol):
@@ -103,6 +131,23 @@ def require_neighborhood(mixer: Mixer) -> NeighborhoodMixer:
             "out"
         )
     return mixer
+
+
+def average_later(mixer: Mixer, average: Average, then: Callable[[Buffers], None]) -> None:
+    """Hand an average to a function: at once, or by `finish_later` where the mixer can work behind the computation.
+
+    Afterwards the buffers hold any values, and may be written. An average with neighbors ends with its round.
+    """
+    start = getattr(mixer, "average_later", None)
+    if start is None or not start(average, then):
+        mixer.allreduce_mean(average.buffers) if average.is_global else mixer.mix(average.buffers)
+        then(average.buffers)
+
+
+def finish_later(mixer: Mixer) -> None:
+    """Complete what `average_later` has begun; a rank may call it alone."""
+    if finish := getattr(mixer, "finish_later", None):
+        finish()
 
 
 def mean_scalar(mixer: Mixer, value: Tensor) -> float:

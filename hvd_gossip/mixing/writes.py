@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.base import Buffers, assign
 from hvd_gossip.mixing.layout import Slot
 
 __all__ = ["Write", "WriteDetector", "has_same_bits"]
@@ -87,8 +87,7 @@ class WriteDetector:
     def remember(self, x: Buffers) -> None:
         """Take x as it is for what a step has left."""
         self.memory = self.memory or [torch.empty_like(buffer) for buffer in x]
-        for kept, buffer in zip(self.memory, x, strict=True):
-            kept.copy_(buffer)
+        assign(self.memory, x)
         self.is_watching = True
         self._declared.clear()
 

@@ -83,8 +83,11 @@ class MixerBuilder:
         graph, groups = self._prepare(self._graph)
         if max(groups) > 1:
             return HierarchicalMixer(self._ranks, graph, groups, self._compression)
+        if self._method.capabilities.streams:
+            return StreamingMixer(self._ranks, graph)
         mixer = NeighborMixer(self._ranks, graph, self._compression)
-        return OverlapMixer(mixer) if self._overlap else mixer
+        is_later = self._method.capabilities.averages_later and not self._ranks.recovery
+        return OverlapMixer(mixer) if self._overlap or is_later else mixer
 
     def _build_pairwise(self) -> RankMixer:
         graph, groups = self._prepare(self._graph)

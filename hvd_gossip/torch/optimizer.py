@@ -268,11 +268,12 @@ def check_can_overlap(method: Algorithm, parts: bool, group_size: int | str | No
     """
     if group_size is not None:
         raise ValueError("ranks in groups exchange inside step: leave overlap or group_size out")
-    if not (method.capabilities.overlaps_backward or method.capabilities.overlaps_forward):
+    can = method.capabilities
+    if not (can.overlaps_backward or can.overlaps_forward or can.averages_later):
         raise ValueError(
             f"algorithm {method.name!r} cannot overlap its exchange with the passes of a model: leave overlap out"
         )
-    if parts and not method.capabilities.overlaps_forward:
+    if parts and not can.overlaps_forward:
         raise ValueError(f"algorithm {method.name!r} does not end with an average to wait for: leave parts out")
 
 

@@ -20,7 +20,7 @@ from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint
-from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.base import Buffers, finish_later
 from hvd_gossip.mixing.flat_buffers import FlatGradients, FlatParameters
 from hvd_gossip.mixing.layout import check_tensors
 from hvd_gossip.torch.backward_passes import BackwardPasses, Stage
@@ -159,7 +159,7 @@ class OptimizerRunner(Runner):
             self.flat.gather()
 
         with self.flat as x:
-            self._writes.before_step(self.buffers, self._state)
+            self._writes.before_step(self.buffers, self._state, self.mixer)
             defers = not self.algorithm.keeps_parameters(self._state)
             self.finish_step(update_parameters, self._deferred if defers else None)
             self._writes.after_step(x, self._state)
@@ -311,15 +311,15 @@ class OptimizerRunner(Runner):
 
     @torch.no_grad()
     def start(self) -> None:
-        """Start the average that the step begins with, unless parameters have changed their optimizer or their kind."""
+        """Start the averages that the step begins with, unless parameters have changed their optimizer or kind."""
         if not self.algorithm.capabilities.overlaps_backward or self.flat.is_superseded:
             return
         if self.flat.has_room_for(self._trained()):
             self.begin_step()
             if not self.mixer.is_pending:
                 with self.flat:
-                    self._writes.before_step(self.buffers, self._state)
-                    self.mixer.start_mix(self._mixed.buffers)
+                    self._writes.before_step(self.buffers, self._state, self.mixer)
+                    self.mixer.start_averages(self.algorithm.first_averages(self._mixed.buffers, self._state))
 
     def finish(self) -> None:
         """Finish the average that the last step has left running."""

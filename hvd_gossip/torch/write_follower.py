@@ -8,7 +8,7 @@ from typing import Any
 from hvd_gossip.algorithms.base import Algorithm, State
 from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.comm.transport.votes import Votes
-from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.base import Buffers, Mixer, finish_later
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.writes import WriteDetector
 
@@ -48,9 +48,10 @@ class WriteFollower:
         flat.fill_gaps(self.detector.memory or flat.buffers)
         self.has_replaced, self.saved = self.has_replaced or self.saved["has_replaced"], None
 
-    def before_step(self, x: Buffers, state: State) -> None:
+    def before_step(self, x: Buffers, state: State, mixer: Mixer) -> None:
         """Let the state follow what has been written into x."""
         if write := self.detector.find(x):
+            finish_later(mixer)
             self._algorithm.follow(write, state)
             self.has_replaced |= write.replaces
             self.detector.remember(x)

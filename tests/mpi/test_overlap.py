@@ -18,10 +18,11 @@ from hvd_gossip.graphs import FunctionSchedule, MatrixTopology, complete, ring, 
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 
 ORDERS = ["dpsgd:order=awc", "dpsgd:order=atc"]
-GRAPHS = ["ring", "random_ring", "ada:k0=4,gamma=1", "one_peer_exponential"]
+GRAPHS = ["ring", "random_ring", "ada:k0=4,gamma=1", "one_peer_exponential", "node_peers:ranks_per_node=2"]
 
 MODEL = model()
-WAYS = [(order, False) for order in (*ORDERS, "delayed")] + [("dpsgd", True)]
+AHEAD = ["delayed:average=global", "gradient_tracking", "gradient_tracking:order=atc"]
+WAYS = [(order, False) for order in (*ORDERS, "delayed", *AHEAD)] + [("dpsgd", True)]
 
 
 @pytest.fixture(params=["shared", "messages"])
@@ -110,9 +111,47 @@ def test_the_exchange_is_under_way_before_the_step(here, algorithm):
     step(module, optimizer, here.rank)
     if algorithm.endswith("awc"):
         backward(module, here.rank)
-    assert optimizer.gossip.mixer._pending is not None
+    assert optimizer.gossip.mixer.is_pending
     optimizer.gossip.cancel_pending()
-    assert optimizer.gossip.mixer._pending is None
+    assert not optimizer.gossip.mixer.is_pending
+
+
+@pytest.mark.parametrize("algorithm", [*AHEAD, "dasgd:period=2", "push_sum:stale=true"])
+def test_a_late_rank_holds_nobody_up_until_the_average_is_needed(here, path, algorithm):
+    """Rank 0 begins only when the others are through with what has to go on without it."""
+    if here.size == 1 or not progress_thread.is_allowed():
+        pytest.skip("one rank exchanges nothing" if here.size == 1 else "MPI runs without MPI_THREAD_MULTIPLE")
+    module = model()
+    optimizer = OPTIMIZERS["momentum"](module.parameters())
+    hvd.DistributedOptimizer(
+        optimizer, algorithm=algorithm, graph="ring", overlap=module if algorithm in AHEAD else None
+    )
+    step(module, optimizer, here.rank)
+    optimizer.gossip.cancel_pending()
+    if here.rank == 0:
+        here.barrier()
+    optimizer.zero_grad()
+    backward(module, here.rank)
+    if algorithm not in AHEAD:
+        optimizer.step()
+    mixer = optimizer.gossip.mixer
+    assert len(mixer._ahead + mixer._later) == 1 + (algorithm in ("gradient_tracking", "push_sum:stale=true"))
+    if here.rank > 0:
+        here.barrier()
+    optimizer.gossip.cancel_pending()
+
+
+@pytest.mark.parametrize("algorithm", AHEAD)
+@pytest.mark.parametrize("graph", ["one_peer_exponential", "node_peers:ranks_per_node=2"])
+def test_a_rank_without_a_batch_takes_the_same_steps(here, path, algorithm, graph):
+    made = pair(algorithm, graph)
+    for module, optimizer in made:
+        for number in range(6):
+            optimizer.zero_grad()
+            if number % here.size != here.rank:
+                backward(module, number + 10 * here.rank)
+            optimizer.step()
+    parameters_equal(made[0][0], made[1][0], exact=True)
 
 
 def test_a_part_is_used_while_the_average_of_a_later_one_goes_on(here, monkeypatch):
@@ -135,7 +174,7 @@ def test_a_part_is_used_while_the_average_of_a_later_one_goes_on(here, monkeypat
     step(module, optimizer, here.rank)
 
     def reached(*_):
-        seen.append(mixer._pending.done())
+        seen.append(mixer._ahead[0].future.done())
         reach.set()
 
     module[0].register_forward_hook(reached)
@@ -153,7 +192,7 @@ def test_a_part_is_used_while_the_average_of_a_later_one_goes_on(here, monkeypat
         ({"overlap": MODEL, "parts": [torch.nn.Linear(1, 1)]}, "no module of the model"),
         ({"overlap": MODEL, "parts": [3]}, "no module of the model"),
         ({"overlap": MODEL, "parts": list(MODEL), "algorithm": "dpsgd:order=awc"}, "leave parts out"),
-        ({"overlap": MODEL, "algorithm": "delayed:average=global"}, "'delayed' cannot overlap its exchange"),
+        ({"overlap": MODEL, "algorithm": "local_sgd"}, "'periodic_global_average' cannot overlap its exchange"),
         ({"overlap": MODEL, "algorithm": "allreduce"}, "'allreduce' cannot overlap its exchange"),
         ({"overlap": MODEL, "algorithm": "d2", "graph": "ring:weights=lazy"}, "'d2' cannot overlap its exchange"),
         ({"overlap": MODEL, "group_size": 1}, "leave overlap or group_size out"),

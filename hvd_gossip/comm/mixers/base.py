@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint
-from hvd_gossip.mixing.base import Buffers, DelegatingMixer, Mixer
+from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer, Mixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 
 __all__ = ["MixerAround", "RankMixer", "check_schedule"]
@@ -33,9 +35,12 @@ class RankMixer(Mixer):
     def start_mix(self, buffers: Buffers, in_place: bool = False) -> None:
         """Start `mix` of bound parameters in the background; in place, they must not be used until it is called."""
 
+    def start_averages(self, averages: Sequence[Average]) -> None:
+        """Start in the background what `mix` and `allreduce_mean` will be asked for; x may be used meanwhile."""
+
     @property
     def is_pending(self) -> bool:
-        """Whether `start_mix` has started an average that `mix` has not finished."""
+        """Whether an average has been started that the step has not asked for yet."""
         return False
 
     def wait_ready(self, buffer: int, length: int) -> bool:
@@ -43,7 +48,7 @@ class RankMixer(Mixer):
         return False
 
     def cancel(self) -> None:
-        """Let what `start_mix` has started end, on every rank alike; what it has written aside is not used."""
+        """Let what has been started end, on every rank alike; what a step would have asked for is not used."""
 
 
 class MixerAround(DelegatingMixer, RankMixer):

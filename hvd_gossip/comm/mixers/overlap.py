@@ -1,26 +1,50 @@
-"""Overlap: a mixer around that of a graph, whose average of the parameters runs in the background."""
+"""Overlap: a mixer around that of a graph, whose averages run in the background.
+
+An average is started *ahead* of the step that will ask for it, and may be dropped; or a step leaves it for *later*, and
+its result belongs to the state of the algorithm.
+"""
 
 from __future__ import annotations
 
-from concurrent.futures import Future
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
+from typing import NamedTuple
 
 import torch
 
 from hvd_gossip.comm.mixers.base import MixerAround
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress, delegated, result_of
-from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.comm.transport import allreduce
+from hvd_gossip.comm.transport.base import Transport
+from hvd_gossip.mixing.base import Average, Buffers, assign, copies
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.writes import WriteDetector
 
 __all__ = ["OverlapMixer"]
 
 
+class Task(NamedTuple):
+    """An average in the background.
+
+    Attributes:
+        buffers: what is averaged.
+        out: where the result is written.
+        transport: what carries it; None for the mean of all ranks.
+        future: of the number of messages.
+    """
+
+    buffers: Buffers
+    out: Buffers
+    transport: Transport | None
+    future: Future
+
+
 class OverlapMixer(MixerAround):
     """`x <- W x` from `start_mix` to `mix`: in place; or aside, from a published copy, while the model computes with x.
 
-    Both run the code of a plain `mix`: overlap changes no bit of the result. Of other buffers than the bound ones, or
-    where MPI may not be called from a second thread, `mix` does everything.
+    Both run the code of a plain `mix`: overlap changes no bit of the result. Where MPI may not be called from a second
+    thread, `mix` does everything; and so does `allreduce_mean` where ranks go on without others.
 
     Args:
         mixer: does the averaging.
@@ -30,15 +54,21 @@ class OverlapMixer(MixerAround):
 
     def __init__(self, mixer: NeighborMixer) -> None:
         super().__init__(mixer)
-        self._pending: Future | None = None
+        self._ahead: list[Task] = []
+        self._later: list[tuple[Task, Callable[[Buffers], None]]] = []
         self._progress, self._round = BufferProgress(), (0, 0)
-        self._writes, self._is_aside = WriteDetector(), False
+        self._writes = WriteDetector()
         self._aside: Buffers = ()
+        world, self._sums = mixer.world, None
+        if mixer.thread and not world.may_lose_ranks:
+            # The script may take sums of its own meanwhile.
+            self._sums = allreduce.Sums(world, world.unique_name("sums"))
+            world.register_cleanup(mixer.thread.free)
 
     @property
     def is_pending(self) -> bool:
         # A mixer that was freed has waited for its thread.
-        return self._pending is not None and self._mixer.bound is not None
+        return bool(self._ahead) and self._mixer.bound is not None
 
     def bind(self, parameters: FlatParameters) -> None:
         self.cancel()
@@ -56,7 +86,9 @@ class OverlapMixer(MixerAround):
         Raises:
             ValueError: an exchange of another round or epoch is under way.
         """
-        if self._pending is None:
+        if self._later and any(task.transport for task, _ in self._later):
+            self.finish_later()
+        if not self._ahead:
             self._round = round, epoch
             self._mixer.set_round(round, epoch)
         elif self._round != (round, epoch):
@@ -66,46 +98,114 @@ class OverlapMixer(MixerAround):
             )
 
     def start_mix(self, buffers: Buffers, in_place: bool = False) -> None:
-        mixer, x, out = self._mixer, buffers, buffers
-        if self._pending is not None or buffers is not mixer.bound or mixer.thread is None:
-            return
-        mixer.join()
-        if not in_place:
-            with self.traffic.timed(), mixer.waiting_for:
-                x = mixer.transport.publish(buffers)
-            self._writes.watch(x)
-            out = self._aside = self._aside or [torch.empty_like(buffer) for buffer in buffers]
-        self._progress, self._is_aside = BufferProgress(), not in_place
-        self._pending = mixer.thread.submit(self._progress.run, self._average, x, out)
+        if buffers is self._mixer.bound and not self._ahead and self._can_start(Average(buffers)):
+            self._ahead.append(self._start(Average(buffers), in_place))
 
-    def _average(self, x: Buffers, out: Buffers) -> int:
+    def start_averages(self, averages: Sequence[Average]) -> None:
+        self._ahead += map(self._start, filter(self._can_start, averages))
+
+    def average_later(self, average: Average, then: Callable[[Buffers], None]) -> bool:
+        if not self._can_start(average):
+            return False
+        is_bound = average.buffers is self._mixer.bound and not average.is_global
+        task = self._start(average if is_bound else average._replace(buffers=copies(average.buffers)), not is_bound)
+        self._later.append((task, then))
+        return True
+
+    def _can_start(self, average: Average) -> bool:
+        mixer = self._mixer
+        return bool(mixer.thread and mixer.bound is not None and (self._sums or not average.is_global))
+
+    def _start(self, average: Average, in_place: bool = False) -> Task:
+        """Start an average in place or aside; of other vectors than the parameters, which nobody writes, no copy."""
+        mixer, x, out = self._mixer, average.buffers, average.buffers
+        assert mixer.thread
+        mixer.join()
+        transport, is_bound = mixer.transport_of(x), x is mixer.bound
+        if is_bound and not in_place:
+            out = self._aside = self._aside or [torch.empty_like(buffer) for buffer in x]
+            with self.traffic.timed(), mixer.waiting_for:
+                x = transport.publish(x)
+            self._writes.watch(x)
+        elif not in_place:
+            out = [torch.empty_like(buffer) for buffer in x]
+        if average.is_global:
+            return Task(average.buffers, out, None, mixer.thread.submit(self._mean, x, out))
+        progress = BufferProgress()
+        if is_bound:
+            self._progress = progress
+        future = mixer.thread.submit(progress.run, self._average, transport, x, out, progress)
+        return Task(average.buffers, out, transport, future)
+
+    def _average(self, transport: Transport, x: Buffers, out: Buffers, progress: BufferProgress) -> int:
         with self._mixer.waiting_for:
-            return self._mixer.transport.average(x, out, self._progress)
+            return transport.average(x, out, progress)
+
+    def _mean(self, x: Buffers, out: Buffers) -> int:
+        assert self._sums
+        for buffer, mean in zip(x, out, strict=True):
+            mean.copy_(self._sums.mean_of(buffer))
+        return 0
 
     def wait_ready(self, buffer: int, length: int) -> bool:
         with self.traffic.timed(), delegated():
-            return self._pending is not None and self._progress.wait(buffer, length)
+            return bool(self._ahead) and self._progress.wait(buffer, length)
 
     def mix(self, buffers: Buffers) -> None:
-        if self._pending is None or buffers is not self._mixer.bound:
+        if not self._take(buffers, self._mixer.transport_of(buffers)):
             self._mixer.mix(buffers)
-            return
-        with self.traffic.timed():
-            self._mixer.join()
-            pending, self._pending = self._pending, None
-            messages = result_of(pending)
-            if self._is_aside:
-                self._take(buffers)
-        self._mixer.complete(buffers, self._mixer.transport, messages)
 
-    def _take(self, x: Buffers) -> None:
-        """Make x the average that was written aside, with what has been written into x meanwhile."""
-        if write := self._writes.find(x):
-            write.apply(self._aside)
-        for buffer, average in zip(x, self._aside, strict=True):
-            buffer.copy_(average)
+    def allreduce_mean(self, buffers: Buffers) -> None:
+        if self._sums is None:
+            self._mixer.allreduce_mean(buffers)
+        elif not self._take(buffers, None):
+            self._mixer.world.check_in_use()
+            with self.traffic.timed():
+                self._mean(buffers, buffers)
+            self._count_mean(buffers)
+
+    def _take(self, x: Buffers, transport: Transport | None) -> bool:
+        """Make x its average if that was started ahead; else return False once the transport is free."""
+        found = next((task for task in self._ahead if task.buffers is x and task.transport is transport), None)
+        if found is None:
+            with self.traffic.timed(), delegated():
+                tasks = (*self._ahead, *(task for task, _ in self._later))
+                wait([task.future for task in tasks if task.transport is transport])
+            return False
+        self._ahead = [task for task in self._ahead if task is not found]
+        self._finish(found)
+        if found.out is not x:
+            with self.traffic.timed():
+                # What has been written into the parameters meanwhile counts as written after the average.
+                if x is self._mixer.bound and (write := self._writes.find(x)):
+                    write.apply(found.out)
+                assign(x, found.out)
+        return True
+
+    def _finish(self, task: Task) -> None:
+        """Wait for a task, and count it."""
+        with self.traffic.timed():
+            messages = result_of(task.future)
+        if task.transport:
+            self._mixer.complete(task.buffers, task.transport, messages)
+        else:
+            self._count_mean(task.buffers)
+
+    def _count_mean(self, buffers: Buffers) -> None:
+        for buffer in buffers:
+            self.traffic.count_allreduce(buffer, self.size)
+
+    def finish_later(self) -> None:
+        while self._later:
+            task, then = self._later.pop(0)
+            self._finish(task)
+            then(task.out)
 
     def cancel(self) -> None:
-        pending, self._pending = self._pending, None
-        if pending is not None:
-            result_of(pending)
+        futures, self._ahead = [task.future for task in self._ahead], []
+        # All of them, also where the first one has failed: the thread may still write.
+        with delegated():
+            wait(futures)
+        for future in futures:
+            future.result()
+        self.finish_later()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -10,7 +10,7 @@ from torch import Tensor
 
 from hvd_gossip.comm.mixers.base import MixerAround, RankMixer
 from hvd_gossip.comm.runtime.recovery import Recovery
-from hvd_gossip.mixing.base import Buffers, Compressor, IdentityMixer
+from hvd_gossip.mixing.base import Average, Buffers, Compressor, IdentityMixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 
 __all__ = ["SurvivingMixer"]
@@ -68,6 +68,9 @@ class SurvivingMixer(MixerAround):
 
     def start_mix(self, buffers: Buffers, in_place: bool = False) -> None:
         self.exchange(self._mixer.start_mix, buffers, in_place)
+
+    def start_averages(self, averages: Sequence[Average]) -> None:
+        self.exchange(self._mixer.start_averages, averages)
 
     @property
     def is_pending(self) -> bool:

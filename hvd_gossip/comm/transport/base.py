@@ -19,7 +19,7 @@ from hvd_gossip.comm.runtime.network import has_rdma
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import Row, Topology
-from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.base import Buffers, assign
 from hvd_gossip.mixing.dtypes import as_real
 
 __all__ = ["CHUNK_BYTES", "EAGER_BYTES", "MIN_CHUNK_BYTES", "Transport", "chunk_bytes", "split"]
@@ -80,7 +80,8 @@ class Transport(ABC):
     equal those of all other transports bit for bit.
 
     Attributes:
-        has_connections: whether `connect` does something, so that the next graph is worth computing ahead.
+        has_connections: whether `connect` would have done something for the last average, so that the next graph is
+            worth computing ahead.
     """
 
     has_connections = False
@@ -108,8 +109,7 @@ class Transport(ABC):
     def publish(self, x: Buffers) -> Buffers:
         """Return a copy of x where neighbors get it best; it stays as it is until the next one."""
         self._published = self._published or [torch.empty_like(buffer) for buffer in x]
-        for copy, buffer in zip(self._published, x, strict=True):
-            copy.copy_(buffer)
+        assign(self._published, x)
         return self._published
 
     def connect(self, topology: Topology) -> None:  # noqa: B027

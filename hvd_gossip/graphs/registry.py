@@ -15,13 +15,20 @@ from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.graphs.weights import reweight, reweight_schedule
 from hvd_gossip.utils import spec_string
 
-__all__ = ["GRAPHS", "build_static", "expand", "help_text", "register", "schedule"]
+__all__ = ["AUTO", "DENSE", "GRAPHS", "build_static", "expand", "help_text", "is_auto", "register", "schedule"]
 
 Factory = TypeVar("Factory", bound=Callable[..., "Topology | Schedule | Pairs"])
 
 GRAPHS: dict[str, Callable[..., Topology | Schedule | Pairs]] = {}
 """The functions that build graphs, by name. They take the number of replicas n and the options of a spec string,
 and return edges, a `Topology` or a schedule."""
+AUTO, DENSE = "auto", "exponential"
+"""The graph that follows the nodes of a job, and what it is where there is one node or none."""
+
+
+def is_auto(graph: object) -> bool:
+    """Return whether a user's `graph` argument leaves the choice to the job."""
+    return isinstance(graph, str) and graph == AUTO
 
 
 def register(factory: Factory) -> Factory:
@@ -61,7 +68,7 @@ def build(text: str, n: int, seed: int = 0) -> Topology | Schedule:
     Raises:
         ValueError: the name or an option is unknown, a value is out of range, or a required option is missing.
     """
-    name, options = spec_string.parse(current_spec("graph", expand(text)))
+    name, options = spec_string.parse(current_spec("graph", DENSE if text == AUTO else expand(text)))
     spec_string.check_choice("graph", name, GRAPHS)
     parameters = inspect.signature(GRAPHS[name]).parameters
     rule = None if "weights" in parameters else options.pop("weights", None)

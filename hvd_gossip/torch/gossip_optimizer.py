@@ -167,7 +167,7 @@ class GossipOptimizer(torch.optim.Optimizer):
         """Average on another graph from the next step on; all ranks call it, and rounds go on counting.
 
         Args:
-            graph: as for `DistributedOptimizer`. It is no part of `state_dict`.
+            graph: as for `DistributedOptimizer`. Only what "auto" has become is a part of `state_dict`.
 
         Raises:
             ValueError: on every rank, when it differs between ranks or does not fit the algorithm; the old one stays.

@@ -1,13 +1,16 @@
-"""The mixer of a distributed optimizer."""
+"""The mixer of a distributed optimizer, and its graph."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Mapping
 from functools import partial
+from typing import Any
 
 import torch
 
 from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms.automatic_graph import automatic_graph
 from hvd_gossip.algorithms.runner import prepare_schedule
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
@@ -16,12 +19,55 @@ from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer, check_group_size
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.mixers.overlap import OverlapMixer
+from hvd_gossip.comm.mixers.streaming import StreamingMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import Schedule, Topology, schedule
+from hvd_gossip.graphs.registry import DENSE, is_auto
 from hvd_gossip.graphs.resized import remaining_groups, resized
 
 __all__ = ["MixerBuilder"]
+
+
+class AutomaticGraph:
+    """The graph of an optimizer that was given none: it follows the nodes, but a state that is loaded keeps its own.
+
+    Args:
+        ranks: the world.
+        method: the algorithm.
+        has_groups: whether the graph connects groups of ranks.
+
+    Attributes:
+        name: the spec string.
+        is_open: whether `settle` has to be called before the next step.
+    """
+
+    def __init__(self, ranks: World, method: Algorithm, has_groups: bool) -> None:
+        self._ranks, self._size, self.name = ranks, ranks.size, automatic_graph(method, ranks.nodes(), has_groups)
+        # Exchanges that are fitted to the link count their own rounds, and keep nothing in a state.
+        self._is_fixed = method.capabilities.streams or method.asynchronous or method.centralized
+        self.is_open = self._needs_meeting = self.name != DENSE and not self._is_fixed
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what an optimizer's state has to hold."""
+        return {} if self._is_fixed else {"graph": {"name": self.name, "size": self._size}}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Take the graph of a state of as many ranks; one that names none has had the default of earlier releases."""
+        saved = state.get("graph", {"name": DENSE, "size": self._size})
+        if state and not self._is_fixed and saved["size"] == self._size and saved["name"] != self.name:
+            self.name, self.is_open = saved["name"], True
+
+    def settle(self, step_count: int) -> str:
+        """Return the graph of the next steps; before the first one, ranks compare what they have loaded."""
+        if self._needs_meeting:
+            # A graph that never changes lets ranks count their steps differently.
+            if len(set(self._ranks.allgather((self.name, step_count)))) > 1:
+                self.name = DENSE
+            if self._ranks.rank == 0:
+                sys.stderr.write(f"hvd_gossip: graph auto is {self.name} on {len(set(self._ranks.nodes()))} nodes\n")
+        self.is_open = self._needs_meeting = False
+        return self.name
 
 
 class MixerBuilder:
@@ -38,6 +84,9 @@ class MixerBuilder:
         group_size: the number of ranks of a group, "node", or None for no groups.
         overlap: whether averages can run in the background.
 
+    Attributes:
+        automatic: what "auto" has become, or None where the user has named a graph.
+
     Raises:
         ValueError: on every rank, when groups do not come out even.
     """
@@ -52,9 +101,15 @@ class MixerBuilder:
         group_size: int | str | None,
         overlap: bool = False,
     ) -> None:
-        self._ranks, self._method, self._graph = ranks, method, graph
+        self._ranks, self._method, self._has_groups = ranks, method, group_size is not None
         self._allreduce_backend, self._compression, self._overlap = allreduce_backend, compression, overlap
+        self._choose(graph)
         self._members, self._group_size = ranks.attempt(lambda: self._find_members(group_size))
+
+    def _choose(self, graph: str | Topology | Schedule) -> None:
+        """Build mixers of this graph from now on."""
+        self.automatic = AutomaticGraph(self._ranks, self._method, self._has_groups) if is_auto(graph) else None
+        self._graph = self.automatic.name if self.automatic else graph
 
     def _find_members(self, group_size: int | str | None) -> tuple[list[int], int]:
         """Return the ranks that graph and groups are meant for, which may have died since, and the size of groups."""
@@ -104,8 +159,19 @@ class MixerBuilder:
         """
         if self._method.centralized:
             raise ValueError(f"algorithm {self._method.name!r} averages over all ranks: leave set_graph out")
-        self._ranks.attempt(lambda: use(self._prepare(graph)[0]))
-        self._graph = graph
+        before = self.automatic, self._graph
+        self._choose(graph)
+        try:
+            self._ranks.attempt(lambda: use(self._prepare(self._graph)[0]))
+        except ValueError:
+            self.automatic, self._graph = before
+            raise
+
+    def settle(self, step_count: int, use: Callable[[Schedule], None]) -> None:
+        """Before a step, hand to `use` the graph that loaded states ask for, if that is another one than so far."""
+        if self.automatic and (name := self.automatic.settle(step_count)) != self._graph:
+            self._ranks.attempt(lambda: use(self._prepare(name)[0]))
+            self._graph = name
 
     def _prepare(self, graph: str | Topology | Schedule) -> tuple[Schedule, list[int]]:
         """Return the schedule that the algorithm mixes with, and the number of ranks in each group."""

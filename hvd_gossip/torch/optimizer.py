@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.runner import check_combination
+from hvd_gossip.algorithms.streaming import fitted_to_link
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set, world_of
@@ -17,6 +18,7 @@ from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.graphs import Schedule, Topology
+from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner, SuperLearnerRunner
 from hvd_gossip.torch.collective_ops.reduce_op import Average, ReduceOp, Sum, reduction
 from hvd_gossip.torch.compression import Compression, sent_as
@@ -28,7 +30,7 @@ from hvd_gossip.torch.replacements import FixedAttributes
 from hvd_gossip.torch.runners import make_way_for, register_runner
 from hvd_gossip.torch.surviving_runner import SurvivingRunner
 from hvd_gossip.utils import spec_string
-from hvd_gossip.utils.option_checks import check_integer
+from hvd_gossip.utils.option_checks import check_flag, check_integer
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["DistributedOptimizer"]
@@ -53,12 +55,13 @@ def DistributedOptimizer(
     sparse_as_dense: bool = False,
     process_set: ProcessSet | None = global_process_set,
     *,
-    graph: str | Topology | Schedule | None = None,
+    graph: str | Topology | Schedule | None = "auto",
     algorithm: str | Algorithm = "dpsgd",
     allreduce_backend: str = "horovod",
     overlap: nn.Module | None = None,
     parts: Sequence[nn.Module] = (),
     group_size: int | str | None = None,
+    fit_to_link: bool = False,
 ) -> GossipOptimizer:
     """Make an optimizer distributed, in place: it stays the same object and an instance of its class.
 
@@ -77,8 +80,9 @@ def DistributedOptimizer(
         groups: Horovod's hint, a number or lists of parameters; gradients are averaged in one buffer in any case.
         sparse_as_dense: Horovod's hint; sparse gradients are exchanged dense and given back sparse.
         process_set: the ranks that train together; a rank outside trains alone. Their allreduce is MPI's own.
-        graph: a name with options, as "ring" or "base_k:k=2", a `Topology`, or a `Schedule` (default: "exponential");
-            `algorithm="allreduce"` has none, and warns of it.
+        graph: a name with options, as "ring" or "base_k:k=2", a `Topology`, or a `Schedule`. "auto" is "exponential"
+            on one node, and sends one model from each node in a step where there are several. `algorithm="allreduce"`
+            has none, and warns of it.
         algorithm: "dpsgd" (update, then mix), "dpsgd:order=awc" (mix, then update), "allreduce", another name of
             `hvd_gossip.algorithms`, or an `Algorithm`.
         allreduce_backend: what carries `algorithm="allreduce"`: "horovod", or "mpi" where Horovod is not installed.
@@ -86,6 +90,8 @@ def DistributedOptimizer(
         parts: modules of that model, so that after an update each waits only for its own average, when it is called.
         group_size: ranks that follow each other and hold the mean of their group, while groups gossip with groups on
             `graph`, which is one of groups then; "node" for the ranks of a node (default: no groups).
+        fit_to_link: for slow links: neighbors exchange behind the computation, as much of the model as their link
+            carries meanwhile. Results then depend on measured times.
 
     Returns:
         The optimizer given, which is now a `GossipOptimizer` too.
@@ -122,6 +128,8 @@ def DistributedOptimizer(
         check_groups(groups, num_groups)
         method = build_algorithm(algorithm)
         dtype = sent_as(compression)
+        if check_flag("fit_to_link", fit_to_link):
+            method = fitted_to_link(method, dtype, overlap is not None, group_size, ranks.recovery is not None)
         check_exchange(method, dtype, op)
         check_combination(method, optimizer.param_groups, dtype, group_size)
         if method.asynchronous:
@@ -133,9 +141,9 @@ def DistributedOptimizer(
         return method, names
 
     method, names = ranks.run_collectively(check)
-    if method.centralized and graph is not None and ranks.rank == 0:
+    graph = AUTO if graph is None else graph
+    if method.centralized and not is_auto(graph) and ranks.rank == 0:
         warn_user(f"got a graph with algorithm {method.name!r}, which averages over all ranks: leave graph out")
-    graph = "exponential" if graph is None else graph
     dtype = sent_as(compression)
     ranks.check_all_same(
         {
@@ -146,6 +154,8 @@ def DistributedOptimizer(
             "group_size": group_size,
             "overlap": overlap is not None,
             "parts": len(parts),
+            "fit_to_link": fit_to_link,
+            "graph 'auto'": is_auto(graph) and bool(ranks.latency),
         }
     )
     mixers = MixerBuilder(ranks, method, graph, allreduce_backend, dtype, group_size, overlap is not None)
@@ -156,7 +166,7 @@ def DistributedOptimizer(
         with resources.collect():
             mixer, scale = mixers.build(), ranks.size if reduction(op) is Sum else 1
         kind = RUNNERS.get(type(mixer), OptimizerRunner)
-        return kind(optimizer, method, mixer, resources, names, scale, overlaps, backward_passes_per_step)
+        return kind(optimizer, method, mixer, resources, names, scale, overlaps, backward_passes_per_step, mixers)
 
     # A rank that dies meanwhile lets the others begin again.
     runner = ranks.attempt(create_runner)

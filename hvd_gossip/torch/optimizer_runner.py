@@ -24,6 +24,7 @@ from hvd_gossip.mixing.base import Buffers, finish_later
 from hvd_gossip.mixing.flat_buffers import FlatGradients, FlatParameters
 from hvd_gossip.mixing.layout import check_tensors
 from hvd_gossip.torch.backward_passes import BackwardPasses, Stage
+from hvd_gossip.torch.mixer_builder import MixerBuilder
 from hvd_gossip.torch.non_finite import FiniteCheck, ScalerState, SharedOverflow, unscale
 from hvd_gossip.torch.overlap import DeferredAverage
 from hvd_gossip.torch.write_follower import WriteFollower
@@ -44,6 +45,7 @@ class OptimizerRunner(Runner):
         scale: factor of exchanged gradients (n for a sum, else 1).
         overlap: whether `start` is called before gradients are computed, and `finish` before parameters are used.
         passes: the number of backward passes before a step.
+        mixers: has built the mixer.
 
     Attributes:
         flat: the trained parameters in flat buffers.
@@ -71,6 +73,7 @@ class OptimizerRunner(Runner):
         scale: int = 1,
         overlap: bool = False,
         passes: int = 1,
+        mixers: MixerBuilder | None = None,
     ) -> None:
         super().__init__(algorithm, mixer)
         # A single replica takes plain steps, but its user is held to the same rules.
@@ -78,7 +81,7 @@ class OptimizerRunner(Runner):
         # Without a cycle, an optimizer that is dropped gives its memory back at once.
         self._optimizer_reference, world = weakref.ref(optimizer), resources.world
         self.resources, self._world, self.names, self._scale = resources, world, names, scale
-        self._overlap = overlap
+        self._overlap, self._mixers = overlap, mixers
         self.before_step: Callable[[Any], None] = lambda optimizer: None
         self._deferred: DeferredAverage | None = None
         self._writes = WriteFollower(self.algorithm, resources)
@@ -113,6 +116,8 @@ class OptimizerRunner(Runner):
         # `module.to(device)`, unfreezing layers, or `add_param_group` between two steps.
         if not self.flat.has_room_for(self._trained()):
             self._flatten_again()
+        if self._mixers and self._mixers.automatic and self._mixers.automatic.is_open:
+            self._mixers.settle(self.step_count, self.set_schedule)
         super().begin_step()
 
     def _synchronize_gradients(self, scaler: ScalerState) -> bool:
@@ -350,7 +355,10 @@ class OptimizerRunner(Runner):
     def state_dict(self) -> dict[str, Any]:
         """Return what has to be saved besides the parameters and the optimizer's state."""
         self.finish()
+        finish_later(self.mixer)
         state = super().state_dict()
+        if self._mixers and self._mixers.automatic:
+            state |= self._mixers.automatic.state_dict()
         if writes := self._writes.state_dict():
             state["writes"] = writes
         if state["algorithm"] and (self.algorithm.requirements.doubly_stochastic or self.exchanges_gradients):
@@ -367,6 +375,8 @@ class OptimizerRunner(Runner):
             self.cancel_pending()
         self.backward_passes.reset(Stage.OWN)
         super().load_state_dict(state)
+        if self._mixers and self._mixers.automatic:
+            self._mixers.automatic.load_state_dict(state)
         self._writes.saved = state.get("writes")
         self._may_not_fit = state.get("parameters_changed", False)
         self._has_foreign_state = state.get("rank", self._world.rank) != self._world.rank

@@ -225,6 +225,7 @@ def default_run(config: TrainConfig, n: int) -> str:
     """Return a run folder named after the main options."""
     graph = "" if algorithm(config.algorithm).centralized else f"-{config.graph}"
     wire = "" if config.compression == "none" else f"-{config.compression}"
+    wire += "-fit" * config.fit_to_link
     groups = "" if config.group_size is None else f"-g{config.group_size}"
     name = f"{config.task}{graph}-{config.algorithm}{wire}-n{n}{groups}-s{config.seed}"
     return "runs/" + "".join(c if c.isalnum() or c in "-_." else "_" for c in name)

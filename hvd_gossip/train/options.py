@@ -97,8 +97,10 @@ class TrainConfig:
     model: str | None = None
     """The model: cnn, mlp, resnet20, densenet100 or resnet50 for images, lstm or gpt for text, blstm or blstm_small
     for speech (default: the task's own)."""
-    graph: str = "exponential"
-    """Who averages with whom, as NAME:option=value,…: see hvd-gossip graph --help; random ones follow the seed."""
+    graph: str = "auto"
+    """Who averages with whom, as NAME:option=value,…: see hvd-gossip graph --help; random ones follow the seed. auto is
+    exponential on one node, and sends one model from each node in a step where there are several; a run that is resumed
+    keeps its graph."""
     algorithm: str = "dpsgd"
     """How, as NAME:option=value,…: dpsgd (update, then mix), dpsgd:order=awc (mix, then update), allreduce
     (centralized), adpsgd and a2cid2 (asynchronous), adaptive_period, average_state, choco, d2, dasgd, decentlam,
@@ -162,3 +164,6 @@ class TrainConfig:
     fit_recipe: bool | None = None
     """Whether learning rate, batch size and epochs of the task's recipe are fitted to the number of replicas; values
     that you give stay (default: true, but a run that is resumed keeps what it began with)."""
+    fit_to_link: bool = False
+    """For slow links, with dpsgd: whether neighbors exchange behind the computation, as much of the model as their link
+    carries meanwhile; results then depend on measured times."""

@@ -10,6 +10,7 @@ from hvd_gossip.comm.mixers.hierarchical import ranks_of_node
 from hvd_gossip.comm.runtime import job, world
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs.analysis import placement
+from hvd_gossip.graphs.registry import AUTO, DENSE
 from hvd_gossip.train import config as configuration, setup
 from hvd_gossip.train.backends.mpi import MPIBackend
 from hvd_gossip.train.backends.mpi_asynchronous import AsynchronousMPIBackend
@@ -17,7 +18,7 @@ from hvd_gossip.train.backends.simulated import SimulatedBackend
 from hvd_gossip.train.backends.simulated_asynchronous import AsynchronousSimulation
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.process_group import from_first
-from hvd_gossip.train.records.run_folder import choose_part
+from hvd_gossip.train.records.run_folder import CONFIG, choose_part
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.train.trainer import Trainer
 
@@ -46,11 +47,27 @@ def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
         config = from_first(ranks, partial(choose_part, config, size))
     if config.group_size == "node":
         config = dataclasses.replace(config, group_size=str(ranks_of_node(ranks)))
+    if config.graph == AUTO:
+        config = choose_graph(config, ranks, size)
     parts = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: setup.build(config, size)))
     if config.placement == "auto" and not parts.algorithm.centralized and config.group_size is None:
         ranks = place_replicas(parts, ranks)
     backend = AsynchronousMPIBackend if parts.algorithm.asynchronous else MPIBackend
     return Trainer(parts, backend(parts, ranks))
+
+
+def choose_graph(config: TrainConfig, ranks: World, size: int) -> TrainConfig:
+    """Return the configuration with the graph that "auto" means for this job, and tell it where that is news."""
+    # Ranks that have died already count as those of the first node.
+    nodes = ranks.nodes() + [0] * (size - ranks.size)
+    chosen = from_first(ranks, partial(setup.choose_graph, config, size, nodes))
+    is_news = len(set(nodes)) > 1 or chosen.graph != DENSE
+    if is_news and ranks.rank == 0 and config.progress != "none" and not setup.method_of(config).centralized:
+        reason = f"for {len(set(nodes))} node{'s' * (len(set(nodes)) > 1)}"
+        if (configuration.run_path(chosen, size) / CONFIG).exists():
+            reason = f"as {chosen.run} has begun"
+        print(f"graph auto is {chosen.graph}, {reason}", flush=True)
+    return chosen
 
 
 def place_replicas(parts: Setup, ranks: World) -> World:
@@ -81,9 +98,12 @@ def simulate(config: TrainConfig) -> Path:
         raise ValueError("the number of replicas is missing: give -n")
     if config.group_size == "node":
         raise ValueError("got group_size = 'node', but replicas in one process have no nodes: give a number")
+    if config.fit_to_link:
+        raise ValueError("got fit_to_link, but replicas in one process have no links: leave it out, or train on ranks")
     if config.elastic:
         config = choose_part(config, n)
     if config.run is None:
+        config = dataclasses.replace(config, graph=DENSE) if config.graph == AUTO else config
         folder = Path(configuration.default_run(config, n))
         config = dataclasses.replace(config, run=str(folder.with_name(f"simulated-{folder.name}")))
     parts = setup.build(config, n)

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import dataclasses
 import warnings
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from hvd_gossip import tasks
 from hvd_gossip.algorithms import Algorithm, algorithm
+from hvd_gossip.algorithms.automatic_graph import automatic_graph
 from hvd_gossip.algorithms.runner import check_combination
+from hvd_gossip.algorithms.streaming import fitted_to_link
 from hvd_gossip.graphs import Schedule, schedule
+from hvd_gossip.graphs.registry import AUTO, DENSE
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.base import skew_labels
@@ -46,6 +50,7 @@ def build(config: TrainConfig, n: int) -> Setup:
         ValueError: values that are impossible or contradict each other, or data that is missing.
     """
     configuration.check_values(config, n)
+    config = choose_graph(config, n)
     method, graph = build_method(config, n)
     task = tasks.load(config.task, config.data.folder)
     check_metric(config.task, task.metric)
@@ -105,14 +110,48 @@ def check(config: TrainConfig, n: int) -> None:
         build_method(config, n)
 
 
+def choose_graph(config: TrainConfig, n: int, nodes: Sequence[int] = ()) -> TrainConfig:
+    """Return the configuration with a graph in place of "auto": that of its run folder, or one for the nodes.
+
+    Args:
+        config: as the user gave it.
+        n: the number of replicas.
+        nodes: the node of each of them (default: there is one).
+    """
+    if config.graph != AUTO:
+        return config
+    graph = automatic_graph(method_of(config), nodes or [0] * n, config.group_size is not None)
+    # Other nodes than before must find the same folder; one node, and earlier releases, name it after their graph.
+    folders = [configuration.run_path(dataclasses.replace(config, graph=name), n) for name in (AUTO, DENSE)]
+    for folder in folders:
+        if (path := folder / run_folder.CONFIG).exists():
+            return dataclasses.replace(
+                config, graph=run_folder.read_config(path).get("graph", graph), run=config.run or str(folder)
+            )
+    return dataclasses.replace(config, graph=graph, run=config.run or str(folders[graph == DENSE]))
+
+
+def method_of(config: TrainConfig) -> Algorithm:
+    """Build the algorithm.
+
+    Raises:
+        ValueError: it is unknown, or cannot be fitted to the link as is asked for.
+    """
+    method, compression = algorithm(config.algorithm), COMPRESSION_DTYPES[config.compression]
+    if not config.fit_to_link:
+        return method
+    return fitted_to_link(method, compression, config.overlap, config.group_size, config.on_failure != "abort")
+
+
 def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
     """Build algorithm and schedule, and check that they fit each other and the other options.
 
     Raises:
         ValueError: names the algorithm, what it needs, and what it got.
     """
-    method = algorithm(config.algorithm)
-    graph = schedule(config.graph, configuration.graph_size(config, n), config.seed)
+    method = method_of(config)
+    spec = automatic_graph(method, [0] * n) if config.graph == AUTO else config.graph
+    graph = schedule(spec, configuration.graph_size(config, n), config.seed)
     param_group = {"momentum": config.optimizer.momentum} if config.optimizer.name == "sgd" else {}
     compression = COMPRESSION_DTYPES[config.compression]
     check_exchange(method, compression, Average)

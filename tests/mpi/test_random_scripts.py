@@ -19,6 +19,7 @@ from hvd_gossip.mixing.writes import WriteDetector
 
 SPECS = [name + ":period=2" * ("period" in inspect.signature(build).parameters) for name, build in ALGORITHMS.items()]
 SPECS += ["dpsgd:order=awc", "push_sum:stale=true", "average_state:base=d2", "periodic_gossip:period=2,base=choco"]
+SPECS += ["delayed:average=global", "gradient_tracking:order=atc"]
 UNLIKE_PLAIN = ("delayed", "dasgd", "quasi_global", "push_sum:stale")
 """Methods whose equal replicas take other steps than their optimizer would alone."""
 SEEDS = range(int(os.environ.get("HVD_GOSSIP_TEST_SEEDS", "1")))
@@ -28,7 +29,10 @@ def paths(spec):
     method = algorithm(spec)
     can = method.capabilities
     overlaps = ["overlap", "overlap by messages"] * (can.overlaps_forward or can.overlaps_backward)
-    return ["rows"] + (["slices", "messages"] + overlaps + ["groups"] * can.supports_groups) * (not method.centralized)
+    others = ["groups"] * can.supports_groups + ["fit_to_link", "node_peers", "overlap on node_peers"] * (
+        spec == "dpsgd"
+    )
+    return ["rows"] + ["slices", "messages", *overlaps, *others] * (not method.centralized)
 
 
 @pytest.fixture(params=[(s, path, i) for s in SPECS for path in paths(s) for i in SEEDS], ids=str)
@@ -40,12 +44,14 @@ def case(request, here, monkeypatch):
         monkeypatch.setattr(binding, "MIN_SLICED_BYTES", {True: 0, False: 0})
     method, seed = algorithm(spec), zlib.crc32(f"{request.node.name} {here.size}".encode())
     script = Script(seed, not method.capabilities.has_own_momentum)
+    graph = "node_peers:ranks_per_node=2" if "node_peers" in path else "ring:weights=lazy"
     hvd.DistributedOptimizer(
         script.optimizer,
         backward_passes_per_step=2,
         algorithm=spec,
         allreduce_backend="mpi",
-        graph=None if method.centralized else "ring:weights=lazy",
+        graph=None if method.centralized else graph,
+        fit_to_link=path == "fit_to_link",
         overlap=script.model if "overlap" in path else None,
         group_size=2 if path == "groups" and here.size == 4 else None,
     )

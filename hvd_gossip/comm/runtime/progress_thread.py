@@ -38,12 +38,12 @@ def is_allowed() -> bool:
     return bool(MPI.Query_thread() >= MPI.THREAD_MULTIPLE)
 
 
-def check_allowed(needed: bool) -> str | None:
-    """Return what is wrong where asynchronous training needs a second thread that MPI does not allow."""
+def check_allowed(needed: bool, what: str = "algorithm 'adpsgd' answers other nodes") -> str | None:
+    """Return what is wrong where something needs a second thread that MPI does not allow."""
     if not needed or is_allowed():
         return None
     return (
-        "algorithm 'adpsgd' answers other nodes in a second thread, but this MPI was started without "
+        f"{what} in a second thread, but this MPI was started without "
         "MPI_THREAD_MULTIPLE: import hvd_gossip before anything else starts MPI, or use an MPI that allows it "
         "(`hvd-gossip doctor` shows the level)"
     )

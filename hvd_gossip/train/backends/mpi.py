@@ -92,12 +92,13 @@ class MPIBackend(Backend):
             build_optimizer(config.optimizer, config.lr, size, self.model.parameters()),
             self.model.named_parameters(),
             graph=None if setup.algorithm.centralized else setup.schedule,
-            algorithm=setup.algorithm,
+            algorithm=config.algorithm if config.fit_to_link else setup.algorithm,
             allreduce_backend=config.allreduce_backend,
             compression=COMPRESSION_DTYPES[config.compression],
             overlap=self.model if config.overlap else None,
             parts=overlapping_parts(self.model, setup) if overlaps else (),
             group_size=None if config.group_size is None else int(config.group_size),
+            fit_to_link=config.fit_to_link,
         )
 
     @torch.no_grad()

@@ -9,15 +9,21 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hvd_gossip.algorithms.automatic_graph import automatic_graph
+from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.bench.measure import Candidate
+from hvd_gossip.bench.methods import start_gloo
+from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod as horovod_transport
+from hvd_gossip.comm.transport.allreduce import mean_
 from hvd_gossip.comm.transport.base import CHUNK_BYTES
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
 from hvd_gossip.graphs import Row, ring, schedule
+from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 
@@ -46,6 +52,8 @@ def exchanges(
     if "messages" in paths:
         yield Candidate("ring, messages, plain loop", message_ring(world, ones(shapes)))
     yield Candidate("MPI allreduce", allreduce(world, ones(shapes)))
+    if world.latency:
+        yield from global_averages(world, shapes)
     if horovod_transport.installed():
         yield horovod(world, shapes)
     for graph, path, compression in itertools.product(graphs, paths, compressions):
@@ -56,6 +64,21 @@ def memory_copy(shapes: Sequence[torch.Size]) -> Candidate:
     """Return a plain copy of the buffer, the time of reading and writing it once."""
     source, target = ones(shapes), ones(shapes)
     return Candidate("memory copy", lambda: target.copy_(source))
+
+
+def global_averages(world: World, shapes: Sequence[torch.Size]) -> Iterator[Candidate]:
+    """Yield the means of all ranks that compete between nodes: Gloo's, ours, and that of a group of all."""
+    start_gloo(world)
+    buffer, group = ones(shapes), HierarchicalMixer(world, schedule("complete", 1), [world.size])
+    group.set_round(0, 0)
+
+    def gloo() -> None:
+        torch.distributed.all_reduce(buffer)
+        buffer.div_(world.size)
+
+    yield Candidate("Gloo allreduce", gloo)
+    yield Candidate("our global average", lambda: mean_(world, buffer))
+    yield Candidate("our average of one group", lambda: group.mix([buffer]), free=group.free)
 
 
 def horovod(world: World, shapes: Sequence[torch.Size]) -> Candidate:
@@ -74,7 +97,8 @@ def horovod(world: World, shapes: Sequence[torch.Size]) -> Candidate:
 def gossip(world: World, shapes: Sequence[torch.Size], graph: str, path: str, compression: str = "none") -> Candidate:
     """Return this package's average with neighbors; a graph that changes with the round does so here too."""
     dtype = COMPRESSION_DTYPES[compression]
-    mixer = NeighborMixer(world, schedule(graph, world.size), dtype, shared_memory=path == "shared")
+    spec = automatic_graph(DPSGD(), world.nodes()) if is_auto(graph) else graph
+    mixer = NeighborMixer(world, schedule(spec, world.size), dtype, shared_memory=path == "shared")
     parameters = FlatParameters([torch.ones(shape) for shape in shapes])
     mixer.bind(parameters)
     rounds = itertools.count()

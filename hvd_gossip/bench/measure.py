@@ -16,7 +16,7 @@ MIN_TURN_SECONDS = 0.01
 """What is quicker than this is repeated within a turn."""
 MAX_REPEATS = 50
 """Repetitions within a turn."""
-BASELINES = ("Horovod allreduce", "Horovod", "MPI allreduce", "no communication")
+BASELINES = ("Gloo allreduce", "Horovod allreduce", "Horovod", "MPI allreduce", "no communication")
 """Names of candidates; the first of them that was measured is what all others are compared with."""
 
 

@@ -20,10 +20,8 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod as horovod_transport
 
-__all__ = ["Method", "Training", "orders_of_gossip", "rivals", "settings_of_gossip"]
+__all__ = ["Method", "Training", "orders_of_gossip", "rivals", "settings_of_gossip", "sgd", "start_gloo"]
 
-PERIOD = 25
-"""Steps from one average to the next, for PyTorch's local SGD and for ours."""
 SIOCGIFADDR = 0x8915
 """Asks Linux for the address of an interface."""
 
@@ -35,11 +33,13 @@ class Training(NamedTuple):
         forward: the model, as the method wraps it.
         optimizer: None where the backward pass updates the parameters.
         finish: complete what goes on in the background.
+        is_asynchronous: whether ranks may take different numbers of steps.
     """
 
     forward: nn.Module
     optimizer: torch.optim.Optimizer | None
     finish: Callable[[], None] = lambda: None
+    is_asynchronous: bool = False
 
     def step(self, loss: Callable[[Tensor, Tensor], Tensor], inputs: Tensor, targets: Tensor) -> None:
         """Take one step on a batch."""
@@ -54,8 +54,8 @@ Method = Callable[[nn.Module, float], Training]
 """Given a model and the learning rate, on all ranks together."""
 
 
-def rivals(world: World) -> dict[str, Method]:
-    """Return all methods but gossip that are available in this job, by name."""
+def rivals(world: World, periods: Sequence[int] = ()) -> dict[str, Method]:
+    """Return all methods but gossip that are available in this job, by name; local SGD with each period."""
     methods: dict[str, Method] = {"no communication": lambda model, lr: Training(model, sgd(model.parameters(), lr))}
     if horovod_transport.installed():
         methods["Horovod"] = partial(horovod, world)
@@ -65,7 +65,7 @@ def rivals(world: World) -> dict[str, Method]:
     methods["DistributedDataParallel"] = data_parallel
     methods["DDP, fp16"] = partial(data_parallel, hook=default_hooks.fp16_compress_hook)
     methods["DDP, PowerSGD of rank 4"] = power_sgd
-    methods[f"PeriodicModelAverager({PERIOD})"] = periodic_average
+    methods |= {f"PeriodicModelAverager({period})": partial(periodic_average, period=period) for period in periods}
     if importlib.util.find_spec("decent_dp"):
         methods["decent-dp ring"] = partial(decent_dp, world)
     return methods
@@ -83,14 +83,18 @@ def orders_of_gossip(graphs: Sequence[str]) -> dict[str, Method]:
     }
 
 
-def settings_of_gossip(graphs: Sequence[str]) -> dict[str, Method]:
+def settings_of_gossip(graphs: Sequence[str], periods: Sequence[int]) -> dict[str, Method]:
     """Return the default, D-PSGD on each graph, and the settings for slow links."""
     one_peer = partial(gossip, graph="one_peer_exponential", compression=hvd.Compression.bf16)
     return {
         "gossip, default": gossip,
         **{f"gossip {graph}": partial(gossip, graph=graph) for graph in graphs},
         "gossip one peer, bf16, overlap": partial(one_peer, algorithm="dpsgd:order=awc", overlap=True),
-        f"gossip one peer, bf16, period {PERIOD}": partial(one_peer, algorithm=f"periodic_gossip:period={PERIOD}"),
+        **{
+            f"gossip one peer, bf16, period {period}": partial(one_peer, algorithm=f"periodic_gossip:period={period}")
+            for period in periods
+        },
+        "gossip, fit_to_link": partial(gossip, fit_to_link=True),
         "gossip CHOCO, 1 %": partial(
             gossip, graph="ring", algorithm="choco:compressor=(top_k:fraction=0.01),gamma=0.1"
         ),
@@ -106,7 +110,7 @@ def sgd(parameters: Iterable[Tensor], lr: float) -> torch.optim.Optimizer:
 def gossip(model: nn.Module, lr: float, overlap: bool = False, **options: Any) -> Training:
     """Train by this package."""
     optimizer = hvd.DistributedOptimizer(sgd(model.parameters(), lr), overlap=model if overlap else None, **options)
-    return Training(model, optimizer, optimizer.gossip.cancel_pending)
+    return Training(model, optimizer, optimizer.gossip.cancel_pending, not optimizer.gossip.waits_for_neighbors)
 
 
 def horovod(world: World, model: nn.Module, lr: float) -> Training:
@@ -131,9 +135,9 @@ def power_sgd(model: nn.Module, lr: float) -> Training:
     return data_parallel(model, lr, powerSGD_hook.powerSGD_hook, state, bucket_cap_mb=one_bucket)
 
 
-def periodic_average(model: nn.Module, lr: float) -> Training:
+def periodic_average(model: nn.Module, lr: float, period: int) -> Training:
     """Train by PyTorch's local SGD, whose first average follows as many steps as the later ones."""
-    optimizer, averager = sgd(model.parameters(), lr), PeriodicModelAverager(PERIOD, warmup_steps=PERIOD - 1)
+    optimizer, averager = sgd(model.parameters(), lr), PeriodicModelAverager(period, warmup_steps=period - 1)
     optimizer.register_step_post_hook(lambda *_: averager.average_parameters(model.parameters()))
     return Training(model, optimizer)
 

@@ -50,3 +50,11 @@ class BenchConfig:
     """Constant learning rate of all methods on that task (default: that of its recipe for one replica)."""
     seeds: PositiveInt = 1
     """How often the methods train it, with the seeds 1, 2, …"""
+    methods: list[str] = field(default_factory=list)
+    """Parts of the names of the methods that train it, as [DDP,fit_to_link] (default: all methods)."""
+    periods: list[PositiveInt] = field(default_factory=lambda: [25])
+    """Steps from one average to the next, for PyTorch's local SGD and for ours; each is a method of its own."""
+    dirichlet: PositiveFloat | None = None
+    """Concentration of Dirichlet-skewed shards, e.g. 0.1, with which ranks cannot do without communication."""
+    slow_rank: PositiveFloat = 1.0
+    """Rank 0 sleeps in each step of that task, so that its computation takes so many times as long."""

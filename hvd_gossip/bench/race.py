@@ -1,12 +1,12 @@
 """Seconds to a target: methods train one task in turns, from the same model and on the same batches.
 
 The clock runs for steps and for the exchanges that a turn leaves under way. It stands while the mean of the replicas is
-evaluated after each turn, which changes no replica.
+evaluated after each turn, which changes no replica. Ranks of an asynchronous method take as many steps as fit into a
+turn, each at its own pace.
 """
 
 from __future__ import annotations
 
-import itertools
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -15,12 +15,16 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip import tasks
-from hvd_gossip.bench.methods import Method
+from hvd_gossip.bench.measure import Candidate, measure
+from hvd_gossip.bench.methods import Method, Training, sgd
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.tasks import Task
+from hvd_gossip.tasks.base import skew_labels
+from hvd_gossip.torch.averaging import averageable
 from hvd_gossip.train.backends.evaluation import means, totals
+from hvd_gossip.train.backends.sampling import DirichletSampler
 from hvd_gossip.utils import spec_string
 
 __all__ = ["Curve", "Race"]
@@ -34,13 +38,13 @@ class Curve:
     """How one method has trained with one seed.
 
     Attributes:
-        steps: taken by each rank until the end of each turn.
+        steps: taken by a rank on average until the end of each turn.
         seconds: on the clock then.
         values: the metric of the mean model then.
         seconds_to_target: the first of the seconds with a value as good as the target, or None.
     """
 
-    steps: list[int] = field(default_factory=list)
+    steps: list[float] = field(default_factory=list)
     seconds: list[float] = field(default_factory=list)
     values: list[float] = field(default_factory=list)
     seconds_to_target: float | None = None
@@ -49,7 +53,7 @@ class Curve:
         """Return the steps that fill a turn, by the pace so far; early steps may not have met a periodic average."""
         if not self.steps:
             return 2
-        return max(1, min(8 * self.steps[-1], round(turn_seconds * self.steps[-1] / self.seconds[-1])))
+        return max(1, round(min(8 * self.steps[-1], turn_seconds * self.steps[-1] / self.seconds[-1])))
 
 
 class Race:
@@ -78,17 +82,29 @@ class Race:
             raise ValueError(f"got target = {target:g}, expected a fraction of 1, such as 0.86 for 86 %")
         if len(self.task.train) < world.size * config.batch_size:
             raise ValueError(f"task {self.task.name!r} has no batch for each rank: give a smaller batch_size")
-        self.target = target
+        if config.dirichlet:
+            skew_labels(self.task)
+        self.target, self._sleep = target, 0.0
         self.curves: dict[str, list[Curve]] = {}
 
     def run(self, methods: Mapping[str, Method], seed: int) -> None:
         """Let the methods take turns until each has reached the target or used its time; all ranks call this."""
-        runs = []
+        runs, self._sleep = [], self._lateness(seed)
         for name, method in methods.items():
             self.curves.setdefault(name, []).append(curve := Curve())
             runs.append(self._turns(method, seed, curve))
         while runs:
             runs = [run for run in runs if next(run, False)]
+
+    def _lateness(self, seed: int) -> float:
+        """Return the seconds that this rank sleeps in a step, by the time of one without communication."""
+        if self._config.slow_rank == 1:
+            return 0.0
+        model, batches = self.task.models[self.model](), self._batches(seed)
+        training = Training(model, sgd(model.parameters(), self.lr))
+        step = Candidate("step", lambda: training.step(self.task.loss, *next(batches)))
+        [timing] = measure(self._world, [step], seconds=0.0, turn_seconds=0.2)
+        return (self._config.slow_rank - 1) * timing.median if self._world.rank == 0 else 0.0
 
     def _turns(self, method: Method, seed: int, curve: Curve) -> Iterator[bool]:
         """Train by one method, and yield after each turn."""
@@ -97,15 +113,19 @@ class Race:
         model, mean = task.models[self.model](), task.models[self.model]()
         training, batches = method(model, self.lr), self._batches(seed)
         torch.manual_seed(seed * world.size + world.rank)
-        steps, seconds = 0, 0.0
+        steps = seconds = 0.0
         while seconds < limit and curve.seconds_to_target is None:
             count = curve.next_steps(limit / TURNS)
             world.comm.Barrier()
-            begin = time.perf_counter()
-            for batch in itertools.islice(batches, count):
-                training.step(task.loss, *batch)
+            begin, taken = time.perf_counter(), 0
+            while time.perf_counter() < begin + limit / TURNS if training.is_asynchronous else taken < count:
+                if self._sleep:
+                    time.sleep(self._sleep)
+                training.step(task.loss, *next(batches))
+                taken += 1
             training.finish()
-            steps, seconds = steps + count, seconds + max(world.allgather(time.perf_counter() - begin))
+            counts, times = zip(*world.allgather((taken, time.perf_counter() - begin)), strict=True)
+            steps, seconds = steps + sum(counts) / world.size, seconds + max(times)
             mean.load_state_dict(model.state_dict())
             value = self._evaluate_mean(mean)
             curve.steps.append(steps)
@@ -119,19 +139,31 @@ class Race:
         """Yield this rank's whole batches, epoch after epoch."""
         world, task, size = self._world, self.task, self._config.batch_size
         common, own = (torch.Generator().manual_seed(s) for s in (seed, (seed + 1) * world.size + world.rank))
+        skewed = self._skewed_shard(seed) if self._config.dirichlet else None
         while True:
             shard = torch.randperm(len(task.train), generator=common)[world.rank :: world.size]
+            if skewed is not None:
+                shard = skewed[torch.randperm(len(skewed), generator=own)]
             for indices in shard.split(size)[: len(task.train) // (world.size * size)]:
                 inputs, targets = task.train.__getitems__(indices.tolist())
                 yield task.augment(inputs, own) if task.augment else inputs, targets
+
+    def _skewed_shard(self, seed: int) -> Tensor:
+        """Return this rank's samples, repeated as often as all ranks' epochs need.
+
+        Raises:
+            ValueError: on every rank, when one has none.
+        """
+        world, concentration = self._world, float(self._config.dirichlet or 0)
+        shard = DirichletSampler(skew_labels(self.task), concentration, world.size, world.rank, seed).indices
+        world.raise_collectively(None if len(shard) else f"dirichlet = {concentration:g} leaves a rank no sample")
+        return torch.from_numpy(shard).repeat(-(-len(self.task.train) // len(shard)))
 
     @torch.no_grad()
     def _evaluate_mean(self, model: nn.Module) -> float:
         """Make a model the mean of those of all ranks, and return its metric on the test set."""
         world, task = self._world, self.task
-        for tensor in itertools.chain(model.parameters(), model.buffers()):
-            if tensor.is_floating_point():
-                allreduce.mean_(world, tensor)
+        allreduce.means_(world, averageable(model))
         sums = allreduce.sum_(world, totals(model, task, torch.device("cpu"), world.size, world.rank))
         _, value = means(task, sums.tolist())
         return value

@@ -47,12 +47,12 @@ def run(config: BenchConfig) -> list[Result]:
     results = []
     exchanged = world.run_collectively(lambda: check(config, world.size))
     race = world.run_collectively(lambda: Race(world, config)) if config.task else None
+    racing = choose_methods(world, config) if race else {}
     for title, shapes in exchanged:
         nbytes = 4 * sum(shape.numel() for shape in shapes)
         compared = exchanges(world, shapes, config.graphs, config.paths, config.compressions)
         results.append(measure_and_print(world, config, title, nbytes, compared))
     if race:
-        racing = methods.rivals(world) | methods.settings_of_gossip(config.graphs)
         for seed in range(1, config.seeds + 1):
             race.run(racing, seed)
             if world.rank == 0:
@@ -66,16 +66,28 @@ def run(config: BenchConfig) -> list[Result]:
     return results
 
 
+def choose_methods(world: World, config: BenchConfig) -> dict[str, methods.Method]:
+    """Return the methods that race.
+
+    Raises:
+        ValueError: on every rank, for a part of no name.
+    """
+    known = methods.rivals(world, config.periods) | methods.settings_of_gossip(config.graphs, config.periods)
+    unknown = [part for part in config.methods if not any(part in name for name in known)]
+    world.raise_collectively(
+        f"no method has {unknown[0]!r} in its name: there are {'; '.join(known)}" if unknown else None
+    )
+    return {name: method for name, method in known.items() if any(part in name for part in config.methods or [""])}
+
+
 def training_steps(world: World, model: str, batch_size: int, graphs: list[str]) -> Iterator[Candidate]:
-    """Yield the training step of each method on one batch of random images."""
+    """Yield the training step of each method on random images; short turns would miss a periodic average."""
     shape, classes = (3, 32, 32), 10
     for name, method in (methods.rivals(world) | methods.orders_of_gossip(graphs)).items():
-        # The median of short turns would miss its averages.
-        if method is not methods.periodic_average:
-            torch.manual_seed(0)
-            training = method(IMAGE_MODELS[model](shape, classes), 1e-3)
-            batch = torch.randn(batch_size, *shape), torch.randint(0, classes, (batch_size,))
-            yield Candidate(name, partial(training.step, torch.nn.functional.cross_entropy, *batch))
+        torch.manual_seed(0)
+        training = method(IMAGE_MODELS[model](shape, classes), 1e-3)
+        batch = torch.randn(batch_size, *shape), torch.randint(0, classes, (batch_size,))
+        yield Candidate(name, partial(training.step, torch.nn.functional.cross_entropy, *batch))
 
 
 def measure_and_print(
@@ -108,9 +120,11 @@ def check(config: BenchConfig, n: int) -> list[tuple[str, list[torch.Size]]]:
     """
     if not (config.sizes or config.shapes or config.model or config.task):
         raise ValueError("got no sizes, no shapes and no model: expected something to measure, for example sizes [1MB]")
-    for option in ("folder", "target", "lr", "seeds"):
-        if not config.task and getattr(config, option) != getattr(BenchConfig, option):
+    for option in ("folder", "target", "lr", "seeds", "methods", "periods", "dirichlet", "slow_rank"):
+        if not config.task and getattr(config, option) != getattr(BenchConfig(), option):
             raise ValueError(f"got {option} without a task: give --task, or leave it out")
+    if config.slow_rank < 1:
+        raise ValueError(f"got slow_rank = {config.slow_rank:g}, expected at least 1")
     for what, values, choices in (
         ("path", config.paths, PATHS),
         ("compression", config.compressions, COMPRESSION_DTYPES),

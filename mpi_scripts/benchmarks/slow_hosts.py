@@ -27,16 +27,17 @@ def main() -> None:
     parser.add_argument("--hosts", type=int, default=4)
     parser.add_argument("--ranks_per_host", type=int, default=1)
     parser.add_argument("--mbit", type=float, default=100, help="of each link in each direction, per second")
+    parser.add_argument("--slow_link", type=float, default=1, help="that of the first host is so many times slower")
     parser.add_argument("program", nargs=argparse.REMAINDER)
     options = parser.parse_args()
-    if not options.program or min(options.hosts, options.ranks_per_host, options.mbit) <= 0:
+    if not options.program or min(options.hosts, options.ranks_per_host, options.mbit, options.slow_link) <= 0:
         parser.error("expected positive numbers, and a program")
     if reason := nodes.why_not():
         parser.error(reason)
-    limit = f"root tbf rate {options.mbit}mbit burst 64kb limit 1mb"
     with nodes.hosts(options.hosts, options.ranks_per_host) as (settings, _):
         environment = os.environ | settings | {"PATH": nodes.PATH}
         for number in range(1, options.hosts + 1):
+            limit = f"root tbf rate {options.mbit / (options.slow_link if number == 1 else 1)}mbit burst 64kb limit 1mb"
             on_host = [settings["PRTE_MCA_plm_ssh_agent"], f"host{number}"]
             for where, device in (([], f"port{number}"), (on_host, "eth0")):
                 subprocess.run([*where, *f"tc qdisc add dev {device} {limit}".split()], env=environment, check=True)

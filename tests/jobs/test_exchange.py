@@ -124,6 +124,20 @@ def test_methods_race_to_a_target_on_the_same_batches(cli, tmp_path):
         assert ours["values"][0] == pytest.approx(theirs["values"][0], abs=0.003)
 
 
+def test_chosen_methods_race_on_skewed_shards_beside_a_slow_rank(cli, tmp_path):
+    options = ["--sizes=[]", "--task=digits", "--model=mlp", "--target=1", "--seconds=0.4", "--dirichlet=0.5"]
+    options += ["--slow_rank=3", "--periods=[2,7]", "--methods=[Periodic,AD-PSGD,fit_to_link]"]
+    cli(2, "bench", *options, "--json", tmp_path / "race.json").check()
+    race = json.loads((tmp_path / "race.json").read_text())["race"]
+    assert list(race) == [
+        "PeriodicModelAverager(2)",
+        "PeriodicModelAverager(7)",
+        "gossip, fit_to_link",
+        "gossip AD-PSGD",
+    ]
+    assert all(curve["seconds"][-1] >= 0.4 and curve["steps"][-1] > 0 for [curve] in race.values())
+
+
 def test_bench_refuses_what_it_cannot_measure(commands):
     mistakes = {
         "got size '4KX': expected bytes": "--sizes=[4KX]",

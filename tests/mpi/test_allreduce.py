@@ -129,9 +129,10 @@ def test_the_ring_gives_every_rank_the_same_sum(here, length):
         pytest.skip("a ring has two members at least")
     values = torch.randn(here.size, length, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
     ring, x = Ring(here.duplicate(), range(here.size)[::-1], chunk_bytes=100), values[here.rank].clone()
-    slices = ring.slices(x, x.dtype)
+    slices = ring.padded(x, x.dtype)
     ring.reduce_scatter(slices)
-    ring.allgather(slices, x)
+    ring.allgather(slices)
+    x = slices.view(-1)[:length]
     torch.testing.assert_close(x, values.sum(dim=0), rtol=0, atol=1e-14)
     assert all(torch.equal(x, other) for other in here.allgather(x))
 

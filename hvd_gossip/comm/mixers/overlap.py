@@ -144,7 +144,7 @@ class OverlapMixer(MixerAround):
     def _mean(self, x: Buffers, out: Buffers) -> int:
         assert self._sums
         for buffer, mean in zip(x, out, strict=True):
-            mean.copy_(self._sums.mean_of(buffer))
+            self._sums.mean_(mean.copy_(buffer))
         return 0
 
     def wait_ready(self, buffer: int, length: int) -> bool:

@@ -82,12 +82,16 @@ def means_(world: World, tensors: Sequence[Tensor]) -> None:
 def reduced(
     world: World, tensor: Tensor, divisor: int, chunk_bytes: int, operation: str, sums: Sums | None = None
 ) -> Tensor:
-    """Return `sum_i x_i / divisor`; x stays as it is, for the ranks begin again if one of them dies."""
+    """Return `sum_i x_i / divisor`; perhaps in place, but not where the ranks begin again if one of them dies."""
     if world.size == 1:
         return tensor
     # MPI has no 16-bit floats everywhere, and would round them in every step of the reduction.
     dtype = torch.int64 if tensor.dtype == torch.bool else accumulation_dtype(tensor.dtype)
-    work = torch.empty_like(tensor, dtype=dtype, device="cpu", memory_format=torch.contiguous_format).copy_(tensor)
+    is_plain = tensor.is_cpu and tensor.is_floating_point() and tensor.is_contiguous() and not tensor.is_neg()
+    if is_plain and dtype == tensor.dtype and not (world.may_lose_ranks or tensor.requires_grad):
+        work = tensor
+    else:
+        work = torch.empty_like(tensor, dtype=dtype, device="cpu", memory_format=torch.contiguous_format).copy_(tensor)
     values = as_real(work.view(-1))
     # The shape is the same everywhere, so a tensor without elements is skipped by all ranks alike.
     for chunk in values.split(max(1, chunk_bytes // values.element_size())) if values.numel() else ():
@@ -126,22 +130,23 @@ class Sums:
         is_tcp = size <= base.EAGER_BYTES
         self._ring = Ring(self._ranks.comm, range(world.size), size, world.latency) if is_tcp else None
 
-    def mean_of(self, buffer: Tensor) -> Tensor:
-        """Return the mean of a buffer of a step, bit for bit as `mean_` does."""
-        return reduced(self._world, buffer, self._ranks.size, CHUNK_BYTES, STEP, self)
+    def mean_(self, buffer: Tensor) -> None:
+        """Replace a buffer of a step by its mean, bit for bit as the function `mean_` does."""
+        buffer.copy_(reduced(self._world, buffer, self._ranks.size, CHUNK_BYTES, STEP, self))
 
     def add_up(self, values: Tensor, purpose: str) -> None:
         """Replace values by their sums over ranks; a rank that waits for long says so, which it cannot inside MPI."""
         ranks, ring = self._ranks, self._ring
         if values.nbytes <= MAX_NONBLOCKING_BYTES:
             ranks.wait(ranks.comm.Iallreduce(MPI.IN_PLACE, values.numpy(), op=MPI.SUM).Test, purpose)
-            return
-        ranks.wait(ranks.comm.Ibarrier().Test, purpose)
-        if ring and values.is_floating_point() and values.nbytes >= ranks.size * MIN_SLICE_BYTES:
-            slices = ring.slices(values, values.dtype)
+        elif ring and values.is_floating_point() and values.nbytes >= ranks.size * MIN_SLICE_BYTES:
+            slices = ring.slices(values)
+            rest = values[slices.numel() :]
+            self.add_up(rest, purpose) if len(rest) else ranks.wait(ranks.comm.Ibarrier().Test, purpose)
             ring.reduce_scatter(slices)
-            ring.allgather(slices, values)
+            ring.allgather(slices)
         else:
+            ranks.wait(ranks.comm.Ibarrier().Test, purpose)
             ranks.comm.Allreduce(MPI.IN_PLACE, values.numpy(), op=MPI.SUM)
 
 

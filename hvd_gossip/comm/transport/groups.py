@@ -123,11 +123,12 @@ class GroupTransport(Transport):
 
     def _mix_around(self, ring: Ring, piece: Tensor) -> None:
         """Do the same where a group has TCP inside."""
-        slices = ring.slices(piece, accumulation_dtype(piece.dtype))
+        slices = ring.padded(piece, accumulation_dtype(piece.dtype))
         self._memory = (slices,)
         own = ring.reduce_scatter(slices).div_(len(slices))
         self._gossip(own, own)
-        ring.allgather(slices, piece)
+        ring.allgather(slices)
+        piece.copy_(slices.view(-1)[: len(piece)])
         self._traffic.count_allreduce(slices, len(slices))
 
     def _gossip(self, mean: Tensor, own: Tensor) -> None:

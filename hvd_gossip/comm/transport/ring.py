@@ -41,23 +41,31 @@ class Ring:
         """Seconds spent waiting for messages so far."""
         return self._exchange.waited
 
-    def slices(self, values: Tensor, dtype: torch.dtype) -> Tensor:
-        """Return a copy of a real vector, filled up with zeros, as [members, chunks, length]."""
-        share = -(-len(values) // self._size)
-        count = -(-share // max(1, self._chunk_bytes // dtype.itemsize))
-        slices = torch.zeros(self._size, count, -(-share // count), dtype=dtype)
-        slices.view(-1)[: len(values)] = values
+    def slices(self, values: Tensor) -> Tensor:
+        """Return a view of a real vector as [members, chunks, length], without the few values that are left over."""
+        count = self._count(len(values), values.dtype)
+        length = len(values) // (self._size * count)
+        return values[: self._size * count * length].view(self._size, count, length)
+
+    def padded(self, values: Tensor, dtype: torch.dtype) -> Tensor:
+        """Return a copy of a real vector in the shape of `slices`, filled up with zeros."""
+        count = self._count(len(values), dtype)
+        slices = torch.empty(self._size, count, -(-len(values) // (self._size * count)), dtype=dtype)
+        slices.view(-1)[: len(values)], slices.view(-1)[len(values) :] = values, 0
         return slices
+
+    def _count(self, length: int, dtype: torch.dtype) -> int:
+        """Return the number of chunks in each slice."""
+        return -(-length // (self._size * max(1, self._chunk_bytes // dtype.itemsize)))
 
     def reduce_scatter(self, slices: Tensor) -> Tensor:
         """Make this rank's slice the sum of those of all members, and return it as a vector."""
         self._pass_on(slices, self._place - 1, Tensor.add_)
         return slices[self._place].view(-1)
 
-    def allgather(self, slices: Tensor, out: Tensor) -> None:
-        """Write the slices of all members, each as its owner has it, into the vector that they were made of."""
+    def allgather(self, slices: Tensor) -> None:
+        """Make the slices of the other members what their owners have."""
         self._pass_on(slices, self._place, Tensor.copy_)
-        out.copy_(slices.view(-1)[: len(out)])
 
     def _pass_on(self, slices: Tensor, first: int, take: Callable[[Tensor, Tensor], Tensor]) -> None:
         """Send one slice, and then each chunk as soon as it has taken what has arrived."""

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from hvd_gossip.graphs import MatrixTopology, Row, ring
+from hvd_gossip.graphs import MatrixTopology, Row, ring, schedule
 from hvd_gossip.mixing.dtypes import round_to
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.weighted_average import MatrixAverage, WeightedAverage, WeightedMean, rounded
@@ -180,6 +180,17 @@ def test_all_rows_in_place_are_what_each_rank_computes_of_short_numbers(by, dtyp
         row, alone = graph.row(rank), torch.empty_like(vector)
         WeightedAverage(row, compression).compute(alone, before[rank], [before[j] for j in row.sources])
         assert torch.equal(vector, alone)
+
+
+@pytest.mark.parametrize("graph", ["random_ring", "random_matching"])
+@pytest.mark.parametrize("compression", [None, torch.bfloat16])
+@pytest.mark.parametrize("n", [2, 3, 7])
+def test_a_random_round_is_computed_as_its_matrix_is(by, graph, compression, n):
+    for topology in map(schedule(graph, n), range(4)):
+        results = terms_of(n, 700, torch.float32), terms_of(n, 700, torch.float32)
+        for one, vectors in zip((topology, MatrixTopology("the same", topology.matrix())), results, strict=True):
+            MatrixAverage(one, compression).prepare(vectors)()
+        assert all(map(torch.equal, *results))
 
 
 def test_a_gpu_or_rounded_float64_is_for_torch():

@@ -79,14 +79,23 @@ class CompiledMeans:
 
     def prepare(self, outs: Sequence[Tensor], vectors: Sequence[Tensor]) -> Callable[[], object]:
         """Return a function that does `compute`, for vectors that stay where they are; in place if `outs` is them."""
+        terms = vectors if self._terms is None else [vectors[index] for index in self._terms.tolist()]
+        return self.prepare_terms(outs, terms, in_place=outs is vectors)
+
+    def prepare_terms(self, outs: Sequence[Tensor], terms: Sequence[Tensor], in_place: bool) -> Callable[[], object]:
+        """Do `prepare` for the terms of all rows in turn; in place, the outs may be terms of other rows."""
+        space = (ctypes.c_double * (len(outs) * BLOCK_BYTES // 8))() if in_place else None
+        places = addresses(terms)
         if self._compression is None:
             name = f"means_{NAMES[outs[0].dtype]}"
+        elif space is None:
+            name = f"{'shared' if terms[-1].dtype == torch.float32 else 'received'}_as_{NAMES[self._compression]}"
         else:
-            name = f"{'shared' if vectors[-1].dtype == torch.float32 else 'received'}_as_{NAMES[self._compression]}"
-        space = (ctypes.c_double * (len(outs) * BLOCK_BYTES // 8))() if outs is vectors else None
-        terms = vectors if self._terms is None else [vectors[index] for index in self._terms.tolist()]
+            name = f"in_place_as_{NAMES[self._compression]}"
+            blocks = {id(out): ctypes.addressof(space) + row * BLOCK_BYTES for row, out in enumerate(outs)}
+            places = struct.pack(f"{len(terms)}P", *[blocks[id(term)] for term in terms])
         length = ctypes.c_size_t(outs[0].numel())
-        return partial(getattr(library(), name), addresses(outs), addresses(terms), *self._rows, length, space)
+        return partial(getattr(library(), name), addresses(outs), places, *self._rows, length, space)
 
     def compute_rows(self, out: Tensor, x: Tensor) -> None:
         """Do `compute` without a compression for the rows of two matrices, of which there may be many thousands."""

@@ -49,6 +49,27 @@ ROWS(OF_TYPE(means), uint16_t, FLOATS, OF_TYPE(mean_of_block))
 ROWS(OF_TYPE(shared_as), float, FLOATS, OF_SHARED)
 ROWS(OF_TYPE(received_as), float, FLOATS, OF_RECEIVED)
 
+/* The same for all rows in place. A block of each vector is rounded once, into `space`, where the terms point to. */
+CLONES void
+OF_TYPE(in_place_as)(float *const *outs, const float *const *terms, const double *weights, const int64_t *starts,
+                     size_t rows, size_t length, float *space)
+{
+    for (size_t begin = 0; begin < length; begin += FLOATS) {
+        const size_t count = length - begin < FLOATS ? length - begin : FLOATS;
+        for (size_t row = 0; row < rows; row++)
+            for (size_t i = 0; i < count; i++)
+                space[row * FLOATS + i] = OF_TYPE(widen)(OF_TYPE(narrow)(outs[row][begin + i]));
+        for (size_t row = 0; row < rows; row++) {
+            float total[FLOATS] = {0};
+            for (int64_t j = starts[row] + 1; j < starts[row + 1]; j++)
+                for (size_t i = 0; i < count; i++)
+                    total[i] += (float)weights[j] * (terms[j][i] - space[row * FLOATS + i]);
+            for (size_t i = 0; i < count; i++)
+                outs[row][begin + i] += total[i];
+        }
+    }
+}
+
 CLONES void
 OF_TYPE(round_to)(uint16_t *out, const float *values, size_t length)
 {

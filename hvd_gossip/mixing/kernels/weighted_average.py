@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.graphs import Row, Topology
+from hvd_gossip.graphs.topologies.derived import Shuffled
 from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to, sent_dtype
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
@@ -184,10 +185,16 @@ class MatrixAverage:
     def prepare(self, vectors: Sequence[Tensor]) -> Callable[[], object]:
         """Return a function that computes `X <- W X` in place, for contiguous real vectors of one length."""
         dtype = sent_dtype(vectors[0].dtype, self._compression)
-        if compiled_mean.can_average(vectors[0], dtype) and (
-            means := self.compiled(None if dtype == vectors[0].dtype else dtype)
-        ):
-            return means.prepare(vectors, vectors)
+        graph, compression = self._topology, None if dtype == vectors[0].dtype else dtype
+        if compiled_mean.can_average(vectors[0], dtype):
+            if isinstance(graph, Shuffled) and (even := even_rows(graph.base, compression)):
+                # The numbers of the rows stay in each round, and only their terms change.
+                (means, rows), ranks = even, graph.permutation.tolist()
+                rows = [[rank, *sorted([ranks[j] for j in sources])] for rank, sources in zip(ranks, rows, strict=True)]
+                terms = [vectors[rank] for row in rows for rank in row]
+                return means.prepare_terms([vectors[rank] for rank in ranks], terms, in_place=True)
+            if compiled := self.compiled(compression):
+                return compiled.prepare(vectors, vectors)
         return lambda: self._compute_by_torch(vectors, dtype)
 
     def _compute_by_torch(self, vectors: Sequence[Tensor], dtype: torch.dtype) -> None:
@@ -199,6 +206,14 @@ class MatrixAverage:
             sent = [piece.clone() if dtype == piece.dtype else round_to(piece, dtype) for piece in pieces]
             for rank, (average, sources) in enumerate(averages):
                 average.compute(pieces[rank], pieces[rank], [sent[j] for j in sources])
+
+
+@lru_cache(maxsize=4)
+def even_rows(topology: Topology, compression: torch.dtype | None) -> tuple[CompiledMeans, list[list[int]]] | None:
+    """Return W and the sources of each row, if their order does not matter: all have one weight, and none has 0."""
+    rows, means = [topology.row(rank) for rank in range(topology.n)], compiled_means(topology, compression)
+    is_even = all(row.self_weight and all(row.source_weights) and len(set(row.source_weights)) < 2 for row in rows)
+    return (means, [row.sources.tolist() for row in rows]) if means and is_even else None
 
 
 def compiled_means(topology: Topology, compression: torch.dtype | None) -> CompiledMeans | None:

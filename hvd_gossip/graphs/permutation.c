@@ -21,7 +21,7 @@ next_state(uint128 state, uint128 increment)
     return state * ((uint128)0x2360ed051fc65da4 << 64 | 0x4385df649fccf645) + increment;
 }
 
-void
+static void
 permutation(int64_t *out, uint32_t n, uint32_t purpose, uint32_t seed, uint32_t round)
 {
     uint32_t pool[4] = {purpose, seed, round, 0}, factor = 0x43b0d7e5;
@@ -58,4 +58,11 @@ permutation(int64_t *out, uint32_t n, uint32_t purpose, uint32_t seed, uint32_t 
             out[i--] = other;
         }
     }
+}
+
+void
+permutations(int64_t *out, uint32_t n, uint32_t purpose, uint32_t seed, uint32_t first, uint32_t count)
+{
+    for (uint32_t i = 0; i < count; i++)
+        permutation(out + (uint64_t)i * n, n, purpose, seed, first + i);
 }

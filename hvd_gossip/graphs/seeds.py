@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import zlib
-from collections.abc import Callable
 from functools import lru_cache
 
 import numpy as np
@@ -54,18 +53,16 @@ def generator(purpose: str, seed: int, round: int = 0) -> np.random.RandomState:
     return np.random.RandomState(np.random.PCG64(sequence))
 
 
-def permutations(purpose: str, seed: int, n: int) -> Callable[[int], np.ndarray]:
-    """Return the function from a round to `generator(purpose, seed, round).permutation(n)`, compiled if possible."""
-    functions, key = library(), zlib.crc32(purpose.encode())
-
-    def permutation(round: int) -> np.ndarray:
-        if functions is None or seed >> 32 or round >> 32:
-            return generator(purpose, seed, round).permutation(n)
-        memory = (ctypes.c_int64 * n)()
-        functions.permutation(memory, n, key, seed, round)
-        return np.frombuffer(memory, np.int64)
-
-    return permutation
+def permutations(purpose: str, seed: int, n: int, rounds: range) -> np.ndarray:
+    """Return `generator(purpose, seed, round).permutation(n)` of rounds that follow each other, one in each row."""
+    functions = library()
+    if functions is None or seed >> 32 or rounds[-1] >> 32:
+        return np.stack([generator(purpose, seed, t).permutation(n) for t in rounds])
+    drawn = np.empty((len(rounds), n), np.int64)
+    functions.permutations(
+        ctypes.c_void_p(drawn.ctypes.data), n, zlib.crc32(purpose.encode()), seed, rounds[0], len(rounds)
+    )
+    return drawn
 
 
 @lru_cache(maxsize=1)

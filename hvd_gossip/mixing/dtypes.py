@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 import torch
 from torch import Tensor
 
@@ -23,6 +25,7 @@ def is_inexact(value: Tensor) -> bool:
     return value.is_floating_point() or value.is_complex()
 
 
+@cache
 def sent_dtype(dtype: torch.dtype, compression: torch.dtype | None) -> torch.dtype:
     """Return the dtype in which values of `dtype` are sent: the compressed one, where that is shorter."""
     real = dtype.to_real()

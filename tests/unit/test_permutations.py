@@ -1,8 +1,10 @@
 """Random rounds are those that NumPy draws, whoever computes them: stored runs go on with the same graphs."""
 
+import numpy as np
 import pytest
 
-from hvd_gossip.graphs import Permuted, random_ring, ring, seeds
+from hvd_gossip.graphs import Permuted, random_ring, ring, schedule, seeds
+from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 5, 64, 65, 1008, 70_000])
@@ -11,9 +13,19 @@ def test_the_compiled_permutation_is_numpys(n, seed):
     if seeds.library() is None:
         pytest.skip("the package was installed without a compiler")
     for purpose in ("random_ring", "random_matching"):
-        permutation = seeds.permutations(purpose, seed, n)
-        for round in (0, 1, 77, 2**31, 2**32 - 1, 2**32):
-            assert (permutation(round) == seeds.generator(purpose, seed, round).permutation(n)).all()
+        for first in (0, 77, 2**31, 2**32 - 2, 2**32 - 1):
+            for round, drawn in enumerate(seeds.permutations(purpose, seed, n, range(first, first + 2)), first):
+                assert (drawn == seeds.generator(purpose, seed, round).permutation(n)).all()
+
+
+@pytest.mark.parametrize("graph", ["random_ring", "random_matching", "ou_equidyn"])
+@pytest.mark.parametrize("n", [1, 2, 5, 8])
+def test_rows_ahead_are_those_of_each_round(graph, n):
+    graphs = schedule(graph, n)
+    for rank in range(n):
+        for round, (topology, row) in ShuffledSchedule(graph, graphs(0), 1).rows_ahead(3, rank).items():
+            assert topology.name.endswith(f"round {round}")
+            assert [np.array(part).tolist() for part in row] == [np.array(part).tolist() for part in topology.row(rank)]
 
 
 def test_a_round_is_the_permuted_graph_that_checkpoints_know():

@@ -28,7 +28,7 @@ from hvd_gossip.graphs import (
 )
 from hvd_gossip.graphs.analysis import eigensolvers
 from hvd_gossip.graphs.analysis.spectral import Estimate, second_modulus, second_moment
-from hvd_gossip.graphs.families.changing_peers import permuted_schedule
+from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
 from hvd_gossip.graphs.families.equitopo import matching_of_shift
 
 pytestmark = pytest.mark.slow
@@ -89,7 +89,7 @@ def test_closed_forms_equal_the_mean_over_all_rings_and_pairs(n: int) -> None:
 
 @pytest.mark.parametrize("base", [ring(5, directed=True), exponential(5), star(5), star(4), complete(4)])
 def test_closed_form_of_permuted_graphs_equals_the_mean_over_all_permutations(base: Topology) -> None:
-    result = second_moment(permuted_schedule("custom", base, seed=0)).value
+    result = second_moment(ShuffledSchedule("custom", base, seed=0)).value
     assert result == pytest.approx(second_eigenvalue(all_permutations(base)), abs=1e-12)
 
 

@@ -23,6 +23,7 @@ from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.groups import GroupTransport
 from hvd_gossip.comm.transport.messages import CompressedAverage, MessageTransport, NeighborAverage
 from hvd_gossip.graphs import Row, Schedule, Topology
+from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
 from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.mixing.base import Buffers, Compressor
 from hvd_gossip.mixing.dtypes import sent_dtype
@@ -90,6 +91,7 @@ class NeighborMixer(RankMixer):
         self._next_graph: Future | None = None
         # Schedules with a period use the same few graphs again and again.
         self._row_of = lru_cache(maxsize=16)(lambda topology: topology.row(world.rank))
+        self._drawn: dict[int, tuple[Topology, Row]] = {}
         self._topology: Topology | None = None
         self._row: Row
         self._round = self._epoch = self._mixes = self._bound_bytes = 0
@@ -119,7 +121,7 @@ class NeighborMixer(RankMixer):
     def set_schedule(self, schedule: Schedule) -> None:
         self.join()
         check_schedule(self.world, schedule)
-        self.schedule = schedule
+        self.schedule, self._drawn = schedule, {}
 
     def set_round(self, round: int, epoch: int) -> None:
         """Make W(t) the mixing matrix of this round."""
@@ -127,9 +129,9 @@ class NeighborMixer(RankMixer):
         self.join()
         self._round, self._epoch, self._mixes = round, epoch, self._mixes + 1
         # Schedules return the same object for the same graph, so nothing is prepared twice.
-        topology = self.schedule(round, epoch)
+        topology, row = self._look_up(round, epoch)
         if topology is not self._topology:
-            self._topology, self._row = topology, self._row_of(topology)
+            self._topology, self._row = topology, row
             self._messages.prepare(topology, self._row)
             if self.bound is not None:
                 self.transport.prepare(topology, self._row)
@@ -137,6 +139,14 @@ class NeighborMixer(RankMixer):
             if self._by_groups:
                 self._groups.prepare(topology)
         self.traffic.seconds += time.perf_counter() - start
+
+    def _look_up(self, round: int, epoch: int) -> tuple[Topology, Row]:
+        """Return the graph of a round, and this rank's row of it."""
+        if type(self.schedule) is not ShuffledSchedule:
+            return (topology := self.schedule(round, epoch)), self._row_of(topology)
+        if round not in self._drawn:
+            self._drawn = self.schedule.rows_ahead(round, self.world.rank)
+        return self._drawn[round]
 
     def transport_of(self, buffers: Buffers) -> Transport:
         """Return what averages these buffers in this round."""

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Hashable, Iterator
 from contextlib import contextmanager
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -56,18 +56,23 @@ class DistGraphs:
         self.comm, self._exclude = self._checks.comm, list(exclude)
         self.built = 0
         self._cache: OrderedDict[Hashable, Distgraphcomm] = OrderedDict()
+        self._last: tuple[Topology | None, Any] = None, None
         world.register_cleanup(self.free)
 
     def __getitem__(self, topology: Topology) -> Distgraphcomm:
+        if topology is self._last[0]:
+            return self._last[1]
         # Graphs that differ only in their weights share a communicator.
         key = topology.edge_key
         if key not in self._cache:
+            self._last = None, None
             while len(self._cache) >= self.limit:
                 self._cache.popitem(last=False)[1].Free()
             row = without_neighbors(topology.row(self.world.rank), self._exclude)
             self._cache[key] = build(self._checks, row, topology.name)
             self.built += 1
         self._cache.move_to_end(key)
+        self._last = topology, self._cache[key]
         return self._cache[key]
 
     def neighbors(self, topology: Topology, row: Row, nbytes: int) -> Neighbors:
@@ -90,6 +95,7 @@ class DistGraphs:
 
     def free(self) -> None:
         """Free every communicator; calling it again does nothing."""
+        self._last = None, None
         while self._cache:
             self._cache.popitem()[1].Free()
         if self._checks.comm != MPI.COMM_NULL:

@@ -60,7 +60,7 @@ def query_cuda_support() -> bool:
 
 def is_on_device(vector: Tensor) -> bool:
     """Return whether a vector lies outside of main memory."""
-    return vector.device.type != "cpu"
+    return not vector.is_cpu
 
 
 def is_mpi_accessible(vector: Tensor) -> bool:

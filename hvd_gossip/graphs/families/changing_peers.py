@@ -9,14 +9,18 @@ import numpy as np
 from hvd_gossip.graphs.families.static import ring
 from hvd_gossip.graphs.registry import register
 from hvd_gossip.graphs.schedules import FunctionSchedule
-from hvd_gossip.graphs.seeds import generator, permutations
-from hvd_gossip.graphs.topologies.base import Topology, check_replicas
+from hvd_gossip.graphs.seeds import permutations
+from hvd_gossip.graphs.topologies.base import Row, Topology, check_replicas
 from hvd_gossip.graphs.topologies.cayley import Circulant
 from hvd_gossip.graphs.topologies.derived import Shuffled
 from hvd_gossip.graphs.topologies.matrix import LocalTopology
+from hvd_gossip.utils.option_checks import check_integer
 from hvd_gossip.utils.spec_string import label
 
-__all__ = ["one_peer_exponential", "permuted_schedule", "random_matching", "random_ring"]
+__all__ = ["ShuffledSchedule", "one_peer_exponential", "random_matching", "random_ring"]
+
+MAX_ROUNDS_AHEAD, MAX_NUMBERS_AHEAD = 64, 1 << 16
+"""Rounds that are drawn at once, and the length of their permutations together."""
 
 
 @register
@@ -50,8 +54,8 @@ def one_peer_exponential(n: int) -> FunctionSchedule:
     )
 
 
-def permuted_schedule(name: str, base: Topology, seed: int) -> FunctionSchedule:
-    """Return the schedule that permutes the replicas of a doubly stochastic graph at random in each round.
+class ShuffledSchedule(FunctionSchedule):
+    """The schedule that permutes the replicas of a doubly stochastic graph at random in each round.
 
     Args:
         name: the spec string of the schedule; the part before the colon selects the random numbers.
@@ -61,15 +65,23 @@ def permuted_schedule(name: str, base: Topology, seed: int) -> FunctionSchedule:
     Raises:
         ValueError: seed is no integer of at least 0.
     """
-    generator(name, seed)
-    permutation = permutations(name.partition(":")[0], int(seed), base.n)
-    first = zlib.crc32(name.encode()) << 31
 
-    def permute(round: int, epoch: int) -> Topology:
-        return Shuffled(f"{name} round {round}", base, permutation(int(round)), first ^ int(round) % 2**63)
+    def __init__(self, name: str, base: Topology, seed: int) -> None:
+        self._base, self._purpose, self._seed = base, name.partition(":")[0], check_integer("seed", seed, minimum=0)
+        self._key = zlib.crc32(name.encode()) << 31
+        super().__init__(name, base.n, self._draw, degree=base.degree, random=True, second_moment=_second_moment(base))
 
-    second_moment = _second_moment(base)
-    return FunctionSchedule(name, base.n, permute, degree=base.degree, random=True, second_moment=second_moment)
+    def _draw(self, round: int, epoch: int) -> Shuffled:
+        return self._rounds(int(round), 1)[0]
+
+    def _rounds(self, first: int, count: int) -> list[Shuffled]:
+        drawn = enumerate(permutations(self._purpose, self._seed, self.n, range(first, first + count)), first)
+        return [Shuffled(f"{self.name} round {t}", self._base, order, self._key ^ t % 2**63) for t, order in drawn]
+
+    def rows_ahead(self, first: int, rank: int) -> dict[int, tuple[Topology, Row]]:
+        """Return the graph and a rank's row of some rounds from this one on, at a fraction of their cost one by one."""
+        graphs = self._rounds(first, max(1, min(MAX_ROUNDS_AHEAD, MAX_NUMBERS_AHEAD // self.n)))
+        return dict(enumerate(zip(graphs, Shuffled.rows_of(graphs, rank), strict=True), first))
 
 
 def _second_moment(base: Topology) -> float:
@@ -102,7 +114,7 @@ def random_ring(n: int, seed: int = 0) -> FunctionSchedule:
     Source: Zhang et al., Improving Efficiency in Large-Scale Decentralized Distributed Training (2020),
     arXiv:2002.01119.
     """
-    return permuted_schedule(label("random_ring", seed=seed), ring(n), seed)
+    return ShuffledSchedule(label("random_ring", seed=seed), ring(n), seed)
 
 
 @register
@@ -131,4 +143,4 @@ def random_matching(n: int, seed: int = 0) -> FunctionSchedule:
         partner = np.where(ranks ^ 1 < n, ranks ^ 1, ranks)
         return partner[:, None], np.full((len(ranks), 1), 0.5)
 
-    return permuted_schedule(name, LocalTopology("pairs", n, "pairs", neighbors), seed)
+    return ShuffledSchedule(name, LocalTopology("pairs", n, "pairs", neighbors), seed)

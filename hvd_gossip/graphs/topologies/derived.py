@@ -90,6 +90,18 @@ class Shuffled(Permuted):
         self.name, self.n, self.base, self.permutation = name, base.n, base, permutation
         self.short_fingerprint = short_fingerprint
 
+    @staticmethod
+    def rows_of(graphs: Sequence[Shuffled], rank: int) -> list[Row]:
+        """Return a rank's row in several rounds of one schedule."""
+        orders = np.array([graph.permutation for graph in graphs])
+        rows = [_base_row(graphs[0].base, place) for place in (orders == rank).argmax(axis=1).tolist()]
+        if len({(len(row.sources), len(row.destinations)) for row in rows}) > 1:
+            return [graph.row(rank) for graph in graphs]
+        own, sources, weights, destinations = zip(*rows, strict=True)
+        senders, receivers = (np.take_along_axis(orders, np.array(side), axis=1) for side in (sources, destinations))
+        in_order = np.take_along_axis(np.array(weights), senders.argsort(axis=1), axis=1)
+        return list(map(Row, own, np.sort(senders, axis=1), in_order, np.sort(receivers, axis=1)))
+
 
 _base_coordinates = lru_cache(maxsize=4)(lambda base: base.coordinates())
 _base_degree = lru_cache(maxsize=4)(lambda base: base.degree)

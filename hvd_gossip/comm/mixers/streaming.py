@@ -29,10 +29,10 @@ from hvd_gossip.comm.runtime.progress_thread import ProgressThread, result_of
 from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce, base
-from hvd_gossip.comm.transport.chunks import MAX_NAP_SECONDS, Edges, memory_of
+from hvd_gossip.comm.transport.chunks import Edges, memory_of
 from hvd_gossip.graphs import Schedule
-from hvd_gossip.mixing.base import Buffers, copies
-from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real, sent_dtype
+from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.dtypes import as_real, sent_dtype
 from hvd_gossip.mixing.kernels.weighted_average import rounded
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.writes import WriteDetector
@@ -43,10 +43,12 @@ UNITS = 1 << 16
 """Fragments begin and end at so many places of each buffer."""
 FIRST_BYTES, MIN_BYTES = 1 << 16, 1 << 12
 """What a rank wishes for before it has measured anything, and at least."""
-BUSY_PART = 0.6
+BUSY_PART = 0.5
 """The part of a period that an exchange shall take; the rest is for ranks that are late."""
-MIN_PERIOD_SECONDS, MIN_PERIOD_LATENCIES = 0.04, 8
+MIN_PERIOD_SECONDS, MIN_PERIOD_LATENCIES = 0.12, 8
 """A period is so long that neither the work of starting an exchange nor the latency counts."""
+LOOKS, SOCKET_BYTES = 10, 1 << 17
+"""The thread looks so often in a period, for each look disturbs the computation; and before a socket runs empty."""
 AGREED_EVERY = 16
 """Exchanges from one agreement of all ranks on the period to the next, after the first few."""
 WISH, VALUES = range(2)
@@ -74,8 +76,8 @@ class Fragment:
         rank: the neighbor.
         weight: that of its edge.
         views: of x, as much as this rank wishes for.
-        values: what they held when the exchange began.
-        moves: what is to be added to the beginning of each view, once the exchange has ended.
+        values: what they held when the exchange began, rounded if the wish needs that.
+        differences: the neighbor's values less these, for the beginning of each view, once the exchange has ended.
         nbytes: what has been sent then.
     """
 
@@ -83,7 +85,7 @@ class Fragment:
     weight: float
     views: list[Tensor]
     values: list[Tensor]
-    moves: list[Tensor] = field(default_factory=list)
+    differences: list[Tensor] = field(default_factory=list)
     nbytes: int = 0
 
 
@@ -118,6 +120,7 @@ class StreamingMixer(RankMixer):
         self._fragments: list[Fragment] = []
         self._exchange: Future | None = None
         self._writes, self._replaced = WriteDetector(), list[Tensor]()
+        self._spaces: dict[tuple[int, torch.dtype, torch.device], Tensor] = {}
         name = world.unique_name("mixer")
         self._waiting_for = world.stall_reporter.context(name, lambda: self._round, self._describe_wait)
         world.register_cleanup(self._thread.free)
@@ -145,8 +148,8 @@ class StreamingMixer(RankMixer):
         with self.traffic.timed():
             if self._steps_left <= 0:
                 self._begin([as_real(buffer) for buffer in buffers])
-            elif self._fragments:
-                self._writes.watch(copies(self._views()))
+            if self._fragments:
+                self._writes.remember(self._views())
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         allreduce.mean_buffers(self._world, buffers, self.traffic)
@@ -159,19 +162,19 @@ class StreamingMixer(RankMixer):
         exchange, self._exchange, start = self._exchange, None, time.perf_counter()
         self.period = result_of(exchange) or self.period
         self.traffic.waited += time.perf_counter() - start
-        moves = [move for fragment in self._fragments for move in fragment.moves]
-        for index, (view, move) in enumerate(zip(self._views(), moves, strict=True)):
+        moves = [(fragment.weight, part) for fragment in self._fragments for part in fragment.differences]
+        for index, (view, (weight, difference)) in enumerate(zip(self._views(), moves, strict=True)):
             if self._replaced:
-                move.masked_fill_(self._replaced[index][: len(move)].cpu(), 0)
-            view[: len(move)].add_(move.to(view.device))
+                difference.masked_fill_(self._replaced[index][: len(difference)].cpu(), 0)
+            view[: len(difference)].add_(difference.to(view.device), alpha=weight)
         for fragment in self._fragments:
             self.traffic.bytes += fragment.nbytes
             self.traffic.messages += -(-fragment.nbytes // self._chunk_bytes)
             self.traffic.neighbors += 1
-        self.unbind()
+        self._fragments, self._replaced = [], []
 
     def unbind(self) -> None:
-        self._fragments, self._replaced = [], []
+        self._fragments, self._replaced, self._spaces = [], [], {}
         self._writes.watch(())
 
     def _views(self) -> list[Tensor]:
@@ -188,20 +191,30 @@ class StreamingMixer(RankMixer):
         for rank, weight in zip(self._neighbors, row.source_weights.tolist(), strict=True):
             # Neighbors that are drawn at random may meet only once: the golden ratio spreads their fragments evenly.
             link = self.links.setdefault(rank, Link(self._round * 40_503 % UNITS, self._wish))
-            views = fragment_of(x, link.place, fitting(x, link.wish)[0])
-            self._fragments.append(Fragment(rank, weight, views, copies(views)))
-        self._writes.watch([values for fragment in self._fragments for values in fragment.values])
+            units, compression = fitting(x, link.wish)
+            views = fragment_of(x, link.place, units)
+            values = [rounded(view, sent_dtype(view.dtype, compression)) for view in views]
+            values = [view.clone() if view is own else own for view, own in zip(views, values, strict=True)]
+            self._fragments.append(Fragment(rank, weight, views, values))
+        self._writes.watch([self._space(index, view) for index, view in enumerate(self._views())])
         step = statistics.median(self._step_seconds)
         self._exchange = self._thread.submit(self._run, x, self._fragments, step, self.period * step)
+
+    def _space(self, index: int, view: Tensor) -> Tensor:
+        """Return memory like a view for the search for writes; new memory would cost more than the search."""
+        key = index, view.dtype, view.device
+        if key not in self._spaces or len(self._spaces[key]) < len(view):
+            self._spaces[key] = torch.empty_like(view)
+        return self._spaces[key][: len(view)]
 
     def _run(self, x: Buffers, fragments: list[Fragment], step: float, seconds: float) -> int | None:
         """Do one exchange in the background, of a period of so many seconds; return the next period, if it is new."""
         comm, ranks = self._ranks.comm, [fragment.rank for fragment in fragments]
-        nap = min(seconds / 20, MAX_NAP_SECONDS)
         own = np.array([[self.links[rank].wish] for rank in ranks], np.int64)
         others = np.empty_like(own)
+        nap = seconds * min(1 / LOOKS, BUSY_PART * SOCKET_BYTES / own.max(initial=1))
         with self._waiting_for:
-            stall.wait(Edges(comm, ranks, ranks, WISH).start(list(own), list(others)), nap=nap / 2)
+            stall.wait(Edges(comm, ranks, ranks, WISH).start(list(own), list(others)), nap=min(nap, seconds / LOOKS / 2))
             sizes = np.minimum(own, others).flatten().tolist()
             pending = [self._send(x, *arguments, seconds) for arguments in zip(fragments, sizes, strict=True)]
 
@@ -235,8 +248,8 @@ class StreamingMixer(RankMixer):
             if chunks:
                 return False
             link.wish = self._wish = next_wish(nbytes, BUSY_PART * seconds / (time.perf_counter() - start), x)
-            for own, other in zip(sent, received, strict=True):
-                fragment.moves.append(other.to(accumulation_dtype(own.dtype)).sub_(own).mul_(fragment.weight))
+            # A difference that is rounded has the same size at both ends.
+            fragment.differences = [other.sub_(own) for own, other in zip(sent, received, strict=True)]
             return True
 
         return is_done

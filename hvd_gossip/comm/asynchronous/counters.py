@@ -34,6 +34,7 @@ class Counters:
         world: the ranks.
         count: how many there are.
         shared_memory: whether to use it where that is possible (default: as for parameters).
+        is_awaited: as for `CounterKeeper`.
 
     Raises:
         ValueError: on every rank, when one has to answer others and MPI allows no second thread.
@@ -45,12 +46,12 @@ class Counters:
         (0, 5, [0, 10])
     """
 
-    def __init__(self, world: World, count: int, shared_memory: bool | None = None) -> None:
+    def __init__(self, world: World, count: int, shared_memory: bool | None = None, is_awaited: bool = True) -> None:
         is_near = use_shared_memory(shared_memory) and world.local_size == world.size and library() is not None
         self._numbers = share_numbers(world, count) if all(world.allgather(is_near)) else None
         world.raise_collectively(check_allowed(self._numbers is None and world.size > 1))
         if self._numbers is None:
-            self._keeper = CounterKeeper(world.duplicate(), count, world.may_lose_ranks)
+            self._keeper = CounterKeeper(world.duplicate(), count, world.may_lose_ranks, is_awaited)
             world.register_cleanup(self._keeper.free)
 
     def fetch_and_add(self, index: int, amount: int = 1) -> int:
@@ -59,6 +60,10 @@ class Counters:
             return int(self._keeper.add(index, amount)[index])
         address = self._numbers.ctypes.data + 8 * index
         return int(library().fetch_and_add(ctypes.c_void_p(address), ctypes.c_int64(amount)))
+
+    def add_later(self, index: int, amount: int) -> int | None:
+        """Add to a number that is kept by messages, without waiting; see `CounterKeeper.add_later`."""
+        return self._keeper.add_later(index, amount)
 
     def values(self) -> np.ndarray:
         """Return all numbers, int64 of shape [count]."""
@@ -79,7 +84,7 @@ ADDITION, NUMBERS, KNOWN = range(3)
 MIN_NAP_SECONDS, MAX_NAP_SECONDS = 2e-5, 1e-3
 """Sleep of the keeper's thread between two looks for messages."""
 WATCH_SECONDS = 0.01
-"""Sleep of the other threads, which only look for failures."""
+"""Sleep of the other threads, which only look for failures, and of a keeper that nobody waits for."""
 TO_COUNT = StallContext(lambda rank: f"rank {rank} to count")
 
 
@@ -93,13 +98,16 @@ class CounterKeeper:
         comm: the ranks, which create it together; nobody else uses it.
         count: how many numbers there are.
         can_fail: whether ranks go on when others die.
+        is_awaited: whether ranks wait for the answers, so that the keeper has to look often.
     """
 
-    def __init__(self, comm: Intracomm, count: int, can_fail: bool) -> None:
+    def __init__(self, comm: Intracomm, count: int, can_fail: bool, is_awaited: bool = True) -> None:
         self._comm, self._rank, self._can_fail = comm, comm.Get_rank(), can_fail
-        self._keeper, self._ended = 0, False
+        self._keeper, self._ended, self._is_awaited = 0, False, is_awaited
         self._numbers = np.zeros(count, np.int64)
         self._sent: list[Request] = []
+        self._asked: tuple[Request, np.ndarray, int] | None = None
+        self._added = self._unsent = 0
         # Held while this rank adds, or the keeper changes.
         self._lock, self._calls = threading.Lock(), create_side_lock()
         self._thread = threading.Thread(target=self._work, name="hvd_gossip counters", daemon=True)
@@ -114,6 +122,24 @@ class CounterKeeper:
                 self._look_for_failures()
             self._numbers[index] = numbers[index] + amount
             return numbers
+
+    def add_later(self, index: int, amount: int) -> int | None:
+        """Add to a number, always the same one, with one message under way at most; not where ranks may die.
+
+        Returns:
+            What the other ranks had added when the last message arrived, if its answer has come since the last call.
+        """
+        self._unsent += amount
+        if not self.is_idle():
+            return None
+        others = int(self._asked[1][index]) - self._asked[2] if self._asked else None
+        numbers = np.empty_like(self._numbers)
+        # The last message has arrived, for it was answered.
+        MPI.Request.Waitall(self._sent)
+        self._asked = self._comm.Irecv(numbers, self._keeper, NUMBERS), numbers, self._added
+        self._sent[:] = [self._comm.Isend(np.array([index, self._unsent], np.int64), self._keeper, ADDITION)]
+        self._added, self._unsent = self._added + self._unsent, 0
+        return others
 
     def _ask(self, index: int, amount: int) -> np.ndarray | None:
         """Return all numbers before an addition, or None if the keeper has died."""
@@ -137,7 +163,7 @@ class CounterKeeper:
                 is_keeper = self._keeper == self._rank
                 has_answered = is_keeper and self._answer()
             nap = MIN_NAP_SECONDS if has_answered else min(2 * nap, MAX_NAP_SECONDS)
-            time.sleep(nap if is_keeper else WATCH_SECONDS)
+            time.sleep(nap if is_keeper and self._is_awaited else WATCH_SECONDS)
 
     def _answer(self) -> bool:
         """Answer all messages that have arrived; return whether there were any."""
@@ -183,8 +209,8 @@ class CounterKeeper:
         """Do nothing: others may still count."""
 
     def is_idle(self) -> bool:
-        """Return that this rank has begun nothing."""
-        return True
+        """Return whether this rank waits for no answer."""
+        return self._asked is None or bool(self._asked[0].Test())
 
     def free(self) -> None:
         """End the thread; calling it again does nothing."""
@@ -213,17 +239,31 @@ class StepCounts:
     def __init__(self, world: World, shared_memory: bool, limit: int | None) -> None:
         self.learners: Sequence[int] = range(world.size)
         self._rank, self._total, self._limit = world.rank, world.size, limit
+        # Between nodes the keeper's answer queues behind parameters, for longer than a step takes.
+        is_awaited = not world.latency or limit is not None or world.may_lose_ranks
         # One number for each rank, and behind them their sum.
-        self._counters = Counters(world, world.size + 1, shared_memory)
+        self._counters = Counters(world, world.size + 1, shared_memory, is_awaited)
         self._read = 0
+        self._estimates = not is_awaited and world.rank > 0
+        self._pace, self._steps_since, self._fraction = world.size - 1.0, 0, 0.0
 
     def count(self, is_learner: bool) -> int:
         """Count a step of this rank, and return how many learners beside it have taken one since its last."""
+        if self._estimates:
+            return self._estimate(is_learner)
         if self._limit is not None:
             self._counters.fetch_and_add(self._rank)
         steps = self._counters.fetch_and_add(self._total, int(is_learner))
         staleness, self._read = steps - self._read, steps + is_learner
         return staleness
+
+    def _estimate(self, is_learner: bool) -> int:
+        """Do `count` without waiting, by the pace of the others between the last two answers."""
+        self._steps_since += 1
+        if (others := self._counters.add_later(self._total, int(is_learner))) is not None:
+            self._pace, self._read, self._steps_since = (others - self._read) / self._steps_since, others, 0
+        steps, self._fraction = divmod(self._fraction + self._pace, 1)
+        return int(steps)
 
     def is_near_slowest(self) -> bool:
         """Return whether this rank may take a step before the slowest one does."""

@@ -14,7 +14,7 @@ import threading
 import time
 import warnings
 from collections import deque
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -44,6 +44,10 @@ WINDOW = 5
 """Parts on their way to a partner before its answers are waited for: about 2 MiB."""
 MAX_SECONDS_APART, MAX_EXCHANGES_APART = 5.0, 20
 """After both, learners average although one is behind: a rank that is always slower must not train alone."""
+MIN_NAP_SECONDS, MAX_NAP_SECONDS = 2e-5, 1e-3
+"""Sleep between two looks while the thread waits for another rank."""
+SLOW_NAP_SECONDS = 8e-3
+"""The longest sleep on links that take much longer for a part: each look disturbs the computation."""
 
 
 class Part(NamedTuple):
@@ -63,6 +67,9 @@ class PairwiseExchanger:
         comm: for messages between nodes, in the agent's thread alone; None on a single node.
         chunk_bytes: at most so many bytes travel in one message.
         traffic: what is counted.
+
+    Attributes:
+        max_nap: seconds that the thread may sleep, by the pace of the last exchange by messages.
     """
 
     def __init__(
@@ -85,7 +92,7 @@ class PairwiseExchanger:
         self._under_way: Iterator[None] | None = None
         self._requests: deque[Request] = deque()
         self._receives: list[Request] = []  # of the exchange under way
-        self._rank = rank
+        self._rank, self._begun, self.max_nap = rank, 0.0, MAX_NAP_SECONDS
         self._offered: dict[int, Stamp] = {}
         self._apart: dict[int, tuple[float, int]] = {}
 
@@ -147,14 +154,17 @@ class PairwiseExchanger:
     def answer(self, rank: int) -> bool:
         return self._go_on(lambda: self._answering(rank))
 
-    def _go_on(self, begin: object) -> bool:
+    def _go_on(self, begin: Callable[[], Iterator[None]]) -> bool:
         """Begin an exchange by messages, or go on with it; return whether it is complete."""
-        self._under_way = self._under_way or begin()  # type: ignore[operator]
+        if self._under_way is None:
+            self._under_way, self._begun = begin(), time.perf_counter()
         with failures_ignored():
             # The generator ends where a partner has died.
             if next(self._under_way, self) is None:
                 return False
         self._under_way = None
+        seconds = (time.perf_counter() - self._begun) / max(1, len(self._parts))
+        self.max_nap = min(max(MAX_NAP_SECONDS, seconds / WINDOW), SLOW_NAP_SECONDS)
         # What a rank has sent before it died may still arrive: the buffers have to stay.
         self._requests.extend(self._receives)
         self._receives.clear()
@@ -260,10 +270,6 @@ def has_arrived(requests: deque[Request]) -> bool:
     return not requests
 
 
-MIN_NAP_SECONDS, MAX_NAP_SECONDS = 2e-5, 1e-3
-"""Sleep between two looks while the thread waits for another rank."""
-
-
 class ExchangeThread:
     """Runs an agent: begins the exchanges of this rank, and answers those of others.
 
@@ -332,7 +338,7 @@ class ExchangeThread:
                 self._wait()
             else:
                 time.sleep(nap)
-                nap = min(2 * nap, MAX_NAP_SECONDS)
+                nap = min(2 * nap, self._exchanger.max_nap)
             self.seconds += is_exchanging * (time.perf_counter() - start)
 
     def _hold_back(self) -> None:
@@ -356,7 +362,7 @@ class ExchangeThread:
         with self._changed:
             if not self.rounds and not self._ended and self._is_held != self._takes_part:
                 self._is_idle = True
-                self._changed.wait(MAX_NAP_SECONDS if self._exchanger.has_messages else None)
+                self._changed.wait(self._exchanger.max_nap if self._exchanger.has_messages else None)
                 self._is_idle = False
 
     def _begin_round(self) -> bool:

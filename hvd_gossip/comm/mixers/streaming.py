@@ -214,7 +214,9 @@ class StreamingMixer(RankMixer):
         others = np.empty_like(own)
         nap = seconds * min(1 / LOOKS, BUSY_PART * SOCKET_BYTES / own.max(initial=1))
         with self._waiting_for:
-            stall.wait(Edges(comm, ranks, ranks, WISH).start(list(own), list(others)), nap=min(nap, seconds / LOOKS / 2))
+            stall.wait(
+                Edges(comm, ranks, ranks, WISH).start(list(own), list(others)), nap=min(nap, seconds / LOOKS / 2)
+            )
             sizes = np.minimum(own, others).flatten().tolist()
             pending = [self._send(x, *arguments, seconds) for arguments in zip(fragments, sizes, strict=True)]
 

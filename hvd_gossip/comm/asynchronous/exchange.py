@@ -367,7 +367,8 @@ class ExchangeThread:
 
     def _begin_round(self) -> bool:
         """Choose the partner of the next round once the last one's exchange has begun."""
-        if not self.rounds or self._agent.wishes:
+        # Requests that a slow link cannot keep up with would pile up at the partners, until all ranks wait for them.
+        if not self.rounds or self._agent.wishes or self._agent.asked:
             return False
         partner = self._partners.choose(*self.rounds[0], self._is_free)
         if partner is not None:

@@ -19,7 +19,7 @@ from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod as horovod_transport
 from hvd_gossip.comm.transport.allreduce import mean_
-from hvd_gossip.comm.transport.base import CHUNK_BYTES
+from hvd_gossip.comm.transport.base import CHUNK_BYTES, EAGER_BYTES, chunk_bytes
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
 from hvd_gossip.graphs import Row, ring, schedule
@@ -52,7 +52,7 @@ def exchanges(
     if "messages" in paths:
         yield Candidate("ring, messages, plain loop", message_ring(world, ones(shapes)))
     yield Candidate("MPI allreduce", allreduce(world, ones(shapes)))
-    if world.latency:
+    if world.latency and chunk_bytes(world) <= EAGER_BYTES:
         yield from global_averages(world, shapes)
     if horovod_transport.installed():
         yield horovod(world, shapes)
@@ -67,8 +67,7 @@ def memory_copy(shapes: Sequence[torch.Size]) -> Candidate:
 
 
 def global_averages(world: World, shapes: Sequence[torch.Size]) -> Iterator[Candidate]:
-    """Yield the means of all ranks that compete between nodes: Gloo's, ours, and that of a group of all."""
-    start_gloo(world)
+    """Yield the means of all ranks that compete over TCP: Gloo's, ours, and that of a group of all."""
     buffer, group = ones(shapes), HierarchicalMixer(world, schedule("complete", 1), [world.size])
     group.set_round(0, 0)
 
@@ -76,7 +75,8 @@ def global_averages(world: World, shapes: Sequence[torch.Size]) -> Iterator[Cand
         torch.distributed.all_reduce(buffer)
         buffer.div_(world.size)
 
-    yield Candidate("Gloo allreduce", gloo)
+    if start_gloo(world):
+        yield Candidate("Gloo allreduce", gloo)
     yield Candidate("our global average", lambda: mean_(world, buffer))
     yield Candidate("our average of one group", lambda: group.mix([buffer]), free=group.free)
 

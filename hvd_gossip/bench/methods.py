@@ -19,6 +19,7 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod as horovod_transport
+from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["Method", "Training", "orders_of_gossip", "rivals", "settings_of_gossip", "sgd", "start_gloo"]
 
@@ -59,9 +60,8 @@ def rivals(world: World, periods: Sequence[int] = ()) -> dict[str, Method]:
     methods: dict[str, Method] = {"no communication": lambda model, lr: Training(model, sgd(model.parameters(), lr))}
     if horovod_transport.installed():
         methods["Horovod"] = partial(horovod, world)
-    if world.size == 1:
+    if world.size == 1 or not start_gloo(world):
         return methods
-    start_gloo(world)
     methods["DistributedDataParallel"] = data_parallel
     methods["DDP, fp16"] = partial(data_parallel, hook=default_hooks.fp16_compress_hook)
     methods["DDP, PowerSGD of rank 4"] = power_sgd
@@ -99,6 +99,10 @@ def settings_of_gossip(graphs: Sequence[str], periods: Sequence[int]) -> dict[st
             gossip, graph="ring", algorithm="choco:compressor=(top_k:fraction=0.01),gamma=0.1"
         ),
         "gossip AD-PSGD": partial(gossip, graph="ring", algorithm="adpsgd"),
+        **{
+            f"gossip AD-PSGD, period {period}": partial(gossip, graph="ring", algorithm=f"adpsgd:rate={1 / period:f}")
+            for period in periods
+        },
     }
 
 
@@ -155,12 +159,16 @@ def decent_dp(world: World, model: nn.Module, lr: float) -> Training:
     return Training(wrapped, None)
 
 
-def start_gloo(world: World) -> None:
-    """Start torch.distributed on the ranks of the job, if it has not been started."""
+def start_gloo(world: World) -> bool:
+    """Start torch.distributed on the ranks of the job, unless it runs; return False, with a warning, if it cannot."""
     if torch.distributed.is_initialized():
-        return
+        return True
     on_one_node = world.node.Get_size() == world.size
     host = "127.0.0.1" if on_one_node else own_address()
+    if not on_one_node and any(world.allgather(host.startswith("127."))):
+        if world.rank == 0:
+            warn_user("Gloo is left out, for a host's name tells no address to reach it at: set GLOO_SOCKET_IFNAME")
+        return False
     store = None
     if world.rank == 0:
         # Listening before the port is named, and on this address alone, keeps others away from it.
@@ -172,11 +180,15 @@ def start_gloo(world: World) -> None:
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
     store = store or TCPStore(host, port, is_master=False)
     torch.distributed.init_process_group("gloo", store=store, rank=world.rank, world_size=world.size)
+    return True
 
 
 def own_address() -> str:
     """Return the address that Gloo uses: that of the interface it is given, or that of this host's name."""
     if not (interface := os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]):
-        return socket.gethostbyname(socket.gethostname())
+        try:
+            return socket.gethostbyname(socket.gethostname())
+        except OSError:
+            return "127.0.0.1"
     with socket.socket() as probe:
         return socket.inet_ntoa(fcntl.ioctl(probe, SIOCGIFADDR, interface.encode().ljust(40, b"\0"))[20:24])

@@ -126,7 +126,7 @@ def test_methods_race_to_a_target_on_the_same_batches(cli, tmp_path):
 
 def test_chosen_methods_race_on_skewed_shards_beside_a_slow_rank(cli, tmp_path):
     options = ["--sizes=[]", "--task=digits", "--model=mlp", "--target=1", "--seconds=0.4", "--dirichlet=0.5"]
-    options += ["--slow_rank=3", "--periods=[2,7]", "--methods=[Periodic,AD-PSGD,fit_to_link]"]
+    options += ["--slow_rank=3", "--periods=[2,7]", "--methods=[Periodic,fit_to_link,AD-PSGD]"]
     cli(2, "bench", *options, "--json", tmp_path / "race.json").check()
     race = json.loads((tmp_path / "race.json").read_text())["race"]
     assert list(race) == [
@@ -134,6 +134,8 @@ def test_chosen_methods_race_on_skewed_shards_beside_a_slow_rank(cli, tmp_path):
         "PeriodicModelAverager(7)",
         "gossip, fit_to_link",
         "gossip AD-PSGD",
+        "gossip AD-PSGD, period 2",
+        "gossip AD-PSGD, period 7",
     ]
     assert all(curve["seconds"][-1] >= 0.4 and curve["steps"][-1] > 0 for [curve] in race.values())
 

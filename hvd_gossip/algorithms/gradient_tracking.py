@@ -12,6 +12,7 @@ Source: Nedić, Olshevsky and Shi, Achieving Geometric Convergence for Distribut
 
 from __future__ import annotations
 
+import dataclasses
 from typing import NamedTuple
 
 import torch
@@ -50,13 +51,12 @@ class GradientTracking(Algorithm):
 
     name = "gradient_tracking"
     requirements = Requirements(doubly_stochastic=True)
+    capabilities = Capabilities(uses_gradient=True, overlaps_backward=True, mixes_parameters=True)
 
     def __init__(self, order: str = "awc") -> None:
         spec_string.check_choice("order", order, ORDERS)
         self.order = order
-        self.capabilities = Capabilities(
-            uses_gradient=True, overlaps_backward=True, overlaps_forward=order == "atc", mixes_parameters=True
-        )
+        self.capabilities = dataclasses.replace(self.capabilities, overlaps_forward=order == "atc")
 
     def init(self, x: Buffers) -> State:
         return State([torch.zeros_like(b) for b in x], [torch.zeros_like(b) for b in x])

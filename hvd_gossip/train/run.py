@@ -60,7 +60,9 @@ def choose_graph(config: TrainConfig, ranks: World, size: int) -> TrainConfig:
     """Return the configuration with the graph that "auto" means for this job, and tell it where that is news."""
     # Ranks that have died already count as those of the first node.
     nodes = ranks.nodes() + [0] * (size - ranks.size)
-    chosen = from_first(ranks, partial(setup.choose_graph, config, size, nodes))
+    choose = partial(setup.choose_graph, config, size, nodes)
+    # Ranks may see different folders, and that of rank 0 counts.
+    chosen = ranks.bcast(ranks.run_collectively(lambda: ranks.warn_on_rank_0(choose)))
     is_news = len(set(nodes)) > 1 or chosen.graph != DENSE
     if is_news and ranks.rank == 0 and config.progress != "none" and not setup.method_of(config).centralized:
         reason = f"for {len(set(nodes))} node{'s' * (len(set(nodes)) > 1)}"

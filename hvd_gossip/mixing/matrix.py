@@ -14,12 +14,13 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.compat.aliases import keep_old_names
-from hvd_gossip.graphs import Schedule, Topology
+from hvd_gossip.graphs import Schedule, StaticSchedule, Topology
+from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.mixing.base import Buffers, Compressor
 from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to, sent_dtype
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
-from hvd_gossip.mixing.kernels.weighted_average import matrix_average
+from hvd_gossip.mixing.kernels.weighted_average import WeightedMean, matrix_average
 from hvd_gossip.mixing.traffic import Traffic
 
 __all__ = ["ExactMeanMixer", "GroupedMixer", "MatrixMixer", "column_pieces", "mean_of_rows", "real_numbers"]
@@ -112,8 +113,12 @@ class MatrixMixer:
 
     def _mix_buffer(self, buffer: Tensor) -> None:
         assert self._topology is not None
+        if isinstance(self._topology, GroupMeans):
+            self._mix_groups(self._topology, buffer)
+            return
         exact = sent_dtype(buffer.dtype, self._compression) == buffer.dtype and compiled_mean.can_average(buffer)
-        means = matrix_average(self._topology, None).compiled() if exact else None
+        # The rounding errors of a running mean would decide the ties of 16-bit numbers.
+        means = matrix_average(self._topology, None).compiled() if exact and buffer.itemsize > 2 else None
         if means:
             pieces = column_pieces(buffer)
             if (count := min(torch.get_num_threads(), len(pieces))) <= 1:
@@ -125,6 +130,17 @@ class MatrixMixer:
         else:
             for piece in column_pieces(buffer):
                 self._mix_piece(piece)
+
+    def _mix_groups(self, topology: GroupMeans, buffer: Tensor) -> None:
+        """Mix as ranks do: the mean of each group first, and then the groups."""
+        groups = [[buffer[i] for i in np.flatnonzero(topology.groups == a)] for a in range(topology.between.n)]
+        means, between = buffer.new_empty(len(groups), buffer.shape[1]), StaticSchedule(topology.between)
+        for mean, members in zip(means, groups, strict=True):
+            WeightedMean([1 / len(members)] * len(members)).compute(mean, members)
+        mixer = MatrixMixer(between, self._compression)
+        mixer.set_round(0, 0)
+        mixer.mix([means])
+        torch.index_select(means, 0, torch.from_numpy(topology.groups).to(buffer.device), out=buffer)
 
     def _mix_piece(self, piece: Tensor) -> None:
         dtype, compressed = accumulation_dtype(piece.dtype), sent_dtype(piece.dtype, self._compression)

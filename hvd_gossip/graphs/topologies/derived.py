@@ -219,7 +219,7 @@ class GroupMeans(Topology):
         group = int(self.groups[rank])
         row, weights = self.between.row(group), np.zeros(self.between.n)
         weights[row.sources], weights[group] = row.source_weights, row.self_weight
-        weights /= self._sizes
+        weights *= 1 / self._sizes
         sources, destinations = (
             np.setdiff1d(np.flatnonzero(np.isin(self.groups, [group, *others])), [rank])
             for others in (row.sources, row.destinations)

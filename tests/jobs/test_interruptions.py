@@ -73,6 +73,15 @@ def test_workers_outlast_a_signal_to_all_processes_of_a_rank(tmp_path, number):
     assert job.status == 75, job.text
 
 
+def test_a_run_that_is_fitted_to_the_link_goes_on_from_its_own_config(train, tmp_path):
+    run = tmp_path / "run"
+    train(2, *OPTIONS, "--epochs", "2", "--fit_to_link", "true", "--checkpoint_every", "25", "--run", run).check()
+    shutil.rmtree(newest_checkpoint(run))
+    job = train(2, "--config", run / "config.yaml").check()
+    assert "1 of 2 epochs are done already, and" in job.out
+    assert len(records(run)) == 2 and records(run)[1]["train_loss"] < records(run)[0]["train_loss"]
+
+
 def test_launch_starts_a_run_again_whose_rank_has_died(train, python, tmp_path):
     """It goes on from its last checkpoint, and equals the undisturbed run."""
     run, options = tmp_path / "run", [*OPTIONS, "--checkpoint_every", "20"]

@@ -68,6 +68,8 @@ def test_weights_alone_need_no_other_communicator(here):
         assert graphs[lazy] is graphs[other]
 
 
+# Each rebuild is a meeting of all ranks, which takes a time slice of every other program on a busy machine.
+@pytest.mark.timeout(900)
 def test_five_thousand_rebuilds_leave_nothing_behind(here):
     row = ring(here.size).row(here.rank)
     for index in range(5000):

@@ -146,7 +146,7 @@ def test_what_cannot_be_trained_is_refused(config: TrainConfig, text: str) -> No
             "ranks in groups exchange inside step: leave overlap or group_size",
         ),
         (
-            TrainConfig(graph="ring", algorithm="gradient_tracking", overlap=True),
+            TrainConfig(graph="ring", algorithm="local_sgd", overlap=True),
             "cannot overlap its exchange with the passes",
         ),
     ],

@@ -27,7 +27,7 @@ def test_the_same_run_may_come_back_but_not_while_another_job_is_there(tmp_path)
 def test_another_run_is_refused_and_nothing_changes(tmp_path):
     claim(tmp_path, VALUES).close()
     before = (tmp_path / "config.yaml").read_bytes()
-    with pytest.raises(ValueError, match=r"holds another run \(graph: 'exponential', now 'ring'; n: 4, now 2\)"):
+    with pytest.raises(ValueError, match=r"holds another run \(graph: 'auto', now 'ring'; n: 4, now 2\)"):
         claim(tmp_path, {**VALUES, "n": 2, "graph": "ring"})
     assert (tmp_path / "config.yaml").read_bytes() == before
 

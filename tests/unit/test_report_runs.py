@@ -20,7 +20,9 @@ pytestmark = pytest.mark.slow
 def run(folder: Path, distances: list[float | None], **config: Any) -> run_folders.Run:
     """A run folder with one epoch for each consensus distance."""
     folder.mkdir(parents=True)
-    (folder / "config.yaml").write_text(yaml.safe_dump({**nested(TrainConfig()), "n": 4, "epochs": 3, **config}))
+    (folder / "config.yaml").write_text(
+        yaml.safe_dump({**nested(TrainConfig()), "graph": "exponential", "n": 4, "epochs": 3, **config})
+    )
     records = [
         {
             "epoch": epoch,

@@ -27,6 +27,7 @@ PERIODIC = [
     "simple_base:k=2",
     "hyper_hypercube",
     "one_peer_exponential",
+    "node_peers:ranks_per_node=3",
     "alternating",
     "alternating:groups=6,outer=ring",
     "periodic:period=3,base=ring",

@@ -196,6 +196,7 @@ class NeighborExchange:
             memory = last.memory
         else:
             self._memories -= {last.memory} if last else set()
-            self._memories.add(memory := torch.empty(degree * nbytes, dtype=torch.uint8, device=device))
+            # MPICH refuses a null pointer, even of a rank that receives from nobody.
+            self._memories.add(memory := torch.empty(max(1, degree) * nbytes, dtype=torch.uint8, device=device))
         parts = memory[: degree * nbytes].view(dtype).view(degree, length).unbind()
         return Space(layout, memory, parts, [memory_of(memory), nbytes, MPI.BYTE], list(map(memory_of, parts)))

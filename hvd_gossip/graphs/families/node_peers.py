@@ -73,7 +73,8 @@ def balanced(pairs: Topology, sizes: np.ndarray) -> Topology:
     rows, columns, weights = pairs.coordinates()
     rows, columns, weights = (values[rows != columns] for values in (rows, columns, weights))
     own, other = sizes[rows], sizes[columns]
-    moved = np.minimum(weights * 2 * (own * other) / (own + other), np.minimum(own, other))
+    # The smaller node keeps a little of its own mean, or its ranks would be neighbors without a weight.
+    moved = np.minimum(weights * 2 * (own * other) / (own + other), 0.99 * np.minimum(own, other))
     return MatrixTopology(pairs.name, matrix_from_edges(pairs.n, rows, columns, moved / own))
 
 

@@ -8,8 +8,9 @@ from test_optimizer import backward, model
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.mixers import streaming
-from hvd_gossip.comm.mixers.streaming import UNITS, StreamingMixer, fitting, fragment_of, next_wish
+from hvd_gossip.comm.mixers.streaming import Pace, StreamingMixer, next_wish
 from hvd_gossip.graphs import schedule
+from hvd_gossip.mixing.flat_buffers import FlatParameters
 
 GRAPHS = ["base_k", "ring", "random_matching", "star"]
 
@@ -36,9 +37,11 @@ def link(monkeypatch):
         monkeypatch.setattr(streaming, "FIRST_BYTES", nbytes)
         monkeypatch.setattr(streaming, "next_wish", lambda *_: nbytes)
         run = StreamingMixer._run
-        monkeypatch.setattr(
-            StreamingMixer, "_run", lambda mixer, x, fragments, *_: (run(mixer, x, fragments, 1, 1e-3), period)[1]
-        )
+
+        def run_quickly(mixer, exchanges, step, updates):
+            return Pace(period, (run(mixer, exchanges, 1e-3, updates) or mixer).drifts)
+
+        monkeypatch.setattr(StreamingMixer, "_run", run_quickly)
 
     return fix
 
@@ -83,23 +86,74 @@ def test_ranks_agree_on_a_period_whatever_they_measure(here):
     assert here.allgather(periods) == [periods] * here.size
 
 
-@pytest.mark.parametrize("length", [0, 1, 5, UNITS + 7])
-def test_fragments_in_turn_cover_each_value_equally_often(length):
-    x, place = [torch.zeros(length)], 12_345
-    for units in (UNITS // 3, 1, UNITS, UNITS - 1 - UNITS // 3):
-        for view in fragment_of(x, place, units):
-            view += 1
-        place = (place + units) % UNITS
-    assert (x[0] == 2).all()
-
-
 @pytest.mark.parametrize("carried", [20_000, 3_000_000, 10**9])
 def test_wishes_find_what_the_link_carries(carried):
-    x, wish = [torch.zeros(10**6)], streaming.FIRST_BYTES
+    wish = streaming.FIRST_BYTES
     for _ in range(12):
-        wish = next_wish(wish, carried / wish, x)
+        wish = next_wish(wish, carried, 4 * 10**6)
     assert wish == pytest.approx(min(carried, 8 * 10**6), rel=0.02)
-    assert (fitting(x, wish)[1] is None) == (carried > 4 * 10**6)
+
+
+def walk(here, steps, update, graph="base_k", write=None):
+    """Return the mixer and a matrix that has taken these updates."""
+    matrix = torch.zeros(60, 50, dtype=torch.float64)
+    mixer, flat = StreamingMixer(here, schedule(graph, here.size)), FlatParameters([matrix])
+    mixer.bind(flat)
+    for step in range(steps):
+        mixer.mix(flat.buffers)
+        matrix += update(step)
+        mixer.start_mix(flat.buffers)
+    if write is not None:
+        matrix[7] = write
+    mixer.cancel()
+    return mixer, matrix
+
+
+def random_matrix(seed, *shape):
+    return torch.randn(*shape or (60, 50), dtype=torch.float64, generator=torch.Generator().manual_seed(seed))
+
+
+def test_updates_that_differ_by_chance_get_long_periods_until_they_drift(here, link):
+    link(10**5, period=1)
+
+    def update(step):
+        return random_matrix(0) + random_matrix(1 + here.rank + here.size * step) + (step > 60) * here.rank
+
+    assert not walk(here, 60, update)[0].drifts
+    assert walk(here, 130, update)[0].drifts == (here.size > 1)
+
+
+def test_a_drift_of_low_rank_is_undone_in_each_step_by_a_few_bytes(here, link):
+    link(2000, period=1)
+    drifts = [random_matrix(rank, 60, 1) @ random_matrix(9 + rank, 1, 50) for rank in range(here.size)]
+    mixer, matrix = walk(here, 47, lambda step: drifts[here.rank], "complete")
+    mean = sum(drifts) / here.size
+    torch.testing.assert_close(here.comm.allreduce(matrix) / here.size, 47 * mean, rtol=0, atol=1e-10)
+    # The last exchange has made up for a step that has not been taken.
+    torch.testing.assert_close(matrix + drifts[here.rank], 48 * mean, rtol=0, atol=0.2)
+    assert mixer.traffic.bytes <= 47 * 2000 * (here.size - 1)
+
+
+@pytest.mark.parametrize("steps", [4, 5])
+def test_what_is_written_during_a_sketch_of_low_rank_stays(here, link, steps):
+    link(10**5, period=1)
+    _, matrix = walk(here, steps, lambda step: random_matrix(step + 99 * here.rank), "ring", write=3.0)
+    assert (matrix[7] == 3).all()
+
+
+def test_a_rank_that_lets_go_of_its_parameters_completes_the_exchange(here, link):
+    link(10**5, period=1)
+    mixer, flat = StreamingMixer(here, schedule("ring", here.size)), FlatParameters([random_matrix(here.rank)])
+    mixer.bind(flat)
+    mixer.mix(flat.buffers)
+    time.sleep(0.05 * bool(here.rank))
+    mixer.start_mix(flat.buffers)
+    if here.rank:
+        mixer.cancel()
+        assert mixer.traffic.bytes > 0
+    else:
+        mixer.unbind()
+        assert mixer._task.exception() is None
 
 
 def test_an_optimizer_trains_and_holds_one_model_at_the_end(here):

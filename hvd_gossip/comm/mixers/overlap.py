@@ -173,11 +173,14 @@ class OverlapMixer(MixerAround):
                 wait([task.future for task in tasks if task.transport is transport])
             return False
         self._ahead = [task for task in self._ahead if task is not found]
+        with self.traffic.timed():
+            # Before the wait, so that a slow link hides the search too.
+            write = self._writes.find(x) if found.out is not x and x is self._mixer.bound else None
         self._finish(found)
         if found.out is not x:
             with self.traffic.timed():
                 # What has been written into the parameters meanwhile counts as written after the average.
-                if x is self._mixer.bound and (write := self._writes.find(x)):
+                if write:
                     write.apply(found.out)
                 assign(x, found.out)
         return True

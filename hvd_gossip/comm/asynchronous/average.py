@@ -99,7 +99,7 @@ class PairwiseAverage:
     def move(self, learner: Learner, index: int, slices: slice, difference: Tensor) -> None:
         """Let some slices move by a difference, and their momentum along."""
         buffer, x = learner.buffers[index], learner.newest(index, slices)
-        x.copy_(x + difference)
+        x.add_(difference)
         if buffer.momentum is not None:
             momentum = buffer.momentum[buffer.values(slices)]
             momentum.copy_(momentum + self._ratio * difference)

@@ -84,7 +84,9 @@ ADDITION, NUMBERS, KNOWN = range(3)
 MIN_NAP_SECONDS, MAX_NAP_SECONDS = 2e-5, 1e-3
 """Sleep of the keeper's thread between two looks for messages."""
 WATCH_SECONDS = 0.01
-"""Sleep of the other threads, which only look for failures, and of a keeper that nobody waits for."""
+"""Sleep of the other threads, which only look for failures."""
+ESTIMATED_SECONDS = 0.1
+"""Sleep of a keeper that nobody waits for: each of its answers costs the computation of two ranks a message."""
 TO_COUNT = StallContext(lambda rank: f"rank {rank} to count")
 
 
@@ -163,7 +165,7 @@ class CounterKeeper:
                 is_keeper = self._keeper == self._rank
                 has_answered = is_keeper and self._answer()
             nap = MIN_NAP_SECONDS if has_answered else min(2 * nap, MAX_NAP_SECONDS)
-            time.sleep(nap if is_keeper and self._is_awaited else WATCH_SECONDS)
+            time.sleep(WATCH_SECONDS if not is_keeper else nap if self._is_awaited else ESTIMATED_SECONDS)
 
     def _answer(self) -> bool:
         """Answer all messages that have arrived; return whether there were any."""

@@ -333,7 +333,8 @@ class ExchangeThread:
             with calls:
                 has_moved = self._advance()
             if has_moved:
-                nap = MIN_NAP_SECONDS
+                # Where a part takes long, the next one is not there in a moment.
+                nap = self._exchanger.max_nap if self._exchanger.max_nap > MAX_NAP_SECONDS else MIN_NAP_SECONDS
             elif self._agent.is_idle:
                 self._wait()
             else:

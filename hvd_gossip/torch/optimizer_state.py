@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from hvd_gossip.comm.runtime import world
-from hvd_gossip.torch.collective_ops.objects import broadcast_object
+from hvd_gossip.torch.collective_ops.objects import broadcast_to
 
 __all__ = ["broadcast_optimizer_state"]
 
@@ -42,7 +42,7 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
         state_dict = optimizer.state_dict()
         for name in ("algorithm", "writes"):
             state_dict.get("hvd_gossip", {}).pop(name, None)
-    state_dict = broadcast_object(state_dict, root_rank)
+    state_dict = broadcast_to(lambda: optimizer.param_groups[0]["params"][0].device, state_dict, root_rank)
     if ranks.rank != root_rank:
         optimizer.load_state_dict(state_dict)
     runner = getattr(optimizer, "gossip", None)

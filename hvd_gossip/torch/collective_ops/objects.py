@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import pickle
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -13,14 +15,15 @@ from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set, place_of
 from hvd_gossip.torch.collective_ops.allgather import plan_allgather
 from hvd_gossip.torch.collective_ops.submission import run
+from hvd_gossip.utils import accelerator
 
-__all__ = ["allgather_object", "broadcast_object"]
+__all__ = ["allgather_object", "broadcast_object", "broadcast_to"]
 
 
 def broadcast_object(
     obj: Any = None, root_rank: int = 0, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Any:
-    """Return the object of rank `root_rank` on every rank.
+    """Return the object of rank `root_rank` on every rank; tensors of its GPU arrive on the current one of each.
 
     Args:
         obj: any object that pickle takes; other ranks than the root may leave it out.
@@ -38,18 +41,31 @@ def broadcast_object(
         >>> hvd.broadcast_object({"epoch": 3})
         {'epoch': 3}
     """
+    return broadcast_to(accelerator.current_device, obj, root_rank, name, process_set)
+
+
+def broadcast_to(
+    device: Callable[[], torch.device],
+    obj: Any,
+    root_rank: int,
+    name: str | None = None,
+    process_set: ProcessSet = global_process_set,
+) -> Any:
+    """Do `broadcast_object`; `device` returns where the tensors of another rank's GPU go, if there are any."""
 
     def prepare() -> Plan:
         root = place_of("root_rank", root_rank, process_set)
         data = dump(obj) if root == process_set.rank() else b""
         text = f"hvd.broadcast_object from root_rank = {root_rank}"
-        return Plan(text, lambda comm: exchanges.broadcast_buffer(comm, data, root), pickle.loads)
+        return Plan(text, lambda comm: exchanges.broadcast_buffer(comm, data, root))
 
-    return run(process_set, "broadcast_object", name, prepare)
+    data = run(process_set, "broadcast_object", name, prepare)
+    is_own = place_of("root_rank", root_rank, process_set) == process_set.rank()
+    return pickle.loads(data) if is_own else Arrival(data, device).load()
 
 
 def allgather_object(obj: Any, name: str | None = None, process_set: ProcessSet = global_process_set) -> list[Any]:
-    """Return the objects of all ranks, by rank.
+    """Return the objects of all ranks, by rank; tensors of other ranks' GPUs arrive on the current one.
 
     Args:
         obj: any object that pickle takes.
@@ -72,7 +88,33 @@ def allgather_object(obj: Any, name: str | None = None, process_set: ProcessSet 
 
     gathered: Tensor
     gathered, lengths = run(process_set, "allgather_object", name, prepare)
-    return [pickle.loads(part.numpy()) for part in gathered.split(lengths.tolist())]
+    return [
+        pickle.loads(part.numpy())
+        if rank == process_set.rank()
+        else Arrival(part.numpy(), accelerator.current_device).load()
+        for rank, part in enumerate(gathered.split(lengths.tolist()))
+    ]
+
+
+class Arrival(pickle.Unpickler):
+    """Loads the object of another rank; pickle would put its tensors on the GPU with the number that they had there.
+
+    Args:
+        data: its bytes.
+        device: returns where they go instead; it is not called for objects without them, since it may start CUDA.
+    """
+
+    def __init__(self, data: Any, device: Callable[[], torch.device]) -> None:
+        super().__init__(io.BytesIO(data))
+        self._device = device
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("torch.storage", "_load_from_bytes"):
+            return lambda data: torch.load(io.BytesIO(data), map_location=self._place, weights_only=True)
+        return super().find_class(module, name)
+
+    def _place(self, storage: Any, location: str) -> Any:
+        return storage.to(device=self._device()) if location.startswith("cuda") else None
 
 
 def dump(obj: Any) -> bytes:

@@ -1,0 +1,134 @@
+"""Devices, streams and events of GPUs; for tensors in main memory these functions do nothing.
+
+A GPU does its work later than the host asks for it, in order within each *stream*. Whoever reads a result in another
+stream, in another thread or by MPI has to wait for it here. Tests put streams that are as late as they may be in the
+place of `cuda`.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor
+
+__all__ = [
+    "Mark",
+    "beside",
+    "current_device",
+    "follow",
+    "handed_over",
+    "has_streams",
+    "host_memory",
+    "identify",
+    "is_on_device",
+    "lock_pages",
+    "marks",
+    "use",
+    "wait",
+]
+
+T = TypeVar("T")
+
+cuda: Any = torch.cuda
+_own = threading.local()
+
+
+class Mark(NamedTuple):
+    """A place in the work of a device."""
+
+    device: torch.device
+    event: Any
+
+
+def is_on_device(tensor: Tensor) -> bool:
+    """Return whether a tensor lies outside of main memory."""
+    return not tensor.is_cpu
+
+
+def has_streams(tensor: Tensor) -> bool:
+    """Return whether a tensor lies on a GPU of NVIDIA or AMD."""
+    return tensor.is_cuda
+
+
+def use(device: torch.device) -> None:
+    """Make a GPU that of this thread: libraries take the current one, which is number 0 until then."""
+    if device.type == "cuda":
+        cuda.set_device(device)
+
+
+def current_device() -> torch.device:
+    """Return the GPU of this thread, or the CPU where there is none."""
+    return torch.device("cuda", cuda.current_device()) if cuda.is_available() else torch.device("cpu")
+
+
+def identify(device: torch.device) -> str:
+    """Return what tells a device from others of the node, also where launchers show each rank its own as number 0."""
+    return str(cuda.get_device_properties(device).uuid) if device.type == "cuda" else str(device)
+
+
+def marks(tensors: Sequence[Tensor]) -> list[Mark]:
+    """Return the places up to which the current streams of these tensors' devices have been given work."""
+    devices = dict.fromkeys(tensor.device for tensor in tensors if has_streams(tensor))
+    return [Mark(device, cuda.current_stream(device).record_event()) for device in devices]
+
+
+def follow(places: Sequence[Mark]) -> None:
+    """Let the current streams wait for these places; the host goes on."""
+    for device, event in places:
+        cuda.current_stream(device).wait_event(event)
+
+
+def wait(tensor: Tensor) -> None:
+    """Wait until the current stream of a tensor's device has done its work."""
+    if has_streams(tensor):
+        cuda.current_stream(tensor.device).synchronize()
+
+
+@contextmanager
+def beside(places: Sequence[Mark]) -> Iterator[None]:
+    """Give work to this thread's second stream on each device, which begins at these places."""
+    streams = vars(_own).setdefault("streams", {})
+    with ExitStack() as stack:
+        for device, _ in places:
+            if device not in streams:
+                # Exchanges are short, and the next step waits for them.
+                streams[device] = cuda.Stream(device, priority=-1)
+            stack.enter_context(cuda.stream(streams[device]))
+        follow(places)
+        yield
+
+
+def handed_over(function: Callable[..., T], tensors: Sequence[Tensor]) -> Callable[..., T]:
+    """Return a function for another thread, which finds tensors as they are due now, and leaves no work under way."""
+    if not (places := marks(tensors)):
+        return function
+    caller = threading.current_thread()
+
+    def run(*arguments: Any) -> T:
+        if threading.current_thread() is not caller:
+            use(places[0].device)
+        with beside(places):
+            try:
+                return function(*arguments)
+            finally:
+                for device, _ in places:
+                    cuda.current_stream(device).synchronize()
+
+    return run
+
+
+def host_memory(like: Tensor) -> Tensor:
+    """Return a vector in main memory for the values of a tensor; page-locked for a GPU, which then copies directly."""
+    return torch.empty(like.numel(), dtype=like.dtype, pin_memory=like.is_cuda)
+
+
+def lock_pages(vector: Tensor, device: torch.device, owner: object) -> None:
+    """Make whole pages of main memory page-locked for a GPU, as long as their owner lives."""
+    if device.type == "cuda" and vector.numel():
+        cuda.check_error(cuda.cudart().cudaHostRegister(vector.data_ptr(), vector.nbytes, 0))
+        weakref.finalize(owner, lambda: cuda.cudart().cudaHostUnregister(vector.data_ptr())).atexit = False

@@ -17,7 +17,9 @@ import hvd_gossip.torch as hvd
 STEPS, CONTEXT = 60, 32
 
 hvd.init()
-os.environ.setdefault("CUDA_VISIBLE_DEVICES", str(hvd.local_rank()))  # one GPU for each process
+# The Trainer takes all GPUs that it sees. Slurm shows a rank those of the node, or only its own.
+gpus = os.environ.get("CUDA_VISIBLE_DEVICES", str(hvd.local_rank())).split(",")
+os.environ["CUDA_VISIBLE_DEVICES"] = gpus[hvd.local_rank() % len(gpus)]
 
 text = torch.tensor(list("".join(topics[name] for name in sorted(topics)).encode()))
 sequences = [{"input_ids": tokens, "labels": tokens} for tokens in text.split(CONTEXT)[:-1]]
@@ -26,7 +28,7 @@ train, test = sequences[:-2000], sequences[-2000::20]
 own_train = train[hvd.rank() :: hvd.size()]
 
 config = GPT2Config(vocab_size=256, n_positions=CONTEXT, n_embd=64, n_layer=1, n_head=4, bos_token_id=0, eos_token_id=0)
-model = GPT2LMHeadModel(config)
+model = GPT2LMHeadModel(config).to("cuda" if torch.cuda.is_available() else "cpu")
 hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), graph="ring")

@@ -14,6 +14,7 @@ import shutil
 import sys
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from hvd_gossip.comm.runtime import launcher, process
@@ -23,6 +24,9 @@ from hvd_gossip.utils.compiled import load_library
 START_SECONDS = float(os.environ.get("HVD_GOSSIP_START_SECONDS", "600"))
 """Time for all ranks to start MPI, where the launcher does not end the job when one of them dies before."""
 
+LOADED = Path("/proc/self/maps")
+"""Lists the libraries of this process."""
+
 is_fork = False
 """Whether this process is a fork of the one that has started MPI."""
 _module: Any = None
@@ -30,7 +34,7 @@ _ends_here = _ends_by_mpi4py = False
 
 
 class MissingLibraryError(RuntimeError):
-    """mpi4py finds no MPI library that it can load."""
+    """mpi4py finds no MPI library that it can load and start."""
 
 
 def __getattr__(name: str) -> Any:
@@ -52,6 +56,8 @@ def load() -> Any:
         launcher.forget_inherited_rank()
         with launcher.writable_temporary_folder():
             _module = start_with_all_ranks() if launcher.is_fault_tolerant() else _start()
+    except MissingLibraryError:
+        raise
     except (ImportError, RuntimeError) as error:
         reason = str(error).strip().rpartition("\n")[2]
         raise MissingLibraryError(f"no MPI library can be loaded ({reason}): {cure(error)}") from None
@@ -77,9 +83,23 @@ def _start() -> Any:
     finally:
         rc.initialize, rc.finalize = initialize, finalize
     if not MPI.Is_initialized():
+        if problem := gpu_library_problem(MPI.Get_library_version()):
+            raise MissingLibraryError(problem)
         MPI.Init_thread(getattr(MPI, f"THREAD_{rc.thread_level.upper()}") if rc.threads else MPI.THREAD_SINGLE)
         _ends_here = not _ends_by_mpi4py
     return MPI
+
+
+def gpu_library_problem(version: str) -> str | None:
+    """Return why an MPI with this description would abort at its start, with what to do, or None."""
+    if "CRAY MPICH" not in version.upper() or os.environ.get("MPICH_GPU_SUPPORT_ENABLED", "0") == "0":
+        return None
+    if "libmpi_gtl_" in LOADED.read_text():
+        return None
+    return (
+        "MPICH_GPU_SUPPORT_ENABLED is set, but Cray's GTL library is not linked, without which its MPI aborts: unset "
+        "it, for NCCL does not need it, or build mpi4py by cc with a module craype-accel-* loaded"
+    )
 
 
 def _note_fork() -> None:

@@ -20,6 +20,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod as horovod_transport
 from hvd_gossip.comm.transport.allreduce import mean_
 from hvd_gossip.comm.transport.base import CHUNK_BYTES, EAGER_BYTES, chunk_bytes
+from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
 from hvd_gossip.graphs import Row, ring, schedule
@@ -43,7 +44,7 @@ def exchanges(
         world: the ranks.
         shapes: shapes of the float32 tensors that are averaged.
         graphs: spec strings of graphs.
-        paths: "shared" and "messages", the ways to neighbors on the same node.
+        paths: names of `PATHS`.
         compressions: names of `COMPRESSION_DTYPES`.
     """
     yield memory_copy(shapes)
@@ -98,8 +99,10 @@ def gossip(world: World, shapes: Sequence[torch.Size], graph: str, path: str, co
     """Return this package's average with neighbors; a graph that changes with the round does so here too."""
     dtype = COMPRESSION_DTYPES[compression]
     spec = automatic_graph(DPSGD(), world.nodes()) if is_auto(graph) else graph
-    mixer = NeighborMixer(world, schedule(spec, world.size), dtype, shared_memory=path == "shared")
     parameters = FlatParameters([torch.ones(shape) for shape in shapes])
+    choice = TransportChoice(world, "gloo" if path == "gloo" else "mpi")
+    choice.follow(parameters.buffers)
+    mixer = NeighborMixer(world, schedule(spec, world.size), dtype, shared_memory=path == "shared", choice=choice)
     mixer.bind(parameters)
     rounds = itertools.count()
 

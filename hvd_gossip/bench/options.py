@@ -8,8 +8,8 @@ from jsonargparse.typing import NonNegativeFloat, PositiveFloat, PositiveInt
 
 __all__ = ["PATHS", "BenchConfig"]
 
-PATHS = ("shared", "messages")
-"""How parameters reach neighbors on the same node: through shared memory, or as MPI messages."""
+PATHS = ("shared", "messages", "gloo")
+"""How parameters reach neighbors: through shared memory on the same node, as MPI's messages, or as Gloo's."""
 
 
 @dataclass
@@ -22,8 +22,8 @@ class BenchConfig:
     """Models whose lists of parameter tensors are exchanged as well: resnet50."""
     graphs: list[str] = field(default_factory=lambda: ["ring", "random_ring", "one_peer_exponential"])
     """Graphs to measure, as NAME:option=value,…"""
-    paths: list[str] = field(default_factory=lambda: list(PATHS))
-    """How parameters reach neighbors on the same node: shared (memory), messages."""
+    paths: list[str] = field(default_factory=lambda: list(PATHS[:2]))
+    """How parameters reach neighbors: shared (memory on the same node), messages (of MPI), gloo."""
     compressions: list[str] = field(default_factory=lambda: ["none"])
     """What parameters are rounded to before they are sent: none, bf16, fp16."""
     model: str | None = None

@@ -20,8 +20,10 @@ from hvd_gossip.comm.runtime import failures, launcher, mpi as MPI, world
 from hvd_gossip.comm.runtime.network import is_fork_safe, rdma_devices
 from hvd_gossip.comm.runtime.stall import rank_list
 from hvd_gossip.comm.transport import horovod, staging
+from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.mixing.kernels import compiled_mean
-from hvd_gossip.utils import compiled
+from hvd_gossip.train.backends import device
+from hvd_gossip.utils import accelerator, compiled
 from hvd_gossip.utils.cores import within_quota
 from hvd_gossip.utils.version import version
 
@@ -75,6 +77,8 @@ class Facts:
         in_container: whether the rank runs in a container.
         mpi_problem: why there is no MPI, with what to do, or None.
         compiled_problem: why compiled parts of this package do not load, with what to do, or None.
+        is_fault_tolerant: whether Open MPI was started so that ranks can go on when others die.
+        transport: what "auto" takes for parameters on the device that "auto" takes, with the reason.
     """
 
     library: str
@@ -99,6 +103,8 @@ class Facts:
     in_container: bool
     mpi_problem: str | None = None
     compiled_problem: str | None = None
+    is_fault_tolerant: bool = False
+    transport: str = "mpi"
 
 
 def collect() -> Facts:
@@ -128,7 +134,19 @@ def collect() -> Facts:
         in_container=in_container(),
         mpi_problem=missing,
         compiled_problem=compiled.loading_problem(),
+        is_fault_tolerant=launcher.is_fault_tolerant(),
+        transport="none" if missing or split_problem() else try_transport(),
     )
+
+
+def try_transport() -> str:
+    """Return what carries gossip in this job, after the first exchange that training would do."""
+    if MPI.COMM_WORLD.Get_size() == 1:
+        return "not tried in one process: run doctor by mpirun" if torch.cuda.is_available() else "mpi"
+    ranks = world.start()
+    choice = TransportChoice(ranks, "auto")
+    choice.follow([torch.empty(1, device=device.choose("auto", ranks.local_rank, ranks.local_size))], tells=False)
+    return choice.text
 
 
 def mpi_library() -> str:
@@ -147,8 +165,7 @@ def split_problem() -> str | None:
 
 def gpu_ids() -> set[str]:
     """Return the identifiers of the GPUs that PyTorch sees in this process."""
-    # Where a launcher gives each rank a GPU, all of them have the number 0.
-    return {str(torch.cuda.get_device_properties(index).uuid) for index in range(torch.cuda.device_count())}
+    return {accelerator.identify(torch.device("cuda", index)) for index in range(torch.cuda.device_count())}
 
 
 def limit(kind: int) -> float:
@@ -201,6 +218,7 @@ def lines(facts: Facts) -> Iterator[tuple[str, str]]:
     yield "ranks on this node", f"{facts.ranks}, on {facts.cores} cores"
     yield "GPUs of this node", str(facts.gpus)
     yield "--device auto", f"cuda, {facts.ranks} ranks on {facts.gpus} GPUs" if facts.gpus else "cpu"
+    yield "--transport auto", facts.transport
     yield "MPI takes GPU memory", "yes" if facts.is_cuda_aware else "no"
     yield "network", ", ".join(facts.rdma_devices) or "TCP (no device with RDMA)"
     yield "variables", " ".join(f"{name}={value}" for name, value in facts.variables.items()) or "none"
@@ -282,11 +300,8 @@ def check_libraries(facts: Facts) -> Iterator[str]:
         yield "MPI_THREAD_MULTIPLE is missing: Horovod beside gossip would hang; use an MPI built with thread support"
     if facts.horovod_problem:
         yield f"{facts.horovod_problem}: run mpi_scripts/setup.sh, or train the baseline with --allreduce_backend mpi"
-    if facts.gpus and not facts.is_cuda_aware and not facts.mpi_problem:
-        yield (
-            "MPI is not aware of CUDA, so that messages go through main memory: use an MPI built with CUDA, or set "
-            "HVD_GOSSIP_CUDA_AWARE=1 if it is one that does not say so"
-        )
+    if facts.transport.startswith("mpi, staged"):
+        yield f"parameters of GPUs travel by {facts.transport}"
 
 
 def check_node(facts: Facts) -> Iterator[str]:
@@ -318,6 +333,11 @@ def check_network(facts: Facts) -> Iterator[str]:
     """Yield what keeps MPI from using a network with RDMA safely and at its speed."""
     if not facts.rdma_devices:
         return
+    if facts.is_fault_tolerant:
+        yield (
+            f"--with-ft ulfm turns off UCX and all MTLs, so that MPI may use TCP beside {facts.rdma_devices[0]}: "
+            "compare `hvd-gossip bench` with and without it; if it is slower, restart from checkpoints instead"
+        )
     if not math.isinf(facts.locked_memory):
         yield "locked memory is limited, which networks with RDMA need: run `ulimit -l unlimited` in the batch script"
     if not facts.is_fork_safe and any(not name.startswith("cxi") for name in facts.rdma_devices):

@@ -41,7 +41,9 @@ def round_to(values: Tensor, dtype: torch.dtype) -> Tensor:
     """Return values rounded to a dtype; finite values that are too large for float16 become its largest number."""
     if dtype == values.dtype:
         return values
-    rounded = values.to(dtype)
-    if dtype == torch.float16 and bool((too_large := rounded.isinf() & values.isfinite()).any()):
-        rounded[too_large] = values[too_large].sign().to(dtype) * torch.finfo(dtype).max
-    return rounded
+    if dtype == torch.float16:
+        # Without a look at the values, for which the host would have to wait.
+        largest = torch.finfo(dtype).max
+        wide = values.to(accumulation_dtype(values.dtype))
+        values = torch.where(wide.isinf(), wide, wide.clamp(-largest, largest))
+    return values.to(dtype)

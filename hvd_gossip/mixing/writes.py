@@ -16,6 +16,7 @@ from torch import Tensor
 
 from hvd_gossip.mixing.base import Buffers, assign
 from hvd_gossip.mixing.layout import Slot
+from hvd_gossip.utils import accelerator
 
 __all__ = ["Write", "WriteDetector", "has_same_bits"]
 
@@ -30,7 +31,7 @@ _memcmp.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
 
 def has_same_bits(a: Tensor, b: Tensor) -> bool:
     """Return whether two contiguous vectors of one kind are equal, their NaNs too."""
-    if a.is_cpu:
+    if not accelerator.is_on_device(a):
         # `torch.equal` compares one number at a time.
         return not _memcmp(a.data_ptr(), b.data_ptr(), a.nbytes)
     return torch.equal(a.view(torch.uint8), b.view(torch.uint8))

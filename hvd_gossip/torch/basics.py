@@ -181,22 +181,22 @@ def mpi_enabled() -> bool:
 
 
 def nccl_built() -> int:
-    """Return 0, the version of an NCCL that is not there: nothing here runs on NCCL."""
+    """Return 0: the operations of Horovod run on MPI here, whatever carries gossip."""
     return 0
 
 
 def cuda_built() -> bool:
-    """Return False: tensors of a CUDA device go through MPI."""
+    """Return False: the operations of Horovod take tensors of a CUDA device through main memory."""
     return False
 
 
 def gloo_built() -> bool:
-    """Return False: nothing here runs on Gloo."""
+    """Return False: the operations of Horovod do not run on Gloo here."""
     return False
 
 
 def gloo_enabled() -> bool:
-    """Return False: nothing here runs on Gloo."""
+    """Return False: ranks are not started by Gloo here."""
     return False
 
 

@@ -22,6 +22,8 @@ from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.mixers.streaming import StreamingMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.choice import TransportChoice
+from hvd_gossip.comm.transport.torch_group import BACKENDS
 from hvd_gossip.graphs import Schedule, Topology, schedule
 from hvd_gossip.graphs.registry import DENSE, is_auto
 from hvd_gossip.graphs.resized import remaining_groups, resized
@@ -70,6 +72,19 @@ class AutomaticGraph:
         return self.name
 
 
+def choice_of(ranks: World, method: Algorithm, transport: str, allreduce_backend: str) -> TransportChoice:
+    """Return what chooses the carrier of an algorithm's averages."""
+    if method.centralized:
+        backend = allreduce_backend if allreduce_backend in BACKENDS else "mpi"
+        return TransportChoice(ranks, backend, option="allreduce_backend")
+    obstacles = {
+        f"{method.name} answers other ranks at any time, in a second thread": method.asynchronous,
+        "fit_to_link measures its links in a second thread": method.capabilities.streams,
+        "only MPI goes on without dead ranks": ranks.may_lose_ranks,
+    }
+    return TransportChoice(ranks, transport, next((reason for reason, holds in obstacles.items() if holds), None))
+
+
 class MixerBuilder:
     """Builds the mixer of an algorithm: an allreduce, the neighbors of a graph, or groups of ranks on it.
 
@@ -83,8 +98,10 @@ class MixerBuilder:
         compression: the dtype that exchanged values are rounded to, or None.
         group_size: the number of ranks of a group, "node", or None for no groups.
         overlap: whether averages can run in the background.
+        transport: one of `TRANSPORTS`.
 
     Attributes:
+        transport: what that has become, for the parameters that it has last been told.
         automatic: what "auto" has become, or None where the user has named a graph.
 
     Raises:
@@ -100,9 +117,11 @@ class MixerBuilder:
         compression: torch.dtype | None,
         group_size: int | str | None,
         overlap: bool = False,
+        transport: str = "auto",
     ) -> None:
         self._ranks, self._method, self._has_groups = ranks, method, group_size is not None
         self._allreduce_backend, self._compression, self._overlap = allreduce_backend, compression, overlap
+        self.transport = choice_of(ranks, method, transport, allreduce_backend)
         self._choose(graph)
         self._members, self._group_size = ranks.attempt(lambda: self._find_members(group_size))
 
@@ -134,13 +153,13 @@ class MixerBuilder:
 
     def _build_synchronous(self) -> RankMixer:
         if self._method.centralized:
-            return AllreduceMixer(self._ranks, self._allreduce_backend, self._compression)
+            return AllreduceMixer(self._ranks, self._allreduce_backend, self._compression, self.transport)
         graph, groups = self._prepare(self._graph)
         if max(groups) > 1:
-            return HierarchicalMixer(self._ranks, graph, groups, self._compression)
+            return HierarchicalMixer(self._ranks, graph, groups, self._compression, choice=self.transport)
         if self._method.capabilities.streams:
             return StreamingMixer(self._ranks, graph)
-        mixer = NeighborMixer(self._ranks, graph, self._compression)
+        mixer = NeighborMixer(self._ranks, graph, self._compression, choice=self.transport)
         is_later = self._method.capabilities.averages_later and not self._ranks.recovery
         return OverlapMixer(mixer) if self._overlap or is_later else mixer
 

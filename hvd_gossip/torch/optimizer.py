@@ -17,6 +17,7 @@ from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_s
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime.world import Resources
+from hvd_gossip.comm.transport.choice import check_transport
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner, SuperLearnerRunner
@@ -29,7 +30,6 @@ from hvd_gossip.torch.overlap import overlap_exchanges
 from hvd_gossip.torch.replacements import FixedAttributes
 from hvd_gossip.torch.runners import make_way_for, register_runner
 from hvd_gossip.torch.surviving_runner import SurvivingRunner
-from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_flag, check_integer
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -62,6 +62,7 @@ def DistributedOptimizer(
     parts: Sequence[nn.Module] = (),
     group_size: int | str | None = None,
     fit_to_link: bool = False,
+    transport: str = "auto",
 ) -> GossipOptimizer:
     """Make an optimizer distributed, in place: it stays the same object and an instance of its class.
 
@@ -79,19 +80,23 @@ def DistributedOptimizer(
         num_groups: Horovod's older word for `groups`.
         groups: Horovod's hint, a number or lists of parameters; gradients are averaged in one buffer in any case.
         sparse_as_dense: Horovod's hint; sparse gradients are exchanged dense and given back sparse.
-        process_set: the ranks that train together; a rank outside trains alone. Their allreduce is MPI's own.
+        process_set: the ranks that train together; a rank outside trains alone. MPI's allreduce stands in for
+            Horovod's.
         graph: a name with options, as "ring" or "base_k:k=2", a `Topology`, or a `Schedule`. "auto" is "exponential"
             on one node, and sends one model from each node in a step where there are several. `algorithm="allreduce"`
             has none, and warns of it.
         algorithm: "dpsgd" (update, then mix), "dpsgd:order=awc" (mix, then update), "allreduce", another name of
             `hvd_gossip.algorithms`, or an `Algorithm`.
-        allreduce_backend: what carries `algorithm="allreduce"`: "horovod", or "mpi" where Horovod is not installed.
+        allreduce_backend: what carries `algorithm="allreduce"`: "horovod", "mpi" where Horovod is not installed, "nccl"
+            or "gloo".
         overlap: the model, to run averages in the background of its forward and backward passes.
         parts: modules of that model, so that after an update each waits only for its own average, when it is called.
         group_size: ranks that follow each other and hold the mean of their group, while groups gossip with groups on
             `graph`, which is one of groups then; "node" for the ranks of a node (default: no groups).
         fit_to_link: for slow links: neighbors exchange behind the computation, as much of the model as their link
             carries meanwhile. Results then depend on measured times.
+        transport: what carries gossip: "mpi", "nccl" or "gloo". "auto" is MPI for parameters on CPUs, and on GPUs NCCL
+            if a first exchange succeeds; `optimizer.gossip.transport` tells the choice.
 
     Returns:
         The optimizer given, which is now a `GossipOptimizer` too.
@@ -116,14 +121,15 @@ def DistributedOptimizer(
     """
     process_set = global_process_set if process_set is None else process_set
     ranks = world_of(process_set)
-    if process_set is not global_process_set:
+    if process_set is not global_process_set and allreduce_backend == "horovod":
         # Horovod itself would have to know the set too.
         allreduce_backend = "mpi"
     parts = list(parts) if isinstance(parts, Iterator) else parts
 
     def check() -> tuple[Algorithm, dict[int, str]]:
         check_optimizer(optimizer)
-        spec_string.check_choice("allreduce_backend", allreduce_backend, ALLREDUCE_BACKENDS)
+        check_transport("allreduce_backend", allreduce_backend, ALLREDUCE_BACKENDS)
+        check_transport("transport", transport)
         check_hints(backward_passes_per_step, op, gradient_predivide_factor)
         check_groups(groups, num_groups)
         method = build_algorithm(algorithm)
@@ -144,6 +150,8 @@ def DistributedOptimizer(
     graph = AUTO if graph is None else graph
     if method.centralized and not is_auto(graph) and ranks.rank == 0:
         warn_user(f"got a graph with algorithm {method.name!r}, which averages over all ranks: leave graph out")
+    if method.centralized and transport not in ("auto", allreduce_backend) and ranks.rank == 0:
+        warn_user(f"got transport {transport} with algorithm {method.name!r}: its option is allreduce_backend")
     dtype = sent_as(compression)
     ranks.check_all_same(
         {
@@ -155,10 +163,11 @@ def DistributedOptimizer(
             "overlap": overlap is not None,
             "parts": len(parts),
             "fit_to_link": fit_to_link,
+            "transport": transport,
             "graph 'auto'": is_auto(graph) and bool(ranks.latency),
         }
     )
-    mixers = MixerBuilder(ranks, method, graph, allreduce_backend, dtype, group_size, overlap is not None)
+    mixers = MixerBuilder(ranks, method, graph, allreduce_backend, dtype, group_size, overlap is not None, transport)
     make_way_for(optimizer, ranks)
     resources, overlaps = Resources(ranks), overlap is not None
 
@@ -262,11 +271,12 @@ def check_can_continue(method: Algorithm, allreduce_backend: str) -> None:
     """Check that ranks can train on when others die.
 
     Raises:
-        ValueError: Horovod's allreduce is asked for.
+        ValueError: another allreduce than MPI's is asked for.
     """
-    if method.centralized and allreduce_backend == "horovod":
+    if method.centralized and allreduce_backend != "mpi":
+        name = {"horovod": "Horovod", "nccl": "NCCL", "gloo": "Gloo"}[allreduce_backend]
         raise ValueError(
-            "got on_failure = 'continue', but Horovod ends with its first rank: use allreduce_backend = 'mpi'"
+            f"got on_failure = 'continue', but {name} ends with its first rank: use allreduce_backend = 'mpi'"
         )
 
 

@@ -200,6 +200,11 @@ class OptimizerRunner(Runner):
         return self.flat.buffers
 
     @property
+    def transport(self) -> str:
+        """What carries the averages of a decentralized algorithm, with the reason where it is not the fastest."""
+        return self._mixers.transport.text if self._mixers else "mpi"
+
+    @property
     def is_shut_down(self) -> bool:
         """Whether the ranks have been freed, so that the optimizer has to be made distributed anew."""
         return self._world.is_freed
@@ -235,6 +240,8 @@ class OptimizerRunner(Runner):
         self._world.check_same("the list of trained parameters (name, shape, dtype)", described)
         self.flat = self._mixed = FlatParameters(parameters, keeps_aliases=True)
         with self.resources.collect():
+            if self._mixers:
+                self._mixers.transport.follow(self.flat.buffers)
             self._bind()
         self._flat_gradients = None
         watched = parameters if self._world.size > 1 else []

@@ -107,7 +107,7 @@ class TrainConfig:
     delayed, dsgd_ac, exact_diffusion, gossip_pga, gradient_tracking, local_sgd, periodic_global_average,
     periodic_gossip, push_diging, push_sum, quasi_global, or solo (no communication)."""
     allreduce_backend: str = "horovod"
-    """Who carries the algorithm allreduce: horovod, or mpi where Horovod is not installed."""
+    """Who carries the algorithm allreduce: horovod, mpi where Horovod is not installed, nccl or gloo."""
     compression: Literal["none", "bf16", "fp16"] = "none"
     """What numbers are rounded to while they travel: parameters, or with allreduce gradients (fp16 only)."""
     overlap: bool = False
@@ -167,3 +167,5 @@ class TrainConfig:
     fit_to_link: bool = False
     """For slow links, with dpsgd: whether neighbors exchange behind the computation, as much of the model as their link
     carries meanwhile; results then depend on measured times."""
+    transport: Literal["auto", "mpi", "nccl", "gloo"] = "auto"
+    """Who carries gossip; auto takes mpi on CPUs, and on GPUs nccl if a first exchange succeeds."""

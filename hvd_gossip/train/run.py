@@ -9,9 +9,11 @@ from pathlib import Path
 from hvd_gossip.comm.mixers.hierarchical import ranks_of_node
 from hvd_gossip.comm.runtime import job, world
 from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.choice import check_transport
 from hvd_gossip.graphs.analysis import placement
 from hvd_gossip.graphs.registry import AUTO, DENSE
 from hvd_gossip.train import config as configuration, setup
+from hvd_gossip.train.backends import device
 from hvd_gossip.train.backends.mpi import MPIBackend
 from hvd_gossip.train.backends.mpi_asynchronous import AsynchronousMPIBackend
 from hvd_gossip.train.backends.simulated import SimulatedBackend
@@ -32,6 +34,7 @@ def train(config: TrainConfig) -> Path:
         ValueError: on every rank, for values that are impossible, data that is missing, or a run folder that holds
             something else.
     """
+    device.use_launched(config.device)
     while (folder := build_trainer(config, world.start(on_failure=config.on_failure)).run()) is None:
         world.replace_dead()
     return folder
@@ -42,6 +45,7 @@ def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
     # The run keeps its size if ranks die while it is built.
     size = job.comm().Get_size() if ranks.recovery else ranks.size
     ranks.check_same("the configuration", configuration.nested(config))
+    ranks.run_collectively(lambda: check_transport("transport", config.transport))
     if config.elastic:
         # Rank 0 looks for the parts of the run: another rank may see its new folder already.
         config = from_first(ranks, partial(choose_part, config, size))
@@ -102,6 +106,8 @@ def simulate(config: TrainConfig) -> Path:
         raise ValueError("got group_size = 'node', but replicas in one process have no nodes: give a number")
     if config.fit_to_link:
         raise ValueError("got fit_to_link, but replicas in one process have no links: leave it out, or train on ranks")
+    if config.transport != "auto":
+        raise ValueError(f"got transport {config.transport}, but replicas in one process send nothing: leave it out")
     if config.elastic:
         config = choose_part(config, n)
     if config.run is None:

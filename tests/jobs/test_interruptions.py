@@ -75,7 +75,20 @@ def test_workers_outlast_a_signal_to_all_processes_of_a_rank(tmp_path, number):
 
 def test_a_run_that_is_fitted_to_the_link_goes_on_from_its_own_config(train, tmp_path):
     run = tmp_path / "run"
-    train(2, *OPTIONS, "--epochs", "2", "--fit_to_link", "true", "--checkpoint_every", "25", "--run", run).check()
+    train(
+        2,
+        *OPTIONS,
+        "--epochs",
+        "2",
+        "--fit_to_link",
+        "true",
+        "--transport",
+        "mpi",
+        "--checkpoint_every",
+        "25",
+        "--run",
+        run,
+    ).check()
     shutil.rmtree(newest_checkpoint(run))
     job = train(2, "--config", run / "config.yaml").check()
     assert "1 of 2 epochs are done already, and" in job.out

@@ -15,6 +15,7 @@ WHERE = {
     "distance": "to begin hvd.consensus_distance of a model",
     "step": "in round 3 of graph 'ring' (optimizer.step)",
     "overlap": "in round 3 of graph 'ring' (optimizer.step)",
+    "gloo": "in round 3 of graph 'ring' (optimizer.step)",
     "average": "to begin optimizer.step, an average of",
     "join": "to join",
 }
@@ -26,6 +27,7 @@ WHERE = {
         (2, "allreduce", 1, "exit"),
         (2, "step", 0, "exit"),
         (2, "overlap", 1, "exit"),
+        (2, "gloo", 1, "exit"),
         (2, "join", 1, "exit"),
         (2, "distance", 0, "shutdown"),
         (4, "async", 3, "shutdown"),

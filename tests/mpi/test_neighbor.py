@@ -9,15 +9,17 @@ from graph_specs import specs_for
 from test_dist_graph import GRAPHS
 
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
-from hvd_gossip.comm.transport import dist_graph, messages, staging
+from hvd_gossip.comm.transport import dist_graph
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.messages import NeighborAverage
 from hvd_gossip.graphs import MatrixTopology, Row, StaticSchedule, exponential, ring, schedule
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage
 from hvd_gossip.mixing.matrix import MatrixMixer
+from hvd_gossip.utils import accelerator
 
 DTYPES = [torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.complex64, torch.complex128]
+
 CHUNK = 256
 SIZES = [0, 1, 3, CHUNK // 4 - 1, CHUNK // 4, CHUNK // 4 + 1, 1000]
 
@@ -175,8 +177,7 @@ def test_vectors_elsewhere_are_averaged_through_main_memory(here, graph, monkeyp
     mixer.set_round(0, 0)
     mixer.mix([host])
     address = device.data_ptr()
-    monkeypatch.setattr(staging, "is_on_device", lambda vector: vector.data_ptr() == address)
-    monkeypatch.setattr(messages, "is_mpi_accessible", lambda vector: vector.data_ptr() != address)
+    monkeypatch.setattr(accelerator, "is_on_device", lambda vector: vector.data_ptr() == address)
     mixer.mix([device])
     assert torch.equal(device, host)
 

@@ -348,7 +348,7 @@ def test_a_compiled_module_trains(here):
         ({"gradient_predivide_factor": 0.0}, "expected a positive number"),
         ({"named_parameters": [("a", torch.zeros(1))]}, "lacks 5 of the optimizer's 5 parameters"),
         ({"named_parameters": [("a", torch.zeros(1)), ("a", torch.ones(1))]}, "stands twice"),
-        ({"algorithm": "allreduce", "allreduce_backend": "gloo"}, "unknown allreduce_backend 'gloo'"),
+        ({"algorithm": "allreduce", "allreduce_backend": "ucx"}, "unknown allreduce_backend 'ucx'"),
     ],
 )
 def test_mistakes_are_told_before_anything_is_sent(here, change, message):

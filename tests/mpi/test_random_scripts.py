@@ -22,6 +22,7 @@ SPECS += ["dpsgd:order=awc", "push_sum:stale=true", "average_state:base=d2", "pe
 SPECS += ["delayed:average=global", "gradient_tracking:order=atc"]
 UNLIKE_PLAIN = ("delayed", "dasgd", "quasi_global", "push_sum:stale")
 """Methods whose equal replicas take other steps than their optimizer would alone."""
+BY_GLOO = ("dpsgd", "dpsgd:order=awc", "gradient_tracking", "push_sum:stale=true", "dasgd:period=2")
 SEEDS = range(int(os.environ.get("HVD_GOSSIP_TEST_SEEDS", "1")))
 
 
@@ -32,6 +33,7 @@ def paths(spec):
     others = ["groups"] * can.supports_groups + ["fit_to_link", "node_peers", "overlap on node_peers"] * (
         spec == "dpsgd"
     )
+    others += ["gloo", *["overlap by gloo"] * bool(overlaps)] * (spec in BY_GLOO)
     return ["rows"] + ["slices", "messages", *overlaps, *others] * (not method.centralized)
 
 
@@ -51,6 +53,7 @@ def case(request, here, monkeypatch):
         algorithm=spec,
         allreduce_backend="mpi",
         graph=None if method.centralized else graph,
+        transport="gloo" if "gloo" in path else "auto",
         fit_to_link=path == "fit_to_link",
         overlap=script.model if "overlap" in path else None,
         group_size=2 if path == "groups" and here.size == 4 else None,

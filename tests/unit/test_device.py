@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 
-from hvd_gossip.train.backends.device import choose, describe, device_index, share_cores
+from hvd_gossip.train.backends.device import check_not_shared, choose, describe, device_index, share_cores, use_launched
 from hvd_gossip.utils import cores
 
 
@@ -64,6 +66,31 @@ def test_more_ranks_than_devices_are_refused(devices: int) -> None:
         ValueError, match="4 ranks on this node, but 2 CUDA devices are visible: start at most one rank"
     ):
         choose("cuda", 2, 4)
+
+
+def test_ranks_that_all_see_the_same_device_are_refused_if_they_ask_for_one():
+    check_not_shared("auto", 4)
+    check_not_shared("cuda", 1)
+    with pytest.raises(ValueError, match="4 ranks of this node would share a GPU"):
+        check_not_shared("cuda", 4)
+
+
+@pytest.mark.parametrize("devices", [4], indirect=True)
+def test_the_device_is_set_before_mpi_starts(devices, monkeypatch):
+    monkeypatch.setenv("OMPI_COMM_WORLD_LOCAL_RANK", "3")
+    monkeypatch.setattr(torch.cuda, "set_device", (used := []).append)
+    for name in ("cpu", "auto"):
+        use_launched(name)
+    assert used == [torch.device("cuda", 3)]
+
+
+@pytest.mark.parametrize(("visible", "expected"), [(None, "2"), ("4,5,6,7", "6"), ("GPU-5e3", "GPU-5e3"), ("", "")])
+def test_the_example_for_transformers_takes_one_of_the_devices_that_it_is_shown(visible, expected):
+    lines = (Path(__file__).parents[2] / "mpi_scripts/examples/transformers_trainer.py").read_text().splitlines()
+    environment = {} if visible is None else {"CUDA_VISIBLE_DEVICES": visible}
+    names = {"os": SimpleNamespace(environ=environment), "hvd": SimpleNamespace(local_rank=lambda: 2)}
+    exec("\n".join(line for line in lines if "CUDA_VISIBLE_DEVICES" in line), names)
+    assert environment == {"CUDA_VISIBLE_DEVICES": expected}
 
 
 @pytest.mark.parametrize(("visible", "local_rank", "expected"), [(1, 0, 0), (1, 5, 0), (2, 1, 1), (8, 7, 7)])

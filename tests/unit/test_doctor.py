@@ -128,6 +128,8 @@ def advice(**changes: object) -> list[str]:
         {"rdma_devices": [], "locked_memory": 65536, "is_fork_safe": False, "variables": {"OMPI_MCA_btl": "self,tcp"}},
         {"rdma_devices": ["cxi0"], "is_fork_safe": False},
         {"variables": {"OMPI_MCA_btl": "^tcp", "UCX_TLS": "rc,sm"}},
+        {"is_cuda_aware": False, "transport": "nccl"},
+        {"is_fault_tolerant": True, "rdma_devices": []},
         {"open_files": math.inf},
         {"in_container": True},
         {"launched": ("SLURM_STEP_NUM_TASKS", 2), "variables": {"SLURM_PMIX_FENCE": "ring"}},
@@ -152,7 +154,12 @@ def test_no_advice_where_everything_fits(changes: dict[str, object]) -> None:
         ({**SPLIT, **MPICH, "in_container": True}, "in this container (MPICH Version: 5.0.2) sees only 1", "image"),
         ({"thread_level": 2}, "MPI_THREAD_MULTIPLE is missing", "use an MPI built with thread support"),
         ({"horovod_problem": "Horovod is missing"}, "Horovod is missing", "--allreduce_backend mpi"),
-        ({"is_cuda_aware": False}, "MPI is not aware of CUDA", "HVD_GOSSIP_CUDA_AWARE=1"),
+        (
+            {"transport": "mpi, staged in main memory, since nccl did not start; NCCL_DEBUG=WARN"},
+            "GPUs travel",
+            "DEBUG",
+        ),
+        ({"is_fault_tolerant": True}, "turns off UCX", "restart from checkpoints"),
         ({"cores": 1}, "2 ranks share 1 cores", "OMPI_MCA_mpi_yield_when_idle=1"),
         ({"gpus": 0}, "PyTorch sees none", "--nv"),
         ({"gpus": 1}, "2 ranks share 1 GPUs", "start one rank for each GPU"),
@@ -167,6 +174,22 @@ def test_each_problem_has_one_sentence_with_its_cure(changes: dict[str, object],
     (text,) = advice(**changes)
     assert cause in text and cure in text[text.index(cause) :]
     assert "\n" not in text and "None" not in text
+
+
+@pytest.mark.parametrize(
+    ("version", "enabled", "library", "aborts"),
+    [
+        ("MPI VERSION    : CRAY MPICH version 8.1.31.9", "1", "libmpi_gnu_123.so.12", True),
+        ("MPI VERSION    : CRAY MPICH version 8.1.31.9", "1", "libmpi_gtl_hsa.so.0", False),
+        ("MPI VERSION    : CRAY MPICH version 8.1.31.9", "0", "libmpi_gnu_123.so.12", False),
+        ("MPICH Version: 5.0.2", "1", "libmpi.so.12", False),
+    ],
+)
+def test_crays_mpi_is_not_started_where_it_would_abort(monkeypatch, tmp_path, version, enabled, library, aborts):
+    (tmp_path / "maps").write_text(f"7f00-7f01 r-xp 0 0:0 1 /opt/cray/pe/lib64/{library}\n")
+    monkeypatch.setattr(doctor.MPI, "LOADED", tmp_path / "maps")
+    monkeypatch.setenv("MPICH_GPU_SUPPORT_ENABLED", enabled)
+    assert ("GTL library is not linked" in (doctor.MPI.gpu_library_problem(version) or "")) == aborts
 
 
 def test_several_problems_have_a_sentence_each() -> None:

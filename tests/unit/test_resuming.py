@@ -54,8 +54,8 @@ def results(run):
 def test_every_option_is_off_its_default_in_some_case():
     defaults = flat(nested(TrainConfig()))
     changed = {name for case in (BASE, *CASES.values()) for name, value in case.items() if value != defaults[name]}
-    # A simulation has no links: tests/jobs/test_interruptions.py has this one.
-    assert changed == defaults.keys() - {"fit_to_link"}
+    # A simulation has no links: tests/jobs/test_interruptions.py has these.
+    assert changed == defaults.keys() - {"fit_to_link", "transport"}
 
 
 @pytest.mark.slow

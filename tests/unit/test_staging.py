@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import subprocess
+from types import SimpleNamespace
+
 import pytest
 import torch
 
 from hvd_gossip.comm.transport import staging
 from hvd_gossip.comm.transport.staging import Staging, cuda_aware
+from hvd_gossip.utils import accelerator
 
 
 @pytest.fixture
 def pretended(monkeypatch):
     """Main memory taken for that of a device."""
-    monkeypatch.setattr(staging, "is_on_device", lambda vector: True)
+    monkeypatch.setattr(accelerator, "is_on_device", lambda vector: True)
 
 
 @pytest.fixture
@@ -69,16 +73,19 @@ def test_other_words_in_the_environment_are_refused(environment):
         cuda_aware()
 
 
-def test_mpi_is_asked_where_the_environment_is_silent(environment):
+@pytest.mark.parametrize("answer", [0, 1])
+def test_the_library_behind_mpi4py_is_asked_where_the_environment_is_silent(environment, tmp_path, answer):
+    (tmp_path / "mpi.c").write_text(f"int MPIX_Query_cuda_support(void) {{ return {answer}; }}")
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", "MPI.so", "mpi.c"], cwd=tmp_path, check=True)
     environment.delenv("HVD_GOSSIP_CUDA_AWARE", raising=False)
-    environment.setattr(staging, "query_cuda_support", lambda: True)
-    assert cuda_aware()
+    environment.setattr(staging.MPI, "load", lambda: SimpleNamespace(__file__=str(tmp_path / "MPI.so")))
+    assert cuda_aware() == answer
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 def test_a_device_goes_through_page_locked_memory():
     x = torch.arange(5.0, device="cuda")
-    with Staging().staged(x, always=True) as values:
+    with Staging().staged(x) as values:
         assert values.is_pinned()
         values.mul_(2)
     assert x.tolist() == [0.0, 2.0, 4.0, 6.0, 8.0]

@@ -22,6 +22,7 @@ from torch import Tensor
 from hvd_gossip.comm.transport.shared_memory import PAGE_BYTES, map_all, paged_bytes, view
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.writes import WriteDetector
+from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.compiled import load_library
 
 if TYPE_CHECKING:
@@ -266,6 +267,9 @@ class PairwiseParameters:
         self._x, self._learner = parameters.buffers, learner
         self._is_staged = any(not buffer.is_cpu for buffer in self._x) if is_staged is None else is_staged
         self.writes = WriteDetector(() if self._is_staged else [buffer.pair[0] for buffer in learner.buffers])
+        for own, buffer in zip(self._x, learner.buffers, strict=True):
+            for vector in buffer.pair:
+                accelerator.lock_pages(vector, own.device, self)
         learner.advance(has_met=True)
         self.put()
 

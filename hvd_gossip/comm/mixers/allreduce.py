@@ -7,14 +7,17 @@ import torch
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
+from hvd_gossip.comm.transport.batches import mean_by
+from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.horovod import HorovodMean
+from hvd_gossip.comm.transport.torch_group import BACKENDS
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import spec_string
 
 __all__ = ["ALLREDUCE_BACKENDS", "AllreduceMixer"]
 
-ALLREDUCE_BACKENDS = ("horovod", "mpi")
+ALLREDUCE_BACKENDS = ("horovod", "mpi", *BACKENDS)
 
 
 class AllreduceMixer(RankMixer):
@@ -25,22 +28,32 @@ class AllreduceMixer(RankMixer):
 
     Args:
         world: the ranks.
-        backend: "horovod", or "mpi" for MPI's own allreduce.
-        compression: None, or torch.float16 for half-precision sums by Horovod.
+        backend: "horovod", "mpi" for MPI's own allreduce, "nccl" or "gloo".
+        compression: None, or torch.float16 for half-precision sums, which MPI does not have.
+        choice: has the group of the last two backends by the time of a `mix`.
 
     Raises:
         ValueError: unknown backend, or a compression that it does not have.
         RuntimeError: Horovod cannot be used here.
     """
 
-    def __init__(self, world: World, backend: str = "horovod", compression: torch.dtype | None = None) -> None:
+    def __init__(
+        self,
+        world: World,
+        backend: str = "horovod",
+        compression: torch.dtype | None = None,
+        choice: TransportChoice | None = None,
+    ) -> None:
         spec_string.check_choice("allreduce_backend", backend, ALLREDUCE_BACKENDS)
         if backend == "mpi" and compression is not None:
             raise ValueError(
-                f"got compression = {compression} with allreduce_backend='mpi': only Horovod sums 16-bit floats; use "
-                "'horovod'"
+                f"got compression = {compression} with allreduce_backend='mpi': MPI sums no 16-bit floats; use "
+                "'horovod', 'nccl' or 'gloo'"
             )
         self.size, self.traffic, self._world, self._reduce = world.size, Traffic(), world, None
+        if backend in BACKENDS and choice is None:
+            raise ValueError(f"got allreduce_backend = {backend!r} without the choice that starts it")
+        self._choice, self._compression = choice or TransportChoice(world), compression
         if backend == "horovod":
             self._reduce = world.run_collectively(lambda: HorovodMean(world, compression), RuntimeError).mean_
 
@@ -50,7 +63,9 @@ class AllreduceMixer(RankMixer):
     def mix(self, buffers: Buffers) -> None:
         """Replace buffers by their means over all ranks."""
         self._world.check_in_use()
-        allreduce.mean_buffers(self._world, buffers, self.traffic, self._reduce)
+        allreduce.mean_buffers(
+            self._world, buffers, self.traffic, self._reduce or mean_by(self._choice.group, self._compression)
+        )
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         """Replace buffers by their means over all ranks."""

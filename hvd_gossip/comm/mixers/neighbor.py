@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Callable
 from concurrent.futures import Future
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
 import torch
@@ -18,9 +19,11 @@ from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce, base
 from hvd_gossip.comm.transport.base import Transport
+from hvd_gossip.comm.transport.batches import BatchTransport, exchange_now, mean_by
 from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
+from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
-from hvd_gossip.comm.transport.groups import GroupTransport
+from hvd_gossip.comm.transport.groups import BatchGroupTransport, GroupTransport
 from hvd_gossip.comm.transport.messages import CompressedAverage, MessageTransport, NeighborAverage
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
@@ -40,7 +43,8 @@ class NeighborMixer(RankMixer):
     """`x_i <- sum_j W[i, j](t) x_j` on graphs that follow the schedule.
 
     Neighbors on the same node read bound parameters directly from shared memory. Everything else travels by
-    neighborhood collectives on graph communicators; where W takes the means of groups, slice by slice.
+    neighborhood collectives on graph communicators, unless NCCL or Gloo is chosen, which then carry everything. Where
+    W takes the means of groups, vectors travel slice by slice.
 
     Args:
         world: the ranks.
@@ -51,9 +55,11 @@ class NeighborMixer(RankMixer):
         shared_memory: whether ranks of a node read each other's memory (default: the environment variable
             HVD_GOSSIP_SHARED_MEMORY, or yes).
         node: the ranks that share this rank's memory (default: those of its node).
+        choice: what carries the averages, as it is now and at each `bind` (default: MPI).
 
     Attributes:
         world: the ranks.
+        choice: the same.
         bound: the buffers of the parameters that have a transport of their own, or None.
         transport: that one.
         graphs: the communicators of all other vectors.
@@ -72,6 +78,7 @@ class NeighborMixer(RankMixer):
         chunk_bytes: int | None = None,
         shared_memory: bool | None = None,
         node: Intracomm | None = None,
+        choice: TransportChoice | None = None,
     ) -> None:
         check_schedule(world, schedule)
         self.size, self.schedule, self.traffic = world.size, schedule, Traffic()
@@ -81,9 +88,8 @@ class NeighborMixer(RankMixer):
         shared = world.run_collectively(lambda: use_shared_memory(shared_memory))
         self._node = (node or world.node) if shared else None
         self.graphs = DistGraphs(world)
-        self._messages = MessageTransport(self.graphs, NeighborAverage(self._chunk_bytes, compression, world.latency))
-        between_groups = NeighborAverage(self._chunk_bytes, compression, world.latency)
-        self._groups = GroupTransport(self.graphs, between_groups, self.traffic)
+        self.choice = choice or TransportChoice(world)
+        self._follow_choice()
         self._by_groups = self._overlaps = False
         self.bound: Buffers | None = None
         self.transport: Transport = self._messages
@@ -100,6 +106,20 @@ class NeighborMixer(RankMixer):
         )
         world.register_cleanup(self.free)
 
+    def _new_average(self) -> NeighborAverage:
+        average = NeighborAverage(self._chunk_bytes, self._compression, self.world.latency)
+        average.is_direct = self.choice.is_direct
+        return average
+
+    def _follow_choice(self) -> None:
+        """Make the transports of vectors that are not bound, and of groups."""
+        group, of_groups = self.choice.group, (self.graphs, self._new_average(), self.traffic)
+        self._chosen, self._pool = (group, self.choice.is_direct), self.choice.pool(self.schedule, self.world.rank)
+        self._messages: Transport = (
+            BatchTransport(group, self._compression) if group else MessageTransport(self.graphs, self._new_average())
+        )
+        self._groups = BatchGroupTransport(group, *of_groups) if group else GroupTransport(*of_groups)
+
     def bind(self, parameters: FlatParameters, overlap: bool = False) -> None:
         """Move parameters to where they are mixed at the least cost, with `overlap` in the background."""
         if self.size == 1:
@@ -108,12 +128,18 @@ class NeighborMixer(RankMixer):
         if self.bound is not None:
             self.transport.free()
             self.unbind()
-        average = NeighborAverage(self._chunk_bytes, self._compression, self.world.latency)
-        if transport := bind_parameters(self.world, parameters, average, self._node, overlap):
+        if self._chosen != (self.choice.group, self.choice.is_direct):
+            self._follow_choice()
+            self.unbind()
+        if self.choice.group:
+            transport: Transport | None = BatchTransport(self.choice.group, self._compression)
+        else:
+            transport = bind_parameters(self.world, parameters, self._new_average(), self._node, overlap)
+        if transport:
             self.bound, self.transport, self._overlaps = parameters.buffers, transport, overlap
             self._bound_bytes = self._sent_bytes(self.bound)
-            if self._topology:
-                transport.prepare(self._topology, self._row)
+        if self._topology:
+            self._prepare(self._topology)
 
     def unbind(self) -> None:
         self.bound, self.transport = None, self._messages
@@ -121,7 +147,7 @@ class NeighborMixer(RankMixer):
     def set_schedule(self, schedule: Schedule) -> None:
         self.join()
         check_schedule(self.world, schedule)
-        self.schedule, self._drawn = schedule, {}
+        self.schedule, self._drawn, self._pool = schedule, {}, self.choice.pool(schedule, self.world.rank)
 
     def set_round(self, round: int, epoch: int) -> None:
         """Make W(t) the mixing matrix of this round."""
@@ -129,16 +155,19 @@ class NeighborMixer(RankMixer):
         self.join()
         self._round, self._epoch, self._mixes = round, epoch, self._mixes + 1
         # Schedules return the same object for the same graph, so nothing is prepared twice.
-        topology, row = self._look_up(round, epoch)
+        topology, row = self._look_up(round % self._pool if self._pool else round, epoch)
         if topology is not self._topology:
             self._topology, self._row = topology, row
-            self._messages.prepare(topology, self._row)
-            if self.bound is not None:
-                self.transport.prepare(topology, self._row)
-            self._by_groups = isinstance(topology, GroupMeans)
-            if self._by_groups:
-                self._groups.prepare(topology)
+            self._prepare(topology)
         self.traffic.seconds += time.perf_counter() - start
+
+    def _prepare(self, topology: Topology) -> None:
+        self._messages.prepare(topology, self._row)
+        if self.bound is not None:
+            self.transport.prepare(topology, self._row)
+        self._by_groups = isinstance(topology, GroupMeans)
+        if self._by_groups:
+            self._groups.prepare(topology)
 
     def _look_up(self, round: int, epoch: int) -> tuple[Topology, Row]:
         """Return the graph of a round, and this rank's row of it."""
@@ -181,7 +210,7 @@ class NeighborMixer(RankMixer):
     def allreduce_mean(self, buffers: Buffers) -> None:
         """Replace x by `11^T/n x` in place, whatever the graph."""
         self.join()
-        allreduce.mean_buffers(self.world, buffers, self.traffic)
+        allreduce.mean_buffers(self.world, buffers, self.traffic, mean_by(self.choice.group))
 
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
         """Return C(x) and W(t) C(x); only C(x) is sent."""
@@ -189,9 +218,13 @@ class NeighborMixer(RankMixer):
         self.world.check_in_use()
         with self.traffic.timed(), self.waiting_for:
             self.join()
-            graph, row = self.graphs[self._topology], self._row
+            row, key = self._row, self._topology.short_fingerprint
+            if group := self.choice.group:
+                exchange: Callable[[Tensor], list[Tensor]] = partial(exchange_now, group, row, key)
+            else:
+                exchange = partial(self._compressed.receive, self.graphs[self._topology], row)
             results = [
-                self._compressed.average(graph, row, b.cpu(), compressor, seed + i) for i, b in enumerate(buffers)
+                self._compressed.average(exchange, row, b.cpu(), compressor, seed + i) for i, b in enumerate(buffers)
             ]
         sizes = [len(result.payload) for result in results]
         pieces = sum(-(-size // self._chunk_bytes) for size in sizes)
@@ -215,6 +248,8 @@ class NeighborMixer(RankMixer):
         traffic.waited = self._waited()
 
     def _waited(self) -> float:
+        if self.choice.group:
+            return self.choice.group.waited
         bound = self.transport.waited if self.bound else 0
         return self._messages.waited + self._compressed.waited + self._groups.waited + bound
 
@@ -240,6 +275,6 @@ class NeighborMixer(RankMixer):
         if self.thread:
             self.thread.free()
         self._next_graph = None
-        self._messages.free()
+        self.graphs.free()
         self.transport.free()
         self.unbind()

@@ -7,7 +7,8 @@ its result belongs to the state of the algorithm.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
+from functools import partial
 from typing import NamedTuple
 
 import torch
@@ -17,9 +18,11 @@ from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress, delegated, result_of
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.comm.transport.base import Transport
+from hvd_gossip.comm.transport.batches import Enqueued, mean_steps
 from hvd_gossip.mixing.base import Average, Buffers, assign, copies
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.writes import WriteDetector
+from hvd_gossip.utils import accelerator
 
 __all__ = ["OverlapMixer"]
 
@@ -37,14 +40,15 @@ class Task(NamedTuple):
     buffers: Buffers
     out: Buffers
     transport: Transport | None
-    future: Future
+    future: Future | Enqueued
 
 
 class OverlapMixer(MixerAround):
     """`x <- W x` from `start_mix` to `mix`: in place; or aside, from a published copy, while the model computes with x.
 
-    Both run the code of a plain `mix`: overlap changes no bit of the result. Where MPI may not be called from a second
-    thread, `mix` does everything; and so does `allreduce_mean` where ranks go on without others.
+    Both run the code of a plain `mix`: overlap changes no bit of the result. MPI's averages run in a second
+    thread, those of NCCL and Gloo are enqueued. Where MPI allows no such thread, `mix` does everything; and so does
+    `allreduce_mean` where ranks go on without others.
 
     Args:
         mixer: does the averaging.
@@ -56,7 +60,8 @@ class OverlapMixer(MixerAround):
         super().__init__(mixer)
         self._ahead: list[Task] = []
         self._later: list[tuple[Task, Callable[[Buffers], None]]] = []
-        self._progress, self._round = BufferProgress(), (0, 0)
+        self._progress: BufferProgress | Enqueued = BufferProgress()
+        self._round = 0, 0
         self._writes = WriteDetector()
         self._aside: Buffers = ()
         world, self._sums = mixer.world, None
@@ -114,12 +119,12 @@ class OverlapMixer(MixerAround):
 
     def _can_start(self, average: Average) -> bool:
         mixer = self._mixer
-        return bool(mixer.thread and mixer.bound is not None and (self._sums or not average.is_global))
+        has_way = mixer.choice.group or (mixer.thread and (self._sums or not average.is_global))
+        return bool(has_way and mixer.bound is not None)
 
     def _start(self, average: Average, in_place: bool = False) -> Task:
         """Start an average in place or aside; of other vectors than the parameters, which nobody writes, no copy."""
         mixer, x, out = self._mixer, average.buffers, average.buffers
-        assert mixer.thread
         mixer.join()
         transport, is_bound = mixer.transport_of(x), x is mixer.bound
         if is_bound and not in_place:
@@ -129,13 +134,24 @@ class OverlapMixer(MixerAround):
             self._writes.watch(x)
         elif not in_place:
             out = [torch.empty_like(buffer) for buffer in x]
-        if average.is_global:
-            return Task(average.buffers, out, None, mixer.thread.submit(self._mean, x, out))
-        progress = BufferProgress()
-        if is_bound:
+        future, progress = self._submit(None if average.is_global else transport, x, out)
+        if is_bound and not average.is_global:
             self._progress = progress
-        future = mixer.thread.submit(progress.run, self._average, transport, x, out, progress)
-        return Task(average.buffers, out, transport, future)
+        return Task(average.buffers, out, None if average.is_global else transport, future)
+
+    def _submit(
+        self, transport: Transport | None, x: Buffers, out: Buffers
+    ) -> tuple[Future, BufferProgress] | tuple[Enqueued, Enqueued]:
+        """Start `out <- W x`, or without a transport the mean of all; return its future and its progress."""
+        mixer, progress = self._mixer, BufferProgress()
+        if group := mixer.choice.group:
+            steps = transport.steps(x, out) if transport else mean_steps(group, x, out)
+            with self.traffic.timed():
+                enqueued = Enqueued(group, steps, x, mixer.waiting_for)
+            return enqueued, enqueued
+        assert mixer.thread
+        work = partial(self._average, transport, x, out, progress) if transport else partial(self._mean, x, out)
+        return mixer.thread.submit(progress.run, accelerator.handed_over(work, x)), progress
 
     def _average(self, transport: Transport, x: Buffers, out: Buffers, progress: BufferProgress) -> int:
         with self._mixer.waiting_for:
@@ -156,9 +172,11 @@ class OverlapMixer(MixerAround):
             self._mixer.mix(buffers)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
-        if self._sums is None:
+        if self._take(buffers, None):
+            return
+        if self._sums is None or self._mixer.choice.group:
             self._mixer.allreduce_mean(buffers)
-        elif not self._take(buffers, None):
+        else:
             self._mixer.world.check_in_use()
             with self.traffic.timed():
                 self._mean(buffers, buffers)
@@ -169,8 +187,9 @@ class OverlapMixer(MixerAround):
         found = next((task for task in self._ahead if task.buffers is x and task.transport is transport), None)
         if found is None:
             with self.traffic.timed(), delegated():
-                tasks = (*self._ahead, *(task for task, _ in self._later))
-                wait([task.future for task in tasks if task.transport is transport])
+                for task in (*self._ahead, *(task for task, _ in self._later)):
+                    if task.transport is transport:
+                        task.future.exception()
             return False
         self._ahead = [task for task in self._ahead if task is not found]
         with self.traffic.timed():
@@ -208,7 +227,8 @@ class OverlapMixer(MixerAround):
         futures, self._ahead = [task.future for task in self._ahead], []
         # All of them, also where the first one has failed: the thread may still write.
         with delegated():
-            wait(futures)
+            for future in futures:
+                future.exception()
         for future in futures:
             future.result()
         self.finish_later()

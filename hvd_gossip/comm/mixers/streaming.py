@@ -42,6 +42,7 @@ from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.sketches import Fragments, LowRank, Sketches
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.writes import WriteDetector
+from hvd_gossip.utils import accelerator
 
 __all__ = ["StreamingMixer"]
 
@@ -256,7 +257,7 @@ class StreamingMixer(RankMixer):
         step = statistics.median(self._step_seconds)
         self._limit_work(self.period * step)
         updates = self._drift.updates(self._x) if self._round % AGREED_EVERY == 0 else None
-        self._task = self._thread.submit(self._run, self._exchanges, step, updates)
+        self._task = self._thread.submit(accelerator.handed_over(self._run, self._x), self._exchanges, step, updates)
 
     def _limit_work(self, seconds: float) -> None:
         """Choose how busy links shall be, by what steps have done for the last exchange; drift is worth any work."""
@@ -297,7 +298,8 @@ class StreamingMixer(RankMixer):
         start, sent = time.perf_counter(), exchange.sketches.cut(exchange.values, nbytes)
         received = [torch.empty_like(values) for values in sent]
         own, others = (chunks_of(vectors, self._chunk_bytes) for vectors in (sent, received))
-        has_arrived = Edges(self._ranks.comm, *[[exchange.rank] * len(own)] * 2, VALUES).start(own, others)
+        ends = [exchange.rank] * len(own)
+        has_arrived = Edges(self._ranks.comm, ends, ends, VALUES).start(own, others)
 
         def is_done() -> bool:
             if not has_arrived():

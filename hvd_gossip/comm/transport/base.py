@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 
 import torch
 from torch import Tensor
@@ -22,13 +22,17 @@ from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.mixing.base import Buffers, assign
 from hvd_gossip.mixing.dtypes import as_real
 
-__all__ = ["CHUNK_BYTES", "EAGER_BYTES", "MIN_CHUNK_BYTES", "Transport", "chunk_bytes", "split"]
+__all__ = ["CHUNK_BYTES", "EAGER_BYTES", "MIN_CHUNK_BYTES", "Steps", "Transport", "chunk_bytes", "split"]
 
 CHUNK_BYTES = 1 << 20
 EAGER_BYTES = 60_000
 """Open MPI sends up to 64 KiB eagerly over TCP, its own header included."""
 MIN_CHUNK_BYTES = 16
 """One complex number."""
+
+Steps = Generator[tuple[int, int], None, int]
+"""An average that yields the buffer and the length up to which its result is written, and returns how many messages
+have left this rank. It starts no message after its first step that would have to wait for the next one."""
 
 
 def chunk_bytes(world: World) -> int:
@@ -74,7 +78,7 @@ class Transport(ABC):
     """Computes this rank's row of `W x`; all ranks make the same calls in the same order.
 
     A transport knows nothing of rounds, reports or dead ranks. It waits for others by `stall.wait` alone, which polls:
-    a library whose requests end only inside a blocking call, as those of Gloo do, needs a thread for that call.
+    a blocking call of a library comes only after the others have told that they are there, as in `TorchGroup`.
 
     It sends values as `sent_dtype` of the compression that `bind_parameters` is given. With `WeightedAverage` its sums
     equal those of all other transports bit for bit.
@@ -105,6 +109,12 @@ class Transport(ABC):
             out: x itself; for a published x other vectors, the same in each call.
             progress: may be told by `report(buffer, length)` how much of `out` is ready, for parts of a model.
         """
+
+    def steps(self, x: Buffers, out: Buffers) -> Steps:
+        """Return `average` in steps, for a transport that allows no second thread; by default the first does all."""
+        messages = self.average(x, out)
+        yield len(x), 0
+        return messages
 
     def publish(self, x: Buffers) -> Buffers:
         """Return a copy of x where neighbors get it best; it stays as it is until the next one."""

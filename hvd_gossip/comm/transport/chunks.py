@@ -18,8 +18,8 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime import mpi as MPI, stall
-from hvd_gossip.comm.transport.staging import wait_for_stream
 from hvd_gossip.mixing.kernels.weighted_average import rounded
+from hvd_gossip.utils import accelerator
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Distgraphcomm, Intracomm
@@ -179,7 +179,10 @@ class NeighborExchange:
     ) -> tuple[Callable[[], bool], Tensor, Space]:
         """Send a chunk; return what tells of the end, what has to live until then, and where the others' arrive."""
         sent, space = rounded(chunk, dtype), self._space((degree, chunk.numel(), dtype, chunk.device))
-        wait_for_stream(sent)
+        if accelerator.is_on_device(sent):
+            # MPI knows no streams; and the last chunk in this space may not have been added yet.
+            accelerator.wait(sent)
+            graph = graph if isinstance(graph, Edges) else Edges(graph, *graph.inoutedges)
         if isinstance(graph, Edges):
             return graph.start([memory_of(sent)] * len(graph.destinations), space.each), sent, space
         return graph.Ineighbor_allgather([memory_of(sent), sent.nbytes, MPI.BYTE], space.whole).Test, sent, space

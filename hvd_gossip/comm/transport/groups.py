@@ -12,9 +12,10 @@ Source: Zhang et al., Improving Efficiency in Large-Scale Decentralized Distribu
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from itertools import pairwise
-from typing import cast
+from typing import Any, cast
 
 import numpy as np
 from torch import Tensor
@@ -22,11 +23,13 @@ from torch import Tensor
 from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.transport.base import EAGER_BYTES, Transport, split
+from hvd_gossip.comm.transport.batches import BatchTransport
 from hvd_gossip.comm.transport.chunks import Edges, memory_of
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.messages import NeighborAverage, check_buffer
 from hvd_gossip.comm.transport.ring import Ring
 from hvd_gossip.comm.transport.staging import Staging
+from hvd_gossip.comm.transport.torch_group import TorchGroup
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.mixing.base import Buffers
@@ -34,7 +37,7 @@ from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
 from hvd_gossip.mixing.kernels.weighted_average import WeightedMean
 from hvd_gossip.mixing.traffic import Traffic
 
-__all__ = ["PIECE_BYTES", "GroupTransport"]
+__all__ = ["PIECE_BYTES", "BatchGroupTransport", "GroupTransport"]
 
 PIECE_BYTES = 16 << 20
 """Bytes of a vector that are averaged at a time."""
@@ -88,13 +91,16 @@ class GroupTransport(Transport):
     def average(self, x: Buffers, out: Buffers, progress: BufferProgress | None = None) -> int:
         for index, (buffer, result) in enumerate(zip(x, out, strict=True)):
             check_buffer(buffer)
-            with self._staging.staged(result if result is buffer else result.copy_(buffer), always=True) as values:
+            with self._staged(result if result is buffer else result.copy_(buffer)) as values:
                 for piece in split(values, max(1, self._piece_bytes // values.dtype.to_real().itemsize)):
                     self._mix_around(self._ring, piece) if self._ring else self._mix_piece(piece)
             if progress:
                 progress.report(index, len(buffer))
         self._traffic.neighbors += len(self._row.destinations)
         return 0
+
+    def _staged(self, vector: Tensor) -> AbstractContextManager[Tensor]:
+        return self._staging.staged(vector)
 
     def _mix_piece(self, piece: Tensor) -> None:
         """Scatter and average a piece in the group, gossip it, and gather it in the group."""
@@ -116,10 +122,13 @@ class GroupTransport(Transport):
         """Send a slice to each other rank of the group, and receive one."""
         # A request that a failure leaves behind goes on reading and writing its memory, which must not be freed.
         self._memory = (*sent, *received)
-        edges = Edges(self._graphs.comm, self._others, self._others)
-        self._waited += stall.wait(edges.start(list(map(memory_of, sent)), list(map(memory_of, received))))
+        self._carry(sent, received)
         self._traffic.bytes += sum(vector.nbytes for vector in sent)
         self._traffic.messages += len(sent)
+
+    def _carry(self, sent: Sequence[Tensor], received: Sequence[Tensor]) -> None:
+        edges = Edges(self._graphs.comm, self._others, self._others)
+        self._waited += stall.wait(edges.start(list(map(memory_of, sent)), list(map(memory_of, received))))
 
     def _mix_around(self, ring: Ring, piece: Tensor) -> None:
         """Do the same where a group has TCP inside."""
@@ -136,7 +145,43 @@ class GroupTransport(Transport):
         if self._topology.between.n == 1:
             own.copy_(mean)
             return
+        self._traffic.messages += self._average_owners(mean, own)
+        nbytes = len(own) * sent_dtype(own.dtype, self._average.compression).itemsize
+        self._traffic.bytes += len(self._row.destinations) * nbytes
+
+    def _average_owners(self, mean: Tensor, own: Tensor) -> int:
         # Owners of different slices are no neighbors, and may differ in the number of chunks that they exchange.
-        graph, degree = self._graphs[self._topology.owners], len(self._row.destinations)
-        self._traffic.messages += degree * self._average.average(graph, self._row, mean, own)
-        self._traffic.bytes += degree * len(own) * sent_dtype(own.dtype, self._average.compression).itemsize
+        graph = self._graphs[self._topology.owners]
+        return len(self._row.destinations) * self._average.average(graph, self._row, mean, own)
+
+
+class BatchGroupTransport(GroupTransport):
+    """The same slices and sums, on the device, and by batches of a group of torch.distributed.
+
+    Args:
+        group: carries them.
+        others: as for `GroupTransport`.
+    """
+
+    def __init__(self, group: TorchGroup, *others: Any) -> None:
+        super().__init__(*others)
+        self._group, self._between = group, BatchTransport(group, self._average.compression)
+
+    @property
+    def waited(self) -> float:
+        return self._group.waited
+
+    def prepare(self, topology: Topology, row: Row | None = None) -> None:
+        super().prepare(topology)
+        self._ring = None
+        self._between.prepare(topology, self._row)
+
+    def _staged(self, vector: Tensor) -> AbstractContextManager[Tensor]:
+        return nullcontext(vector)
+
+    def _carry(self, sent: Sequence[Tensor], received: Sequence[Tensor]) -> None:
+        sends, receives = (list(zip(self._others, side, strict=True)) for side in (sent, received))
+        self._group.batch(sends, receives)()
+
+    def _average_owners(self, mean: Tensor, own: Tensor) -> int:
+        return self._between.average([mean], [own])

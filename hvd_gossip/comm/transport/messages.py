@@ -17,11 +17,12 @@ from hvd_gossip.comm.transport.base import CHUNK_BYTES, MIN_CHUNK_BYTES, Transpo
 from hvd_gossip.comm.transport.chunks import Edges, NeighborExchange, Neighbors
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers
-from hvd_gossip.comm.transport.staging import Staging, is_mpi_accessible
+from hvd_gossip.comm.transport.staging import Staging
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.mixing.base import Buffers, Compressor
 from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
 from hvd_gossip.mixing.kernels.weighted_average import rounded, weighted_average
+from hvd_gossip.utils import accelerator
 
 __all__ = ["CompressedAverage", "CompressedResult", "MessageTransport", "NeighborAverage", "check_buffer"]
 
@@ -91,6 +92,9 @@ class NeighborAverage:
         compression: the dtype that exchanged values are rounded to, or None.
         latency: that of the world.
 
+    Attributes:
+        is_direct: whether MPI is given the memory of a device; the same on all ranks.
+
     Memory: at most 2 MiB for each neighbor that sends messages, whatever the size of the vector.
     """
 
@@ -101,7 +105,7 @@ class NeighborAverage:
             raise ValueError(
                 f"got chunk_bytes = {chunk_bytes}, expected at least {MIN_CHUNK_BYTES} (one complex number)"
             )
-        self.chunk_bytes, self.compression = chunk_bytes, compression
+        self.chunk_bytes, self.compression, self.is_direct = chunk_bytes, compression, False
         self._exchange, self._staging = NeighborExchange(latency), Staging()
 
     @property
@@ -133,7 +137,7 @@ class NeighborAverage:
             ValueError: the buffer is not a contiguous vector of floating-point numbers.
         """
         check_buffer(buffer)
-        if not is_mpi_accessible(buffer):
+        if accelerator.is_on_device(buffer) and not self.is_direct:
             with self._staging.staged(buffer, out) as values:
                 messages = self.average(graph, row, values)
             if on_progress:
@@ -155,6 +159,7 @@ class NeighborAverage:
                 parts = [rounded(near[j][index], dtype) if j in near else next(remote) for j in sources]
             weighted.compute(results[index], chunks[index], parts)
             if on_progress:
+                accelerator.wait(buffer)
                 on_progress((index + 1) * length // (2 if buffer.is_complex() else 1))
         return len(chunks)
 
@@ -203,11 +208,13 @@ class CompressedAverage:
         """Seconds spent waiting for messages so far."""
         return self._exchange.waited
 
-    def average(self, graph: Neighbors, row: Row, x: Tensor, compressor: Compressor, seed: int) -> CompressedResult:
+    def average(
+        self, exchange: Callable[[Tensor], list[Tensor]], row: Row, x: Tensor, compressor: Compressor, seed: int
+    ) -> CompressedResult:
         """Return the average of the compressed vectors of this rank and its in-neighbors.
 
         Args:
-            graph: the neighbors of `row`.
+            exchange: sends a payload to the neighbors of `row` and returns theirs, as `receive` does.
             row: weights of this rank.
             x: contiguous vector in main memory; stays as it is.
             compressor: C.
@@ -218,12 +225,12 @@ class CompressedAverage:
         # A rank averages its own vector as the neighbors decode it: what is left out is left out everywhere.
         average = own.to(accumulation_dtype(x.dtype)) * row.self_weight
         decoded = torch.empty_like(x)
-        payloads = self._receive(graph, row, payload)
+        payloads = exchange(payload)
         for weight, received in zip(row.source_weights.tolist(), payloads, strict=True):
             average.add_(compressor.decode(received, decoded, seed).to(average.dtype), alpha=weight)
         return CompressedResult(payload, own, average)
 
-    def _receive(self, graph: Neighbors, row: Row, payload: Tensor) -> list[Tensor]:
+    def receive(self, graph: Neighbors, row: Row, payload: Tensor) -> list[Tensor]:
         """Return the payload of every in-neighbor."""
         degree, chunks = len(row.sources), payload.split(self.chunk_bytes) if len(payload) else ()
         payloads = list(torch.empty(degree, len(payload), dtype=torch.uint8))

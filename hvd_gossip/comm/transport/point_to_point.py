@@ -61,7 +61,7 @@ class PointToPointAverage:
         tag = self._calls % TAGS if tag is None else tag
         if scales is not None:
             row = row._replace(source_weights=row.source_weights * self._exchange_scales(row, scales, tag))
-        with self._staging.staged(buffer, always=True) as values:
+        with self._staging.staged(buffer) as values:
             self._average(row, values, tag)
 
     def _exchange_scales(self, row: Row, scales: Mapping[int, float], tag: int) -> np.ndarray:

@@ -1,7 +1,7 @@
 """Vectors of an accelerator on their way to MPI: passed on as they are, or through main memory.
 
-An MPI that is aware of CUDA reads and writes the memory of a device. For any other, values go through page-locked main
-memory on a stream beside the one that computes.
+An MPI that is aware of CUDA reads and writes the memory of a device, in single messages: Open MPI does not promise that
+for neighborhood collectives. Otherwise values go through page-locked main memory.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import ctypes
 import math
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
@@ -19,17 +19,9 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.utils import accelerator
 
-__all__ = [
-    "Staging",
-    "fits_one_call",
-    "is_mpi_accessible",
-    "mpi_buffer",
-    "pieces",
-    "row_bytes",
-    "spans",
-    "wait_for_stream",
-]
+__all__ = ["VARIABLE", "Staging", "cuda_aware", "fits_one_call", "mpi_buffer", "pieces", "row_bytes", "spans"]
 
 VARIABLE = "HVD_GOSSIP_CUDA_AWARE"
 
@@ -52,30 +44,15 @@ def cuda_aware() -> bool:
 def query_cuda_support() -> bool:
     """Ask the MPI library whether it takes CUDA memory; Open MPI and MPICH have a function for it."""
     try:
-        query = ctypes.CDLL(MPI.__spec__.origin).MPIX_Query_cuda_support
+        # The module of mpi4py is linked to the library, whose functions are found through it.
+        query = ctypes.CDLL(MPI.load().__file__).MPIX_Query_cuda_support
     except (OSError, AttributeError):
         return False
     return bool(query())
 
 
-def is_on_device(vector: Tensor) -> bool:
-    """Return whether a vector lies outside of main memory."""
-    return not vector.is_cpu
-
-
-def is_mpi_accessible(vector: Tensor) -> bool:
-    """Return whether MPI takes a vector where it lies."""
-    return not is_on_device(vector) or (vector.is_cuda and cuda_aware())
-
-
-def wait_for_stream(vector: Tensor) -> None:
-    """Wait for the work of the current stream: MPI reads memory and knows no streams."""
-    if vector.is_cuda:
-        torch.cuda.current_stream(vector.device).synchronize()
-
-
 class Staging:
-    """Main memory for vectors that MPI cannot take where they lie, reused from call to call.
+    """Main memory for vectors of a device, reused from call to call.
 
     Memory: as much page-locked main memory as the largest vector.
 
@@ -87,46 +64,25 @@ class Staging:
     """
 
     def __init__(self) -> None:
-        self._spaces: dict[tuple[torch.device, torch.dtype], Tensor] = {}
-        self._streams: dict[torch.device, Any] = {}
+        self._spaces: dict[torch.dtype, Tensor] = {}
 
     @contextmanager
-    def staged(self, vector: Tensor, out: Tensor | None = None, always: bool = False) -> Iterator[Tensor]:
-        """Yield the values of a vector in memory that MPI takes; what they are at the end is copied to `out`.
+    def staged(self, vector: Tensor, out: Tensor | None = None) -> Iterator[Tensor]:
+        """Yield the values of a vector in main memory; from a device, what they are at the end is copied to `out`.
 
         Args:
             vector: contiguous, on any device.
             out: another like it (default: the vector itself).
-            always: go through main memory also where MPI would take the vector as it is.
         """
-        if not is_on_device(vector) or (is_mpi_accessible(vector) and not always):
+        if not accelerator.is_on_device(vector):
             yield vector
             return
-        with self._copy_stream(vector):
-            values = self._space(vector)
-            values.copy_(vector, non_blocking=True)
-            wait_for_stream(vector)
+        if vector.dtype not in self._spaces or len(self._spaces[vector.dtype]) < len(vector):
+            self._spaces[vector.dtype] = accelerator.host_memory(vector)
+        # Both copies wait for the current stream, and for their own end.
+        values = self._spaces[vector.dtype][: len(vector)].copy_(vector)
         yield values
-        with self._copy_stream(vector):
-            (vector if out is None else out).copy_(values, non_blocking=True)
-            wait_for_stream(vector)
-
-    def _space(self, vector: Tensor) -> Tensor:
-        key = (vector.device, vector.dtype)
-        if key not in self._spaces or len(self._spaces[key]) < vector.numel():
-            pinned = vector.is_cuda and torch.cuda.is_available()
-            self._spaces[key] = torch.empty(vector.numel(), dtype=vector.dtype, pin_memory=pinned)
-        return self._spaces[key][: vector.numel()]
-
-    def _copy_stream(self, vector: Tensor) -> Any:
-        """Return the context of the stream for copies, which first waits for the one that computes."""
-        if not vector.is_cuda:
-            return nullcontext()
-        if vector.device not in self._streams:
-            self._streams[vector.device] = torch.cuda.Stream(vector.device)
-        stream = self._streams[vector.device]
-        stream.wait_stream(torch.cuda.current_stream(vector.device))
-        return torch.cuda.stream(stream)
+        (vector if out is None else out).copy_(values)
 
 
 MAX_COUNT = 2**31 - 1

@@ -18,6 +18,7 @@ from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, coordinator_of
 from hvd_gossip.comm.runtime.progress_thread import result_of
 from hvd_gossip.torch.compression import compress
+from hvd_gossip.utils import accelerator
 
 __all__ = [
     "capture",
@@ -170,17 +171,10 @@ def contiguous_values(tensor: Tensor) -> Tensor:
 def capture(tensor: Tensor) -> Callable[[], Tensor]:
     """Return a function that gives the tensor's values in main memory, contiguous; they may be the tensor itself."""
     values = contiguous_values(tensor)
-    if not values.is_cuda:
-        on_host = values.to("cpu")
-        return lambda: on_host
-    # The thread that exchanges values waits for those that the device still computes.
-    ready = torch.cuda.current_stream(values.device).record_event()
-
-    def fetch() -> Tensor:
-        ready.synchronize()
-        return values.to("cpu")
-
-    return fetch
+    if accelerator.has_streams(values):
+        return accelerator.handed_over(values.cpu, [values])
+    on_host = values.to("cpu")
+    return lambda: on_host
 
 
 def deliver(values: Tensor, tensor: Tensor, in_place: bool) -> Tensor:

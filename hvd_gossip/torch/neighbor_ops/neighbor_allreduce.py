@@ -20,6 +20,7 @@ from hvd_gossip.torch.collective_ops.submission import check_dense, contiguous_v
 from hvd_gossip.torch.neighbor_ops.topology import fingerprint_of, operations, static_topology
 from hvd_gossip.torch.neighbor_ops.weights import Scales, Weights, parse_rank, parse_scales, parse_weight, parse_weights
 from hvd_gossip.torch.replacements import refuses_keywords
+from hvd_gossip.utils.accelerator import handed_over
 
 __all__ = [
     "apply_to_vector",
@@ -153,7 +154,7 @@ def _allreduce(
         result = tensor if in_place else tensor.detach().clone()
         return Plan(
             text,
-            lambda channel: apply_to_vector(result, partial(average, channel)),
+            handed_over(lambda channel: apply_to_vector(result, partial(average, channel)), [result]),
             fingerprint=b"" if is_dynamic else fingerprint_of(topology),
             row=row if is_dynamic else None,
         )
@@ -251,7 +252,9 @@ def _gossip(
         # The values at the time of the call are averaged.
         result = tensor if in_place else tensor.detach().clone()
         text = f"pair_gossip of {describe(tensor)}{describe_name(name)}"
-        return Plan(text, lambda pair: apply_to_vector(result, partial(pair.average, row, tag=1)))
+        return Plan(
+            text, handed_over(lambda pair: apply_to_vector(result, partial(pair.average, row, tag=1)), [result])
+        )
 
     return context.queue.submit_pair("pair_gossip", peer, prepare, nonblocking)
 

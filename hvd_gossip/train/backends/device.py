@@ -7,9 +7,11 @@ from pathlib import Path
 
 import torch
 
+from hvd_gossip.comm.runtime import launcher
+from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.cores import usable_cores
 
-__all__ = ["choose", "describe", "identify", "share_cores"]
+__all__ = ["check_not_shared", "choose", "describe", "share_cores", "use_launched"]
 
 GPU_DRIVER = Path("/proc/driver/nvidia/version")
 
@@ -52,9 +54,24 @@ def device_index(visible: int, local_rank: int, local_size: int) -> int:
     return local_rank
 
 
-def identify(device: torch.device) -> str:
-    """Return what tells a device from others of the node, also where launchers show each rank its own as number 0."""
-    return "cpu" if device.type == "cpu" else str(torch.cuda.get_device_properties(device).uuid)
+def check_not_shared(device: str, ranks: int) -> None:
+    """Check that ranks which ask for a GPU have one each, also where all see only the same one.
+
+    Raises:
+        ValueError: so many ranks have the device of this one.
+    """
+    if device == "cuda" and ranks > 1:
+        raise ValueError(
+            f"got device cuda, but {ranks} ranks of this node would share a GPU: start one rank for each GPU, or use "
+            "device auto, which lets them share"
+        )
+
+
+def use_launched(device: str) -> None:
+    """Make this rank's GPU the current one before MPI starts, where the launcher tells the local rank."""
+    launched = launcher.read_variable(launcher.LOCAL_RANK)
+    if device != "cpu" and launched and torch.cuda.is_available():
+        accelerator.use(choose("auto", launched[1], 1))
 
 
 def describe(device: torch.device, ranks: int) -> str:

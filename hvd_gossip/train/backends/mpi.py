@@ -29,6 +29,7 @@ from hvd_gossip.train.norms import NormRecorder, tensor_norms
 from hvd_gossip.train.recipe import build_optimizer
 from hvd_gossip.train.records.entries import Evaluation
 from hvd_gossip.train.setup import Setup
+from hvd_gossip.utils import accelerator
 
 __all__ = ["MPIBackend"]
 
@@ -49,13 +50,18 @@ class MPIBackend(Backend):
     def __init__(self, setup: Setup, ranks: World, take: Callable[[int], int] | None = None) -> None:
         config = setup.config
         device = ranks.run_collectively(lambda: devices.choose(config.device, ranks.local_rank, ranks.local_size))
-        used = ranks.attempt(lambda: ranks.allgather((ranks.nodes()[ranks.rank], devices.identify(device))))
+        accelerator.use(device)
+        used = ranks.attempt(lambda: ranks.allgather((ranks.nodes()[ranks.rank], accelerator.identify(device))))
+        ranks.run_collectively(lambda: devices.check_not_shared(config.device, used.count(used[ranks.rank])))
         self.device_text = devices.describe(device, used.count(used[ranks.rank]))
         devices.share_cores(ranks.local_size)
         super().__init__(setup, ranks, device, 1, take)
         state = self._share_initial_model()
         self.optimizer = self._distributed_optimizer(setup)
         self.stepper = self.optimizer.gossip
+        if ranks.size > 1:
+            carrier = f"allreduce by {config.allreduce_backend}" if setup.algorithm.centralized else ""
+            self.device_text += f"; {carrier or f'transport {self.optimizer.gossip.transport}'}"
         # The trainer itself tells of a run that diverges.
         self.optimizer.gossip.warns_of_nan = False
         if config.init_from:
@@ -99,6 +105,7 @@ class MPIBackend(Backend):
             parts=overlapping_parts(self.model, setup) if overlaps else (),
             group_size=None if config.group_size is None else int(config.group_size),
             fit_to_link=config.fit_to_link,
+            transport=config.transport,
         )
 
     @torch.no_grad()

@@ -16,6 +16,7 @@ model, x = torch.nn.Linear(4, 2), torch.ones(3)
 options = {
     "step": {"graph": "ring"},
     "overlap": {"graph": "ring", "overlap": model},
+    "gloo": {"graph": "ring", "overlap": model, "transport": "gloo"},
     "average": {"algorithm": "allreduce", "allreduce_backend": "mpi"},
 }
 

@@ -1,0 +1,178 @@
+"""What carries the averages of an optimizer: MPI, NCCL or Gloo, by where the parameters of all ranks lie."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import Counter
+from typing import NamedTuple
+
+import torch
+
+from hvd_gossip.comm.runtime.collective_checks import collective_error
+from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport import staging, torch_group
+from hvd_gossip.comm.transport.torch_group import BACKENDS, TorchGroup
+from hvd_gossip.graphs import Schedule
+from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.utils import accelerator, spec_string
+from hvd_gossip.utils.user_warning import warn_user
+
+__all__ = ["TRANSPORTS", "TransportChoice", "check_transport"]
+
+TRANSPORTS = ("auto", "mpi", *BACKENDS)
+MAX_PEERS, SCANNED_ROUNDS = 64, 1024
+"""NCCL never closes a connection: a rank meets at most so many others, as far as so many rounds tell."""
+
+
+def check_transport(option: str, name: str, choices: tuple[str, ...] = TRANSPORTS) -> None:
+    """Check the value of an option that may name a backend of torch.distributed.
+
+    Raises:
+        ValueError: it is unknown, or this process cannot use it.
+    """
+    spec_string.check_choice(option, name, choices)
+    if name in BACKENDS and (reason := torch_group.missing_support(name)):
+        raise ValueError(f"got {option} {name}, but {reason}: use {choices[0]}")
+
+
+class Place(NamedTuple):
+    """Where the parameters of a rank lie.
+
+    Attributes:
+        devices: what tells their devices from others of the node.
+        is_on_host: whether all are in main memory.
+        is_on_gpu: whether all are on one GPU.
+        lacks_nccl: why the rank cannot use it, or None.
+        is_direct: whether its MPI shall be given their memory.
+    """
+
+    devices: tuple[str, ...]
+    is_on_host: bool
+    is_on_gpu: bool
+    lacks_nccl: str | None
+    is_direct: bool
+
+
+class TransportChoice:
+    """Chooses on all ranks alike, and again when parameters have moved.
+
+    Args:
+        world: the ranks.
+        requested: one of `TRANSPORTS`.
+        obstacle: why only MPI can do it, or None.
+        option: the name of what was requested, for messages.
+
+    Attributes:
+        group: carries the averages, or None for MPI.
+        is_direct: whether MPI is given the memory of GPUs.
+        text: the choice in words, with its reason.
+    """
+
+    def __init__(
+        self, world: World, requested: str = "mpi", obstacle: str | None = None, option: str = "transport"
+    ) -> None:
+        self._world, self._requested, self._obstacle, self._option = world, requested, obstacle, option
+        self.group: TorchGroup | None = None
+        self.is_direct, self.text = False, "mpi"
+        self._places: list[Place] = []
+
+    def follow(self, buffers: Buffers, tells: bool = True) -> None:
+        """Choose for these parameters, on all ranks together; rank 0 tells what a user would not expect.
+
+        Raises:
+            ValueError: on every rank, when the backend that was named cannot take them, or does not start.
+        """
+        world = self._world
+        places = world.allgather(world.run_collectively(lambda: self._place(buffers)))
+        if places == self._places:
+            return
+        if self.group:
+            self.group.free()
+        self.group, self._places = None, []
+        is_on_host = all(place.is_on_host for place in places)
+        backend = self._requested if self._requested != "auto" else "mpi" if is_on_host else "nccl"
+        reason = None if backend == "mpi" else self._obstacle or self._start(backend, places, buffers)
+        if reason and self._requested != "auto" and not self._obstacle:
+            raise collective_error(f"got {self._option} {backend}, but {reason}")
+        self._places, self.text = places, "mpi" if reason else backend
+        self.is_direct = self.text == "mpi" and not self._obstacle and all(place.is_direct for place in places)
+        if self.text == "mpi" and not is_on_host:
+            self.text += ", in the memory of GPUs" if self.is_direct else ", staged in main memory"
+        self.text += f", since {reason}" if reason else ""
+        if tells and world.rank == 0 and world.size > 1:
+            if reason:
+                warn_user(f"{self._option} {self._requested} is {self.text}", RuntimeWarning)
+            elif self._requested == "auto" and self.group:
+                sys.stderr.write(f"hvd_gossip: transport auto is {self.text}\n")
+
+    def _place(self, buffers: Buffers) -> Place:
+        """Return where this rank's parameters lie, and make their GPU the current one before any message."""
+        devices = list(dict.fromkeys(buffer.device for buffer in buffers))
+        is_on_gpu = len(devices) == 1 and accelerator.has_streams(buffers[0])
+        if is_on_gpu:
+            accelerator.use(devices[0])
+        # "auto" relies on nothing that it has not tried, unless the user vouches for it.
+        may_be_direct = is_on_gpu and (self._requested == "mpi" or staging.VARIABLE in os.environ)
+        return Place(
+            tuple(map(accelerator.identify, devices)),
+            not any(map(accelerator.is_on_device, buffers)),
+            is_on_gpu,
+            torch_group.missing_support("nccl") if is_on_gpu else None,
+            may_be_direct and staging.cuda_aware(),
+        )
+
+    def _start(self, backend: str, places: list[Place], buffers: Buffers) -> str | None:
+        """Start a backend, or return why not."""
+        if reason := self._unfit_for_nccl(places) if backend == "nccl" else self._unfit_for_gloo(places):
+            return reason
+        try:
+            if self._world.size > 1:
+                self.group = TorchGroup(self._world, backend, buffers[0] if backend == "nccl" else torch.empty(0))
+        except RuntimeError as error:
+            if not getattr(error, "is_collective", False):
+                raise
+            hint = "NCCL_DEBUG=WARN tells more" if backend == "nccl" else "GLOO_SOCKET_IFNAME names its network"
+            return f"{backend} did not start ({error}); {hint}"
+        return None
+
+    def _unfit_for_gloo(self, places: list[Place]) -> str | None:
+        if self._option != "transport" or all(place.is_on_host for place in places):
+            return None
+        return "Gloo sends no parameters of GPUs: use nccl or mpi"
+
+    def _unfit_for_nccl(self, places: list[Place]) -> str | None:
+        for rank, place in enumerate(places):
+            if not place.is_on_gpu:
+                return f"the parameters of rank {rank} are not all on one GPU; move the model there first"
+            if place.lacks_nccl:
+                return f"rank {rank} cannot use NCCL: {place.lacks_nccl}"
+        users = Counter(zip(self._world.node_of, (place.devices for place in places), strict=True))
+        if (most := max(users.values())) > 1:
+            return f"{most} ranks share a GPU, which NCCL refuses; start one rank for each GPU"
+        return None
+
+    def pool(self, schedule: Schedule, replica: int) -> int | None:
+        """Return after how many rounds a random schedule has to begin again, or None; all ranks call this.
+
+        Args:
+            schedule: round -> graph.
+            replica: the row of this rank.
+        """
+        if self.group is None or schedule.period is not None or schedule.n <= MAX_PEERS + 1:
+            return None
+        peers, own = set[int](), SCANNED_ROUNDS
+        for t in range(SCANNED_ROUNDS):
+            row = schedule(t, 0).row(replica)
+            peers.update(row.sources.tolist(), row.destinations.tolist())
+            if len(peers) > MAX_PEERS:
+                own = max(1, t)
+                break
+        if (rounds := min(self._world.allgather(own))) == SCANNED_ROUNDS:
+            return None
+        if self._world.rank == 0:
+            warn_user(
+                f"{self.text} repeats the first {rounds} rounds of graph {schedule.name!r}, so that a rank connects to "
+                f"no more than {MAX_PEERS} others: use transport mpi for a new graph in each round"
+            )
+        return rounds

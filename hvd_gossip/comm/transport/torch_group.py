@@ -1,0 +1,228 @@
+"""A private process group of torch.distributed on the ranks of MPI: NCCL between GPUs, Gloo between CPUs.
+
+Both are used by NCCL's rules, so that Gloo tests what no machine without a GPU can run: one thread, no tags, the same
+order and sizes at both ends, nothing to oneself, and whatever must go on together in one batch.
+
+Neither says whom it waits for, and NCCL ends the process when that takes long. So ranks tell each other by MPI that
+they have come, and wait for this *notice*, with the reports of any other stall.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future
+from datetime import timedelta
+from operator import methodcaller
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from hvd_gossip.comm.runtime import stall
+from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
+from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.chunks import Edges
+from hvd_gossip.utils import accelerator
+
+__all__ = ["BACKENDS", "Messages", "TorchGroup", "missing_support", "rendezvous"]
+
+T = TypeVar("T")
+Messages = Sequence[tuple[int, Tensor]]
+"""Contiguous vectors, each with the rank at the other end."""
+
+BACKENDS = ("nccl", "gloo")
+START_SECONDS = float(os.environ.get("HVD_GOSSIP_TRANSPORT_START_SECONDS", "120"))
+"""Time for all ranks to connect and to do a first exchange."""
+TIMEOUT = timedelta(minutes=30)
+"""Of a transfer that both ends have begun."""
+LOOK_SECONDS = 0.005
+
+_retired: list[Any] = []
+"""Groups of Gloo that stay until ranks meet again: closing one drops what slower ranks have yet to receive."""
+
+
+def missing_support(backend: str) -> str | None:
+    """Return why this process cannot use a backend, or None."""
+    if backend == "nccl" and not torch.cuda.is_available():
+        return "torch sees no CUDA device"
+    if not dist.is_available() or not (dist.is_nccl_available() if backend == "nccl" else dist.is_gloo_available()):
+        return "this torch is built without it"
+    return None if hasattr(dist.HashStore, "list_keys") else f"it needs a newer torch than {torch.__version__}"
+
+
+def rendezvous(world: World, connect: Callable[[Any], T]) -> T:
+    """Return `connect(store)` of a store that all ranks share meanwhile, without a port or a file.
+
+    The function may never return, so it runs in a thread that can be left behind. It has a store in memory, whose new
+    entries this thread copies to all ranks.
+
+    Raises:
+        RuntimeError: on every rank, when it has failed on one, or has not returned on all in `START_SECONDS`.
+    """
+    store: Any = dist.HashStore()
+    result, known = Future[T](), set[str]()
+
+    def run() -> None:
+        try:
+            result.set_result(connect(store))
+        except Exception as error:
+            result.set_exception(error)
+
+    world.barrier("start torch.distributed")
+    thread, deadline = (
+        threading.Thread(target=run, name="hvd_gossip start", daemon=True),
+        time.monotonic() + START_SECONDS,
+    )
+    thread.start()
+    while True:
+        thread.join(LOOK_SECONDS)
+        is_done, problem = result.done(), None
+        if is_done and (error := result.exception()):
+            problem = " ".join(str(error).split()) or type(error).__name__
+        elif not is_done and time.monotonic() > deadline:
+            problem = f"no answer within {START_SECONDS:g} s"
+        reports = world.allgather(({key: store.get(key) for key in set(store.list_keys()) - known}, is_done, problem))
+        if any(report[2] for report in reports):
+            world.raise_collectively(problem, RuntimeError)
+        if all(report[1] for report in reports):
+            return result.result()
+        for key, value in (entry for entries, _, _ in reports for entry in entries.items()):
+            known.add(key)
+            store.set(key, value)
+
+
+def create(backend: str, store: Any, world: World, device: torch.device) -> Any:
+    """Return a process group that torch.distributed does not know of, so that a script may have a default one."""
+    group: Any = dist.ProcessGroup(store, world.rank, world.size)
+    if backend == "nccl":
+        options: Any = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
+        options._timeout = TIMEOUT
+        carrier: Any = dist.ProcessGroupNCCL(store, world.rank, world.size, options)
+    elif world.local_size < world.size or "GLOO_SOCKET_IFNAME" in os.environ:
+        carrier = dist.ProcessGroupGloo(store, world.rank, world.size, TIMEOUT)
+    else:
+        gloo: Any = dist.ProcessGroupGloo
+        options = gloo._Options()
+        # Gloo would listen at the address of this host's name, where other machines reach it.
+        options._timeout, options._devices = TIMEOUT, [gloo.create_device(hostname="127.0.0.1")]
+        carrier = gloo(store, world.rank, world.size, options)
+    kind = getattr(dist.ProcessGroup.BackendType, backend.upper())
+    group._set_default_backend(kind)
+    group._register_backend(device, kind, carrier)
+    if backend == "nccl":
+        carrier.eager_connect_single_device(device)
+    return group
+
+
+class TorchGroup:
+    """Batches of messages, and sums; all ranks create it together, and make their calls in one order and thread.
+
+    Args:
+        world: at least two ranks.
+        backend: one of `BACKENDS`.
+        like: a tensor on the device of this rank.
+
+    Attributes:
+        device: of all tensors that travel.
+        blocks_host: whether a wait holds up the caller, as Gloo's does; NCCL's holds up the current stream.
+        spans_nodes: whether the ranks do.
+        waited: seconds for which the caller was held up so far.
+        unfinished: each completes work whose messages are under way.
+
+    Raises:
+        RuntimeError: on every rank, unless a first exchange gives the right values in time.
+    """
+
+    def __init__(self, world: World, backend: str, like: Tensor) -> None:
+        self.rank, self.size, self.device = world.rank, world.size, like.device
+        self.blocks_host, self.spans_nodes, self.waited = backend == "gloo", world.local_size < world.size, 0.0
+        self.unfinished: list[Callable[[], object]] = []
+        self._group: Any = None
+        self._shut_down: Callable[[], object] = lambda: None
+
+        def connect(store: Any) -> None:
+            self._group = create(backend, store, world, self.device)
+            self._try_out()
+
+        try:
+            rendezvous(world, accelerator.handed_over(connect, [like]))
+        except RuntimeError:
+            if self._group is not None and not self.blocks_host:
+                # Its kernels would wait on the GPU forever; and this call may not return either.
+                threading.Thread(target=self._group.abort, name="hvd_gossip abort", daemon=True).start()
+            raise
+        _retired.clear()
+        self._comm = world.duplicate()
+        self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("group"))
+        world.register_cleanup(self.free)
+        if not self.blocks_host:
+            # Few scripts shut down, and NCCL complains of a group that is left at the end.
+            self._shut_down = weakref.finalize(self, methodcaller("shutdown"), self._group)
+
+    def _try_out(self) -> None:
+        """Take a sum, which NCCL wants of all ranks before any message, and pass the ranks' numbers around a ring."""
+        before, after = (self.rank - 1) % self.size, (self.rank + 1) % self.size
+        total, own, received = (torch.full((1024,), float(n), device=self.device) for n in (1, self.rank, -1))
+        self._group.allreduce([total]).wait()
+        for work in self._post([(after, own)], [(before, received)]):
+            work.wait()
+        if (total.tolist(), received.tolist()) != ([self.size] * 1024, [before] * 1024):
+            raise RuntimeError("a first exchange gave wrong values")
+
+    def batch(self, sent: Messages, received: Messages, key: int = 0) -> Callable[[], None]:
+        """Start messages, and return a function that waits for them, to be called once.
+
+        Args:
+            sent: to other ranks.
+            received: from other ranks.
+            key: the same on ranks that exchange; those that have another one by mistake wait, and send nothing.
+        """
+        sent, received = ([(rank, vector) for rank, vector in side if len(vector)] for side in (sent, received))
+        peers = sorted({rank for rank, _ in (*sent, *received)})
+        notices = Edges(self._comm, peers, peers, key % stall.TAG).start(
+            [bytes(1)] * len(peers), [bytearray(1) for _ in peers]
+        )
+        if not self.blocks_host:
+            self.waited += stall.wait(notices)
+        works = self._post(sent, received) if peers else []
+
+        def wait() -> None:
+            self.waited += stall.wait(notices)
+            self._complete(works)
+
+        return wait
+
+    def _post(self, sent: Messages, received: Messages) -> list[Any]:
+        """Start one batch; as bytes, for NCCL lacks some dtypes. Its works keep the vectors alive."""
+        group = self._group
+        if not self.blocks_host:
+            group._start_coalescing(self.device)
+        works = [group.recv([vector.view(torch.uint8)], rank, 0) for rank, vector in received]
+        works += [group.send([vector.view(torch.uint8)], rank, 0) for rank, vector in sent]
+        return works if self.blocks_host else [group._end_coalescing(self.device)]
+
+    def add_up(self, values: Tensor) -> Callable[[], None]:
+        """Start to replace a real vector by its sum over all ranks; return a function as `batch` does."""
+        self._ranks.wait(self._ranks.comm.Ibarrier().Test, f"begin a sum of {len(values)} numbers over all ranks")
+        works = [self._group.allreduce([values])] if len(values) else []
+        return lambda: self._complete(works)
+
+    def _complete(self, works: Iterable[Any]) -> None:
+        start = time.perf_counter()
+        for work in works:
+            work.wait()
+        self.waited += time.perf_counter() - start
+
+    def free(self) -> None:
+        """Complete what is under way, and close the connections; calling it again does nothing."""
+        while self.unfinished:
+            self.unfinished.pop(0)()
+        self._shut_down()
+        if self.blocks_host:
+            _retired.append(self._group)
+        self._group = None

@@ -1,0 +1,208 @@
+"""What stands in for a GPU: streams that work as late as they may, and Gloo held to the rules of NCCL."""
+
+import threading
+from collections import deque
+from contextlib import contextmanager
+from functools import partial
+from types import SimpleNamespace
+
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+from torch.utils._pytree import tree_leaves
+
+from hvd_gossip.comm.transport import torch_group
+from hvd_gossip.mixing.kernels import compiled_mean
+from hvd_gossip.utils import accelerator
+
+_lock = threading.RLock()
+
+
+class Stream:
+    """Does its work at once, or if it is late only when somebody waits for it."""
+
+    def __init__(self, is_late=False):
+        self.is_late, self.queue, self.done = is_late, deque(), 0
+
+    def enqueue(self, work):
+        with _lock:
+            self.queue.append(work)
+            if not self.is_late:
+                self.synchronize()
+
+    def record_event(self):
+        with _lock:
+            return self, self.done + len(self.queue)
+
+    def wait_event(self, event):
+        self.enqueue(partial(event[0].synchronize, event[1]))
+
+    def synchronize(self, until=None):
+        with _lock, _disable_current_modes():
+            while self.queue and (until is None or self.done < until):
+                self.done += 1
+                self.queue.popleft()()
+
+
+class Streams(TorchDispatchMode):
+    """Stands for `torch.cuda`; all memory is that of a device, but what `host_memory` returns."""
+
+    def __init__(self, monkeypatch):
+        super().__init__()
+        self.default, self.own, self.host, self.are_others_late = Stream(), threading.local(), {}, False
+        monkeypatch.setattr(accelerator, "cuda", self)
+        monkeypatch.setattr(accelerator, "_own", threading.local())
+        monkeypatch.setattr(accelerator, "is_on_device", self.is_on_device)
+        monkeypatch.setattr(accelerator, "has_streams", self.is_on_device)
+        monkeypatch.setattr(accelerator, "host_memory", self.host_memory)
+        # Compiled functions would read memory behind the back of the streams.
+        monkeypatch.setattr(compiled_mean, "can_average", lambda *_: False)
+
+    def is_on_device(self, tensor):
+        return tensor.untyped_storage().data_ptr() not in self.host
+
+    def host_memory(self, like):
+        vector = torch.empty(like.numel(), dtype=like.dtype)
+        return self.host.setdefault(vector.data_ptr(), vector)
+
+    def Stream(self, device, priority):
+        # Other threads are not in this mode, and compute at once.
+        return Stream(self.are_others_late and threading.current_thread() is threading.main_thread())
+
+    def current_stream(self, device=None):
+        return getattr(self.own, "stream", self.default)
+
+    @contextmanager
+    def stream(self, stream):
+        before, self.own.stream = self.current_stream(), stream
+        try:
+            yield
+        finally:
+            self.own.stream = before
+
+    @contextmanager
+    def late(self, own, others):
+        """Compute in a stream of the script's own; that one is late, or those of the package, or both."""
+        self.are_others_late = others
+        with self.stream(Stream(own)), self:
+            yield
+            self.current_stream().synchronize()
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        run, stream = partial(function, *args, **kwargs or {}), self.current_stream()
+        tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
+        if function.is_view or not tensors or "empty" in function.__name__:
+            return run()
+        if function._schema.is_mutable and all(map(self.is_on_device, tensors)):
+            stream.enqueue(run)
+            return (kwargs or {}).get("out", args[0])
+        if all(map(self.is_on_device, tensors)) and isinstance(result := run(), torch.Tensor):
+            stream.enqueue(lambda: result.copy_(run()))
+            return result
+        # The host reads or writes, and waits for that.
+        stream.synchronize()
+        return run()
+
+
+class StrictGroup:
+    """A process group of Gloo that refuses what NCCL would; with streams it also works as NCCL does.
+
+    Attributes:
+        batches: the operations of each, as (kind, peer, bytes).
+    """
+
+    def __init__(self, group, streams=None):
+        self.group, self.streams, self.batches, self.open = group, streams, [], None
+        self.stream = Stream(is_late=True)
+
+    def check(self, tensor):
+        assert threading.current_thread().name in ("MainThread", "hvd_gossip start"), "a second thread"
+        assert tensor.is_contiguous() and tensor.dtype not in (torch.int16, torch.uint16, torch.uint32), "such a tensor"
+
+    def message(self, kind, tensors, peer, tag):
+        self.check(*tensors)
+        assert tag == 0, "a tag"
+        assert peer != self.group.rank(), "a message to oneself"
+        assert self.open is not None, "a message outside of a batch"
+        self.batches[-1].append((kind, peer, tensors[0].nbytes))
+        self.open.append(partial(getattr(self.group, kind), tensors, peer, tag))
+        return None if self.streams else self.open[-1]()
+
+    def send(self, *arguments):
+        return self.message("send", *arguments)
+
+    def recv(self, *arguments):
+        return self.message("recv", *arguments)
+
+    def allreduce(self, tensors):
+        self.check(*tensors)
+        self.batches.append([(kind, peer, -tensors[0].nbytes) for peer in self.others() for kind in ("send", "recv")])
+        return self.launch([partial(self.group.allreduce, tensors)]) if self.streams else self.group.allreduce(tensors)
+
+    def others(self):
+        return set(range(self.group.size())) - {self.group.rank()}
+
+    def _start_coalescing(self, device):
+        self.open = []
+        self.batches.append([])
+
+    def _end_coalescing(self, device):
+        starts, self.open = self.open, None
+        assert starts, "an empty batch"
+        return self.launch(starts) if self.streams else None
+
+    def launch(self, starts):
+        self.stream.wait_event(self.streams.current_stream().record_event())
+        self.stream.enqueue(lambda: [work.wait() for work in [start() for start in starts]])
+        end = self.stream.record_event()
+        return SimpleNamespace(wait=lambda: self.streams.current_stream().wait_event(end))
+
+    def shutdown(self):
+        self.stream.synchronize()
+
+    def abort(self):
+        self.stream.queue.clear()
+
+
+def check_batches(of_ranks):
+    """Check that batches of all ranks would end: one waits for those before it, and only order matches messages."""
+    left = [deque(map(list, batches)) for batches in of_ranks]
+    while any(left):
+        before = sum(len(batch) for batches in left for batch in batches)
+        for rank, batches in enumerate(left):
+            for kind, peer, nbytes in list(batches[0]) if batches else ():
+                other = left[peer][0] if left[peer] else []
+                if kind == "send" and (match := next((op for op in other if op[:2] == ("recv", rank)), None)):
+                    assert match[2] == nbytes, "unequal counts"
+                    batches[0].remove((kind, peer, nbytes))
+                    other.remove(match)
+        assert sum(len(batch) for batches in left for batch in batches) < before, "another order"
+        for batches in left:
+            while batches and not batches[0]:
+                batches.popleft()
+
+
+@contextmanager
+def strict_groups(world, monkeypatch, streams=None):
+    """Let all groups be strict ones, which stand for NCCL if there are streams; yield a list of them."""
+    groups, create, post = [], torch_group.create, torch_group.TorchGroup._post
+
+    def create_strict(backend, *arguments):
+        groups.append(StrictGroup(create("gloo", *arguments), streams if backend == "nccl" else None))
+        return groups[-1]
+
+    def post_batch(group, sent, received):
+        if not group.blocks_host:
+            return post(group, sent, received)
+        group._group._start_coalescing(None)
+        works = post(group, sent, received)
+        group._group._end_coalescing(None)
+        return works
+
+    monkeypatch.setattr(torch_group, "create", create_strict)
+    monkeypatch.setattr(torch_group.TorchGroup, "_post", post_batch)
+    if streams:
+        monkeypatch.setattr(torch_group, "missing_support", lambda backend: None)
+        monkeypatch.setattr(accelerator, "identify", lambda device: f"GPU {world.rank}")
+    yield groups
+    for of_ranks in zip(*world.allgather([group.batches for group in groups]), strict=True):
+        check_batches(of_ranks)

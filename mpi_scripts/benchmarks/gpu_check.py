@@ -1,0 +1,256 @@
+"""One part of gpu_check.sh, on all ranks: the values on one path between GPUs, or the speed beside PyTorch's own."""
+
+from __future__ import annotations
+
+import argparse
+import io
+import itertools
+import os
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+import hvd_gossip.torch as hvd
+from hvd_gossip.bench import methods
+from hvd_gossip.bench.measure import Candidate, measure
+from hvd_gossip.comm.runtime import world as worlds
+from hvd_gossip.comm.transport import staging, torch_group
+from hvd_gossip.graphs import schedule
+from hvd_gossip.train.backends import device as devices
+from hvd_gossip.utils import accelerator
+
+Verdicts = Iterator[tuple[str, bool, str]]
+"""What was checked, whether it holds on this rank, and what was seen."""
+SAMPLES, RATE, STEPS = 4096, 0.1, 4
+
+
+class Check:
+    """The checks of one transport, with a model on this rank's device."""
+
+    def __init__(self, device: torch.device, transport: str) -> None:
+        self.world, self.device, self.transport = worlds.current(), device, transport
+        # On a GPU, several chunks.
+        self.length = 20_000_000 if device.type == "cuda" else 100_000
+
+    def vector(self, rank: int, places: Tensor) -> Tensor:
+        """Return values that every rank can compute of every other one."""
+        return torch.sin(places.double() * 0.37 + rank)
+
+    def values(self) -> Verdicts:
+        """Compare steps of D-PSGD with products by the dense W in float64."""
+        n, rank = self.world.size, self.world.rank
+        places = torch.arange(self.length, device=self.device)
+        sampled = torch.linspace(0, self.length - 1, SAMPLES, dtype=torch.float64).long()
+        start = torch.stack([self.vector(i, sampled) for i in range(n)]).numpy()
+        graphs = ["ring", "exponential", "one_peer_exponential", "random_ring", "node_peers:ranks_per_node=2"]
+        for compression, group, tolerance in (("none", 1, 1e-5), ("bf16", 1, 2e-2), ("none", 2 - n % 2, 1e-5)):
+            x = nn.Parameter(torch.empty(self.length, device=self.device))
+            optimizer = hvd.DistributedOptimizer(
+                torch.optim.SGD([x], RATE),
+                transport=self.transport,
+                compression=getattr(hvd.Compression, compression),
+                group_size=group if group > 1 else None,
+            )
+            for graph in graphs if group == 1 else graphs[:1]:
+                optimizer.set_graph(graph)
+                x.data.copy_(self.vector(rank, places))
+                x.grad, expected = self.vector(rank, places).float(), start
+                for _ in range(STEPS):
+                    matrix = schedule(graph, n // group)(optimizer.gossip.step_count).matrix().toarray()
+                    expected = np.kron(matrix, np.full((group, group), 1 / group)) @ (expected - RATE * start)
+                    optimizer.step()
+                error = np.abs(x.detach()[sampled].cpu().numpy() - expected[rank]).max()
+                name = f"values on {graph}, compression {compression}, groups of {group}"
+                yield name, bool(error < tolerance), f"error {error:.1e} by {optimizer.gossip.transport}"
+
+    def training(self, device: torch.device, overlap: bool = False, **options: Any) -> tuple[nn.Module, Any]:
+        """Return a small model, the same on all ranks, and its optimizer."""
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(64, 256), nn.Tanh(), nn.Linear(256, 8)).to(device)
+        parts = list(model) if overlap and options["algorithm"] == "dpsgd" else []
+        plain, options = (
+            methods.sgd(model.parameters(), 0.01),
+            {"transport": self.transport, "graph": "ring", **options},
+        )
+        return model, hvd.DistributedOptimizer(plain, overlap=model if overlap else None, parts=parts, **options)
+
+    def train(self, model: nn.Module, optimizer: Any) -> Tensor:
+        """Take some steps, and return the parameters in main memory."""
+        for _ in range(STEPS):
+            seed = torch.Generator().manual_seed(self.world.rank + self.world.size * optimizer.gossip.step_count)
+            inputs = torch.randn(32, 64, generator=seed).to(optimizer.param_groups[0]["params"][0].device)
+            optimizer.zero_grad()
+            model(inputs).square().mean().backward()
+            optimizer.step()
+        optimizer.gossip.cancel_pending()
+        return torch.cat([parameter.detach().flatten() for parameter in model.parameters()]).cpu()
+
+    def algorithms(self) -> Verdicts:
+        """Compare other methods with the same ones on CPUs, which the tests hold to dense references."""
+        for name in ("gradient_tracking", "push_sum", "dasgd:period=2", "choco:compressor=none"):
+            expected = self.train(*self.training(torch.device("cpu"), algorithm=name, transport="mpi"))
+            error = float((self.train(*self.training(self.device, algorithm=name)) - expected).abs().max())
+            yield f"algorithm {name}", error < 1e-4, f"error {error:.1e}"
+        # These depend on times. Equal updates commute with averages, so the mean is known all the same.
+        for name, options in (("adpsgd", {"algorithm": "adpsgd"}), ("fit_to_link", {"fit_to_link": True})):
+            x = nn.Parameter(torch.full((300, 300), float(self.world.rank), device=self.device))
+            optimizer = hvd.DistributedOptimizer(torch.optim.SGD([x], RATE), transport="mpi", **options)
+            x.grad = torch.ones_like(x)
+            for _ in range(10):
+                optimizer.step()
+            optimizer.gossip.cancel_pending()
+            error = float((hvd.allreduce(x.detach()) - (self.world.size - 1) / 2 + 10 * RATE).abs().max())
+            yield f"{name} keeps the mean", error < 1e-4 * self.world.size, f"error {error:.1e}"
+
+    def overlap(self) -> Verdicts:
+        """Compare steps with and without overlap."""
+        for name in ("dpsgd", "dpsgd:order=awc"):
+            plain, hidden = (self.train(*self.training(self.device, on, algorithm=name)) for on in (False, True))
+            yield f"overlap of {name}", torch.equal(plain, hidden), f"differs by {(plain - hidden).abs().max():.1e}"
+
+    def resume(self) -> Verdicts:
+        """Compare a run that goes on from a file with one that was not stopped, and broadcast its state."""
+        (model, optimizer), file = self.training(self.device, algorithm="gradient_tracking"), io.BytesIO()
+        self.train(model, optimizer)
+        torch.save((model.state_dict(), optimizer.state_dict()), file)
+        expected, resumed = self.train(model, optimizer), self.training(self.device, algorithm="gradient_tracking")
+        for part, state in zip(resumed, torch.load(io.BytesIO(file.getvalue()), map_location="cpu"), strict=True):
+            part.load_state_dict(state)
+        error = float((self.train(*resumed) - expected).abs().max())
+        yield "resume", error == 0, f"differs by {error:.1e}"
+        hvd.broadcast_optimizer_state(optimizer)
+        tensors = [state["momentum_buffer"] for state in optimizer.state.values()]
+        found = {tensor.device for tensor in (*tensors, hvd.broadcast_object(tensors[0]))}
+        yield "broadcasts arrive on the own device", found == {self.device}, ", ".join(map(str, found))
+
+    def memory(self) -> Verdicts:
+        """Look for memory on the GPUs of other ranks, and at the most that an average has needed."""
+        others = [index for index in range(torch.cuda.device_count()) if index != self.device.index]
+        touched = [index for index in others if torch._C._cuda_hasPrimaryContext(index)]
+        yield (
+            "no memory on other devices",
+            not touched,
+            f"has used {touched}" if touched else f"{len(others)} looked at",
+        )
+        x = nn.Parameter(torch.zeros(self.length, device=self.device))
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD([x], RATE), transport=self.transport, graph="ring")
+        if self.device.type == "cuda":
+            before = torch.cuda.memory_allocated()
+            torch.cuda.reset_peak_memory_stats()
+            optimizer.step()
+            needed = torch.cuda.max_memory_allocated() - before
+            yield "memory of an average on a ring", needed <= 256 << 20, f"{needed / 1e6:.0f} MB"
+
+    def run(self) -> None:
+        """Print the verdicts of all ranks; on a GPU in a stream of the script's own."""
+        with accelerator.beside(accelerator.marks([torch.empty(1, device=self.device)])):
+            for check in (self.values, self.algorithms, self.overlap, self.resume, self.memory):
+                for name, holds, seen in check():
+                    ranks = self.world.allgather((holds, seen))
+                    worst = next((rank for rank, (holds, _) in enumerate(ranks) if not holds), 0)
+                    say(f"{'PASS' if ranks[worst][0] else 'FAIL'} {name}: {ranks[worst][1]} (rank {worst})")
+
+
+def say(line: str) -> None:
+    """Print on rank 0."""
+    if hvd.rank() == 0:
+        print(line, flush=True)
+
+
+def race(title: str, runs: dict[str, Callable[[], object]], like: Tensor) -> None:
+    """Time candidates in turns, and print their ratios to the first."""
+    candidates = [Candidate(name, partial(finished, run, like)) for name, run in runs.items()]
+    timings = measure(worlds.current(), candidates, seconds=10 if like.is_cuda else 0)
+    say(f"{title}: {timings[0].name} takes {1e3 * timings[0].median:.3g} ms")
+    for timing in timings[1:]:
+        ratio = timing.ratio(timings[0])
+        verdict = "FASTER" if ratio < 0.95 else "SLOWER" if ratio > 1.05 else "EQUAL"
+        say(f"{verdict} {title}, {timing.name}: {ratio:.2f} of {timings[0].name}")
+
+
+def finished(run: Callable[[], object], like: Tensor) -> None:
+    """Run a candidate, and wait for its GPU."""
+    run()
+    accelerator.wait(like)
+
+
+def exchange(x: Tensor, **options: Any) -> Callable[[], None]:
+    """Return one average of a vector after the other, without a step around it."""
+    optimizer, rounds = (
+        hvd.DistributedOptimizer(torch.optim.SGD([nn.Parameter(x.clone())]), **options),
+        itertools.count(),
+    )
+
+    def run() -> None:
+        optimizer.gossip.mixer.set_round(next(rounds), 0)
+        optimizer.gossip.mixer.mix(optimizer.gossip.buffers)
+
+    return run
+
+
+def speed(device: torch.device, backend: str) -> None:
+    """Time exchanges beside the backend's allreduce, and steps beside DistributedDataParallel."""
+    world, on_gpu, like = worlds.current(), device.type == "cuda", torch.zeros(1, device=device)
+    if world.local_size == world.size:
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+
+    def start(store: Any) -> None:
+        dist.init_process_group(backend, store=store, rank=world.rank, world_size=world.size)
+        dist.all_reduce(like)
+
+    torch_group.rendezvous(world, accelerator.handed_over(start, [like]))
+    for megabytes in (1, 200) if on_gpu else (1,):
+        x, one_peer = like.new_zeros(megabytes * 250_000), partial(exchange, graph="one_peer_exponential")
+        runs = {f"{backend}'s allreduce": partial(dist.all_reduce, x), "graph auto": exchange(x, transport=backend)}
+        runs["one peer"] = one_peer(x, transport=backend)
+        runs["one peer, bf16"] = one_peer(x, transport=backend, compression=hvd.Compression.bf16)
+        race(f"{megabytes} MB", runs | {"one peer by MPI": one_peer(x, transport="mpi")}, like)
+    gossip, width = partial(methods.gossip, transport=backend), 2048 if on_gpu else 128
+    ways: dict[str, methods.Method] = {
+        "DistributedDataParallel": methods.data_parallel,
+        "no communication": lambda model, lr: methods.Training(model, methods.sgd(model.parameters(), lr)),
+        "algorithm allreduce": partial(methods.gossip, algorithm="allreduce", allreduce_backend=backend),
+        "graph auto": gossip,
+        "one peer, overlap": partial(gossip, graph="one_peer_exponential", algorithm="dpsgd:order=awc", overlap=True),
+    }
+    batch, steps = torch.randn(width, width, device=device), dict[str, Callable[[], object]]()
+    for name, way in ways.items():
+        model = nn.Sequential(*(nn.Sequential(nn.Linear(width, width), nn.Tanh()) for _ in range(8))).to(device)
+        steps[name] = partial(way(model, 1e-3).step, nn.functional.mse_loss, batch, batch)
+    race(f"step of 8 layers of width {width}", steps, like)
+    dist.destroy_process_group()
+
+
+def main() -> None:
+    """Run the part that is named, or say why not."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("part", choices=["torch", "staged", "direct", "speed"])
+    part = parser.parse_args().part
+    if part == "staged":
+        os.environ[staging.VARIABLE] = "0"
+    devices.use_launched("auto")
+    hvd.init()
+    world, device = worlds.current(), devices.choose("auto", hvd.local_rank(), hvd.local_size())
+    accelerator.use(device)
+    devices.share_cores(world.local_size)
+    backend = "nccl" if device.type == "cuda" else "gloo"
+    used = world.allgather((world.node_of[world.rank], accelerator.identify(device)))
+    say(f"{world.size} ranks; rank 0 on {devices.describe(device, used.count(used[0]))}")
+    if part == "direct" and not all(world.allgather(backend == "nccl" and staging.cuda_aware())):
+        say("SKIP all: there is no GPU, or MPI is not aware of CUDA")
+    elif part in ("torch", "speed") and backend == "nccl" and len(set(used)) < len(used):
+        say("SKIP all: ranks share a GPU, which NCCL refuses")
+    elif part == "speed":
+        speed(device, backend)
+    else:
+        Check(device, backend if part == "torch" else "mpi").run()
+    hvd.shutdown()
+
+
+if __name__ == "__main__":
+    main()

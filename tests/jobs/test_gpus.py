@@ -1,0 +1,45 @@
+"""What users of GPUs run, on CPUs with Gloo: the check of a machine, and training by another transport."""
+
+import re
+
+import pytest
+import torch
+from harness import ROOT, check_refusals, finish, records, start
+
+OPTIONS = ["--task", "digits", "--graph", "random_ring", "--device", "cpu", "--progress", "lines"]
+CHECK = ROOT / "mpi_scripts" / "benchmarks" / "gpu_check.sh"
+
+
+def test_the_check_of_a_machine_gives_its_verdicts(tmp_path):
+    out, _ = (process := start(0, "bash", CHECK, tmp_path / "check.txt")).communicate(timeout=600)
+    assert process.returncode == 0 and out == (tmp_path / "check.txt").read_text(), out
+    assert re.search(r"^--transport auto +(mpi|nccl)$", out, re.MULTILINE)
+    for verdict in ("values on random_ring", "algorithm push_sum", "overlap of dpsgd", "resume", "no memory on other"):
+        assert len(re.findall(f"^PASS {verdict}", out, re.MULTILINE)) >= 2
+    assert re.search("by (gloo|nccl) ", out) and "by mpi" in out
+    assert re.search(r"^(FASTER|EQUAL|SLOWER) step .* of DistributedDataParallel", out, re.MULTILINE)
+
+
+def test_the_check_fails_where_its_jobs_do(tmp_path):
+    job = finish(start(0, "bash", CHECK, tmp_path / "check.txt", HVD_GOSSIP_LAUNCHER="false"))
+    assert job.status == 1 and "FAIL speed: status 1" in job.out and "0 passed" in job.out
+
+
+def test_a_run_names_its_transport_and_goes_on_with_another(train, tmp_path):
+    options = [*OPTIONS, "--epochs", "2", "--overlap", "true", "--run"]
+    assert "; transport mpi\n" in train(2, *options, tmp_path / "mpi").check().out
+    assert "; transport gloo\n" in train(2, *options, tmp_path / "gloo", "--transport", "gloo").check().out
+    assert records(tmp_path / "gloo") == records(tmp_path / "mpi")
+    train(2, *options, tmp_path / "gloo").check()
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="needs a machine without a GPU")
+def test_what_needs_a_gpu_is_refused_in_one_line(commands, tmp_path):
+    mistakes = {
+        "got transport nccl, but torch sees no CUDA device": ["--transport", "nccl"],
+        "got allreduce_backend nccl, but torch sees no": ["--algorithm", "allreduce", "--allreduce_backend", "nccl"],
+        "got device cuda, but torch sees no CUDA device": ["--device", "cuda"],
+    }
+    job = commands(2, *(["train", "--run", tmp_path / "run", *words] for words in mistakes.values()))
+    check_refusals(job, list(mistakes))
+    assert not (tmp_path / "run").exists()

@@ -14,6 +14,7 @@ from hvd_gossip.comm.transport import forks
 from hvd_gossip.comm.transport.base import CHUNK_BYTES, Transport, split
 from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers
 from hvd_gossip.graphs import Row, Topology
+from hvd_gossip.graphs.topologies.derived import Shuffled
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import as_real, sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
@@ -94,7 +95,8 @@ class SharedTransport(Transport):
             forks.keep_private(memory.own.memory, memory.own.flags.address)
 
     def prepare(self, topology: Topology, row: Row) -> None:
-        key: Hashable = topology
+        # A few ranks stand in the same order again and again.
+        key: Hashable = (topology.base, topology.permutation.tobytes()) if isinstance(topology, Shuffled) else topology
         if not (by_slices := self._is_sliced and topology.degree):
             # Graphs that are drawn at random give a rank the same row again and again.
             key = row.self_weight, row.sources.tobytes(), row.source_weights.tobytes(), row.destinations.tobytes()

@@ -234,16 +234,14 @@ class StreamingMixer(RankMixer):
         row = self.schedule(self._round, self._epoch).row(self._world.rank)
         self._neighbors, self._exchanges = row.sources.tolist(), []
         for rank, weight in zip(self._neighbors, row.source_weights.tolist(), strict=True):
-            link = self._links.get(rank) or self._links.setdefault(
-                rank, Link(self._wish, Fragments(self._x, self._round))
-            )
+            if (link := self._links.get(rank)) is None:
+                link = self._links[rank] = Link(self._wish, Fragments(self._x, self._round))
             sketches: Sketches = link.fragments
             if self.drifts and self._may_shorten:
                 sketches = link.low_rank = link.low_rank or LowRank(self._x, self._slots)
             sketches.plan(link.wish)
-            self._exchanges.append(
-                Exchange(rank, weight, sketches, sketches.read() if sketches is link.low_rank else [])
-            )
+            before = sketches.read() if sketches is link.low_rank else []
+            self._exchanges.append(Exchange(rank, weight, sketches, before))
 
     def _begin(self) -> None:
         self._round, self._steps_left, read = self._round + 1, self.period, []

@@ -18,6 +18,7 @@ from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.comm.transport.choice import check_transport
+from hvd_gossip.comm.transport.torch_group import BACKENDS
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner, SuperLearnerRunner
@@ -152,6 +153,8 @@ def DistributedOptimizer(
         warn_user(f"got a graph with algorithm {method.name!r}, which averages over all ranks: leave graph out")
     if method.centralized and transport not in ("auto", allreduce_backend) and ranks.rank == 0:
         warn_user(f"got transport {transport} with algorithm {method.name!r}: its option is allreduce_backend")
+    if not method.centralized and allreduce_backend in BACKENDS and transport != allreduce_backend and ranks.rank == 0:
+        warn_user(f"got allreduce_backend {allreduce_backend} with algorithm {method.name!r}: its option is transport")
     dtype = sent_as(compression)
     ranks.check_all_same(
         {

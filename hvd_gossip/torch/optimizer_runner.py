@@ -201,7 +201,12 @@ class OptimizerRunner(Runner):
 
     @property
     def transport(self) -> str:
-        """What carries the averages of a decentralized algorithm, with the reason where it is not the fastest."""
+        """What carries the averages of a decentralized algorithm: "mpi", "nccl" or "gloo"."""
+        return self._mixers.transport.name if self._mixers else "mpi"
+
+    @property
+    def transport_details(self) -> str:
+        """The same in words, with the reason where it is not the fastest."""
         return self._mixers.transport.text if self._mixers else "mpi"
 
     @property

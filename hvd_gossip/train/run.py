@@ -44,7 +44,9 @@ def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
     """Build the trainer of this rank."""
     # The run keeps its size if ranks die while it is built.
     size = job.comm().Get_size() if ranks.recovery else ranks.size
-    ranks.check_same("the configuration", configuration.nested(config))
+    options = {f"option {name}": value for name, value in configuration.flat(configuration.nested(config)).items()}
+    if not ranks.is_same(options, "compare the configuration"):
+        ranks.check_all_same(options)
     ranks.run_collectively(lambda: check_transport("transport", config.transport))
     if config.elastic:
         # Rank 0 looks for the parts of the run: another rank may see its new folder already.

@@ -66,7 +66,7 @@ class Check:
                     optimizer.step()
                 error = np.abs(x.detach()[sampled].cpu().numpy() - expected[rank]).max()
                 name = f"values on {graph}, compression {compression}, groups of {group}"
-                yield name, bool(error < tolerance), f"error {error:.1e} by {optimizer.gossip.transport}"
+                yield name, bool(error < tolerance), f"error {error:.1e} by {optimizer.gossip.transport_details}"
 
     def training(self, device: torch.device, overlap: bool = False, **options: Any) -> tuple[nn.Module, Any]:
         """Return a small model, the same on all ranks, and its optimizer."""

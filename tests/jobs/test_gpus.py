@@ -33,6 +33,12 @@ def test_a_run_names_its_transport_and_goes_on_with_another(train, tmp_path):
     train(2, *options, tmp_path / "gloo").check()
 
 
+def test_ranks_that_choose_differently_are_told_the_option(tmp_path):
+    command = ["hvd-gossip", "train", "--run", tmp_path, "--transport"]
+    job = finish(start(1, *command, "gloo", ":", "-n", "1", *command, "mpi"))
+    check_refusals(job, ["option transport differs between ranks: rank 0 has gloo, rank 1 has mpi"])
+
+
 @pytest.mark.skipif(torch.cuda.is_available(), reason="needs a machine without a GPU")
 def test_what_needs_a_gpu_is_refused_in_one_line(commands, tmp_path):
     mistakes = {

@@ -189,7 +189,7 @@ def test_mpi_gets_the_memory_of_a_device_in_single_messages_only(here, gpu, monk
     start = torch_group.Edges.start
     monkeypatch.setattr(torch_group.Edges, "start", lambda edges, *rest: started.append(1) or start(edges, *rest))
     _, optimizer = trained(here, transport="mpi", graph="ring")
-    assert optimizer.gossip.transport == "mpi, in the memory of GPUs"
+    assert optimizer.gossip.transport_details == "mpi, in the memory of GPUs"
     assert (len(started), gpu.host) == (6 * (here.size > 1), {})
 
 
@@ -225,9 +225,9 @@ def test_auto_stages_where_nccl_fails_on_one_rank_and_nccl_by_name_is_refused(he
         monkeypatch.setattr(torch_group, "START_SECONDS", 1.0)
     if fault == "share a GPU":
         monkeypatch.setattr(accelerator, "identify", lambda device: "the only one")
-    with told(here, f"transport auto is mpi, staged in main memory, since .*{fault}"):
+    with told(here, f"in place of nccl, gossip goes by mpi, staged in main memory, since .*{fault}"):
         values, optimizer = trained(here)
-    assert fault in optimizer.gossip.transport and torch.equal(values, expected)
+    assert fault in optimizer.gossip.transport_details and torch.equal(values, expected)
     with pytest.raises(ValueError, match=f"^got transport nccl, but .*{fault}.*$"):
         trained(here, transport="nccl")
     gpu.groups.clear()
@@ -235,9 +235,9 @@ def test_auto_stages_where_nccl_fails_on_one_rank_and_nccl_by_name_is_refused(he
 
 @pytest.mark.parametrize("options", [{"algorithm": "adpsgd"}, {"fit_to_link": True}], ids=str)
 def test_what_needs_a_second_thread_takes_mpi_and_says_so(here, options):
-    with told(here, "transport gloo is mpi, since .* in a second thread"):
+    with told(here, "in place of gloo, gossip goes by mpi, since .* in a second thread"):
         _, optimizer = trained(here, transport="gloo", **options)
-    assert optimizer.gossip.transport.startswith("mpi, since")
+    assert optimizer.gossip.transport == "mpi"
 
 
 @pytest.mark.parametrize(
@@ -250,6 +250,21 @@ def test_what_needs_a_second_thread_takes_mpi_and_says_so(here, options):
 )
 def test_what_cannot_carry_parameters_of_cpus_is_refused(here, options, message):
     with pytest.raises(ValueError, match=message):
+        trained(here, **options)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"allreduce_backend": "gloo"}, "its option is transport"),
+        (
+            {"algorithm": "allreduce", "allreduce_backend": "mpi", "transport": "gloo"},
+            "its option is allreduce_backend",
+        ),
+    ],
+)
+def test_the_option_of_the_other_kind_of_algorithm_is_not_ignored_silently(here, options, message):
+    with nullcontext() if here.rank else pytest.warns(UserWarning, match=message):
         trained(here, **options)
 
 

@@ -83,7 +83,7 @@ def test_what_can_be_trained_passes(graph: str, algorithm: str, n: int) -> None:
         ),
         (
             TrainConfig(allreduce_backend="mpj"),
-            "unknown allreduce_backend 'mpj': expected one of horovod, mpi; did you mean 'mpi'?",
+            "unknown allreduce_backend 'mpj': expected one of gloo, horovod, mpi, nccl; did you mean 'mpi'?",
         ),
         (TrainConfig(optimizer=OptimizerConfig(nesterov=True, momentum=0.0)), "optimizer.nesterov needs"),
         (TrainConfig(optimizer=OptimizerConfig(name="adam", momentum=0.5)), "got optimizer.momentum = 0.5 with"),

@@ -66,7 +66,8 @@ class TransportChoice:
     Attributes:
         group: carries the averages, or None for MPI.
         is_direct: whether MPI is given the memory of GPUs.
-        text: the choice in words, with its reason.
+        name: of what is chosen.
+        text: the same, with the way that parameters take, and the reason.
     """
 
     def __init__(
@@ -74,7 +75,7 @@ class TransportChoice:
     ) -> None:
         self._world, self._requested, self._obstacle, self._option = world, requested, obstacle, option
         self.group: TorchGroup | None = None
-        self.is_direct, self.text = False, "mpi"
+        self.is_direct, self.name, self.text = False, "mpi", "mpi"
         self._places: list[Place] = []
 
     def follow(self, buffers: Buffers, tells: bool = True) -> None:
@@ -95,14 +96,15 @@ class TransportChoice:
         reason = None if backend == "mpi" else self._obstacle or self._start(backend, places, buffers)
         if reason and self._requested != "auto" and not self._obstacle:
             raise collective_error(f"got {self._option} {backend}, but {reason}")
-        self._places, self.text = places, "mpi" if reason else backend
-        self.is_direct = self.text == "mpi" and not self._obstacle and all(place.is_direct for place in places)
-        if self.text == "mpi" and not is_on_host:
+        self._places, self.name = places, "mpi" if reason else backend
+        self.text = self.name
+        self.is_direct = self.name == "mpi" and not self._obstacle and all(place.is_direct for place in places)
+        if self.name == "mpi" and not is_on_host:
             self.text += ", in the memory of GPUs" if self.is_direct else ", staged in main memory"
         self.text += f", since {reason}" if reason else ""
         if tells and world.rank == 0 and world.size > 1:
             if reason:
-                warn_user(f"{self._option} {self._requested} is {self.text}", RuntimeWarning)
+                warn_user(f"in place of {backend}, gossip goes by {self.text}", RuntimeWarning)
             elif self._requested == "auto" and self.group:
                 sys.stderr.write(f"hvd_gossip: transport auto is {self.text}\n")
 
@@ -172,7 +174,7 @@ class TransportChoice:
             return None
         if self._world.rank == 0:
             warn_user(
-                f"{self.text} repeats the first {rounds} rounds of graph {schedule.name!r}, so that a rank connects to "
+                f"{self.name} repeats the first {rounds} rounds of graph {schedule.name!r}, so that a rank connects to "
                 f"no more than {MAX_PEERS} others: use transport mpi for a new graph in each round"
             )
         return rounds

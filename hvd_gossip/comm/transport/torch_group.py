@@ -16,6 +16,7 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from datetime import timedelta
+from functools import partial
 from operator import methodcaller
 from typing import Any, TypeVar
 
@@ -191,14 +192,15 @@ class TorchGroup:
             self.waited += stall.wait(notices)
         works = self._post(sent, received) if peers else []
 
-        def wait() -> None:
-            self.waited += stall.wait(notices)
-            self._complete(works)
+        return partial(self._arrive, notices, works, (sent, received))
 
-        return wait
+    def _arrive(self, notices: Callable[[], bool], works: list[Any], kept: object) -> None:
+        """Wait for a batch, whose vectors are kept alive until now."""
+        self.waited += stall.wait(notices)
+        self._complete(works)
 
     def _post(self, sent: Messages, received: Messages) -> list[Any]:
-        """Start one batch; as bytes, for NCCL lacks some dtypes. Its works keep the vectors alive."""
+        """Start one batch; as bytes, for NCCL lacks some dtypes."""
         group = self._group
         if not self.blocks_host:
             group._start_coalescing(self.device)

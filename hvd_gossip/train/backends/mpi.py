@@ -60,8 +60,10 @@ class MPIBackend(Backend):
         self.optimizer = self._distributed_optimizer(setup)
         self.stepper = self.optimizer.gossip
         if ranks.size > 1:
-            carrier = f"allreduce by {config.allreduce_backend}" if setup.algorithm.centralized else ""
-            self.device_text += f"; {carrier or f'transport {self.optimizer.gossip.transport}'}"
+            by_gossip = f"; transport {self.optimizer.gossip.transport_details}"
+            self.device_text += (
+                f"; allreduce by {config.allreduce_backend}" if setup.algorithm.centralized else by_gossip
+            )
         # The trainer itself tells of a run that diverges.
         self.optimizer.gossip.warns_of_nan = False
         if config.init_from:

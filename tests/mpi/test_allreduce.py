@@ -87,7 +87,7 @@ def test_broadcast_is_bit_for_bit_from_any_root(here, dtype, chunk):
 def test_an_unknown_backend_and_an_impossible_wire_are_refused(here):
     with pytest.raises(ValueError, match="did you mean 'horovod'"):
         AllreduceMixer(here, "horovd")
-    with pytest.raises(ValueError, match="only Horovod sums 16-bit floats"):
+    with pytest.raises(ValueError, match="MPI sums no 16-bit floats"):
         AllreduceMixer(here, "mpi", torch.float16)
 
 

@@ -130,7 +130,7 @@ def test_a_drift_of_low_rank_is_undone_in_each_step_by_a_few_bytes(here, link):
     mean = sum(drifts) / here.size
     torch.testing.assert_close(here.comm.allreduce(matrix) / here.size, 47 * mean, rtol=0, atol=1e-10)
     # The last exchange has made up for a step that has not been taken.
-    torch.testing.assert_close(matrix + drifts[here.rank], 48 * mean, rtol=0, atol=0.2)
+    assert (matrix + drifts[here.rank] - 48 * mean).norm() <= 0.1 * (drifts[here.rank] - mean).norm() + 1e-10
     assert mixer.traffic.bytes <= 47 * 2000 * (here.size - 1)
 
 

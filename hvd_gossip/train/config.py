@@ -21,7 +21,8 @@ from hvd_gossip.models import MODELS
 from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.tasks import Task
 from hvd_gossip.train.interruptions import parse_interval
-from hvd_gossip.train.options import OptimizerConfig, TrainConfig
+from hvd_gossip.train.optimizers import check_optimizer
+from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.recipe import fit
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_number
@@ -92,13 +93,7 @@ def check_values(config: TrainConfig, n: int) -> None:
             check_number(name, value, math.isfinite, "a finite number")
     expected = f"at most {MAX_CONCENTRATION:.0e}; leave it out for even shards"
     check_number("data.dirichlet", config.data.dirichlet or 0, lambda value: value <= MAX_CONCENTRATION, expected)
-    if config.optimizer.nesterov and not (config.optimizer.name == "sgd" and config.optimizer.momentum > 0):
-        raise ValueError("optimizer.nesterov needs optimizer.name sgd and optimizer.momentum above 0")
-    if config.optimizer.name != "sgd" and config.optimizer.momentum != OptimizerConfig().momentum:
-        raise ValueError(
-            f"got optimizer.momentum = {config.optimizer.momentum} with optimizer.name = {config.optimizer.name!r}, "
-            "which has betas of its own: leave it out, or use sgd"
-        )
+    check_optimizer(config.optimizer)
     if any(milestone >= 1 for milestone in config.lr.milestones):
         raise ValueError(f"lr.milestones are fractions of the run below 1, got {config.lr.milestones}")
     clock_model(config, n)
@@ -214,6 +209,7 @@ def resolve(config: TrainConfig, task: Task, n: int) -> TrainConfig:
             warmup_epochs=given(config.lr.warmup_epochs, recipe.warmup_epochs),
         ),
     )
+    check_optimizer(resolved.optimizer)
     return plain(resolved)
 
 

@@ -36,8 +36,8 @@ class DataConfig:
 class OptimizerConfig:
     """The local optimizer of every replica."""
 
-    name: Literal["sgd", "adam", "adamw"] = "sgd"
-    """Which torch optimizer."""
+    name: str = "sgd"
+    """An optimizer of torch.optim in small letters, such as sgd, adamw, rmsprop or muon."""
     momentum: NonNegativeFloat = 0.9
     """Momentum of sgd."""
     nesterov: bool = False
@@ -104,8 +104,8 @@ class TrainConfig:
     algorithm: str = "dpsgd"
     """How, as NAME:option=value,…: dpsgd (update, then mix), dpsgd:order=awc (mix, then update), allreduce
     (centralized), adpsgd and a2cid2 (asynchronous), adaptive_period, average_state, choco, d2, dasgd, decentlam,
-    delayed, dsgd_ac, exact_diffusion, gossip_pga, gradient_tracking, local_sgd, periodic_global_average,
-    periodic_gossip, push_diging, push_sum, quasi_global, or solo (no communication)."""
+    delayed, diloco, dsgd_ac, exact_diffusion, gossip_pga, gradient_tracking, local_sgd, noloco,
+    periodic_global_average, periodic_gossip, push_diging, push_sum, quasi_global, or solo (no communication)."""
     allreduce_backend: str = "horovod"
     """Who carries the algorithm allreduce: horovod, mpi where Horovod is not installed, nccl or gloo."""
     compression: Literal["none", "bf16", "fp16"] = "none"

@@ -10,11 +10,11 @@ import itertools
 import math
 import warnings
 from collections.abc import Callable, Iterable
-from typing import Any
 
 import torch
 
 from hvd_gossip.tasks import Recipe, Task
+from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import LRScheduleConfig, OptimizerConfig, TrainConfig
 
 __all__ = ["build_optimizer", "factor", "fit", "scale", "warn_of_limits"]
@@ -80,12 +80,7 @@ def build_optimizer(
     config: OptimizerConfig, schedule: LRScheduleConfig, n: int, parameters: Iterable[torch.nn.Parameter]
 ) -> torch.optim.Optimizer:
     """Return a torch optimizer whose learning rate is scaled for n replicas."""
-    lr, decay = (schedule.base or 0.0) * scale(schedule, n), config.weight_decay or 0.0
-    if config.name == "sgd":
-        momentum, nesterov = config.momentum, config.nesterov
-        return torch.optim.SGD(parameters, lr=lr, momentum=momentum, nesterov=nesterov, weight_decay=decay)
-    kinds: dict[str, Any] = {"adam": torch.optim.Adam, "adamw": torch.optim.AdamW}
-    return kinds[config.name](parameters, lr=lr, weight_decay=decay)
+    return create_optimizer(config, parameters, (schedule.base or 0.0) * scale(schedule, n))
 
 
 def fit(config: TrainConfig, task: Task, n: int) -> Recipe:

@@ -170,7 +170,8 @@ def mean_optimizer_state(model: nn.Module, states: Sequence[Mapping[str, Any]]) 
             name, shape = parameters[index]
             for key, value in entries.items():
                 if isinstance(value, Tensor):
-                    is_one = value.shape in (shape, torch.Size())
+                    # Not all have the parameter's shape: Adafactor keeps means of rows and of columns.
+                    is_one = value.dim() <= len(shape)
                     rows.setdefault((name, key), []).append(value[None] if is_one else value)
     result: OptimizerState = {}
     for (name, key), values in rows.items():
@@ -190,5 +191,5 @@ def install_optimizer_state(
     """
     for name, parameter in named:
         for key, value in state.get(name, {}).items():
-            full = value.expand(parameter.shape).to(parameter.device) if value.dim() else value
-            optimizer.state[parameter][key] = full.clone()
+            full = value.expand(parameter.shape) if 0 < value.dim() < parameter.dim() else value
+            optimizer.state[parameter][key] = (full.to(parameter.device) if value.dim() else full).clone()

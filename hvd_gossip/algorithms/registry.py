@@ -19,6 +19,7 @@ from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.dsgd_ac import DSGDAC
 from hvd_gossip.algorithms.exact_diffusion import ExactDiffusion
 from hvd_gossip.algorithms.gradient_tracking import GradientTracking
+from hvd_gossip.algorithms.outer import DiLoCo, NoLoCo
 from hvd_gossip.algorithms.periodic import PeriodicGlobalAverage, PeriodicGossip
 from hvd_gossip.algorithms.push_diging import PushDIGing
 from hvd_gossip.algorithms.push_sum import PushSum
@@ -68,12 +69,14 @@ ALGORITHMS: dict[str, Callable[..., Algorithm]] = {
     "dasgd": DaSGD,
     "decentlam": DecentLaM,
     "delayed": Delayed,
+    "diloco": DiLoCo,
     "dpsgd": DPSGD,
     "dsgd_ac": DSGDAC,
     "exact_diffusion": ExactDiffusion,
     "gossip_pga": gossip_pga,
     "gradient_tracking": GradientTracking,
     "local_sgd": local_sgd,
+    "noloco": NoLoCo,
     "periodic_global_average": periodic_global_average,
     "periodic_gossip": periodic_gossip,
     "push_diging": PushDIGing,

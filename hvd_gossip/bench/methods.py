@@ -94,6 +94,13 @@ def settings_of_gossip(graphs: Sequence[str], periods: Sequence[int]) -> dict[st
             f"gossip one peer, bf16, period {period}": partial(one_peer, algorithm=f"periodic_gossip:period={period}")
             for period in periods
         },
+        **{f"DiLoCo, period {period}": partial(gossip, algorithm=f"diloco:period={period}") for period in periods},
+        **{
+            f"gossip NoLoCo, period {period}": partial(
+                gossip, graph="random_matching", algorithm=f"noloco:period={period}"
+            )
+            for period in periods
+        },
         "gossip, fit_to_link": partial(gossip, fit_to_link=True),
         "gossip CHOCO, 1 %": partial(
             gossip, graph="ring", algorithm="choco:compressor=(top_k:fraction=0.01),gamma=0.1"

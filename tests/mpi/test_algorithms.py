@@ -50,6 +50,10 @@ ENTRIES = [
     "average_state:base=(local_sgd:period=3)",
     "dasgd:period=3,delay=1,xi=0.3",
     "dasgd:period=2,delay=0,xi=0",
+    "diloco:period=2",
+    "diloco:period=3,delay=2,xi=0.5",
+    "noloco:period=2,outer_momentum=0.2",
+    "noloco:period=3,outer_momentum=0.2,delay=2,xi=0.5",
 ]
 SIZE, WHOLE, STEPS = 37, 40, 10
 """An odd number, and one without gaps in a flat buffer, which compressors see too."""

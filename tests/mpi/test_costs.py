@@ -24,6 +24,8 @@ OPTIONS = {
     "local_sgd": "local_sgd:period=3",
     "adaptive_period": "adaptive_period:period=6",
     "dasgd": "dasgd:period=3",
+    "diloco": "diloco:period=3",
+    "noloco": "noloco:period=3",
     "choco": "choco:compressor=(top_k:fraction=0.25)",
 }
 """Spec strings whose periods divide the number of steps."""

@@ -19,8 +19,8 @@ from hvd_gossip.mixing.writes import WriteDetector
 
 SPECS = [name + ":period=2" * ("period" in inspect.signature(build).parameters) for name, build in ALGORITHMS.items()]
 SPECS += ["dpsgd:order=awc", "push_sum:stale=true", "average_state:base=d2", "periodic_gossip:period=2,base=choco"]
-SPECS += ["delayed:average=global", "gradient_tracking:order=atc"]
-UNLIKE_PLAIN = ("delayed", "dasgd", "quasi_global", "push_sum:stale")
+SPECS += ["noloco:period=3,delay=2,xi=0.5", "delayed:average=global", "gradient_tracking:order=atc"]
+UNLIKE_PLAIN = ("delayed", "dasgd", "diloco", "noloco", "quasi_global", "push_sum:stale")
 """Methods whose equal replicas take other steps than their optimizer would alone."""
 BY_GLOO = ("dpsgd", "dpsgd:order=awc", "gradient_tracking", "push_sum:stale=true", "dasgd:period=2")
 SEEDS = range(int(os.environ.get("HVD_GOSSIP_TEST_SEEDS", "1")))

@@ -21,7 +21,7 @@ from hvd_gossip.graphs import schedule
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.utils import accelerator
 
-GLOBAL = ("global", "pga", "local_sgd", "dasgd", "adaptive_period")
+GLOBAL = ("global", "pga", "local_sgd", "dasgd", "diloco", "adaptive_period")
 """Parts of the names of methods with means over all ranks, whose terms each library adds in an order of its own."""
 
 

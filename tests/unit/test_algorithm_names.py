@@ -30,6 +30,8 @@ from hvd_gossip.sim import Simulator
         ("choco:compressor=topk", "did you mean 'top_k'"),
         ("push_sum:stale=1", "expected true or false"),
         ("dasgd:period=2,delay=2", "expected less"),
+        ("diloco:period=2,delay=2", "expected less"),
+        ("noloco:outer_momentum=1", "got outer_momentum = 1, expected a number of at least 0, below 1"),
         ("delayed:average=all", "expected one of global, neighbors"),
         ("quasi_global:momentum=2", "expected a number from 0 to 1"),
         ("", "expected NAME"),

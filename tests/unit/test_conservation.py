@@ -66,7 +66,16 @@ def test_the_mean_moves_exactly_as_the_mean_gradient_says(entry: str) -> None:
         assert (after.mean(0) - expected).abs().max() < 1e-13
 
 
-NO_GRADIENT = [*MEAN_MOVES, "delayed", "delayed:average=global", "d2", "quasi_global", "dasgd:period=3,delay=1,xi=0.3"]
+NO_GRADIENT = [
+    *MEAN_MOVES,
+    "diloco:period=2",
+    "noloco:period=3,delay=1,xi=0.5",
+    "delayed",
+    "delayed:average=global",
+    "d2",
+    "quasi_global",
+    "dasgd:period=3,delay=1,xi=0.3",
+]
 
 
 @pytest.mark.parametrize("entry", [*NO_GRADIENT, "push_sum", "push_sum:stale=true", "push_diging"])

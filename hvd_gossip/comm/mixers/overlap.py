@@ -92,6 +92,8 @@ class OverlapMixer(MixerAround):
             ValueError: an exchange of another round or epoch is under way.
         """
         if self._later and any(task.transport for task, _ in self._later):
+            if self._round == (round, epoch):
+                return
             self.finish_later()
         if not self._ahead:
             self._round = round, epoch

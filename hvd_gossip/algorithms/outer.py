@@ -1,0 +1,169 @@
+"""An outer optimizer around a seldom average: DiLoCo over all replicas, and NoLoCo with neighbors.
+
+`x <- x + u(x, g)`; after every `period` steps the average a of the models is started; `delay` steps later
+
+`d = theta - a`,  `m <- mu m + d`,  `theta <- theta - eta (d + mu m)`,  `x <- xi x + (1 - xi) theta`
+
+DiLoCo has `a = 11^T/n x` and Nesterov's step as written; W is not used. NoLoCo has `a = W x` and the heavy ball
+`theta <- theta - eta m`, and assumes W doubly stochastic. With eta = 1 and mu = 0 they are local SGD and periodic
+gossip. Keeps theta and m between steps, and a while it is late. Sends, for each period and rank, one average.
+Sources: Douillard et al., DiLoCo (2023), arXiv:2311.08105, and Streaming DiLoCo (2025), arXiv:2501.18512, for the
+delay; Kolehmainen et al., NoLoCo (2025), arXiv:2506.10911, whose rule we read as one gossip of x.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, ClassVar, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign, copies
+from hvd_gossip.algorithms.requirements import Capabilities
+from hvd_gossip.graphs import Schedule
+from hvd_gossip.graphs.seeds import generator
+from hvd_gossip.mixing.base import Average, Buffers, Mixer, average_later, finish_later
+from hvd_gossip.mixing.writes import Write
+from hvd_gossip.utils.option_checks import check_integer, check_number, check_range
+
+__all__ = ["DiLoCo", "NoLoCo"]
+
+TRIED_ROUNDS, MAX_GROWTH = 200, 2.0
+"""Replicas drift apart if their disagreement grows so many times in the second half of so many rounds."""
+
+
+class State(NamedTuple):
+    """The state of an outer optimizer.
+
+    Attributes:
+        outer: theta.
+        momentum: m.
+        pending_average: a until it is applied, else nothing.
+    """
+
+    outer: list[Tensor]
+    momentum: list[Tensor]
+    pending_average: list[Tensor]
+
+
+class OuterOptimizer(Algorithm):
+    """What both methods share; see `DiLoCo` for the arguments."""
+
+    is_global: ClassVar[bool]
+
+    def __init__(self, period: int, outer_lr: float, outer_momentum: float, delay: int, xi: float) -> None:
+        name = self.name
+        self.period = check_integer("period", period, algorithm=name)
+        self.outer_lr = check_range("outer_lr", outer_lr, 1e-6, 10, algorithm=name)
+        self.outer_momentum = check_number(
+            "outer_momentum", outer_momentum, lambda mu: 0 <= mu < 1, "a number of at least 0, below 1", algorithm=name
+        )
+        self.delay = check_integer("delay", delay, minimum=0, algorithm=name)
+        self.xi = check_range("xi", xi, 0, 1, algorithm=name)
+        if self.delay >= self.period:
+            raise ValueError(f"algorithm {name!r}: got delay = {delay} with period = {period}, expected less")
+        self.capabilities = Capabilities(averages_later=self.delay > 0, allows_compression=not self.is_global)
+
+    def round_of(self, step_index: int) -> int:
+        # A round lasts until its average has arrived.
+        return max(0, step_index - self.delay) // self.period
+
+    def init(self, x: Buffers) -> State:
+        return State(copies(x), [torch.zeros_like(b) for b in x], [])
+
+    def keeps_parameters(self, state: State) -> bool:
+        return True
+
+    def follow(self, write: Write, state: State) -> None:
+        if state.pending_average:
+            write.apply(state.pending_average)
+        # Regular writes are a part of the inner steps.
+        if write.replaces:
+            write.apply(state.outer)
+            for m, mask in zip(state.momentum, write.masks, strict=True):
+                m.masked_fill_(mask, 0)
+
+    def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
+        local.update()
+        steps, mu = local.step_index + 1, self.outer_momentum
+        if steps % self.period == 0:
+            state = state._replace(pending_average=copies(x))
+            averaged = Average(state.pending_average, self.is_global)
+            average_later(mixer, averaged, partial(assign, state.pending_average))
+        if not state.pending_average or steps % self.period != self.delay:
+            return state
+        finish_later(mixer)
+        for b, theta, m, a in zip(x, *state, strict=True):
+            d = torch.sub(theta, a, out=a)
+            m.mul_(mu).add_(d)
+            theta.sub_(d.add_(m, alpha=mu) if self.is_global else m, alpha=self.outer_lr)
+            b.lerp_(theta, 1 - self.xi)
+        return state._replace(pending_average=[])
+
+
+class DiLoCo(OuterOptimizer):
+    """Local SGD with Nesterov's momentum on the mean change of a period.
+
+    Args:
+        period: steps from one average to the next.
+        outer_lr: eta.
+        outer_momentum: mu.
+        delay: steps behind which the average travels, less than the period.
+        xi: the part of its own model that a replica keeps; without it the steps of the delay are lost.
+
+    Raises:
+        ValueError: an option out of bounds.
+    """
+
+    name, is_global = "diloco", True
+
+    def __init__(
+        self, period: int = 100, outer_lr: float = 0.7, outer_momentum: float = 0.9, delay: int = 0, xi: float = 0.0
+    ) -> None:
+        super().__init__(period, outer_lr, outer_momentum, delay, xi)
+
+
+class NoLoCo(OuterOptimizer):
+    """Periodic gossip with momentum on the way to the neighbors' mean; the paper's graph is `random_matching`.
+
+    See `DiLoCo` for the arguments.
+    """
+
+    name, is_global = "noloco", False
+
+    def __init__(
+        self, period: int = 50, outer_lr: float = 0.7, outer_momentum: float = 0.5, delay: int = 0, xi: float = 0.0
+    ) -> None:
+        super().__init__(period, outer_lr, outer_momentum, delay, xi)
+
+    def prepare(self, schedule: Schedule) -> Schedule:
+        """Return the schedule, with a warning if the momentum drives replicas apart on it."""
+        rounds = [schedule(t).matrix() for t in range(min(schedule.period or TRIED_ROUNDS, TRIED_ROUNDS))]
+        if drives_apart(rounds, self.outer_lr, self.outer_momentum):
+            lower = [mu / 10 for mu in range(9, -1, -1) if mu / 10 < self.outer_momentum]
+            safe = next((mu for mu in lower if not drives_apart(rounds, self.outer_lr, mu)), None)
+            warnings.warn(
+                f"algorithm 'noloco' drives replicas apart on graph {schedule.name!r} with outer_momentum = "
+                f"{self.outer_momentum:g}: give {'a lower outer_lr' if safe is None else f'outer_momentum={safe:g}'}",
+                stacklevel=2,
+            )
+        return super().prepare(schedule)
+
+
+def drives_apart(rounds: Sequence[Any], eta: float, mu: float) -> bool:
+    """Return whether NoLoCo without gradients lets a disagreement grow, on these matrices again and again."""
+    theta = generator("disagreement", 0).standard_normal((rounds[0].shape[0], 4))
+    m, logarithms = np.zeros_like(theta), []
+    for t in range(TRIED_ROUNDS):
+        m = mu * m + theta - rounds[t % len(rounds)] @ theta
+        theta = theta - eta * m
+        theta, m = theta - theta.mean(axis=0), m - m.mean(axis=0)
+        if (size := np.hypot(np.linalg.norm(theta), np.linalg.norm(m))) < 1e-12:
+            return False
+        theta, m = theta / size, m / size
+        logarithms.append(np.log(size))
+    return bool(sum(logarithms[TRIED_ROUNDS // 2 :]) > np.log(MAX_GROWTH))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, ClassVar, Protocol
 
 import torch
@@ -170,7 +170,9 @@ class DeferredAverage(DelegatingMixer):
     def wait_for(self, parameters: Iterable[Tensor]) -> None:
         """Wait for the average as far as these parameters need it."""
         pending = [parameter for parameter in parameters if type(parameter) is self._class]
-        if not all(self._mixer.wait_ready(*self._flat.end_of(self._index[id(p)])) for p in pending):
+        with outside_transforms():
+            is_ready = all(self._mixer.wait_ready(*self._flat.end_of(self._index[id(p)])) for p in pending)
+        if not is_ready:
             self.finish()
         for parameter in pending:
             parameter.__class__ = nn.Parameter
@@ -182,7 +184,8 @@ class DeferredAverage(DelegatingMixer):
                 try:
                     # A mixer that was freed has waited for it already.
                     if self._mixer.is_pending:
-                        self._mixer.mix(self._flat.buffers)
+                        with outside_transforms():
+                            self._mixer.mix(self._flat.buffers)
                 finally:
                     self.forget()
 
@@ -193,6 +196,11 @@ class DeferredAverage(DelegatingMixer):
                 parameter.__class__ = nn.Parameter
         self._class.average = None
         _under_way.discard(self)
+
+
+def outside_transforms() -> AbstractContextManager[Any]:
+    """Return a context for a wait that may compute: inside `torch.func`, new tensors would have no memory."""
+    return torch._C._DisableFuncTorch()
 
 
 def finish_averages() -> None:

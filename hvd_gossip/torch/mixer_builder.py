@@ -76,7 +76,7 @@ def choice_of(ranks: World, method: Algorithm, transport: str, allreduce_backend
     """Return what chooses the carrier of an algorithm's averages."""
     if method.centralized:
         backend = allreduce_backend if allreduce_backend in BACKENDS else "mpi"
-        return TransportChoice(ranks, backend, option="allreduce_backend")
+        return TransportChoice(ranks, backend, is_for_allreduce=True)
     obstacles = {
         f"{method.name} answers other ranks at any time, in a second thread": method.asynchronous,
         "fit_to_link measures its links in a second thread": method.capabilities.streams,

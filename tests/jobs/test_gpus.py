@@ -29,7 +29,9 @@ def test_a_run_names_its_transport_and_goes_on_with_another(train, tmp_path):
     options = [*OPTIONS, "--epochs", "2", "--overlap", "true", "--run"]
     assert "; transport mpi\n" in train(2, *options, tmp_path / "mpi").check().out
     assert "; transport gloo\n" in train(2, *options, tmp_path / "gloo", "--transport", "gloo").check().out
-    assert records(tmp_path / "gloo") == records(tmp_path / "mpi")
+    # Ranks of one node send no messages by MPI: they read each other's memory.
+    gloo, mpi = ([{**r, "messages_per_step": None} for r in records(tmp_path / name)] for name in ("gloo", "mpi"))
+    assert gloo == mpi
     train(2, *options, tmp_path / "gloo").check()
 
 

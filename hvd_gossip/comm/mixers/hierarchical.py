@@ -74,7 +74,7 @@ class HierarchicalMixer(RankMixer):
         world.register_cleanup(self.free)
 
     def _follow_choice(self) -> None:
-        self._group, self._pool = self._choice.group, self._choice.pool(self.schedule, self._own)
+        self._group, self._pooled = self._choice.group, self._choice.pool(self.schedule, self._own)
         self._transport = (
             BatchGroupTransport(self._group, *self._parts) if self._group else GroupTransport(*self._parts)
         )
@@ -86,12 +86,12 @@ class HierarchicalMixer(RankMixer):
     def set_schedule(self, schedule: Schedule) -> None:
         """Follow another schedule from the next `set_round` on, on all ranks alike."""
         check_schedule(self._world, schedule, len(self._sizes))
-        self.schedule, self._pool = schedule, self._choice.pool(schedule, self._own)
+        self.schedule, self._pooled = schedule, self._choice.pool(schedule, self._own)
 
     def set_round(self, round: int, epoch: int) -> None:
         """Make W(t) the mixing matrix of groups in this round."""
         self._round, self._mixes = round, self._mixes + 1
-        self._transport.prepare(self._of_ranks(self.schedule(round % self._pool if self._pool else round, epoch)))
+        self._transport.prepare(self._of_ranks(self.schedule(self._pooled(round), epoch)))
 
     def mix(self, buffers: Buffers) -> None:
         """Average buffers inside groups, then between them."""

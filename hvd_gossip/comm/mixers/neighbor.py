@@ -107,14 +107,13 @@ class NeighborMixer(RankMixer):
         world.register_cleanup(self.free)
 
     def _new_average(self) -> NeighborAverage:
-        average = NeighborAverage(self._chunk_bytes, self._compression, self.world.latency)
-        average.is_direct = self.choice.is_direct
-        return average
+        return NeighborAverage(self._chunk_bytes, self._compression, self.world.latency, self.choice.is_direct)
 
     def _follow_choice(self) -> None:
         """Make the transports of vectors that are not bound, and of groups."""
         group, of_groups = self.choice.group, (self.graphs, self._new_average(), self.traffic)
-        self._chosen, self._pool = (group, self.choice.is_direct), self.choice.pool(self.schedule, self.world.rank)
+        self._chosen = group, self.choice.is_direct
+        self._pooled = self.choice.pool(self.schedule, self.world.rank)
         self._messages: Transport = (
             BatchTransport(group, self._compression) if group else MessageTransport(self.graphs, self._new_average())
         )
@@ -147,7 +146,7 @@ class NeighborMixer(RankMixer):
     def set_schedule(self, schedule: Schedule) -> None:
         self.join()
         check_schedule(self.world, schedule)
-        self.schedule, self._drawn, self._pool = schedule, {}, self.choice.pool(schedule, self.world.rank)
+        self.schedule, self._drawn, self._pooled = schedule, {}, self.choice.pool(schedule, self.world.rank)
 
     def set_round(self, round: int, epoch: int) -> None:
         """Make W(t) the mixing matrix of this round."""
@@ -155,7 +154,7 @@ class NeighborMixer(RankMixer):
         self.join()
         self._round, self._epoch, self._mixes = round, epoch, self._mixes + 1
         # Schedules return the same object for the same graph, so nothing is prepared twice.
-        topology, row = self._look_up(round % self._pool if self._pool else round, epoch)
+        topology, row = self._look_up(self._pooled(round), epoch)
         if topology is not self._topology:
             self._topology, self._row = topology, row
             self._prepare(topology)

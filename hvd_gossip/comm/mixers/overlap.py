@@ -136,10 +136,11 @@ class OverlapMixer(MixerAround):
             self._writes.watch(x)
         elif not in_place:
             out = [torch.empty_like(buffer) for buffer in x]
-        future, progress = self._submit(None if average.is_global else transport, x, out)
-        if is_bound and not average.is_global:
+        carrier = None if average.is_global else transport
+        future, progress = self._submit(carrier, x, out)
+        if is_bound and carrier:
             self._progress = progress
-        return Task(average.buffers, out, None if average.is_global else transport, future)
+        return Task(average.buffers, out, carrier, future)
 
     def _submit(
         self, transport: Transport | None, x: Buffers, out: Buffers

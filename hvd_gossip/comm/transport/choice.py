@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections import Counter
+from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
@@ -61,7 +62,7 @@ class TransportChoice:
         world: the ranks.
         requested: one of `TRANSPORTS`.
         obstacle: why only MPI can do it, or None.
-        option: the name of what was requested, for messages.
+        is_for_allreduce: whether only sums are carried, which Gloo takes from GPUs too.
 
     Attributes:
         group: carries the averages, or None for MPI.
@@ -71,9 +72,13 @@ class TransportChoice:
     """
 
     def __init__(
-        self, world: World, requested: str = "mpi", obstacle: str | None = None, option: str = "transport"
+        self, world: World, requested: str = "mpi", obstacle: str | None = None, is_for_allreduce: bool = False
     ) -> None:
-        self._world, self._requested, self._obstacle, self._option = world, requested, obstacle, option
+        self._world, self._requested, self._obstacle = world, requested, obstacle
+        self._is_for_allreduce, self._option = (
+            is_for_allreduce,
+            "allreduce_backend" if is_for_allreduce else "transport",
+        )
         self.group: TorchGroup | None = None
         self.is_direct, self.name, self.text = False, "mpi", "mpi"
         self._places: list[Place] = []
@@ -139,7 +144,7 @@ class TransportChoice:
         return None
 
     def _unfit_for_gloo(self, places: list[Place]) -> str | None:
-        if self._option != "transport" or all(place.is_on_host for place in places):
+        if self._is_for_allreduce or all(place.is_on_host for place in places):
             return None
         return "Gloo sends no parameters of GPUs: use nccl or mpi"
 
@@ -154,15 +159,15 @@ class TransportChoice:
             return f"{most} ranks share a GPU, which NCCL refuses; start one rank for each GPU"
         return None
 
-    def pool(self, schedule: Schedule, replica: int) -> int | None:
-        """Return after how many rounds a random schedule has to begin again, or None; all ranks call this.
+    def pool(self, schedule: Schedule, replica: int) -> Callable[[int], int]:
+        """Return whose graph each round takes, since a random schedule may have to begin again; all ranks call this.
 
         Args:
             schedule: round -> graph.
             replica: the row of this rank.
         """
         if self.group is None or schedule.period is not None or schedule.n <= MAX_PEERS + 1:
-            return None
+            return lambda round: round
         peers, own = set[int](), SCANNED_ROUNDS
         for t in range(SCANNED_ROUNDS):
             row = schedule(t, 0).row(replica)
@@ -171,10 +176,10 @@ class TransportChoice:
                 own = max(1, t)
                 break
         if (rounds := min(self._world.allgather(own))) == SCANNED_ROUNDS:
-            return None
+            return lambda round: round
         if self._world.rank == 0:
             warn_user(
                 f"{self.name} repeats the first {rounds} rounds of graph {schedule.name!r}, so that a rank connects to "
                 f"no more than {MAX_PEERS} others: use transport mpi for a new graph in each round"
             )
-        return rounds
+        return lambda round: round % rounds

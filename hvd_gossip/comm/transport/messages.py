@@ -91,21 +91,23 @@ class NeighborAverage:
         chunk_bytes: at most so many bytes go to one neighbor in one call.
         compression: the dtype that exchanged values are rounded to, or None.
         latency: that of the world.
-
-    Attributes:
         is_direct: whether MPI is given the memory of a device; the same on all ranks.
 
     Memory: at most 2 MiB for each neighbor that sends messages, whatever the size of the vector.
     """
 
     def __init__(
-        self, chunk_bytes: int = CHUNK_BYTES, compression: torch.dtype | None = None, latency: float = 0.0
+        self,
+        chunk_bytes: int = CHUNK_BYTES,
+        compression: torch.dtype | None = None,
+        latency: float = 0.0,
+        is_direct: bool = False,
     ) -> None:
         if chunk_bytes < MIN_CHUNK_BYTES:
             raise ValueError(
                 f"got chunk_bytes = {chunk_bytes}, expected at least {MIN_CHUNK_BYTES} (one complex number)"
             )
-        self.chunk_bytes, self.compression, self.is_direct = chunk_bytes, compression, False
+        self.chunk_bytes, self.compression, self.is_direct = chunk_bytes, compression, is_direct
         self._exchange, self._staging = NeighborExchange(latency), Staging()
 
     @property

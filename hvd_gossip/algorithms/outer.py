@@ -27,7 +27,9 @@ from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, average_later, finish_later
+from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, round_to, sent_dtype
 from hvd_gossip.mixing.writes import Write
+from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_integer, check_number, check_range
 
 __all__ = ["DiLoCo", "NoLoCo"]
@@ -92,8 +94,7 @@ class OuterOptimizer(Algorithm):
         steps, mu = local.step_index + 1, self.outer_momentum
         if steps % self.period == 0:
             state = state._replace(pending_average=copies(x))
-            averaged = Average(state.pending_average, self.is_global)
-            average_later(mixer, averaged, partial(assign, state.pending_average))
+            self._start_average(mixer, state)
         if not state.pending_average or steps % self.period != self.delay:
             return state
         finish_later(mixer)
@@ -103,6 +104,9 @@ class OuterOptimizer(Algorithm):
             theta.sub_(d.add_(m, alpha=mu) if self.is_global else m, alpha=self.outer_lr)
             b.lerp_(theta, 1 - self.xi)
         return state._replace(pending_average=[])
+
+    def _start_average(self, mixer: Mixer, state: State) -> None:
+        average_later(mixer, Average(state.pending_average, self.is_global), partial(assign, state.pending_average))
 
 
 class DiLoCo(OuterOptimizer):
@@ -114,6 +118,7 @@ class DiLoCo(OuterOptimizer):
         outer_momentum: mu.
         delay: steps behind which the average travels, less than the period.
         xi: the part of its own model that a replica keeps; without it the steps of the delay are lost.
+        compression: "bf16" or "fp16" rounds the changes `x - theta` and their mean, never a model; or "none".
 
     Raises:
         ValueError: an option out of bounds.
@@ -122,9 +127,30 @@ class DiLoCo(OuterOptimizer):
     name, is_global = "diloco", True
 
     def __init__(
-        self, period: int = 100, outer_lr: float = 0.7, outer_momentum: float = 0.9, delay: int = 0, xi: float = 0.0
+        self,
+        period: int = 100,
+        outer_lr: float = 0.7,
+        outer_momentum: float = 0.9,
+        delay: int = 0,
+        xi: float = 0.0,
+        compression: str = "none",
     ) -> None:
         super().__init__(period, outer_lr, outer_momentum, delay, xi)
+        spec_string.check_choice("compression", compression, COMPRESSION_DTYPES, owner="algorithm 'diloco'")
+        self.compression = compression
+
+    def _start_average(self, mixer: Mixer, state: State) -> None:
+        if (dtype := COMPRESSION_DTYPES[self.compression]) is None:
+            super()._start_average(mixer, state)
+            return
+
+        def add_outer(means: Buffers) -> None:
+            for a, theta, mean in zip(state.pending_average, state.outer, means, strict=True):
+                torch.add(theta, mean, out=a)
+
+        changes = (a.sub_(theta) for a, theta in zip(state.pending_average, state.outer, strict=True))
+        rounded = [d if d.is_complex() else round_to(d, sent_dtype(d.dtype, dtype)) for d in changes]
+        average_later(mixer, Average(rounded, is_global=True), add_outer)
 
 
 class NoLoCo(OuterOptimizer):

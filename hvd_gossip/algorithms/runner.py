@@ -227,6 +227,8 @@ def check_combination(
             f"that to 0 and give {name}:momentum={momenta[0]}"
         )
     if compression is not None and not can.allows_compression:
+        if hasattr(algorithm, "compression"):
+            raise ValueError(f"algorithm {name!r} rounds no models, got {compression}: give {name}:compression=bf16")
         raise ValueError(f"algorithm {name!r} cannot round what it sends, got {compression}: leave compression out")
     if group_size is not None and algorithm.centralized:
         raise ValueError(f"algorithm {name!r} averages over all ranks, got group_size = {group_size}: leave it out")

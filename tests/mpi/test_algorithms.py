@@ -52,6 +52,7 @@ ENTRIES = [
     "dasgd:period=2,delay=0,xi=0",
     "diloco:period=2",
     "diloco:period=3,delay=2,xi=0.5",
+    "diloco:period=3,delay=1,compression=bf16",
     "noloco:period=2,outer_momentum=0.2",
     "noloco:period=3,outer_momentum=0.2,delay=2,xi=0.5",
 ]

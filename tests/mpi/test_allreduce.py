@@ -137,6 +137,17 @@ def test_the_ring_gives_every_rank_the_same_sum(here, length):
     assert all(torch.equal(x, other) for other in here.allgather(x))
 
 
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+@pytest.mark.parametrize("length", [1, 64, 1001])
+def test_a_mean_that_travels_in_16_bits_is_rounded_once(here, length, dtype):
+    """Sums of these are exact in float32, and overflow in float16."""
+    if here.size == 1:
+        pytest.skip("a ring has two members at least")
+    values = torch.randint(60_000, (here.size, length), generator=torch.Generator().manual_seed(1)).to(dtype)
+    ring = Ring(here.duplicate(), range(here.size)[::-1], chunk_bytes=100)
+    assert torch.equal(ring.mean_of_16_bits(values[here.rank]), (values.float().sum(dim=0) / here.size).to(dtype))
+
+
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex128], ids=str)
 def test_between_nodes_many_tensors_are_averaged_as_on_one(here, monkeypatch, dtype):
     monkeypatch.setattr(here, "latency", 1e-4)

@@ -40,6 +40,19 @@ def test_diloco_is_nesterovs_sgd_on_the_mean_change(delay, xi):
     torch.testing.assert_close(trained(f"diloco:period={PERIOD},delay={delay},xi={xi}", "ring"), x)
 
 
+@pytest.mark.parametrize(("name", "dtype"), [("bf16", torch.bfloat16), ("fp16", torch.float16)])
+def test_diloco_rounds_changes_and_their_mean(name, dtype):
+    x, theta = torch.ones_like(TARGETS), torch.ones(5, dtype=torch.float64)
+    outer = torch.optim.SGD([theta], lr=0.7, momentum=0.9, nesterov=True)
+    for step in range(1, STEPS + 1):
+        inner(x)
+        if step % PERIOD == 0:
+            theta.grad = (theta - x).to(dtype).float().mean(dim=0).to(dtype).double()
+            outer.step()
+            x[:] = theta
+    torch.testing.assert_close(trained(f"diloco:period={PERIOD},compression={name}", "ring"), x)
+
+
 @pytest.mark.parametrize("graph", ["random_matching", "ring", "one_peer_exponential"])
 def test_noloco_is_the_rule_that_averages_changes_and_outer_models(graph):
     x, theta, delta = torch.ones_like(TARGETS), torch.ones_like(TARGETS), torch.zeros_like(TARGETS)

@@ -26,6 +26,8 @@ MAX_NONBLOCKING_BYTES = 64 << 10
 """Bytes up to which a nonblocking allreduce takes no longer than a blocking one."""
 MIN_SLICE_BYTES = 16 << 10
 """Bytes for each rank from which the time of sending counts more than the 2 (n - 1) latencies of a ring."""
+MAX_DIRECT_RANKS = 64
+"""Ranks up to which each may connect to all others, so that 16-bit floats travel as they are."""
 STEP = "optimizer.step, an average"
 
 _sums: weakref.WeakKeyDictionary[World, Sums] = weakref.WeakKeyDictionary()
@@ -85,6 +87,11 @@ def reduced(
     """Return `sum_i x_i / divisor`; perhaps in place, but not where the ranks begin again if one of them dies."""
     if world.size == 1:
         return tensor
+    may_be_narrow = divisor == world.size <= MAX_DIRECT_RANKS and world.latency and not world.may_lose_ranks
+    if may_be_narrow and tensor.dtype in (torch.bfloat16, torch.float16) and tensor.nbytes > MAX_NONBLOCKING_BYTES:
+        purpose = f"begin {operation} of {tensor.numel()} numbers over all ranks"
+        if (mean := (sums or sums_of(world, purpose)).mean_of_16_bits(tensor, purpose)) is not None:
+            return mean
     # MPI has no 16-bit floats everywhere, and would round them in every step of the reduction.
     dtype = torch.int64 if tensor.dtype == torch.bool else accumulation_dtype(tensor.dtype)
     is_plain = tensor.is_cpu and tensor.is_floating_point() and tensor.is_contiguous() and not tensor.is_neg()
@@ -109,10 +116,15 @@ def sum_values(world: World, values: Tensor, operation: str, sums: Sums | None) 
         with stall.limited():
             world.comm.Allreduce(MPI.IN_PLACE, values.numpy(), op=MPI.SUM)
         return
-    if sums is None and world not in _sums:
+    (sums or sums_of(world, purpose)).add_up(values, purpose)
+
+
+def sums_of(world: World, purpose: str) -> Sums:
+    """Return the world's own `Sums`, which all ranks create when they first need them."""
+    if world not in _sums:
         world.barrier(purpose)
         _sums[world] = Sums(world, "sums")
-    (sums or _sums[world]).add_up(values, purpose)
+    return _sums[world]
 
 
 class Sums:
@@ -133,6 +145,13 @@ class Sums:
     def mean_(self, buffer: Tensor) -> None:
         """Replace a buffer of a step by its mean, bit for bit as the function `mean_` does."""
         buffer.copy_(reduced(self._world, buffer, self._ranks.size, CHUNK_BYTES, STEP, self))
+
+    def mean_of_16_bits(self, tensor: Tensor, purpose: str) -> Tensor | None:
+        """Return the mean over ranks in half the bytes of a sum in float32; None where the network is no TCP."""
+        if self._ring is None:
+            return None
+        self._ranks.wait(self._ranks.comm.Ibarrier().Test, purpose)
+        return self._ring.mean_of_16_bits(tensor.detach().flatten()).view(tensor.shape)
 
     def add_up(self, values: Tensor, purpose: str) -> None:
         """Replace values by their sums over ranks; a rank that waits for long says so, which it cannot inside MPI."""

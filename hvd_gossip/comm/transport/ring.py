@@ -33,8 +33,13 @@ class Ring:
 
     def __init__(self, comm: Intracomm, members: Sequence[int], chunk_bytes: int, latency: float = 0.0) -> None:
         self._size, self._place, self._chunk_bytes = len(members), members.index(comm.Get_rank()), chunk_bytes
-        self._edges = Edges(comm, [members[self._place - 1]], [members[(self._place + 1) % self._size]])
+        self._comm, self._members = comm, members
+        self._edges = self._shifted(1)
         self._exchange = NeighborExchange(latency)
+
+    def _shifted(self, places: int) -> Edges:
+        source, destination = (self._members[(self._place + shift) % self._size] for shift in (-places, places))
+        return Edges(self._comm, [source], [destination])
 
     @property
     def waited(self) -> float:
@@ -62,6 +67,22 @@ class Ring:
         """Make this rank's slice the sum of those of all members, and return it as a vector."""
         self._pass_on(slices, self._place - 1, Tensor.add_)
         return slices[self._place].view(-1)
+
+    def mean_of_16_bits(self, values: Tensor) -> Tensor:
+        """Return the mean of vectors of 16-bit floats, which travel as they are.
+
+        Around the ring each member would round a partial sum. So slices go straight to their owners, in as many bytes.
+        """
+        slices = self.padded(values, values.dtype)
+        total = slices[self._place].float()
+        for shift in range(1, self._size):
+            sent = list(slices[(self._place + shift) % self._size])
+            arrivals = self._exchange.exchange(self._shifted(shift), 1, sent, values.dtype)
+            for (received,), chunk in zip(arrivals, total, strict=True):
+                chunk.add_(received)
+        slices[self._place] = total.div_(self._size)
+        self.allgather(slices)
+        return slices.view(-1)[: len(values)]
 
     def allgather(self, slices: Tensor) -> None:
         """Make the slices of the other members what their owners have."""

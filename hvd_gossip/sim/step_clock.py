@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import math
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
@@ -15,7 +16,7 @@ from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.graphs import Topology
 from hvd_gossip.graphs.analysis.cost import group_cost, ring_allreduce_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.machine import Machine
-from hvd_gossip.mixing.base import Buffers, Compressor, DelegatingMixer, Mixer
+from hvd_gossip.mixing.base import Average, Buffers, Compressor, DelegatingMixer, Mixer
 from hvd_gossip.mixing.dtypes import sent_dtype
 from hvd_gossip.mixing.matrix import GroupedMixer, MatrixMixer, real_numbers
 from hvd_gossip.sim.compute_times import ComputeTimes
@@ -37,6 +38,8 @@ class StepClock:
         compression: the dtype that exchanged values are rounded to, or None.
         is_hidden: whether averages go on while gradients are computed.
         delay: the steps by which the models that gradients belong to are older than those that they are applied to.
+        scale: messages are timed as those of a model with so many times the parameters.
+        averages_later: whether what an algorithm leaves for later travels until it is needed.
 
     Attributes:
         mixer: averages as the mixer given, and tells the clock.
@@ -61,8 +64,11 @@ class StepClock:
         compression: torch.dtype | None = None,
         is_hidden: bool = False,
         delay: int = 0,
+        scale: float = 1.0,
+        averages_later: bool = False,
     ) -> None:
-        self.mixer = ClockedMixer(mixer, self, compression)
+        self.mixer = ClockedMixer(mixer, self, compression, scale, averages_later)
+        self._arrivals = np.zeros(mixer.size)
         self._compute_times, self._machine, self._is_hidden = compute_times, machine or Machine(), is_hidden
         self.times, self.pace, self._staleness = np.zeros(mixer.size), Pace(mixer.size), delay * (mixer.size - 1)
         self._averaged, self._exchange_seconds, self._exchanges = self.times, 0.0, 0
@@ -94,12 +100,25 @@ class StepClock:
         pace.exchange_seconds += exchange
         pace.wait_seconds += np.maximum(self.times - start - busy, 0)
 
-    def allreduce(self, nbytes: int) -> None:
+    @contextmanager
+    def in_background(self) -> Iterator[None]:
+        """Let nobody wait for the averages inside before `wait_for_background`."""
+        before = self._averaged, self._exchange_seconds
+        # They follow those that are still on the links.
+        self.wait_for_background()
+        yield
+        self._arrivals, (self._averaged, self._exchange_seconds) = self._averaged, before
+
+    def wait_for_background(self) -> None:
+        """Let each replica wait for the averages that travel."""
+        self._averaged = np.maximum(self._averaged, self._arrivals)
+
+    def allreduce(self, nbytes: float) -> None:
         """Wait for all replicas and their allreduce, over a ring or a tree, whichever is faster."""
         costs = (cost(len(self.times), nbytes, self._machine, 1) for cost in (ring_allreduce_cost, tree_allreduce_cost))
         self._end_average(np.full_like(self._averaged, self._averaged.max()), min(cost.seconds for cost in costs))
 
-    def gossip(self, topology: Topology, nbytes: int, group_size: int = 1) -> None:
+    def gossip(self, topology: Topology, nbytes: float, group_size: int = 1) -> None:
         """Wait for the in-neighbors and their messages; of groups, for an allreduce within each group before.
 
         Args:
@@ -114,7 +133,7 @@ class StepClock:
         self._end_average(times.repeat(group_size), seconds)
 
     def _compute_gossip_cost(
-        self, topology: Topology, nbytes: int, group_size: int
+        self, topology: Topology, nbytes: float, group_size: int
     ) -> tuple[float, np.ndarray, np.ndarray]:
         """Return the seconds of an average, and the edges of the graph."""
         edges = topology.matrix().tocoo()
@@ -127,11 +146,11 @@ class StepClock:
 
     def state_dict(self) -> dict[str, Any]:
         """Return times and counts."""
-        return {"times": self.times.tolist(), "pace": self.pace.state_dict()}
+        return {"times": self.times.tolist(), "pace": self.pace.state_dict(), "arrivals": self._arrivals.tolist()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken."""
-        self.times = np.array(state["times"])
+        self.times, self._arrivals = np.array(state["times"]), np.array(state.get("arrivals", state["times"]))
         self.pace.load_state_dict(state["pace"])
 
 
@@ -142,29 +161,50 @@ class ClockedMixer(DelegatingMixer):
         mixer: does the averaging.
         clock: is told.
         compression: the dtype that exchanged values are rounded to, or None.
+        scale: as for the clock.
+        averages_later: likewise.
     """
 
-    def __init__(self, mixer: Mixer, clock: StepClock, compression: torch.dtype | None) -> None:
+    def __init__(
+        self, mixer: Mixer, clock: StepClock, compression: torch.dtype | None, scale: float, averages_later: bool
+    ) -> None:
         super().__init__(mixer)
         self._clock, self._compression, self._round = clock, compression, (0, 0)
+        self._scale, self._averages_later = scale, averages_later
 
     def set_round(self, round: int, epoch: int) -> None:
         super().set_round(round, epoch)
         self._round = round, epoch
 
+    def average_later(self, average: Average, then: Callable[[Buffers], None]) -> bool:
+        """Average at once, while the clock lets it travel; return False where nothing overlaps."""
+        if self._averages_later:
+            with self._clock.in_background():
+                self.allreduce_mean(average.buffers) if average.is_global else self.mix(average.buffers)
+            then(average.buffers)
+        return self._averages_later
+
+    def finish_later(self) -> None:
+        """Let the replicas wait for what travels."""
+        self._clock.wait_for_background()
+
     def mix(self, buffers: Buffers) -> None:
         super().mix(buffers)
-        self._tell(sum(real_numbers(x[0]) * sent_dtype(x.dtype, self._compression).itemsize for x in buffers))
+        self._tell(sum(self._timed_length(x) * sent_dtype(x.dtype, self._compression).itemsize for x in buffers))
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         super().allreduce_mean(buffers)
-        self._clock.allreduce(sum(x[0].nbytes for x in buffers))
+        self._clock.allreduce(sum(self._timed_length(x) * x.dtype.to_real().itemsize for x in buffers))
 
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
         """As `NeighborhoodMixer`."""
         result = super().mix_compressed(buffers, compressor, seed)
-        self._tell(sum(compressor.nbytes(x[0].numel(), x.dtype) for x in buffers))
+        self._tell(sum(compressor.nbytes(math.ceil(self._scale * x[0].numel()), x.dtype) for x in buffers))
         return result
+
+    def _timed_length(self, x: Tensor) -> int:
+        """Return the real numbers in a message; one number, such as the weight of push-sum, does not grow."""
+        return real_numbers(x[0]) if x[0].numel() == 1 else math.ceil(self._scale * real_numbers(x[0]))
 
     def _tell(self, nbytes: int) -> None:
         """Tell the clock that every replica has sent so many bytes to each of its neighbors."""

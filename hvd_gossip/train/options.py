@@ -84,6 +84,9 @@ class ClockConfig:
     both."""
     ranks_per_node: PositiveInt = 1
     """Replicas on each node, which share its link to the network."""
+    parameters: PositiveFloat | None = None
+    """Parameters of the model that messages are timed for, such as 124e6 while a small model stands in for a large one
+    (default: those of the model that is trained)."""
 
 
 @dataclass

@@ -19,10 +19,9 @@ from hvd_gossip.mixing.matrix import MatrixMixer
 from hvd_gossip.sim import Simulator, probe
 from hvd_gossip.sim.new_replicas import add_replicas
 from hvd_gossip.sim.simulator import build_mixer
-from hvd_gossip.sim.step_clock import StepClock
-from hvd_gossip.train import config as configuration
 from hvd_gossip.train.backends import device as devices, initial_model
 from hvd_gossip.train.backends.base import Backend
+from hvd_gossip.train.backends.clocks import attach_clock
 from hvd_gossip.train.backends.evaluation import averaged_model, evaluate_stack, totals
 from hvd_gossip.train.backends.shards import Batch
 from hvd_gossip.train.backends.task_model import choose_chunk
@@ -75,19 +74,8 @@ class SimulatedBackend(Backend):
         self.norms = NormRecorder(list(self.sim.stack.parameters), measure, config.norms_every)
         self.sim.observers.append(self._observe_norms)
         self._loaded: list[Batch | None] = []
-        self._clock = self._build_clock(setup)
-
-    def _build_clock(self, setup: Setup) -> StepClock | None:
-        """Return the clock of synchronous steps, if an option turns it on."""
-        config = setup.config
-        if config.clock == ClockConfig() or setup.algorithm.asynchronous:
-            return None
-        can = setup.algorithm.capabilities
-        compression, is_delayed = COMPRESSION_DTYPES[config.compression], can.mixes_copy and can.mixes_parameters
-        model = configuration.clock_model(config, self.replicas)
-        clock = StepClock(self.sim.mixer, *model, compression, config.overlap or is_delayed, delay=int(is_delayed))
-        self.sim.mixer = clock.mixer
-        return clock
+        has_clock = config.clock != ClockConfig() and not setup.algorithm.asynchronous
+        self._clock = attach_clock(self.sim, config) if has_clock else None
 
     def start_epoch(self, epoch: int, step: int = 0) -> None:
         """Start all replicas' passes over their shards, or go on after so many steps of them."""
@@ -163,9 +151,9 @@ class SimulatedBackend(Backend):
         """Return the distance of the replicas from their mean."""
         return self.sim.stack.consensus_distance()
 
-    def _evaluate(self, epoch: int) -> Evaluation:
-        """Evaluate every replica and their mean on the test set."""
-        return evaluate_stack(self.sim.stack, self._task, self._device, self._shards.first_inputs(epoch))
+    def _evaluate(self, epoch: int, each: bool = True) -> Evaluation:
+        """Evaluate the mean of the replicas on the test set, and each of them if asked."""
+        return evaluate_stack(self.sim.stack, self._task, self._device, self._shards.first_inputs(epoch), each)
 
     def _average(self, epoch: int) -> tuple[nn.Module, Tensor]:
         """Return the mean of all replicas, and its totals over the test set."""

@@ -8,9 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hvd_gossip.sim.event_simulator import EventSimulator
 from hvd_gossip.tasks import Task
-from hvd_gossip.train import config as configuration
+from hvd_gossip.train.backends.clocks import event_simulator
 from hvd_gossip.train.backends.sampling import Batches, count_batches
 from hvd_gossip.train.backends.shards import Batch
 from hvd_gossip.train.backends.simulated import SimulatedBackend, clock_entries
@@ -72,8 +71,7 @@ class AsynchronousSimulation(SimulatedBackend):
             numbers = cycle(range(self._count_shared_batches() + 1))
             orders = [Batches(self._task, data, self.replicas, 0, seed, take=lambda epoch: next(numbers))]
         self._passes = [Passes(order, setup.task) for order in orders]
-        times, machine = configuration.clock_model(setup.config, self.replicas)
-        self._events = EventSimulator(self.sim, self._take_batch, times, machine, setup.config.seed)
+        self._events = event_simulator(self.sim, setup.config, self._take_batch)
         self._epoch_losses: list[list[Tensor]] = []
 
     def _count_steps(self) -> int:

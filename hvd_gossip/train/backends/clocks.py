@@ -1,0 +1,52 @@
+"""The virtual time of a simulation, as the options of a run describe it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from hvd_gossip.graphs.analysis.machine import Link
+from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
+from hvd_gossip.sim import Simulator
+from hvd_gossip.sim.batches import Batch
+from hvd_gossip.sim.event_simulator import EventSimulator
+from hvd_gossip.sim.step_clock import StepClock
+from hvd_gossip.train.config import clock_model
+from hvd_gossip.train.options import TrainConfig
+
+__all__ = ["attach_clock", "event_simulator"]
+
+
+def attach_clock(sim: Simulator, config: TrainConfig) -> StepClock:
+    """Return a clock of synchronous steps, which the simulator's mixer tells of each average from now on."""
+    can = sim.requested_algorithm.capabilities
+    is_delayed, is_later = can.mixes_copy and can.mixes_parameters, config.overlap and can.averages_later
+    clock = StepClock(
+        sim.mixer,
+        *clock_model(config, sim.n),
+        COMPRESSION_DTYPES[config.compression],
+        is_hidden=is_delayed or (config.overlap and not is_later),
+        delay=int(is_delayed),
+        scale=scale_of(sim, config),
+        averages_later=is_later,
+    )
+    sim.mixer = clock.mixer
+    return clock
+
+
+def event_simulator(sim: Simulator, config: TrainConfig, next_batch: Callable[[int], Batch | None]) -> EventSimulator:
+    """Return replicas that take their steps at their own pace."""
+    times, machine = clock_model(config, sim.n)
+
+    def narrower(link: Link) -> Link:
+        # All messages are whole models, so a larger one takes as long as this one does on narrower links.
+        return replace(link, bandwidth=link.bandwidth / scale_of(sim, config))
+
+    machine = replace(machine, intra_node=narrower(machine.intra_node), inter_node=narrower(machine.inter_node))
+    return EventSimulator(sim, next_batch, times, machine, config.seed)
+
+
+def scale_of(sim: Simulator, config: TrainConfig) -> float:
+    """Return how many times as large the model is that messages are timed for."""
+    parameters = config.clock.parameters
+    return parameters / sum(buffer[0].numel() for buffer in sim.buffers) if parameters else 1.0

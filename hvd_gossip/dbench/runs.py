@@ -124,7 +124,7 @@ class Run:
 
     def final_metric(self, suffix: str = "") -> float:
         """Return the metric of the last evaluation; `suffix` and unit as in `metric_values`."""
-        evaluated = (record[self.metric + suffix] for record in reversed(self.records) if self.metric in record)
+        evaluated = (record.get(self.metric + suffix) for record in reversed(self.records) if self.metric in record)
         return self.scaled(next(evaluated, None))
 
     def values(self, name: str) -> np.ndarray:
@@ -225,7 +225,9 @@ def check_config(path: Path, config: dict[str, Any]) -> None:
 def check_record(path: Path, record: dict[str, Any], metric: str, evaluated: bool) -> None:
     """Check that a record has the entries that a comparison needs; those that divergence makes null may be null."""
     wrong = [name for name in ("step", "bytes_per_step", "seconds") if not isinstance(record.get(name), int | float)]
-    suffixes = ("", "_mean", "_worst", "_replicas") if evaluated or metric in record else ()
+    # The replicas are evaluated all together, or not at all.
+    of_replicas = ("_mean", "_worst", "_replicas")
+    suffixes = ("",) * evaluated + ("", *of_replicas)[evaluated:] * any(metric + end in record for end in of_replicas)
     expected = ("train_loss", "consensus_distance", *(metric + suffix for suffix in suffixes))
     wrong += [name for name in expected if name not in record]
     if wrong:

@@ -1,4 +1,4 @@
-"""Validation samples, held out from the training set: hyper-parameters are chosen by them, never by the test set."""
+"""Parts of the training set: one that is trained on, and validation samples, by which hyper-parameters are chosen."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch import Tensor
 from hvd_gossip.tasks.base import Samples, Task, check_one_for_each
 from hvd_gossip.tasks.datasets import fetch
 
-__all__ = ["SelectedSamples", "choose_validation", "hold_out"]
+__all__ = ["SelectedSamples", "choose_validation", "hold_out", "take_part"]
 
 
 @dataclass(frozen=True)
@@ -51,23 +51,36 @@ def hold_out(task: Task, part: float, seed: int) -> Task:
         >>> len(held_out.train), len(held_out.test)
         (1293, 144)
     """
-    check_one_for_each(task, "labels")
     check_one_for_each(task, "groups")
     is_held_out = choose_validation(task, part, seed)
     training, validation = (torch.from_numpy(np.flatnonzero(mask)) for mask in (~is_held_out, is_held_out))
-
-    def of_training(values: Tensor | None) -> Tensor | None:
-        return None if values is None else values[training]
-
     test = SelectedSamples(task.train if task.plain is None else task.plain, validation)
+    metric = task.metric if task.metric.adapt is None else task.metric.adapt(test)
+    return dataclasses.replace(trained_on(task, training), test=test, metric=metric)
+
+
+def take_part(task: Task, fraction: float) -> Task:
+    """Return the task with a random part of its training samples, always the same one, and the whole test set.
+
+    Example:
+        >>> from hvd_gossip.tasks import load
+        >>> len(take_part(load("digits"), 0.1).train)
+        144
+    """
+    order = np.random.Generator(np.random.PCG64(0)).permutation(len(task.train))
+    return trained_on(task, torch.from_numpy(np.sort(order[: max(1, round(fraction * len(order)))])))
+
+
+def trained_on(task: Task, indices: Tensor) -> Task:
+    """Return the task with some of its training samples."""
+    check_one_for_each(task, "labels")
+    check_one_for_each(task, "groups")
     return dataclasses.replace(
         task,
-        train=SelectedSamples(task.train, training),
-        test=test,
-        labels=of_training(task.labels),
-        groups=of_training(task.groups),
-        plain=None if task.plain is None else SelectedSamples(task.plain, training),
-        metric=task.metric if task.metric.adapt is None else task.metric.adapt(test),
+        train=SelectedSamples(task.train, indices),
+        labels=None if task.labels is None else task.labels[indices],
+        groups=None if task.groups is None else task.groups[indices],
+        plain=None if task.plain is None else SelectedSamples(task.plain, indices),
     )
 
 

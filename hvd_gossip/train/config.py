@@ -53,7 +53,7 @@ MAX_CONCENTRATION = 1e6
 RESUMABLE_OPTIONS = (
     "run", "device", "elastic", "progress", "overlap", "merge", "checkpoint_every", "norms_every", "probe_every",
     "evaluate_every", "placement", "on_failure", "on_divergence", "data.workers", "data.folder", "fit_recipe",
-    "transport",
+    "transport", "evaluate", "keep_checkpoints",
 )  # fmt: skip
 """Options that may differ when a run is resumed: they change no step that was taken."""
 ALWAYS_STORED = ("task", "graph", "algorithm", "epochs", "n", "seed")

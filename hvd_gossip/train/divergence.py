@@ -123,8 +123,8 @@ def find_nan(samples: Samples, kind: str, first: Iterable[list[int]] = ()) -> st
             for index in indices if not_finite(samples, indices) else ():
                 if what := not_finite(samples, [index]):
                     # The user knows the numbers that samples had before some were held out.
-                    if isinstance(samples, SelectedSamples):
-                        kind, index = "training", int(samples.indices[index])
+                    while isinstance(samples, SelectedSamples):
+                        kind, index, samples = "training", int(samples.indices[index]), samples.samples
                     return f"{kind} sample {index} has {what}"
             if time.monotonic() > end:
                 break

@@ -30,6 +30,8 @@ class DataConfig:
     the test set: to choose hyper-parameters (default: none)."""
     workers: NonNegativeInt = 0
     """Data-loader processes for each replica; 0 loads in the training process."""
+    fraction: OpenUnitInterval | None = None
+    """Part of the training samples that is used, for example 0.1; the same ones for every seed (default: all)."""
 
 
 @dataclass
@@ -133,7 +135,7 @@ class TrainConfig:
     """Steps from one probe of consensus distance, effective learning rate and noise to the next; 0 for none. A probe
     costs two more passes and changes no result."""
     evaluate_every: PositiveInt = 1
-    """Epochs from one evaluation of all replicas and of their mean to the next; the last epoch is always evaluated."""
+    """Epochs from one evaluation to the next; the last epoch is always evaluated."""
     init_from: str | None = None
     """Folder of another run, with any number of replicas, graph, algorithm or task: all start from the mean of its
     replicas, momenta included; tensors of another shape start anew."""
@@ -172,3 +174,7 @@ class TrainConfig:
     carries meanwhile; results then depend on measured times."""
     transport: Literal["auto", "mpi", "nccl", "gloo"] = "auto"
     """Who carries gossip; auto takes mpi on CPUs, and on GPUs nccl if a first exchange succeeds."""
+    evaluate: Literal["all", "averaged"] = "all"
+    """Whether each replica is evaluated beside their mean, or only the mean, which is quicker."""
+    keep_checkpoints: NonNegativeInt = 2
+    """Newest checkpoints that are kept; with 0 there is one until the run is done, and none afterwards."""

@@ -17,6 +17,7 @@ from hvd_gossip.graphs.registry import AUTO, DENSE
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.base import skew_labels
+from hvd_gossip.tasks.validation import take_part
 from hvd_gossip.torch.collective_ops.reduce_op import Average
 from hvd_gossip.torch.optimizer import check_can_overlap, check_exchange
 from hvd_gossip.train import config as configuration, recipe
@@ -56,12 +57,18 @@ def build(config: TrainConfig, n: int) -> Setup:
     check_metric(config.task, task.metric)
     if config.data.dirichlet is not None:
         skew_labels(task)
-    if config.data.validation is not None:
-        task = tasks.hold_out(task, config.data.validation, config.seed)
+    task = select_samples(task, config)
     check_samples(task, config.data, n)
     resolved = configuration.resolve(keep_recipe(config, n), task, n)
     recipe.warn_of_limits(config, resolved, task)
     return Setup(resolved, task, method, graph)
+
+
+def select_samples(task: Task, config: TrainConfig) -> Task:
+    """Return the task with the samples that a run trains on, and is evaluated on."""
+    data = config.data
+    task = task if data.fraction is None else take_part(task, data.fraction)
+    return task if data.validation is None else tasks.hold_out(task, data.validation, config.seed)
 
 
 def keep_recipe(config: TrainConfig, n: int) -> TrainConfig:

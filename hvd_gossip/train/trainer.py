@@ -23,10 +23,10 @@ from hvd_gossip.train.config import parse_failures, warn_of_late_failures
 from hvd_gossip.train.divergence import DivergenceCheck
 from hvd_gossip.train.interruptions import DIVERGED_STATUS, EXIT_STATUS, Interruptions, Request, parse_interval
 from hvd_gossip.train.process_group import from_first
-from hvd_gossip.train.records.checkpoint import Checkpoints, Position, Stage
+from hvd_gossip.train.records.checkpoint import Checkpoints, Position, Stage, complete_checkpoints
 from hvd_gossip.train.records.entries import EpochState, cost_entries, empty_entries, probe_entries
-from hvd_gossip.train.records.log import Recorder, copy_records
-from hvd_gossip.train.records.run_folder import save_about
+from hvd_gossip.train.records.log import Recorder, copy_records, read
+from hvd_gossip.train.records.run_folder import CONFIG, read_config, save_about
 from hvd_gossip.train.setup import Setup
 
 __all__ = ["TrainState", "Trainer"]
@@ -124,6 +124,9 @@ class Trainer:
         config, backend, state = self.config, self.backend, self.state
         with self._recorder as recorder:
             self._checkpoints = self._open_folder()
+            if from_first(self.group, self._is_done_without_checkpoints):
+                recorder.say(f"all {self.epochs} epochs are done already; no checkpoint was kept")
+                return self.folder
             self._resume()
             self.group.run_collectively(lambda: recorder.open(state.epoch))
             self._interruptions = Interruptions(
@@ -154,8 +157,25 @@ class Trainer:
                 return None
             if config.merge:
                 recorder.merged(*backend.merge(self.epochs))
+            if not config.keep_checkpoints:
+                self._checkpoints.remove_all()
             self.group.barrier()
             return self.folder
+
+    def _is_done_without_checkpoints(self) -> bool:
+        """Return whether the run has ended before, and has removed its checkpoints as it was told.
+
+        Raises:
+            ValueError: it has, and shall be merged now.
+        """
+        is_told = 0 in (self.config.keep_checkpoints, read_config(self.folder / CONFIG)["keep_checkpoints"])
+        if not is_told or complete_checkpoints(self._checkpoints.folder):
+            return False
+        records = read(self.folder / "metrics.jsonl")
+        is_done = len(records) == self.epochs and "diverged" not in records[-1]
+        if is_done and self.config.merge and not (self.folder / "merged.pt").exists():
+            raise ValueError(f"got merge, but {self.folder} has kept no checkpoint: train again in another folder")
+        return is_done
 
     def _take_steps(self, epoch: int) -> Request:
         """Take the steps of one epoch that are not done yet; return what interrupts it, or nothing at its end."""
@@ -268,7 +288,7 @@ class Trainer:
         identity |= {"simulated": self.backend.is_simulated, "the number of training samples": len(self.task.train)}
         from_first(self.group, self._claim_folder)
         size = 1 if self.backend.is_simulated else self.config.n or 0
-        return Checkpoints(self.group, self.folder / "checkpoints", identity, size)
+        return Checkpoints(self.group, self.folder / "checkpoints", identity, size, self.config.keep_checkpoints)
 
     def _claim_folder(self) -> None:
         self._recorder.claim()

@@ -25,7 +25,8 @@ CASES = {
         "data.validation": 0.2, "optimizer.momentum": 0.8, "optimizer.nesterov": True, "optimizer.weight_decay": 0.01,
         "lr.base": 0.01, "lr.scaling": "sqrt", "lr.warmup_epochs": 0.5, "lr.decay": "step", "lr.milestones": [0.6],
         "lr.factor": 0.5, "clock.compute_time": "exponential:mean=0.1", "clock.stragglers": "slow:rank=1,factor=2",
-        "clock.link": "inter_node:latency=0.01", "clock.ranks_per_node": 2,
+        "clock.link": "inter_node:latency=0.01", "clock.ranks_per_node": 2, "clock.parameters": 1e6,
+        "data.fraction": 0.9, "evaluate": "averaged", "keep_checkpoints": 1,
     },
     "deaths": {
         "group_size": 2, "failures": "1@1", "on_failure": "continue", "data.on_failure": "drop",
@@ -142,3 +143,19 @@ def test_a_run_does_not_go_on_with_another_training_set(capsys):
     with pytest.raises(SystemExit):
         simulate()
     assert "the number of training samples does not fit" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_a_run_without_checkpoints_stays_done(capsys):
+    simulate(run="whole")
+    simulate(keep_checkpoints=0, evaluate="averaged")
+    assert not list(Path("run/checkpoints").iterdir()) and results("run") == results("whole")
+    (*_, short), (*_, whole) = (log.read(Path(run, "metrics.jsonl")) for run in ("run", "whole"))
+    assert short["loss"] == whole["loss"] and "loss_replicas" not in short
+    before = Path("run/metrics.jsonl").read_bytes()
+    simulate(progress="lines")
+    assert "all 3 epochs are done already" in capsys.readouterr().out
+    assert Path("run/metrics.jsonl").read_bytes() == before
+    with pytest.raises(SystemExit):
+        simulate(merge=True)
+    assert "has kept no checkpoint" in capsys.readouterr().err

@@ -106,8 +106,8 @@ class Backend(ABC):
         """Return the distance of the replicas from their mean."""
 
     @abstractmethod
-    def _evaluate(self, epoch: int) -> Evaluation:
-        """Evaluate every replica and their mean on the test set."""
+    def _evaluate(self, epoch: int, each: bool = True) -> Evaluation:
+        """Evaluate the mean of the replicas on the test set, and each of them if asked."""
 
     @abstractmethod
     def _average(self, epoch: int) -> tuple[nn.Module, Tensor]:
@@ -176,10 +176,11 @@ class Backend(ABC):
         """Return losses, what replicas and their mean reach, and their distance; all processes call it."""
         losses = [loss for replicas in self.group.allgather(self.mean_losses()) for loss in replicas]
         known = [loss for loss in losses if loss is not None]
+        each = self._setup.config.evaluate == "all"
         return {
             "train_loss": sum(known) / max(1, len(known)),
             "train_loss_replicas": losses,
-            **(self._evaluate(epoch).record(self._task.metric) if is_evaluated else {}),
+            **(self._evaluate(epoch, each).record(self._task.metric) if is_evaluated else {}),
             "consensus_distance": self._consensus_distance(),
         }
 

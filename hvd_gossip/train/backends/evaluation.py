@@ -57,7 +57,12 @@ def means(task: Task, sums: Sequence[float]) -> tuple[float, float]:
 
 
 def evaluate_ranks(
-    model: nn.Module, task: Task, ranks: World, device: torch.device, batches: Iterable[Tensor] | None = None
+    model: nn.Module,
+    task: Task,
+    ranks: World,
+    device: torch.device,
+    batches: Iterable[Tensor] | None = None,
+    each: bool = True,
 ) -> Evaluation:
     """Evaluate each rank's own replica on the whole test set, and the averaged model in parts on all ranks.
 
@@ -67,24 +72,31 @@ def evaluate_ranks(
         ranks: the world.
         device: of the model.
         batches: inputs of this rank's training data, for BatchNorm's statistics of the averaged model.
+        each: False for the averaged model alone.
     """
+
+    def totals_of_part(size: int, rank: int) -> Tensor:
+        try:
+            sums, message = totals(model, task, device, size, rank), None
+        except SampleError as error:
+            message = str(error)
+        # Each rank that reads a damaged sample would tell of it, and the others would wait.
+        ranks.raise_collectively(message)
+        return sums
+
     training = model.training
-    try:
-        own, message = means(task, totals(model, task, device).tolist()), None
-    except SampleError as error:
-        message = str(error)
-    # All ranks read all test samples, and each of them would tell of a damaged one.
-    ranks.raise_collectively(message)
+    replicas = ranks.allgather(means(task, totals_of_part(1, 0).tolist())) if each else []
     with hvd.averaged(model, batches):
-        mean = allreduce.sum_(ranks, totals(model, task, device, ranks.size, ranks.rank))
+        mean = allreduce.sum_(ranks, totals_of_part(ranks.size, ranks.rank))
     model.train(training)
-    replicas = ranks.allgather(own)
     loss, score = means(task, mean.tolist())
     return Evaluation(loss, score, [loss for loss, _ in replicas], [score for _, score in replicas])
 
 
 @torch.no_grad()
-def evaluate_stack(stack: Stack, task: Task, device: torch.device, inputs: Iterable[Iterable[Tensor]]) -> Evaluation:
+def evaluate_stack(
+    stack: Stack, task: Task, device: torch.device, inputs: Iterable[Iterable[Tensor]], each: bool = True
+) -> Evaluation:
     """Evaluate every replica, and their mean, on the whole test set.
 
     Args:
@@ -92,11 +104,12 @@ def evaluate_stack(stack: Stack, task: Task, device: torch.device, inputs: Itera
         task: whose test set and metric.
         device: of the replicas.
         inputs: of each replica's training data, for BatchNorm's statistics of the mean.
+        each: False for the mean alone.
     """
     stack.model.eval()
     length = max(1, CHUNK_SAMPLES // min(BATCH_SIZE, len(task.test)))
     replicas: list[tuple[float, float]] = []
-    for start in range(0, stack.n, length):
+    for start in range(0, stack.n, length) if each else ():
         chunk = stacked_totals(stack, slice(start, start + length), task, device)
         replicas.extend(means(task, sums) for sums in chunk.tolist())
     loss, score = means(task, totals(averaged_model(stack, inputs), task, device).tolist())

@@ -195,10 +195,10 @@ class MPIBackend(Backend):
         """Return the distance of the replicas from their mean."""
         return hvd.consensus_distance(self.model)
 
-    def _evaluate(self, epoch: int) -> Evaluation:
-        """Evaluate every replica and their mean on the test set."""
+    def _evaluate(self, epoch: int, each: bool = True) -> Evaluation:
+        """Evaluate the mean of the replicas on the test set, and each of them if asked."""
         inputs = next(self._shards.first_inputs(epoch)) if batch_norm.layers(self.model) else None
-        return evaluate_ranks(self.model, self._task, self.group, self._device, inputs)
+        return evaluate_ranks(self.model, self._task, self.group, self._device, inputs, each)
 
     def _average(self, epoch: int) -> tuple[nn.Module, Tensor]:
         """Make this replica the mean of all; return it, and its totals over the test set."""

@@ -30,8 +30,6 @@ __all__ = ["Checkpoints", "Position", "Stage", "check_format", "complete_checkpo
 
 FORMAT = 2
 """A new one needs a migration in `compat.runs`, and stored examples in the tests."""
-MAX_CHECKPOINTS = 2
-"""Older complete checkpoints are removed once a newer one is complete."""
 MANIFEST = "manifest.json"
 NAME = re.compile(r"epoch_(\d+)(?:_step_(\d+))?")
 
@@ -185,10 +183,13 @@ class Checkpoints:
         folder: where `epoch_…` folders lie.
         identity: what must be the same when resuming: dotted configuration names and values.
         size: the number of processes that the job began with, if some may have died since.
+        kept: so many newest checkpoints stay once another one is complete, and at least one.
     """
 
-    def __init__(self, group: ProcessGroup, folder: Path, identity: Mapping[str, Any], size: int = 0) -> None:
-        self._size = size or group.size
+    def __init__(
+        self, group: ProcessGroup, folder: Path, identity: Mapping[str, Any], size: int = 0, kept: int = 2
+    ) -> None:
+        self._size, self._kept = size or group.size, max(1, kept)
         self.group, self.folder, self.identity = group, folder, dict(identity)
         self._writer = ThreadPoolExecutor(1, "checkpoint")
         self._pending: tuple[Position, Future[str], int] | None = None
@@ -257,7 +258,14 @@ class Checkpoints:
         manifest = {"format": FORMAT, **position._asdict(), "size": self.group.size, "digests": digests}
         with explained_errors():
             write(place / MANIFEST, json.dumps({**manifest, "config": self.identity}, indent=1).encode())
-        kept = [place for _, place in complete_checkpoints(self.folder)[-MAX_CHECKPOINTS:]]
+        self._remove_others([place for _, place in complete_checkpoints(self.folder)[-self._kept :]])
+
+    def remove_all(self) -> None:
+        """Remove the checkpoints of a run that is done; all processes call this."""
+        self.group.run_collectively(lambda: None if self.group.rank else self._remove_others([]))
+        self._writer.shutdown()
+
+    def _remove_others(self, kept: list[Path]) -> None:
         # Other names are those of copies that somebody has made.
         for old in {path for path in self.folder.iterdir() if NAME.fullmatch(path.name)}.difference(kept):
             (old / MANIFEST).unlink(missing_ok=True)

@@ -64,8 +64,8 @@ class Evaluation:
     Attributes:
         loss: of the averaged model, with BatchNorm's statistics recomputed.
         score: the metric of the averaged model.
-        losses: of each replica.
-        scores: the metric of each replica.
+        losses: of each replica; none where only their mean was evaluated.
+        scores: the metric of each replica, likewise.
     """
 
     loss: float
@@ -76,6 +76,8 @@ class Evaluation:
     def record(self, metric: Metric) -> dict[str, Any]:
         """Return the entries of a record, named after the metric."""
         name = metric.name
+        if not self.scores:
+            return {"metric": name, name: self.score, loss_name(metric): self.loss}
         return {
             "metric": name,
             name: self.score,

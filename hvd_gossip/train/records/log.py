@@ -169,8 +169,8 @@ def line(record: dict[str, Any], epochs: int, metric: Metric) -> str:
     """Return one epoch in one line."""
     name, reached = metric.name, ""
     if name in record:
-        value, mean, worst = (metric.text(record[name + end]) for end in ("", "_mean", "_worst"))
-        reached = f"{name}: averaged {value}, replicas {mean} (worst {worst})  "
+        value, *others = (metric.text(record[name + end]) for end in ("", "_mean", "_worst") if name + end in record)
+        reached = f"{name}: averaged {value}" + (", replicas {} (worst {})  ".format(*others) if others else "  ")
     staleness = ""
     if pace := record.get("asynchrony"):
         staleness = f"staleness {np.mean(pace['staleness_mean']):.1f} (max {max(pace['staleness_max'])})  "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import warnings
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -20,12 +21,12 @@ from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.tasks.validation import take_part
 from hvd_gossip.torch.collective_ops.reduce_op import Average
 from hvd_gossip.torch.optimizer import check_can_overlap, check_exchange
-from hvd_gossip.train import config as configuration, recipe
+from hvd_gossip.train import adaptive_graph, config as configuration, recipe
 from hvd_gossip.train.options import ClockConfig, DataConfig, TrainConfig
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.train.records.entries import check_metric
 
-__all__ = ["Setup", "build", "check"]
+__all__ = ["Setup", "build", "check", "select_samples"]
 
 
 class Setup(NamedTuple):
@@ -61,6 +62,12 @@ def build(config: TrainConfig, n: int) -> Setup:
     check_samples(task, config.data, n)
     resolved = configuration.resolve(keep_recipe(config, n), task, n)
     recipe.warn_of_limits(config, resolved, task)
+    assert resolved.epochs and resolved.data.batch_size
+    steps = resolved.epochs * math.ceil(math.ceil(len(task.train) / n) / resolved.data.batch_size)
+    if (fitted := adaptive_graph.fit_to_length(resolved, method, steps)) != resolved.graph:
+        resolved = dataclasses.replace(resolved, graph=fitted)
+        method, graph = build_method(resolved, n)
+    adaptive_graph.warn_if_constant(resolved, method, graph, steps)
     return Setup(resolved, task, method, graph)
 
 

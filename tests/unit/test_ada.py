@@ -11,6 +11,8 @@ from hypothesis import given, settings, strategies as st
 
 from hvd_gossip import graphs
 from hvd_gossip.graphs import ada, complete, ring_lattice
+from hvd_gossip.train import setup
+from hvd_gossip.train.options import TrainConfig
 
 
 def degree_of(topology: Any) -> int:
@@ -137,3 +139,29 @@ def test_numpy_numbers_are_accepted() -> None:
     schedule = ada(np.int64(24), k0=np.int64(6), gamma=np.float64(1.0))  # type: ignore[arg-type]
     assert [degree_of(schedule(0, epoch)) for epoch in (0, 2, 9)] == [6, 4, 2]
     assert degree_of(ada(24, k0=6, gamma=np.int64(1))(0, 2)) == 4  # type: ignore[arg-type]
+
+
+@settings(deadline=None, max_examples=40)
+@given(st.integers(4, 2000), st.integers(2, 400))
+def test_over_a_length_it_goes_from_dense_to_a_ring(n, length):
+    degrees = [ada(n, over=length)(0, epoch).degree for epoch in (0, length // 2, length - 1)]
+    assert degrees[0] >= max(3, min(n - 1, int(np.log2(n))), n // 9 - 1) and degrees[0] >= degrees[1] >= degrees[2] == 2
+
+
+def trained_graph(tmp_path, n=24, **options):
+    return setup.build(TrainConfig(**{"graph": "ada", "run": str(tmp_path)} | options), n)
+
+
+@pytest.mark.parametrize(("epochs", "spec"), [(7, "ada:over=7"), (1, "ada:by=round,over=2")])
+def test_a_run_gives_its_own_length(tmp_path, epochs, spec):
+    parts = trained_graph(tmp_path, epochs=epochs)
+    assert parts.config.graph == spec
+    assert (parts.schedule(0, 0).degree, parts.schedule(2 * epochs - 1, epochs - 1).degree) == (10, 2)
+
+
+def test_given_options_and_stored_runs_keep_their_meaning_and_are_told_of_it(tmp_path):
+    with pytest.warns(UserWarning, match="never changes in this run, each replica keeps 10 neighbors"):
+        assert trained_graph(tmp_path, graph="ada:k0=10", epochs=7).config.graph == "ada:k0=10"
+    (tmp_path / "config.yaml").write_text("{graph: ada, fit_recipe: true}")
+    with pytest.warns(UserWarning, match="'ada' never changes in this run, each replica keeps 2"):
+        assert trained_graph(tmp_path, epochs=7).config.graph == "ada"

@@ -30,7 +30,12 @@ QUANTITIES = ("consensus_distance", *MEASURES)
 
 @register
 def ada(
-    n: int, k0: int | None = None, gamma: float | None = None, k_min: int = 2, by: str = "epoch"
+    n: int,
+    k0: int | None = None,
+    gamma: float | None = None,
+    k_min: int = 2,
+    by: str = "epoch",
+    over: int | None = None,
 ) -> FunctionSchedule:
     r"""Return the schedule of Ada: a ring lattice of k neighbors, where k falls with the epoch or the round.
 
@@ -44,24 +49,35 @@ def ada(
         gamma: the number of neighbors that are removed per epoch or round (default: k_min is reached after 100).
         k_min: the number of neighbors at the end, at least 2.
         by: "epoch" or "round".
+        over: in place of gamma, the number of epochs or rounds in the last of which k_min is reached; k0 is then at
+            least 2 log2(n) by default. `hvd-gossip train --graph ada` gives the length of its run.
 
     Raises:
-        ValueError: k0 is below k_min, k_min is below 2, gamma is negative, or `by` is unknown.
+        ValueError: k0 is below k_min, k_min is below 2, gamma is negative or given with `over`, or `by` is unknown.
 
     Example:
         >>> schedule = ada(96, k0=10, gamma=0.02)
         >>> [schedule(round=0, epoch=epoch).degree for epoch in (0, 49, 50, 100, 400, 1000)]
         [10, 10, 8, 8, 2, 2]
+        >>> [ada(24, over=5)(round=0, epoch=epoch).degree for epoch in range(5)]
+        [10, 8, 6, 4, 2]
 
     Source: Xie et al. (2025), arXiv:2509.12213; our reading.
     """
     name = spec_string.label(
-        "ada", k0=k0, gamma=gamma, k_min=None if k_min == 2 else k_min, by=None if by == "epoch" else by
+        "ada", k0=k0, gamma=gamma, k_min=None if k_min == 2 else k_min, by=None if by == "epoch" else by, over=over
     )
     n, k_min = check_replicas(name, n), check_integer("k_min", k_min, 2, graph=name)
     spec_string.check_choice("clock", by, CLOCKS)
-    start = max(n // 9, k_min) if k0 is None else check_integer("k0", k0, graph=name)
+    # The paper's n/9 is a ring up to 35 replicas.
+    dense = 0 if over is None else min(n - 1, 2 * (n - 1).bit_length())
+    start = max(n // 9, dense, k_min) if k0 is None else check_integer("k0", k0, graph=name)
     rate = (start - k_min) / 100 if gamma is None else gamma
+    if over is not None:
+        if gamma is not None:
+            raise ValueError(f"graph {name!r}: got gamma and over, expected one of them")
+        # Rounded up, or the last step down could be missed.
+        rate = (start - k_min) / (check_integer("over", over, 2, graph=name) - 1) * (1 + 1e-12)
     if start < k_min:
         raise ValueError(f"graph {name!r}: got k0 = {start}, expected at least k_min = {k_min}")
     rate = check_number("gamma", rate, lambda rate: 0 <= rate < float("inf"), "a number of at least 0", graph=name)

@@ -26,7 +26,7 @@ Values = dict[str, Any]
 
 ADDED_OPTIONS: Values = {"fit_recipe": False}
 """The values that options had in effect before they existed, where that is not today's default."""
-EMPTY_OPTIONS: Values = {"lr.decay": "none"}
+EMPTY_OPTIONS: Values = {"lr.decay": "none", "optimizer.name": "sgd"}
 """What options did that were stored without a value, where that is not what their default does."""
 RECORD_ENTRIES = {"rate": "lr"}
 PARSER_TYPES: list[Any] = [

@@ -8,6 +8,7 @@ from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.tasks import user_task
 from hvd_gossip.tasks.acoustic import acoustic
 from hvd_gossip.tasks.base import ACCURACY, Metric, Recipe, Samples, Task
+from hvd_gossip.tasks.characters import RECIPE as CHARACTERS_RECIPE, characters
 from hvd_gossip.tasks.cifar10 import cifar10
 from hvd_gossip.tasks.digits import digits
 from hvd_gossip.tasks.fashion_mnist import fashion_mnist
@@ -34,6 +35,7 @@ __all__ = [
 
 TASKS: dict[str, Callable[[str | None], Task]] = {
     "acoustic": acoustic,
+    "characters": characters,
     "cifar10": cifar10,
     "digits": digits,
     "fashion_mnist": fashion_mnist,
@@ -42,6 +44,8 @@ TASKS: dict[str, Callable[[str | None], Task]] = {
     "wikitext2": wikitext2,
 }
 """The tasks of this package by name; each is loaded from the folder of its data."""
+OPTIMIZERS = {"characters": CHARACTERS_RECIPE.optimizer}
+"""The optimizers of their recipes, where these are not sgd; options are checked before any data is loaded."""
 
 
 def load(name: str, folder: str | None = None) -> Task:

@@ -69,11 +69,12 @@ class Recipe:
     Attributes:
         epochs: passes over the data.
         batch_size: samples for each replica and step.
-        lr: learning rate of one replica for SGD with momentum 0.9, before it is scaled with the number of replicas.
+        lr: learning rate of one replica, before it is scaled with the number of replicas.
         weight_decay: factor of the parameters that is added to the gradient.
         warmup_epochs: epochs in which the learning rate rises from that of one replica to the scaled one.
         max_lr: the highest scaled learning rate. With it the recipe is fitted to the number of replicas: beside this
             limit, the last batch of an epoch is no small one, and a run takes at least 40 steps.
+        optimizer: the one that the learning rate is meant for, as `--optimizer.name` names it; sgd has momentum 0.9.
     """
 
     epochs: int = 10
@@ -82,6 +83,7 @@ class Recipe:
     weight_decay: float = 1e-4
     warmup_epochs: float = 1.0
     max_lr: float | None = None
+    optimizer: str = "sgd"
 
 
 @dataclass(frozen=True)

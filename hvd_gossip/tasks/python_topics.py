@@ -9,7 +9,7 @@ from hvd_gossip.tasks.base import Recipe, Task
 from hvd_gossip.tasks.folder import check_unused
 from hvd_gossip.tasks.text import END, encode, language_task, split_sequences, vocabulary
 
-__all__ = ["python_topics"]
+__all__ = ["python_topics", "read_topics"]
 
 SEQUENCE_LENGTH = 32
 MIN_COUNT = 3
@@ -32,11 +32,7 @@ def python_topics(folder: str | None = None) -> Task:
     Source: the Python documentation, docs.python.org; the recipe and the target are our own.
     """
     check_unused("python_topics", folder)
-    try:
-        from pydoc_data.topics import topics
-    except ImportError as error:
-        raise ValueError("task 'python_topics' needs pydoc_data, which this Python lacks: use another one") from error
-    texts = [[*re.findall(r"\w+|[^\w\s]", topics[name]), END] for name in sorted(topics)]
+    texts = [[*re.findall(r"\w+|[^\w\s]", topic), END] for topic in read_topics("python_topics")]
     train = [word for index, text in enumerate(texts) if index % TEST_STRIDE for word in text]
     test = [word for text in texts[::TEST_STRIDE] for word in text]
     numbers = vocabulary(train, MIN_COUNT)
@@ -51,3 +47,12 @@ def python_topics(folder: str | None = None) -> Task:
         target=55.0,
         recipe=Recipe(epochs=10, batch_size=16, lr=0.5, weight_decay=0.0),
     )
+
+
+def read_topics(task: str) -> list[str]:
+    """Return the texts of the topics in alphabetical order; an error names the task."""
+    try:
+        from pydoc_data.topics import topics
+    except ImportError as error:
+        raise ValueError(f"task {task!r} needs pydoc_data, which this Python lacks: use another one") from error
+    return [topics[name] for name in sorted(topics)]

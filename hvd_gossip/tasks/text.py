@@ -33,7 +33,7 @@ class Tokens:
     """A text as sequences of the same length.
 
     Attributes:
-        words: int32 of shape [sequences, length + 1]: each sequence, and the word that follows it.
+        words: integers of shape [sequences, length + 1]: each sequence, and the word that follows it.
     """
 
     words: Tensor

@@ -46,6 +46,7 @@ __all__ = [
     "stored",
     "unflatten",
     "warn_of_late_failures",
+    "with_optimizer",
 ]
 
 MAX_SEED = 2**32 - 1
@@ -93,7 +94,7 @@ def check_values(config: TrainConfig, n: int) -> None:
             check_number(name, value, math.isfinite, "a finite number")
     expected = f"at most {MAX_CONCENTRATION:.0e}; leave it out for even shards"
     check_number("data.dirichlet", config.data.dirichlet or 0, lambda value: value <= MAX_CONCENTRATION, expected)
-    check_optimizer(config.optimizer)
+    check_optimizer(with_optimizer(config).optimizer)
     if any(milestone >= 1 for milestone in config.lr.milestones):
         raise ValueError(f"lr.milestones are fractions of the run below 1, got {config.lr.milestones}")
     clock_model(config, n)
@@ -101,6 +102,14 @@ def check_values(config: TrainConfig, n: int) -> None:
     parse_failures(config.failures, n)
     if config.keep_epochs and not config.init_from:
         raise ValueError("got keep_epochs without init_from: name the run whose epochs are meant")
+
+
+def with_optimizer(config: TrainConfig) -> TrainConfig:
+    """Return the configuration with the optimizer of its task, where that is known without loading the task."""
+    if config.optimizer.name or tasks.is_user_task(config.task):
+        return config
+    name = tasks.OPTIMIZERS.get(config.task, "sgd")
+    return dataclasses.replace(config, optimizer=dataclasses.replace(config.optimizer, name=name))
 
 
 def parse_failures(text: str | None, n: int) -> dict[int, list[int]]:
@@ -201,7 +210,9 @@ def resolve(config: TrainConfig, task: Task, n: int) -> TrainConfig:
         run=str(run_path(config, n)),
         data=dataclasses.replace(config.data, batch_size=given(config.data.batch_size, recipe.batch_size)),
         optimizer=dataclasses.replace(
-            config.optimizer, weight_decay=given(config.optimizer.weight_decay, recipe.weight_decay)
+            config.optimizer,
+            name=given(config.optimizer.name, recipe.optimizer),
+            weight_decay=given(config.optimizer.weight_decay, recipe.weight_decay),
         ),
         lr=dataclasses.replace(
             config.lr,

@@ -50,12 +50,13 @@ def kinds() -> dict[str, Any]:
 
 
 def check_optimizer(config: OptimizerConfig) -> None:
-    """Check that there is such an optimizer, and that it takes the other options.
+    """Check that there is such an optimizer, and that it takes the other options; without a name, nothing.
 
     Raises:
         ValueError: says which does not.
     """
-    name = config.name
+    if (name := config.name) is None:
+        return
     if name in UNFIT:
         raise ValueError(f"got optimizer.name {name}, which {UNFIT[name]}: use another one, or a script of your own")
     spec_string.check_choice("optimizer.name", name, kinds().keys() - UNFIT.keys())
@@ -74,8 +75,8 @@ def check_optimizer(config: OptimizerConfig) -> None:
 
 def create_optimizer(config: OptimizerConfig, parameters: Iterable[nn.Parameter], lr: float) -> optim.Optimizer:
     """Return the optimizer of a configuration that has been checked."""
-    kind, decay = MuonWithAdamW if config.name == "muon" else kinds()[config.name], config.weight_decay or 0.0
-    options: dict[str, Any] = {"momentum": config.momentum, "nesterov": config.nesterov} if config.name == "sgd" else {}
+    kind, decay = MuonWithAdamW if config.name == "muon" else kinds()[config.name or "sgd"], config.weight_decay or 0.0
+    options: dict[str, Any] = {"momentum": config.momentum, "nesterov": config.nesterov} if kind is optim.SGD else {}
     if "weight_decay" in inspect.signature(kind).parameters:
         options["weight_decay"] = decay
     return kind(parameters, lr=lr, **options)

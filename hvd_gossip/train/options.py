@@ -15,7 +15,7 @@ class DataConfig:
     """Where data lies and how it reaches the replicas."""
 
     folder: str | None = None
-    """Folder with the task's files; not needed for acoustic, digits and python_topics."""
+    """Folder with the task's files; not needed for acoustic, characters, digits and python_topics."""
     batch_size: PositiveInt | None = None
     """Samples for each replica and step (default: the task's recipe)."""
     dirichlet: PositiveFloat | None = None
@@ -38,8 +38,9 @@ class DataConfig:
 class OptimizerConfig:
     """The local optimizer of every replica."""
 
-    name: str = "sgd"
-    """An optimizer of torch.optim in small letters, such as sgd, adamw, rmsprop or muon."""
+    name: str | None = None
+    """An optimizer of torch.optim in small letters, such as sgd, adamw, rmsprop or muon (default: the task's recipe,
+    adamw for characters and else sgd)."""
     momentum: NonNegativeFloat = 0.9
     """Momentum of sgd."""
     nesterov: bool = False
@@ -53,7 +54,7 @@ class LRScheduleConfig:
     """The learning rate over the run."""
 
     base: PositiveFloat | None = None
-    """Learning rate of one replica (default: the task's recipe, which is meant for sgd)."""
+    """Learning rate of one replica (default: the task's recipe, which is meant for its optimizer)."""
     scaling: Literal["linear", "sqrt", "none"] = "linear"
     """The rate is multiplied by n, by the square root of n, or not, for n replicas."""
     warmup_epochs: NonNegativeFloat | None = None
@@ -96,9 +97,9 @@ class TrainConfig:
     """Decentralized or centralized training of one model on one task."""
 
     task: str = "digits"
-    """What is learned: acoustic, digits or python_topics, all bundled; cifar10, fashion_mnist, imagenet, wikitext2 or
-    again acoustic, from files in data.folder; or a Python file of your own, FILE.py, with a function task(folder): see
-    docs/tasks.rst."""
+    """What is learned: acoustic, characters, digits or python_topics, all bundled; cifar10, fashion_mnist, imagenet,
+    wikitext2, or again acoustic or characters, from files in data.folder; or a Python file of your own, FILE.py, with a
+    function task(folder): see docs/tasks.rst."""
     model: str | None = None
     """The model: cnn, mlp, resnet20, densenet100 or resnet50 for images, lstm or gpt for text, blstm or blstm_small
     for speech (default: the task's own)."""

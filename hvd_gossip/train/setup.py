@@ -53,7 +53,8 @@ def build(config: TrainConfig, n: int) -> Setup:
     """
     configuration.check_values(config, n)
     config = choose_graph(config, n)
-    method, graph = build_method(config, n)
+    # Mistakes are told before data is loaded, and warnings once the length of the run is known.
+    check(config, n)
     task = tasks.load(config.task, config.data.folder)
     check_metric(config.task, task.metric)
     if config.data.dirichlet is not None:
@@ -64,9 +65,8 @@ def build(config: TrainConfig, n: int) -> Setup:
     recipe.warn_of_limits(config, resolved, task)
     assert resolved.epochs and resolved.data.batch_size
     steps = resolved.epochs * math.ceil(math.ceil(len(task.train) / n) / resolved.data.batch_size)
-    if (fitted := adaptive_graph.fit_to_length(resolved, method, steps)) != resolved.graph:
-        resolved = dataclasses.replace(resolved, graph=fitted)
-        method, graph = build_method(resolved, n)
+    resolved = dataclasses.replace(resolved, graph=adaptive_graph.fit_to_length(resolved, method_of(config), steps))
+    method, graph = build_method(resolved, n)
     adaptive_graph.warn_if_constant(resolved, method, graph, steps)
     return Setup(resolved, task, method, graph)
 
@@ -166,7 +166,8 @@ def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
     method = method_of(config)
     spec = automatic_graph(method, [0] * n) if config.graph == AUTO else config.graph
     graph = schedule(spec, configuration.graph_size(config, n), config.seed)
-    param_group = {"momentum": config.optimizer.momentum} if config.optimizer.name == "sgd" else {}
+    optimizer = configuration.with_optimizer(config).optimizer
+    param_group = {"momentum": optimizer.momentum} if optimizer.name == "sgd" else {}
     compression = COMPRESSION_DTYPES[config.compression]
     check_exchange(method, compression, Average)
     check_combination(method, [param_group], compression, config.group_size)

@@ -27,6 +27,7 @@ FILLED = (
     ("run", "somewhere", "runs/digits-ring-dpsgd-n4-s1"),
     ("data.batch_size", 1, 11),
     ("optimizer.weight_decay", 0.0, 0.25),
+    ("optimizer.name", "adam", "sgd"),
     ("lr.base", 0.5, 0.3),
     ("lr.warmup_epochs", 0.0, 2.5),
     ("fit_recipe", False, True),
@@ -55,7 +56,8 @@ def test_what_can_be_trained_passes(graph: str, algorithm: str, n: int) -> None:
     [
         (
             TrainConfig(task="digit"),
-            "unknown task 'digit': expected one of acoustic, cifar10, digits, fashion_mnist, imagenet, python_topics, "
+            "unknown task 'digit': expected one of acoustic, characters, cifar10, digits, fashion_mnist, imagenet, "
+            "python_topics, "
             "wikitext2; did you mean",
         ),
         (

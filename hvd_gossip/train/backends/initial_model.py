@@ -104,7 +104,7 @@ def load(model: nn.Module, config: TrainConfig) -> OptimizerState:
     if new:
         warnings.warn(f"{run} has no {', '.join(new)} of the same shape: they start anew", stacklevel=2)
     model.load_state_dict({**own, **kept})
-    is_same_kind = saved.get("optimizer", {}).get("name") == config.optimizer.name
+    is_same_kind = saved.get("optimizer", {}).get("name") == (config.optimizer.name or "sgd")
     return {name: values for name, values in state.items() if name in kept} if is_same_kind else {}
 
 

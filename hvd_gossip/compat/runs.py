@@ -13,6 +13,7 @@ from hvd_gossip.compat.spellings import Tell, current_option, current_spec, quie
 
 __all__ = [
     "ADDED_OPTIONS",
+    "OLD_TUNING",
     "PARSER_TYPES",
     "current_manifest",
     "current_options",
@@ -28,6 +29,8 @@ ADDED_OPTIONS: Values = {"fit_recipe": False}
 """The values that options had in effect before they existed, where that is not today's default."""
 EMPTY_OPTIONS: Values = {"lr.decay": "none", "optimizer.name": "sgd"}
 """What options did that were stored without a value, where that is not what their default does."""
+OLD_TUNING = "metric"
+"""What experiments chose learning rates by before they said so."""
 RECORD_ENTRIES = {"rate": "lr"}
 PARSER_TYPES: list[Any] = [
     (float, "jsonargparse.typing.NonNegativeFloat"),

@@ -1,36 +1,37 @@
-"""Equal budgets: the number of epochs after which two runs have sent as many bytes, or taken as many steps."""
+"""Equal budgets: the epochs after which two runs have taken as many steps or seconds, or sent as many bytes."""
 
 from __future__ import annotations
 
+import bisect
 import dataclasses
-from collections.abc import Iterator
 from functools import lru_cache
-from itertools import accumulate
 
 import torch
-from torch import Tensor, nn
 
 from hvd_gossip import tasks
-from hvd_gossip.algorithms import algorithm
-from hvd_gossip.graphs import schedule
-from hvd_gossip.graphs.schedules import needs_feedback
-from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
-from hvd_gossip.sim import Simulator
-from hvd_gossip.train import config as configuration
+from hvd_gossip.dbench.step_costs import step_costs
+from hvd_gossip.tasks import Task
+from hvd_gossip.train import adaptive_graph, config as configuration, setup
 from hvd_gossip.train.backends.sampling import Batches
-from hvd_gossip.train.options import TrainConfig
-from hvd_gossip.train.recipe import fit
+from hvd_gossip.train.backends.task_model import model_of
+from hvd_gossip.train.options import ClockConfig, TrainConfig
 
-__all__ = ["epochs", "epochs_of_equal_steps"]
+__all__ = ["epochs_of_equal_bytes", "epochs_of_equal_steps", "epochs_of_equal_time", "load_task", "resolved"]
 
-MEASURED_STEPS = 32
-"""Steps over which the traffic of an epoch is measured; an algorithm that averages less often is measured as silent."""
 MAX_EPOCH_FACTOR = 100
-"""An implementation that sends very little trains for at most this many times the epochs of the reference."""
-ADAPTIVE_ALGORITHMS = ("adaptive_period",)
-"""Algorithms whose traffic depends on what they measure during training."""
+"""An implementation that costs very little trains for at most this many times the epochs of the reference."""
 
 load_task = lru_cache(maxsize=1)(tasks.load)
+
+
+def resolved(config: TrainConfig, n: int) -> tuple[TrainConfig, Task]:
+    """Return the options of a run of n replicas with the recipe filled in, and its samples.
+
+    Raises:
+        ValueError: data is missing.
+    """
+    task = setup.select_samples(load_task(config.task, config.data.folder), config)
+    return configuration.resolve(config, task, n), task
 
 
 def epochs_of_equal_steps(config: TrainConfig, n: int, reference: TrainConfig, reference_n: int) -> int:
@@ -41,91 +42,81 @@ def epochs_of_equal_steps(config: TrainConfig, n: int, reference: TrainConfig, r
         n: number of its replicas.
         reference: the options of the reference, with its number of epochs.
         reference_n: number of replicas of the reference.
-
-    Raises:
-        ValueError: data is missing.
     """
     assert reference.epochs is not None
-    steps = reference.epochs * steps_per_epoch(reference, reference_n)
-    return max(1, round(steps / steps_per_epoch(config, n)))
+    steps = reference.epochs * max(shard_lengths(reference, reference_n))
+    return max(1, round(steps / max(shard_lengths(config, n))))
 
 
-def steps_per_epoch(config: TrainConfig, n: int) -> int:
-    """Return the steps of an epoch of n replicas: the batches of the longest shard."""
-    task = load_task(config.task, config.data.folder)
-    data = dataclasses.replace(
-        config.data, batch_size=config.data.batch_size or fit(config, task, n).batch_size, workers=0
-    )
-    # Only skewed shards differ in length.
-    replicas = range(n if data.dirichlet else 1)
-    return max(len(Batches(task, data, n, replica, config.seed)) for replica in replicas)
-
-
-def epochs(config: TrainConfig, n: int, reference: TrainConfig) -> int:
-    """Return the number of epochs after which an implementation has sent as many bytes as the reference.
-
-    Args:
-        config: the options of the implementation.
-        n: number of replicas.
-        reference: the options of the reference, with its number of epochs.
-
-    Returns:
-        The largest number of whole epochs that send no more than the reference does, at least 1.
+def epochs_of_equal_bytes(config: TrainConfig, n: int, reference: TrainConfig) -> int:
+    """Return the largest number of whole epochs that send no more than the reference does, at least 1.
 
     Raises:
         ValueError: the implementation sends nothing, or its traffic is known only after training.
     """
-    assert reference.epochs is not None
-    budget = sum(bytes_per_step(reference, n, reference.epochs))
-    limit = MAX_EPOCH_FACTOR * reference.epochs
-    sent = list(accumulate(bytes_per_step(config, n, reference.epochs)))
-    if sent[-1] == 0:
-        raise ValueError("equal_bytes is given, but it sends nothing: remove it from the experiment")
-    if sent[-1] > budget:
-        return max(1, sum(value <= budget * (1 + 1e-9) for value in sent))
-    # Graphs only thin out with the epoch: all further epochs send what the last measured one does.
-    last = sent[-1] - (sent[-2] if len(sent) > 1 else 0)
-    return min(limit, len(sent) + int((budget - sent[-1]) / last)) if last else limit
+    spending = Spending(config, n, "bytes")
+    if not spending.within(1):
+        raise ValueError("it sends nothing")
+    return max(1, spending.most_epochs(Spending(reference, n, "bytes")))
 
 
-def bytes_per_step(config: TrainConfig, n: int, epochs: int) -> Iterator[float]:
-    """Yield for each epoch the bytes that a replica of a small model sends in a step, measured in the simulator.
-
-    Args:
-        config: the options of the implementation.
-        n: number of replicas.
-        epochs: number of epochs to measure.
+def epochs_of_equal_time(config: TrainConfig, n: int, reference: TrainConfig) -> int:
+    """Return the number of whole epochs whose modelled time comes closest to that of the reference, at least 1.
 
     Raises:
-        ValueError: the traffic is known only after training.
+        ValueError: no machine is described, or the traffic is known only after training.
     """
-    graph = schedule(config.graph, configuration.graph_size(config, n), config.seed)
-    if needs_feedback(graph) or algorithm(config.algorithm).name in ADAPTIVE_ALGORITHMS:
-        raise ValueError(
-            "equal_bytes is given, but what it sends is decided while it trains: remove it from the experiment"
-        )
-    sim = Simulator(
-        nn.Linear(512, 1, bias=False),
-        n,
-        lambda parameters: torch.optim.SGD(parameters, lr=1e-6, momentum=config.optimizer.momentum),
-        lambda model, inputs: model(inputs).square().mean(),
-        graph=graph,
-        algorithm=config.algorithm,
-        compression=None if algorithm(config.algorithm).centralized else COMPRESSION_DTYPES[config.compression],
-        group_size=None if config.group_size is None else int(config.group_size),
-    )
-    inputs, measured = torch.ones(n, 1, 512), dict[tuple[int, ...], float]()
-    for epoch in range(epochs):
-        # Epochs whose graphs have the same numbers of edges send the same, and need not be simulated again.
-        edges = tuple(int(graph(step, epoch).degrees()[1].sum()) for step in range(MEASURED_STEPS))
-        if edges not in measured:
-            measured[edges] = measure_epoch(sim, epoch, inputs)
-        yield measured[edges]
+    if config.clock == ClockConfig():
+        raise ValueError("no option of the clock describes its machine")
+    spending, limit = Spending(config, n, "seconds"), Spending(reference, n, "seconds")
+    fewer, budget = max(1, spending.most_epochs(limit)), limit.within(limit.epochs)
+    candidates = (fewer, min(fewer + 1, MAX_EPOCH_FACTOR * limit.epochs))
+    return min(candidates, key=lambda epochs: abs(spending.within(epochs) - budget))
 
 
-def measure_epoch(sim: Simulator, epoch: int, inputs: Tensor) -> float:
-    """Return the mean number of bytes that a replica sends in a step of an epoch."""
-    before, sim.epoch = sim.mixer.traffic.bytes, epoch
-    for _ in range(MEASURED_STEPS):
-        sim.step((inputs,))
-    return (sim.mixer.traffic.bytes - before) / MEASURED_STEPS
+class Spending:
+    """What runs of any length cost; Ada without options thins out over that length.
+
+    Args:
+        config: the options of the run.
+        n: number of its replicas.
+        quantity: "bytes" or "seconds".
+
+    Attributes:
+        epochs: those of the options, or of the recipe.
+    """
+
+    def __init__(self, config: TrainConfig, n: int, quantity: str) -> None:
+        self._config, self._quantity, self._method = resolved(config, n)[0], quantity, setup.method_of(config)
+        lengths = shard_lengths(config, n)
+        self._steps = -(-sum(lengths) // len(lengths)) if self._method.asynchronous else max(lengths)
+        self._parameters = count_parameters(config.task, config.data.folder, self._config.model)
+        self.epochs = self._config.epochs or 1
+
+    def within(self, epochs: int) -> float:
+        """Return what a run of so many epochs costs."""
+        config = dataclasses.replace(self._config, epochs=epochs)
+        config.graph = adaptive_graph.fit_to_length(config, self._method, epochs * self._steps)
+        costs = step_costs(config, self._parameters, self._steps)
+        if self._quantity == "bytes":
+            return self._parameters * self._steps * sum(cost.bytes for cost in costs)
+        return self._steps * sum(cost.seconds for cost in costs)
+
+    def most_epochs(self, reference: Spending) -> int:
+        """Return the largest number of epochs that cost no more than those of the reference."""
+        budget = reference.within(reference.epochs) * (1 + 1e-9)
+        return bisect.bisect(range(1, MAX_EPOCH_FACTOR * reference.epochs + 1), budget, key=self.within)
+
+
+def shard_lengths(config: TrainConfig, n: int) -> list[int]:
+    """Return the batches of each shard; of the first one only where no skew makes them differ."""
+    config, task = resolved(config, n)
+    data = dataclasses.replace(config.data, workers=0)
+    return [len(Batches(task, data, n, replica, config.seed)) for replica in range(n if data.dirichlet else 1)]
+
+
+@lru_cache(maxsize=16)
+def count_parameters(name: str, folder: str | None, model: str | None) -> int:
+    """Return the number of parameters that are trained in a model of a task."""
+    built = model_of(TrainConfig(task=name, model=model), load_task(name, folder), torch.device("cpu"))
+    return sum(parameter.numel() for parameter in built.parameters() if parameter.requires_grad)

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-import sys
 import time
 from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
 
 from hvd_gossip import tasks
-from hvd_gossip.dbench import experiment_file
+from hvd_gossip.dbench import estimate, experiment_file, tuning
 from hvd_gossip.dbench.experiment import Experiment, RunSpec, command, run_specs
 from hvd_gossip.dbench.launch import (
     LaunchedCommand,
@@ -20,12 +19,12 @@ from hvd_gossip.dbench.launch import (
     prepare_simulations,
     simulation_arguments,
 )
-from hvd_gossip.dbench.runs import score
-from hvd_gossip.train.records import log, run_folder
+from hvd_gossip.dbench.runs import has_diverged, is_finished
+from hvd_gossip.train.records import run_folder
 from hvd_gossip.utils.cores import usable_cores
 from hvd_gossip.utils.terminal import duration
 
-__all__ = ["best_learning_rates", "dry_run", "run"]
+__all__ = ["dry_run", "run"]
 
 Progress = Callable[[str], None]
 """A function that is called with each line of progress."""
@@ -65,16 +64,21 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
     for config in {config.task: config for config in (spec.config() for spec in run_specs(experiment))}.values():
         tasks.load(config.task, config.data.folder)
     with lock(experiment, folder), exit_on_signals():
-        failed = run_all(experiment, run_specs(experiment), progress)
-        if len(experiment.learning_rates) > 1:
-            specs = run_specs(experiment, best_learning_rates(experiment))
-            if later := [spec for spec in specs if not spec.is_tuning]:
-                failed += run_all(experiment, later, progress)
+        failed: list[RunSpec] = []
+        # Results of runs that try rates call for further ones: beyond the edge of the grid, and then for all seeds.
+        seen: set[tuple[Path, bool]] = set()
+        while specs := [spec for spec in tuning.current_specs(experiment) if (spec.folder, spec.is_tuning) not in seen]:
+            specs = [spec for spec in specs if spec.is_tuning] or specs
+            seen.update((spec.folder, spec.is_tuning) for spec in specs)
+            failed += run_all(experiment, specs, progress)
+        for (name, n), found in tuning.searches(experiment).items():
+            if note := tuning.edge_note(name, n, found.scores):
+                progress(note)
     return failed
 
 
 def dry_run(experiment: Experiment) -> None:
-    """Print the commands of all unfinished runs.
+    """Print the commands of all unfinished runs, what they will take, and what they can show.
 
     Args:
         experiment: as `experiment_file.read` returns it.
@@ -83,14 +87,22 @@ def dry_run(experiment: Experiment) -> None:
         ValueError: the folder holds another experiment.
     """
     experiment_file.check_folder(experiment, Path(experiment.folder).expanduser())
-    specs = run_specs(experiment, best_learning_rates(experiment))
-    unfinished = [spec for spec in specs if not is_finished(spec)]
+    unfinished = [spec for spec in tuning.current_specs(experiment) if not is_finished(spec.folder)]
     for spec in unfinished:
-        sys.stdout.write(shlex.join(command(experiment, spec)) + "\n")
+        print(shlex.join(command(experiment, spec)))
     if not unfinished:
-        sys.stdout.write("# all runs are finished\n")
-    elif any(spec.is_tuning for spec in unfinished):
-        sys.stdout.write("# then the best learning rate of each implementation and scale with all seeds\n")
+        print("# all runs are finished")
+        return
+    if still_open := [key for key, found in tuning.searches(experiment).items() if not found.scores]:
+        further = f"up to {experiment.extend_rates} further rates, not counted below, and " * bool(
+            experiment.extend_rates
+        )
+        print(f"# then {further}the best learning rate of each implementation and scale with all seeds")
+        # Any rate takes as long as the best one.
+        specs = run_specs(experiment, dict.fromkeys(still_open, experiment.learning_rates[0]))
+        unfinished += [spec for spec in specs if not spec.is_tuning]
+    print(f"# {estimate.effort(experiment, unfinished, count_jobs(experiment), is_simulated(experiment))}")
+    print(f"# {estimate.visible_differences(experiment)}")
 
 
 def lock(experiment: Experiment, folder: Path) -> IO[str]:
@@ -111,22 +123,23 @@ def lock(experiment: Experiment, folder: Path) -> IO[str]:
 
 def run_all(experiment: Experiment, specs: Sequence[RunSpec], progress: Progress) -> list[RunSpec]:
     """Run those of the given runs that are unfinished, and return those that failed."""
-    unfinished = [spec for spec in specs if not is_finished(spec)]
+    unfinished = [spec for spec in specs if not is_finished(spec.folder)]
     finished, failed, start = len(specs) - len(unfinished), [], time.monotonic()
     if finished:
         progress(f"{finished} of {len(specs)} runs are finished already")
-    replicas, done = sum(spec.n for spec in unfinished), 0
+    # A simulated run takes longer with more replicas; runs on ranks are quicker than this estimate.
+    work = {spec.name: spec.n * spec.options.get("epochs", 1) for spec in unfinished}
+    total, done = sum(work.values()), 0
     with contextlib.closing(run_at_once(experiment, unfinished)) as ended_runs:
         for index, (spec, status, seconds) in enumerate(ended_runs, start=1):
             result = "done"
-            if has_diverged(spec):
+            if has_diverged(spec.folder):
                 result = f"DIVERGED, see {log_path(spec)}"
-            elif status != 0 or not is_finished(spec):
+            elif status != 0 or not is_finished(spec.folder):
                 failed.append(spec)
                 result = f"FAILED with status {status}, see {log_path(spec)}"
-            # The time of a simulated run is proportional to its replicas; runs on ranks are quicker than this estimate.
-            done += spec.n
-            remaining = (time.monotonic() - start) / done * (replicas - done)
+            done += work[spec.name]
+            remaining = (time.monotonic() - start) / done * (total - done)
             text = f"{finished + index}/{len(specs)}  {spec.name}  {result} in {duration(seconds)}"
             progress(text + (f", {duration(remaining)} left" if remaining else ""))
     return failed
@@ -135,7 +148,7 @@ def run_all(experiment: Experiment, specs: Sequence[RunSpec], progress: Progress
 def run_at_once(experiment: Experiment, specs: Sequence[RunSpec]) -> Generator[EndedRun]:
     """Run several at the same time, and yield each when it ends; closing the generator ends the others."""
     waiting, running = list(specs), list[tuple[RunSpec, LaunchedCommand | Simulation, float]]()
-    jobs = experiment.jobs or (usable_cores() if is_simulated(experiment) else 1)
+    jobs = count_jobs(experiment)
     try:
         while waiting or running:
             while waiting and len(running) < jobs:
@@ -149,6 +162,11 @@ def run_at_once(experiment: Experiment, specs: Sequence[RunSpec]) -> Generator[E
     finally:
         for _, process, _ in running:
             process.end()
+
+
+def count_jobs(experiment: Experiment) -> int:
+    """Return the number of runs at the same time."""
+    return experiment.jobs or (usable_cores() if is_simulated(experiment) else 1)
 
 
 def is_simulated(experiment: Experiment) -> bool:
@@ -166,42 +184,3 @@ def start_run(experiment: Experiment, spec: RunSpec, jobs: int) -> LaunchedComma
 def log_path(spec: RunSpec) -> Path:
     """Return the file for the output of a run, which lies beside its folder."""
     return spec.folder.with_name(spec.name + ".log")
-
-
-def is_finished(spec: RunSpec) -> bool:
-    """Return whether all epochs of a run are done, or it has ended because it diverged."""
-    path = spec.folder / run_folder.CONFIG
-    if not path.exists():
-        return False
-    is_complete = len(log.read(spec.folder / "metrics.jsonl")) == run_folder.read_config(path).get("epochs")
-    return is_complete or has_diverged(spec)
-
-
-def has_diverged(spec: RunSpec) -> bool:
-    """Return whether a run has ended because it diverged."""
-    return any("diverged" in record for record in log.read(spec.folder / "metrics.jsonl")[-1:])
-
-
-def best_learning_rates(experiment: Experiment) -> dict[tuple[str, int], float]:
-    """Return by implementation and scale the learning rate with the best metric on the validation samples.
-
-    Of equals it is the smaller one. Where a learning rate has not been tried to the end, the choice is open.
-    """
-    tried: dict[tuple[str, int], list[RunSpec]] = {}
-    for spec in run_specs(experiment):
-        if spec.is_tuning:
-            tried.setdefault((spec.implementation, spec.n), []).append(spec)
-    return {key: best_learning_rate(specs) for key, specs in tried.items() if all(map(is_finished, specs))}
-
-
-def best_learning_rate(specs: list[RunSpec]) -> float:
-    """Return the learning rate of the run with the best final metric."""
-    return -max((final_score(spec), -(spec.learning_rate or 0.0)) for spec in specs)[1]
-
-
-def final_score(spec: RunSpec) -> float:
-    """Return the final metric of the averaged model of a finished run as a score, where higher is better."""
-    metric = run_folder.read_about(spec.folder)["task"]["metric"]
-    # The last epoch is evaluated whatever evaluate_every is.
-    value = log.read(spec.folder / "metrics.jsonl")[-1].get(metric["name"])
-    return score(value, metric["higher_is_better"])

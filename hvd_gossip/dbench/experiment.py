@@ -7,28 +7,32 @@ centralized implementations C_… and decentralized ones D_….
 from __future__ import annotations
 
 import dataclasses
+import re
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import product
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from jsonargparse import ArgumentError, ArgumentParser
 from jsonargparse.typing import NonNegativeInt, PositiveFloat, PositiveInt
 
 from hvd_gossip.compat.runs import experiment_layout
 from hvd_gossip.dbench import budgets
+from hvd_gossip.train.adaptive_graph import ADA, is_stored_as_given
 from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.records import run_folder
 from hvd_gossip.utils.options import Parser, flatten, option_types, parse_values, to_dataclass
 
-__all__ = ["Experiment", "RunSpec", "command", "run_specs"]
+__all__ = ["BUDGETS", "Experiment", "RunSpec", "command", "run_spec", "run_specs", "runs_of", "with_equal_budget"]
 
 RESERVED_OPTIONS = ("run", "seed", "n", "lr.base", "data.validation", "progress")
 """Options of a run that the experiment sets itself."""
 ENTRIES = {"run": "folder", "seed": "seeds", "n": "scales", "lr.base": "learning_rates"}
 """The entries of an experiment that reserved options come from."""
+BUDGETS = ("equal_bytes", "equal_steps", "equal_time")
 TRAIN_OPTIONS = option_types(TrainConfig)
 VALIDATION_PART = 0.1
 """Part of the training samples that learning rates are chosen by."""
@@ -63,6 +67,18 @@ class Experiment:
     launch: str = "mpirun -n {n} hvd-gossip train {options}"
     """The command that starts a run, with {n} and {options} to fill in; for example srun, jsrun or horovodrun in place
     of mpirun, or hvd-gossip simulate -n {n} {options}."""
+    equal_time: bool = False
+    """Whether each implementation trains for as many epochs as come closest to the time of the first one at the same
+    scale, on the machine that the options of the clock describe (default: the same number of epochs for all)."""
+    tune_by: Literal["loss", "metric"] | None = None
+    """What learning rates are chosen by (default: the loss, but a folder keeps what it was begun with)."""
+    extend_rates: NonNegativeInt = 0
+    """Further learning rates that are tried at most, one after the other, while the best is the highest or lowest."""
+
+    @property
+    def budgets(self) -> list[str]:
+        """The entries that hold something else than the epochs equal; there may be one."""
+        return [name for name in BUDGETS if getattr(self, name)]
 
 
 @dataclass(frozen=True)
@@ -158,12 +174,22 @@ def run_spec(
             f"the experiment sets {', '.join(reserved)} itself: remove it from the options of {name}"
             + (f", and give {instead} at the top level of the file" if instead else "")
         )
+    if options.get("graph") == ADA and not folder.exists() and any(map(is_stored_as_given, runs_of(parent, name)[:1])):
+        # With any option, Ada thins out as it did in the runs that an earlier release has left here.
+        options["graph"] = f"{ADA}:k_min=2"
     if learning_rate is not None:
         options["lr.base"] = learning_rate
     if validates:
         options["data.validation"] = VALIDATION_PART
     options |= {"seed": seed, "run": str(folder), "progress": "none"}
     return RunSpec(name, n, seed, learning_rate, is_tuning, folder, options)
+
+
+def runs_of(parent: Path, name: str, n: int | None = None) -> list[Path]:
+    """Return the folders of an implementation's runs that have begun, at one scale or at all."""
+    pattern = re.compile(rf"{re.escape(name)}-n{n or '[0-9]+'}-s[0-9]+(-l?r[-+.e0-9]+)?(-tuning)?")
+    folders = (path.parent for path in sorted(parent.glob(f"{name}-n*/{run_folder.CONFIG}")))
+    return [folder for folder in folders if pattern.fullmatch(folder.name)]
 
 
 def with_equal_budget(experiment: Experiment, specs: list[RunSpec]) -> list[RunSpec]:
@@ -173,27 +199,47 @@ def with_equal_budget(experiment: Experiment, specs: list[RunSpec]) -> list[RunS
         ValueError: there are two budgets, the experiment gives no number of epochs, or the traffic of a run is known
             only after training.
     """
-    if experiment.equal_bytes and experiment.equal_steps:
-        raise ValueError("got equal_bytes and equal_steps: choose one of them")
-    if not experiment.equal_bytes and not experiment.equal_steps:
+    if len(experiment.budgets) > 1:
+        raise ValueError(f"got {' and '.join(experiment.budgets)}: choose one of them")
+    if not experiment.budgets:
         return specs
-    return [dataclasses.replace(s, options={**s.options, "epochs": budget_epochs(experiment, s)}) for s in specs]
+    epochs: dict[tuple[str, int, int], int] = {}
+
+    def with_epochs(spec: RunSpec) -> RunSpec:
+        # Only skewed shards let the length of an epoch depend on the seed.
+        is_skewed = "data.dirichlet" in spec.options
+        key = spec.implementation, spec.n, spec.seed if is_skewed else experiment.seeds[0]
+        if key not in epochs:
+            try:
+                epochs[key] = stored_epochs(spec, is_skewed) or budget_epochs(experiment, *key)
+            except ValueError as error:
+                raise ValueError(f"run {spec.name}: {error}") from error
+        return dataclasses.replace(spec, options={**spec.options, "epochs": stored_epochs(spec) or epochs[key]})
+
+    return list(map(with_epochs, specs))
 
 
-def budget_epochs(experiment: Experiment, spec: RunSpec) -> int:
-    """Return the number of epochs in which a run sends as many bytes, or takes as many steps, as the first one."""
-    budget = "equal_bytes" if experiment.equal_bytes else "equal_steps"
-    first = next(iter(experiment.implementations))
-    n = spec.n if experiment.equal_bytes else experiment.scales[0]
+def stored_epochs(spec: RunSpec, is_own: bool = True) -> int | None:
+    """Return the epochs that a run, or one of another seed, has begun with; releases may differ in their estimates."""
+    folders = [spec.folder] if is_own else runs_of(spec.folder.parent, spec.implementation, spec.n)
+    paths = (path for folder in folders if (path := folder / run_folder.CONFIG).exists())
+    return next((run_folder.read_config(path).get("epochs") for path in paths), None)
+
+
+def budget_epochs(experiment: Experiment, name: str, n: int, seed: int) -> int:
+    """Return the number of epochs in which an implementation uses up what the first one does."""
+    (budget,), first = experiment.budgets, next(iter(experiment.implementations))
+    reference_n = experiment.scales[0] if experiment.equal_steps else n
+    config, reference = (run_spec(experiment, *run, seed, None).config() for run in ((name, n), (first, reference_n)))
+    if reference.epochs is None:
+        raise ValueError(f"{budget} needs the epochs of {first}: give them among the options")
+    if experiment.equal_steps:
+        return budgets.epochs_of_equal_steps(config, n, reference, reference_n)
+    count = budgets.epochs_of_equal_time if experiment.equal_time else budgets.epochs_of_equal_bytes
     try:
-        reference = run_spec(experiment, first, n, spec.seed, spec.learning_rate).config()
-        if reference.epochs is None:
-            raise ValueError(f"{budget} needs the epochs of {first}: give them among the options")
-        if experiment.equal_steps:
-            return budgets.epochs_of_equal_steps(spec.config(), spec.n, reference, n)
-        return budgets.epochs(spec.config(), spec.n, reference)
+        return count(config, n, reference)
     except ValueError as error:
-        raise ValueError(f"run {spec.name}: {error}") from error
+        raise ValueError(f"{budget} cannot hold: {error}") from error
 
 
 def command(experiment: Experiment, spec: RunSpec) -> list[str]:

@@ -5,26 +5,27 @@ from __future__ import annotations
 import dataclasses
 import shlex
 import unicodedata
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from string import Formatter
-from typing import Any
+from typing import Any, NamedTuple
 
 import yaml
 
-from hvd_gossip.compat.runs import ADDED_OPTIONS, current_options, experiment_layout
+from hvd_gossip.compat.runs import ADDED_OPTIONS, OLD_TUNING, current_options, experiment_layout
 from hvd_gossip.compat.spellings import Tell, current_option, quiet
 from hvd_gossip.compat.warning import warn_renamed
-from hvd_gossip.dbench.experiment import Experiment, run_specs
+from hvd_gossip.dbench.experiment import BUDGETS, Experiment, run_specs
 from hvd_gossip.train import setup
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.utils.files import write
 from hvd_gossip.utils.options import parse_values
-from hvd_gossip.utils.yaml_files import read_mapping
+from hvd_gossip.utils.yaml_files import read_mapping, values_of
 
-__all__ = ["check_folder", "implementations", "read", "save"]
+__all__ = ["Outline", "check_folder", "outline", "read", "save"]
 
 MAX_RUNS = 10_000
+GROWING = ("scales", "seeds", "learning_rates")
 
 
 def read(path: Path) -> Experiment:
@@ -44,6 +45,8 @@ def read(path: Path) -> Experiment:
     saved = read_copy(folder)
     if saved and not saved.options["fit_recipe"]:
         experiment.options.setdefault("fit_recipe", False)
+    if saved and saved.learning_rates:
+        experiment.tune_by = experiment.tune_by or saved.tune_by
     try:
         check(experiment)
     except ValueError as error:
@@ -108,6 +111,8 @@ def check(experiment: Experiment) -> None:
         if not name or not all(sign in "_.+-" or unicodedata.category(sign)[0] in "LMN" for sign in name):
             raise ValueError(f"got the implementation {name!r}: expected a name of letters, digits, and any of _ . + -")
     each = len(experiment.seeds) + len(experiment.learning_rates) * (len(experiment.learning_rates) > 1)
+    if experiment.extend_rates and len(experiment.learning_rates) < 2:
+        raise ValueError("got extend_rates without two learning_rates, whose ratio further ones keep: give them")
     if (runs := len(experiment.implementations) * len(experiment.scales) * each) > MAX_RUNS:
         raise ValueError(f"the experiment has {runs:,} runs, more than the limit of {MAX_RUNS:,}: split it")
     check_launch(experiment.launch)
@@ -135,18 +140,26 @@ def copy_path(folder: Path) -> Path:
 
 
 def entries(experiment: Experiment) -> dict[str, Any]:
-    """Return what the copy holds: all but the number of jobs, which changes no result."""
+    """Return what the copy holds: all but what changes no result of a run."""
     values = dataclasses.asdict(experiment)
-    del values["jobs"]
+    del values["jobs"], values["extend_rates"]
+    for options in (values["options"], *values["implementations"].values()):
+        options.pop("keep_checkpoints", None)
     if values["options"].get("fit_recipe") is None:
         values["options"]["fit_recipe"] = True
-    return values
+    return values | {"tune_by": experiment.tune_by or "loss"}
 
 
 def save(experiment: Experiment, folder: Path) -> None:
-    """Write the copy, unless there is one."""
-    if not (path := copy_path(folder)).exists():
-        write(path, yaml.safe_dump(entries(experiment), sort_keys=False).encode())
+    """Write the copy; one that is there takes what the experiment has added."""
+    values = entries(experiment)
+    if saved := read_copy(folder):
+        old = entries(saved)
+        added = {name: list(dict.fromkeys(old[name] + values[name])) for name in GROWING}
+        values = old | added | {"implementations": old["implementations"] | values["implementations"]}
+        if values == old:
+            return
+    write(copy_path(folder), yaml.safe_dump(values, sort_keys=False).encode())
 
 
 def read_copy(folder: Path) -> Experiment | None:
@@ -158,29 +171,70 @@ def read_copy(folder: Path) -> Experiment | None:
     if not (path := copy_path(folder)).exists():
         return None
     saved = load(path, quiet)
-    return dataclasses.replace(saved, options=ADDED_OPTIONS | saved.options)
+    return dataclasses.replace(saved, options=ADDED_OPTIONS | saved.options, tune_by=saved.tune_by or OLD_TUNING)
 
 
 def check_folder(experiment: Experiment, folder: Path) -> None:
-    """Check that a folder holds no runs of another experiment.
+    """Check that the runs in a folder are comparable with those of an experiment, which may have further ones.
 
     Raises:
-        ValueError: it does; the message names the options that differ.
+        ValueError: they are not; the message names what differs.
     """
-    if (saved := read_copy(folder)) is None:
-        return
-    old = entries(saved)
-    differing = [name for name, value in entries(experiment).items() if old[name] != value]
-    if differing or list(saved.implementations) != list(experiment.implementations):
+    if (saved := read_copy(folder)) and (differing := conflicts(entries(saved), entries(experiment), folder)):
         raise ValueError(
             f"{folder} holds the runs of another experiment, see {copy_path(folder)}, which differs in "
-            f"{', '.join(differing) or 'the order of its implementations'}: choose another folder"
+            f"{', '.join(differing)}: choose another folder, or only add seeds, scales, implementations and rates"
         )
 
 
-def implementations(folder: Path) -> list[str]:
-    """Return the names of the implementations whose runs lie in a folder, in their order; none without a valid file."""
+def conflicts(old: dict[str, Any], new: dict[str, Any], folder: Path) -> list[str]:
+    """Return in words what keeps the entries of an experiment from going on with the runs of earlier ones."""
+    before, now = old["learning_rates"], new["learning_rates"]
+    may_add_rates = bool(before) and experiment_layout(folder).validates
+    has_budget = any(old[name] for name in BUDGETS)
+
+    def first_differs(name: str) -> bool:
+        return bool(next(iter(old[name])) != next(iter(new[name])))
+
+    found = {name: old[name] != new[name] for name in ("options", "launch", *BUDGETS)} | {
+        "tune_by": len(before) > 1 and old["tune_by"] != new["tune_by"],
+        "learning_rates": not set(before) <= set(now) if may_add_rates else set(before) != set(now),
+        "the first implementation, which sets the budget": has_budget and first_differs("implementations"),
+        "the first scale, which sets the budget": old["equal_steps"] and first_differs("scales"),
+        "the first seed, with which rates are tried": len(before) > 1 and first_differs("seeds"),
+    }
+    for name, options in old["implementations"].items():
+        found[f"the options of {name}"] = new["implementations"].get(name, options) != options
+    return [what for what, differs in found.items() if differs]
+
+
+class Outline(NamedTuple):
+    """What a report needs to know of an experiment.
+
+    Attributes:
+        implementations: their names, in their order.
+        budget: what is held equal: "epochs", "bytes", "steps" or "time".
+        tune_by: what learning rates are chosen by.
+    """
+
+    implementations: tuple[str, ...] = ()
+    budget: str = "epochs"
+    tune_by: str = OLD_TUNING
+
+
+def outline(folder: Path) -> Outline:
+    """Return the outline of the experiment whose runs lie in a folder; an empty one without a valid copy."""
     try:
-        return [str(name) for name in read_mapping(copy_path(folder))["implementations"]]
-    except (ValueError, KeyError, TypeError):
-        return []
+        status = (path := copy_path(folder)).stat()
+        return read_outline(path, status.st_mtime_ns, status.st_size)
+    except (OSError, ValueError, KeyError, TypeError):
+        return Outline()
+
+
+@lru_cache(maxsize=16)
+def read_outline(path: Path, *version: int) -> Outline:
+    """Read the outline in a version of a copy."""
+    values = read_mapping(path)
+    plain_values = values_of(values)
+    budget = next((name.removeprefix("equal_") for name in BUDGETS if plain_values.get(name)), "epochs")
+    return Outline(tuple(map(str, values["implementations"])), budget, plain_values.get("tune_by") or OLD_TUNING)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property, lru_cache
+from functools import cached_property
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,17 @@ from hvd_gossip.train import config as configuration, norms
 from hvd_gossip.train.norms import Norms
 from hvd_gossip.train.records import log, run_folder
 
-__all__ = ["Run", "experiment_name", "position", "read", "read_all", "score"]
+__all__ = [
+    "Run",
+    "experiment_name",
+    "has_diverged",
+    "is_finished",
+    "position",
+    "read",
+    "read_all",
+    "score",
+    "validation_score",
+]
 
 REQUIRED_OPTIONS = {
     "n": int,
@@ -30,8 +40,6 @@ REQUIRED_OPTIONS = {
     "epochs": int,
 }
 """Options that a comparison needs, with their types."""
-
-names_in_folder = lru_cache(maxsize=16)(experiment_file.implementations)
 
 
 @dataclass(frozen=True)
@@ -57,6 +65,21 @@ class Run:
         if self.centralized:
             return f"{name} ({'simulated' if is_simulated else self.config['allreduce_backend']})"
         return f"{name}, {self.config['graph']}"
+
+    @property
+    def experiment(self) -> experiment_file.Outline:
+        """The experiment in whose folder the run lies; an empty one where there is none."""
+        return experiment_file.outline(self.folder.parent)
+
+    @property
+    def is_modelled(self) -> bool:
+        """Whether its times are those of a described machine; those of a simulation's host say nothing of it."""
+        return bool(self.info.get("simulated")) or "modelled_seconds" in self.records[0]
+
+    @property
+    def elapsed(self) -> np.ndarray:
+        """Seconds of training until the end of each epoch, of shape [epochs]; NaN where they are not known."""
+        return self.values("modelled_seconds") if self.is_modelled else np.cumsum(self.values("seconds"))
 
     @property
     def centralized(self) -> bool:
@@ -161,6 +184,25 @@ def score(value: float | None, higher_is_better: bool) -> float:
     return value if higher_is_better else -value
 
 
+def validation_score(record: Mapping[str, Any], metric: Mapping[str, Any], by: str) -> float:
+    """Return the score of the averaged model by "loss" or "metric"; the latter often ties on few samples."""
+    if by == "metric":
+        return score(record.get(metric["name"]), metric["higher_is_better"])
+    return score(record.get("test_loss" if metric["name"] == "loss" else "loss"), higher_is_better=False)
+
+
+def is_finished(folder: Path) -> bool:
+    """Return whether all epochs of a run are done, or it has ended because it diverged."""
+    if not (path := folder / run_folder.CONFIG).exists():
+        return False
+    return len(log.read(folder / "metrics.jsonl")) == run_folder.read_config(path).get("epochs") or has_diverged(folder)
+
+
+def has_diverged(folder: Path) -> bool:
+    """Return whether a run has ended because it diverged."""
+    return any("diverged" in record for record in log.read(folder / "metrics.jsonl")[-1:])
+
+
 def read(folder: Path) -> Run:
     """Read a run folder.
 
@@ -237,11 +279,11 @@ def check_record(path: Path, record: dict[str, Any], metric: str, evaluated: boo
 def experiment_name(run: Run) -> str | None:
     """Return the implementation's name in the experiment whose folder the run lies in, or None."""
     suffix = f"-n{run.config['n']}-s{run.config['seed']}"
-    names = names_in_folder(run.folder.parent)
+    names = run.experiment.implementations
     return next((name for name in names if run.folder.name.startswith(name + suffix)), None)
 
 
 def position(name: str, run: Run) -> int:
     """Return the position of an implementation in its experiment, or 0 without one."""
-    names = names_in_folder(run.folder.parent)
+    names = run.experiment.implementations
     return names.index(name) if name in names else 0

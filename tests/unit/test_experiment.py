@@ -1,6 +1,7 @@
 """Experiments: the runs that they consist of, and what is refused before the first one."""
 
 import json
+import re
 import subprocess
 import time
 from pathlib import Path
@@ -9,8 +10,8 @@ import pytest
 import yaml
 
 from hvd_gossip.dbench import execute, experiment_file
-from hvd_gossip.dbench.execute import best_learning_rates
 from hvd_gossip.dbench.experiment import command, run_specs
+from hvd_gossip.dbench.tuning import best_learning_rates, current_specs
 
 pytestmark = pytest.mark.slow
 
@@ -29,13 +30,13 @@ def written(tmp_path: Path, **changes) -> Path:
     return path
 
 
-def pretend(spec, epochs=2, done=2, accuracy=0.5, metric="accuracy"):
+def pretend(spec, epochs=2, done=2, accuracy=0.5, metric="accuracy", loss=None):
     """A run folder as training leaves it."""
     spec.folder.mkdir(parents=True)
     (spec.folder / "config.yaml").write_text(yaml.safe_dump({"epochs": epochs}))
     about = {"task": {"metric": {"name": metric, "higher_is_better": metric == "accuracy"}}}
     (spec.folder / "about.json").write_text(json.dumps(about))
-    lines = [json.dumps({"epoch": epoch + 1, metric: accuracy}) + "\n" for epoch in range(done)]
+    lines = [json.dumps({"epoch": epoch + 1, metric: accuracy, "loss": loss}) + "\n" for epoch in range(done)]
     (spec.folder / "metrics.jsonl").write_text("".join(lines))
 
 
@@ -58,7 +59,7 @@ def test_a_run_is_the_command_that_it_says(tmp_path):
 
 
 def test_the_best_rate_is_that_of_the_lowest_perplexity_and_never_one_that_diverged(tmp_path):
-    experiment = experiment_file.read(written(tmp_path, scales=[2], learning_rates=[0.1, 0.2, 0.4]))
+    experiment = experiment_file.read(written(tmp_path, scales=[2], learning_rates=[0.1, 0.2, 0.4], tune_by="metric"))
     for spec in run_specs(experiment):
         pretend(spec, accuracy={0.1: 90.0, 0.2: 80.0, 0.4: None}[spec.learning_rate], metric="perplexity")
     assert set(best_learning_rates(experiment).values()) == {0.2}
@@ -71,10 +72,10 @@ def test_rates_are_tried_on_validation_samples_and_all_seeds_take_the_best(tmp_p
     assert all(spec.is_tuning and spec.config().data.validation == 0.1 for spec in tuning)
     best = {("C_complete", 0.1): 0.9, ("C_complete", 0.2): 0.9, ("D_ring", 0.4): 0.8}
     for spec in tuning[:-1]:
-        pretend(spec, accuracy=best.get((spec.implementation, spec.learning_rate), 0.5))
+        pretend(spec, loss=1 - best.get((spec.implementation, spec.learning_rate), 0.5))
     # The choice is made when all rates have been tried.
     assert best_learning_rates(experiment) == {("C_complete", 2): 0.1}
-    pretend(tuning[-1], accuracy=0.8)
+    pretend(tuning[-1], loss=0.2)
     rates = best_learning_rates(experiment)
     assert rates == {("C_complete", 2): 0.1, ("D_ring", 2): 0.4}
     results = [spec for spec in run_specs(experiment, rates) if not spec.is_tuning]
@@ -98,7 +99,7 @@ def test_finished_runs_are_passed_over(tmp_path, capsys):
     pretend(done)
     pretend(half, done=1)
     execute.dry_run(experiment)
-    assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == ["false"]
+    assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == ["false", "#", "#"]
     lines = []
     assert execute.run(experiment, lines.append) == [half]
     assert lines[0] == "1 of 2 runs are finished already"
@@ -113,9 +114,9 @@ def test_a_dry_run_says_what_a_run_would(tmp_path, capsys):
     execute.dry_run(experiment)
     assert capsys.readouterr().out == "# all runs are finished\n"
     execute.run(experiment, lambda text: None)
-    other = experiment_file.read(written(tmp_path, scales=[2, 4], seeds=[1]))
+    other = experiment_file.read(written(tmp_path, scales=[2], seeds=[1], options={"epochs": 3}))
     for call in (execute.dry_run, lambda experiment: execute.run(experiment, lambda text: None)):
-        with pytest.raises(ValueError, match="another experiment, see .*, which differs in scales: choose another"):
+        with pytest.raises(ValueError, match="another experiment, see .*, which differs in options: choose another"):
             call(other)
 
 
@@ -155,7 +156,7 @@ def test_two_experiments_in_one_folder_are_refused(tmp_path):
     one = experiment_file.read(written(tmp_path, scales=[2]))
     with execute.lock(one, tmp_path / "runs"), pytest.raises(ValueError, match="in use by another job"):
         execute.lock(one, tmp_path / "runs")
-    other = experiment_file.read(written(tmp_path, scales=[4]))
+    other = experiment_file.read(written(tmp_path, scales=[2], options={"epochs": 3}))
     with pytest.raises(ValueError, match="holds the runs of another experiment"):
         execute.lock(other, tmp_path / "runs")
     execute.lock(one, tmp_path / "runs").close()
@@ -190,6 +191,8 @@ BUDGET = {"equal_bytes": True, "options": {"epochs": 2}}
         ({"learning_rates": [0.1, 0.1]}, "learning_rates are \\[0.1, 0.1\\]: expected at least one, each once"),
         ({"options": {"epoch": 1}}, "epoch"),
         ({"equal_bytes": True}, "needs the epochs of"),
+        ({"equal_time": True, "options": {"epochs": 2}}, "equal_time cannot hold: no option of the clock"),
+        ({"extend_rates": 1}, "got extend_rates without two learning_rates"),
         ({"equal_steps": True}, "needs the epochs of"),
         ({"equal_steps": True, "equal_bytes": True}, "choose one of them"),
         ({"options": {"data": {"validation": 0.1}}}, "sets data.validation itself"),
@@ -277,3 +280,114 @@ def test_equal_steps_are_more_epochs_of_more_replicas(tmp_path):
     assert epochs == {
         ("ring", 6): 4, ("ring", 12): 8, ("ring", 24): 15, ("half", 6): 2, ("half", 12): 4, ("half", 24): 8,
     }  # fmt: skip
+
+
+def test_seldom_averages_are_counted_over_whole_periods(tmp_path):
+    seldom = {f"every{p}": {"graph": "ring", "algorithm": f"periodic_gossip:period={p}"} for p in (5, 40)}
+    assert epochs_of(tmp_path, {"ring": {"graph": "ring"}} | seldom, 4, 2) == {"ring": 2, "every5": 10, "every40": 80}
+
+
+def test_ada_without_options_thins_out_within_equal_bytes(tmp_path):
+    """8, 6, 4, 2 are as many vectors as a ring sends in 10 epochs; five epochs would send 8, 6, 4, 4, 2."""
+    assert epochs_of(tmp_path, {"ring": {"graph": "ring"}, "Ada": {"graph": "ada"}}, 12, 10) == {"ring": 10, "Ada": 4}
+
+
+def test_equal_time_is_epochs_by_the_time_of_a_step(tmp_path):
+    """A model takes 1 s on a link, a step 1 s and on one replica 3: 3 + 2, 3 + 1.5, 3 + 0.5, 3, and 4/(3 + 1/3)."""
+    clock = {
+        "parameters": 1e9,
+        "link": "inter_node:bandwidth=4e9",
+        "compute_time": "constant:seconds=1",
+        "stragglers": "slow:rank=0,factor=3",
+    }
+    implementations = {
+        "ring": {"graph": "ring"},
+        "allreduce": {"algorithm": "allreduce"},
+        "seldom": {"graph": "ring", "algorithm": "periodic_gossip:period=4"},
+        "late": {"algorithm": "diloco:period=4,delay=2", "overlap": True},
+        "adpsgd": {"graph": "ring", "algorithm": "adpsgd:rate=0.25"},
+    }
+    options = {"options": {"epochs": 18, "clock": clock}, "scales": [4], "seeds": [1], "equal_time": True}
+    specs = run_specs(experiment_file.read(written(tmp_path, implementations=implementations, **options)))
+    assert [spec.config().epochs for spec in specs] == [18, 20, 26, 30, pytest.approx(75, abs=2)]
+
+
+def begin(tmp_path, **changes):
+    experiment = experiment_file.read(written(tmp_path, **changes))
+    execute.lock(experiment, tmp_path / "runs").close()
+    return experiment
+
+
+def test_an_experiment_grows_and_its_finished_runs_count(tmp_path):
+    for spec in run_specs(begin(tmp_path, scales=[2], seeds=[1])):
+        pretend(spec)
+    more = {"D_ring": {"graph": "ring", "keep_checkpoints": 0}, "star": {"graph": "star"}}
+    grown = begin(tmp_path, scales=[4, 2], seeds=[2, 1], implementations=more)
+    assert [spec.name for spec in current_specs(grown) if spec.folder.exists()] == ["D_ring-n2-s1"]
+    saved = experiment_file.read_copy(tmp_path / "runs")
+    assert (saved.scales, saved.seeds, list(saved.implementations)) == ([2, 4], [1, 2], [*IMPLEMENTATIONS, "star"])
+
+
+@pytest.mark.parametrize(
+    ("before", "changes", "what"),
+    [
+        ({}, {"implementations": {"D_ring": {"graph": "complete"}}}, "the options of D_ring"),
+        ({}, {"learning_rates": [0.1]}, "learning_rates"),
+        ({"learning_rates": [0.1, 0.2]}, {"learning_rates": [0.1, 0.4]}, "learning_rates"),
+        ({"learning_rates": [0.1, 0.2]}, {"seeds": [2, 1]}, "the first seed"),
+        ({"learning_rates": [0.1, 0.2]}, {"tune_by": "metric"}, "tune_by"),
+        (BUDGET, {"implementations": dict(reversed(IMPLEMENTATIONS.items()))}, "the first implementation"),
+        (BUDGET, {"equal_bytes": False}, "equal_bytes"),
+        ({"equal_steps": True, "options": {"epochs": 2}}, {"scales": [4, 2]}, "the first scale"),
+    ],
+)
+def test_what_would_make_runs_incomparable_is_refused(tmp_path, before, changes, what):
+    begin(tmp_path, **before)
+    with pytest.raises(ValueError, match=f"differs in {what}[^,]*(, [^:]*)?: choose another folder"):
+        begin(tmp_path, **before | changes)
+
+
+def test_a_folder_of_an_earlier_release_keeps_its_criterion_its_epochs_and_its_ada(tmp_path):
+    changes = {"implementations": {"Ada": {"graph": "ada"}}, "scales": [4], "learning_rates": [0.1, 0.2], **BUDGET}
+    experiment = begin(tmp_path, **changes)
+    copy = tmp_path / "runs" / "experiment.yaml"
+    copy.write_text(copy.read_text().replace("tune_by: loss\n", "").replace("equal_time: false\n", ""))
+    for spec in run_specs(experiment):
+        pretend(spec, epochs=5, done=5, accuracy=spec.learning_rate, loss=spec.learning_rate)
+        (spec.folder / "config.yaml").write_text("{epochs: 5, graph: ada}")
+    specs = current_specs(begin(tmp_path, **changes))
+    assert [spec.options["graph"] for spec in specs] == ["ada"] * 2 + ["ada:k_min=2"] * 3
+    assert {(spec.learning_rate, spec.options["epochs"]) for spec in specs[2:]} == {(0.2, 5)}
+
+
+@pytest.mark.parametrize(("extend", "tried", "best"), [(0, 2, 0.2), (1, 3, 0.4), (5, 5, 0.8)])
+def test_a_best_rate_at_the_edge_is_told_or_extends_the_grid(tmp_path, monkeypatch, extend, tried, best):
+    def train(experiment, specs):
+        for spec in specs:
+            pretend(spec, loss=abs(spec.learning_rate - 0.8))
+            yield execute.EndedRun(spec, 0, 1.0)
+
+    monkeypatch.setattr(execute, "run_at_once", train)
+    changes = {"implementations": {"a": {}}, "scales": [2], "learning_rates": [0.1, 0.2], "extend_rates": extend}
+    lines = []
+    assert not execute.run(experiment_file.read(written(tmp_path, **changes)), lines.append)
+    names = {path.name for path in (tmp_path / "runs").glob("a-*")}
+    assert names == {f"a-n2-s1-lr{0.1 * 2**i:g}-tuning" for i in range(tried)} | {f"a-n2-s{s}-lr{best}" for s in "123"}
+    assert (f"{best}, is the highest that was tried: add {2 * best}" in lines[-1]) == (best < 0.8)
+
+
+def test_a_dry_run_tells_the_disk_and_what_the_seeds_can_show(tmp_path, capsys):
+    """The digits' model has 38,330 parameters, and as many momenta; 4 replicas keep two checkpoints."""
+    changes = {"scales": [4], "seeds": [1, 2, 3, 4, 5], "launch": "hvd-gossip simulate -n {n} {options}"}
+    execute.dry_run(experiment_file.read(written(tmp_path, options={"epochs": 2}, **changes)))
+    *_, effort, visible = capsys.readouterr().out.splitlines()
+    megabytes = float(re.fullmatch(r"# 10 runs take about \d+ \w+, \d+ at a time, and ([\d.]+) MB of disk", effort)[1])
+    assert megabytes == pytest.approx(10 * 2 * 4 * 2 * 38_330 * 4 / 1e6, rel=0.1)
+    assert visible.startswith("# 5 seeds show a difference from 1.7 times its standard deviation")
+    assert not (tmp_path / "runs").exists()
+
+
+def test_a_dry_run_runs_no_task_file_of_an_experiment_that_has_not_begun(tmp_path, capsys):
+    (task := tmp_path / "own.py").write_text("raise SystemExit")
+    execute.dry_run(experiment_file.read(written(tmp_path, options={"task": str(task)})))
+    assert f"not estimated: that would run {task}" in capsys.readouterr().out

@@ -145,4 +145,4 @@ def test_an_implementation_is_named_in_any_script(name):
     experiment = experiment_file.read(Path("a.yaml"))
     experiment_file.save(experiment, Path())
     assert run_specs(experiment)[0].name == f"{name}-n2-s1"
-    assert experiment_file.implementations(Path()) == [name]
+    assert experiment_file.outline(Path()).implementations == (name,)

@@ -17,9 +17,10 @@ from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.torch import batch_norm
 from hvd_gossip.train.backends.evaluation import batch_totals, test_batches
+from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.setup import Setup
 
-__all__ = ["build_model", "choose_chunk", "fit_batches", "overlapping_parts"]
+__all__ = ["build_model", "choose_chunk", "fit_batches", "model_of", "overlapping_parts"]
 
 
 def build_model(setup: Setup, device: torch.device) -> nn.Module:
@@ -28,7 +29,11 @@ def build_model(setup: Setup, device: torch.device) -> nn.Module:
     Raises:
         ValueError: model, samples, loss and metric of a task file do not fit each other.
     """
-    config, task = setup.config, setup.task
+    return model_of(setup.config, setup.task, device)
+
+
+def model_of(config: TrainConfig, task: Task, device: torch.device) -> nn.Module:
+    """Do `build_model` without the other parts of a run."""
     assert config.model is not None
     torch.manual_seed(config.seed)
     if not is_user_task(config.task):

@@ -1,0 +1,128 @@
+"""What an experiment will take and can show, before it runs: time, disk, and the smallest visible difference."""
+
+from __future__ import annotations
+
+import dataclasses
+import io
+import math
+import time
+import warnings
+from collections.abc import Sequence
+from itertools import combinations
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from hvd_gossip import tasks
+from hvd_gossip.dbench import budgets, runs
+from hvd_gossip.dbench.compare import format_bytes
+from hvd_gossip.dbench.differences import visible_difference
+from hvd_gossip.dbench.experiment import Experiment, RunSpec, runs_of
+from hvd_gossip.dbench.statistics import CONFIDENCE
+from hvd_gossip.train import setup
+from hvd_gossip.train.backends import device, evaluation
+from hvd_gossip.train.backends.simulated import SimulatedBackend
+from hvd_gossip.train.backends.simulated_asynchronous import AsynchronousSimulation
+from hvd_gossip.train.options import ClockConfig, TrainConfig
+from hvd_gossip.utils.terminal import duration
+
+__all__ = ["effort", "visible_differences"]
+
+TRIAL_REPLICAS, TRIAL_STEPS, TRIAL_SECONDS = 8, 12, 1.0
+RECORD_BYTES, EPOCH_SECONDS, RUN_SECONDS = 16_000, 0.03, 0.5
+"""About what the records of an epoch take on the disk and to be written, and the start of a run."""
+
+
+class Trial(NamedTuple):
+    """What a few steps of an implementation have cost, for each replica.
+
+    Attributes:
+        training: seconds for a sample.
+        evaluation: seconds for a test sample.
+        checkpoint: bytes.
+    """
+
+    training: float
+    evaluation: float
+    checkpoint: float
+
+
+def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simulated: bool) -> str:
+    """Return a sentence on the time and the disk that runs take, by a few simulated steps of each implementation."""
+    trials: dict[str, Trial] = {}
+    seconds, disk, parent = [], 0.0, Path(experiment.folder).expanduser()
+    has_begun = any(runs_of(parent, name) for name in experiment.implementations)
+    device.share_cores(jobs)
+    try:
+        for spec in specs:
+            if tasks.is_user_task((config := spec.config()).task) and not has_begun:
+                # A dry run is also how one looks at an experiment of somebody else.
+                raise ValueError(f"that would run {config.task}; begin with one seed, and add others later")
+            config, task = budgets.resolved(config, spec.n)
+            assert config.epochs
+            if spec.implementation not in trials:
+                trials[spec.implementation] = try_steps(config, task)
+            trial, evaluations = trials[spec.implementation], math.ceil(config.epochs / config.evaluate_every)
+            tested = evaluations * len(task.test) * (1 + spec.n * (config.evaluate == "all"))
+            work = config.epochs * len(task.train) * trial.training + tested * trial.evaluation
+            seconds.append(work / (1 if is_simulated else spec.n) + config.epochs * EPOCH_SECONDS + RUN_SECONDS)
+            disk += min(config.keep_checkpoints, config.epochs) * spec.n * trial.checkpoint
+            disk += config.epochs * RECORD_BYTES
+    except ValueError as error:
+        return f"{len(specs)} runs; time and disk are not estimated: {error}"
+    where = f"{jobs} at a time" if is_simulated else "if each rank computes as this process does and nothing is sent"
+    total = duration(max(sum(seconds) / jobs, *seconds))
+    return f"{len(specs)} runs take about {total}, {where}, and {format_bytes(disk)} of disk"
+
+
+def try_steps(config: TrainConfig, task: tasks.Task) -> Trial:
+    """Simulate a few steps of a few replicas on a ring, which every algorithm takes."""
+    n, data = min(config.n or 1, TRIAL_REPLICAS), dataclasses.replace(config.data, dirichlet=None, workers=0)
+    config = dataclasses.replace(
+        config, n=n, data=data, graph="ring", clock=ClockConfig(), compression="none", group_size=None,
+        failures=None, init_from=None, keep_epochs=False, fit_to_link=False,
+    )  # fmt: skip
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", UserWarning)
+        parts = setup.Setup(config, task, *setup.build_method(config, n))
+        backend = (AsynchronousSimulation if parts.algorithm.asynchronous else SimulatedBackend)(parts)
+    backend.start_epoch(0)
+    times = [time.perf_counter()]
+    while len(times) <= TRIAL_STEPS and sum(np.diff(times)[1:]) < TRIAL_SECONDS and backend.load_batches():
+        backend.step()
+        times.append(time.perf_counter())
+    step = float(np.median(np.diff(times)[1:] if len(times) > 2 else np.diff(times)))
+    begin, batches = time.perf_counter(), -(-len(task.test) // evaluation.BATCH_SIZE)
+    evaluation.totals(backend.model, task, next(backend.model.parameters()).device, size=batches)
+    tested = (time.perf_counter() - begin) / min(len(task.test), evaluation.BATCH_SIZE)
+    torch.save(backend.state_dict(), file := io.BytesIO())
+    return Trial(step * backend.steps_per_epoch / len(task.train), tested, file.tell() / n)
+
+
+def visible_differences(experiment: Experiment) -> str:
+    """Return a sentence on the smallest difference from the baseline that the report will find with these seeds."""
+    seeds, rows = len(experiment.seeds), len(experiment.scales) * (len(experiment.implementations) - 1)
+    if seeds < 2 or not rows:
+        return "it takes two implementations and two seeds to show any difference"
+    factor = visible_difference(1 / math.sqrt(seeds), seeds - 1, (1 - CONFIDENCE) / rows)
+    text = f"{seeds} seeds show a difference from {factor:.2g} times its standard deviation over seeds on"
+    if not (found := deviation_so_far(experiment)):
+        return f"{text}: from {factor * 0.5:.2g} points, if that is 0.5"
+    deviation, unit = found
+    return f"{text}: from {factor * deviation:.2g} {unit}, by the finished runs"
+
+
+def deviation_so_far(experiment: Experiment) -> tuple[float, str] | None:
+    """Return the median standard deviation of differences between finished runs of the same seed, and its unit."""
+    parent, deviations, unit = Path(experiment.folder).expanduser(), [], ""
+    for n in experiment.scales:
+        results = []
+        for name in experiment.implementations:
+            found = [runs.read(folder) for folder in runs_of(parent, name, n) if runs.is_finished(folder)]
+            results.append({r.config["seed"]: r.final_metric() for r in found if not (r.is_validated or r.diverged)})
+            unit = next(("points" if run.in_percent else f"in {run.metric}" for run in found), unit)
+        pairs = ([one[seed] - other[seed] for seed in one.keys() & other] for one, other in combinations(results, 2))
+        deviations += [float(np.std(values, ddof=1)) for values in pairs if len(values) > 1]
+    return (float(np.median(deviations)), unit) if deviations else None

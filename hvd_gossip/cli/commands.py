@@ -161,29 +161,37 @@ def dbench(arguments: Any) -> None:
     failed = execute.run(experiment, lambda text: print(text, flush=True))
     folder = Path(experiment.folder).expanduser()
     print(f"experiment folder: {folder}")
-    print(f"report: hvd-gossip report {shlex.quote(str(folder))}/*/ --out report")
+    print(f"report: hvd-gossip report {shlex.quote(str(folder))} --out report")
     if failed:
         print(f"hvd-gossip: {len(failed)} runs failed: run the same command again to retry them", file=sys.stderr)
         sys.exit(1)
 
 
 def report(arguments: Any) -> None:
-    """Print a table of runs; plot their curves and write the HTML report on request."""
-    from hvd_gossip.dbench import compare, runs
-    from hvd_gossip.dbench.report import groups, page, significance
+    """Print which implementation reaches the target soonest; plot curves and write the HTML report on request."""
+    from hvd_gossip.dbench import compare, modelled_time, runs
+    from hvd_gossip.dbench.report import groups, page, terminal
     from hvd_gossip.utils.tables import print_table
 
     check_plot(arguments.plot)
-    paths = [Path(folder) for folder in arguments.runs]
-    data = groups.load(paths) if arguments.out else None
-    compared, missing = ([*data.runs, *data.untuned], data.missing) if data else runs.read_all(paths)
-    print_table(compare.table(compared))
-    for text in missing:
-        print(f"hvd-gossip: {text}", file=sys.stderr)
+    if arguments.format != "png" and not arguments.out:
+        raise ValueError(f"got --format {arguments.format} without --out, whose plots it is for: name a folder")
+    found, missing = runs.read_all([Path(folder) for folder in arguments.runs])
+    clock = {name: value for name, value in vars(arguments.clock).items() if value is not None}
+    found, notes = modelled_time.on_machine(found, clock)
+    # Runs of several tasks, or such as only try rates, have no answer, but a table.
+    has_answer = len({run.config["task"] for run in found}) == 1 and not all(map(groups.is_tuning, found))
+    is_asked = arguments.out or arguments.target is not None or arguments.margin
+    data = groups.gather(found, missing + notes, arguments.target, arguments.margin) if has_answer or is_asked else None
     if data:
-        if rows := significance.table(data):
-            print_table(compare.differences_table(rows, significance.baseline(data)))
-        print(f"report: {page.write(data, Path(arguments.out))}")
+        terminal.print_answer(data)
+    compared = [*data.runs, *data.untuned] if data else found
+    if not data or all(len(group.runs) == 1 for group in data.groups):
+        print_table(compare.table(compared))
+    for text in data.missing if data else missing + notes:
+        print(f"hvd-gossip: {text}", file=sys.stderr)
+    if data and arguments.out:
+        print(f"report: {page.write(data, Path(arguments.out), arguments.format)}")
     if arguments.plot:
         print(f"curves: {compare.draw(compared, Path(arguments.plot))}")
 

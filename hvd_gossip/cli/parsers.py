@@ -20,8 +20,9 @@ import hvd_gossip
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.cli.launch import LAUNCHERS, RANK_COMMANDS
 from hvd_gossip.compat.spellings import current_option
-from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.options import ClockConfig, TrainConfig
 from hvd_gossip.utils.options import Option, Parser, option_types, parse_values
+from hvd_gossip.utils.plotting import FORMATS
 from hvd_gossip.utils.yaml_files import parse_mapping, read_mapping
 
 __all__ = ["SUBCOMMANDS", "config_first", "make_parser", "read_group_files"]
@@ -189,15 +190,23 @@ def dbench_parser() -> Parser:
         "experiment says how each run is launched.",
     )
     parser.add_option("experiment", type=str, help="YAML file of the experiment, see docs/dbench.rst")
-    parser.add_option("--dry_run", action="store_true", help="print the commands of unfinished runs and start none")
+    parser.add_option(
+        "--dry_run",
+        action="store_true",
+        help="print the commands of unfinished runs with their time and disk, and start none",
+    )
     return parser
 
 
 def report_parser() -> Parser:
     """Return the parser of `report`."""
-    parser = Parser(description="Compare runs in a table, a plot or an HTML report.")
-    parser.add_option("runs", nargs="+", type=str, help="run folders")
-    parser.add_option("--plot", type=str, default=None, help="plot the learning curves to this PNG file")
+    parser = Parser(
+        description="Tell which implementation reaches a target soonest, and compare runs in tables, a plot or an HTML "
+        "report. Simulations have modelled times. With options of the clock, all runs are timed for that machine, "
+        "without training anything again.",
+    )
+    parser.add_option("runs", nargs="+", type=str, help="run folders, or the folder of an experiment")
+    parser.add_option("--plot", type=str, default=None, help="plot the learning curves to this PNG, SVG or PDF file")
     parser.add_option(
         "--out",
         type=str,
@@ -205,7 +214,30 @@ def report_parser() -> Parser:
         help="write report.html to this folder: tables and plots by implementation, scale and seed, each also as a PNG "
         "and a CSV file",
     )
+    parser.add_option("--format", choices=FORMATS, default="png", help="write the plots of --out in this format too")
+    add_target_option(parser)
+    parser.add_option(
+        "--margin",
+        type=PositiveFloat | None,
+        default=None,
+        help="difference from the baseline that does not matter (default: 0.5 points, or 1 percent of another metric)",
+    )
+    for name, hint in option_types(ClockConfig).items():
+        parser.add_option(
+            f"--clock.{name}", type=hint | None, default=None, help="as for simulate (default: the run's)"
+        )
     return parser
+
+
+def add_target_option(parser: Parser) -> None:
+    """Add the option that `report` and `recommend` share."""
+    parser.add_option(
+        "--target",
+        type=float | None,
+        default=None,
+        help="value of the metric to reach, such as 0.86 (default: the task's; if no implementation reaches that, what "
+        "the baseline reaches with each seed)",
+    )
 
 
 def bench_parser() -> Parser:
@@ -312,7 +344,7 @@ SUBCOMMANDS: dict[str, tuple[Callable[[], Parser], str]] = {
     "graph": (graph_parser, "show degree, spectral gap and cost of graphs"),
     "recommend": (recommend_parser, "rank graphs for a machine by the duration of a step"),
     "dbench": (dbench_parser, "run an experiment of many training runs"),
-    "report": (report_parser, "compare runs in a table, a plot or an HTML report"),
+    "report": (report_parser, "tell which runs reach a target soonest, with tables and plots"),
     "bench": (bench_parser, "measure gossip beside PyTorch, Horovod and MPI"),
     "doctor": (doctor_parser, "check the installation of MPI and Horovod"),
 }

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from hvd_gossip.utils.plotting import (
 )
 from hvd_gossip.utils.tables import terminal_table
 
-__all__ = ["bytes_per_step", "differences_table", "draw", "format_bytes", "labels", "seconds_per_epoch", "table"]
+__all__ = ["bytes_per_step", "draw", "format_bytes", "format_seconds", "labels", "seconds_per_epoch", "table"]
 
 Panel = tuple[str, Callable[[Run], np.ndarray], bool]
 PANELS: tuple[Panel, ...] = (
@@ -43,25 +44,16 @@ def table(runs: list[Run]) -> Table:
             heading: name,
             "n": run.config["n"],
             "epochs": f"{len(run.records)}/{run.config['epochs']}{' diverged' * run.diverged}",
-            **{column: run.format(run.final_metric(suffix)) for column, suffix in metrics.items()},
+            **{
+                column: run.format(run.final_metric(suffix)) if run.has_metric(suffix) else ""
+                for column, suffix in metrics.items()
+            },
             "bytes/step/rank": format_bytes(bytes_per_step(run)),
-            "s/epoch": f"{seconds_per_epoch(run):.2f}",
+            "modelled s/epoch" if run.is_modelled else "s/epoch": format_seconds(seconds_per_epoch(run)),
         }
         for name, run in zip(labels(runs), runs, strict=True)
     ]
     return terminal_table(rows, caption=note if has_allreduce else None)
-
-
-def differences_table(differences: Sequence[Mapping[str, object]], baseline: str) -> Table:
-    """Return a table of the differences from a baseline, with one row for each implementation and number of replicas.
-
-    Args:
-        differences: of the metric of the averaged model, as the report has them.
-        baseline: the implementation that the others are compared with.
-    """
-    columns = ("implementation", "n", "seeds", "difference", "p", "significant")
-    rows = [{name: row[name] for name in columns} for row in differences]
-    return terminal_table(rows, f"averaged model, compared with {baseline}")
 
 
 def labels(runs: list[Run]) -> list[str]:
@@ -90,7 +82,19 @@ def bytes_per_step(run: Run) -> float:
 
 def seconds_per_epoch(run: Run) -> float:
     """Return the median time of an epoch; the first one, which fills caches, is left out where there are several."""
-    return statistics.median(record["seconds"] for record in run.records[1:] or run.records)
+    seconds = np.diff(run.elapsed, prepend=0.0)
+    known = seconds[np.isfinite(seconds)].tolist()
+    return statistics.median(known[1:] or known or [math.nan])
+
+
+def format_seconds(seconds: float) -> str:
+    """Return seconds with at least three digits, or nothing where they are not known.
+
+    Example:
+        >>> format_seconds(2), format_seconds(12345.6)
+        ('2.00', '12,346')
+    """
+    return "" if math.isnan(seconds) else f"{seconds:,.0f}" if seconds >= 99.95 else f"{seconds:#.3g}"
 
 
 def format_bytes(count: float) -> str:
@@ -108,11 +112,11 @@ def format_bytes(count: float) -> str:
 
 
 def draw(runs: list[Run], path: Path) -> Path:
-    """Plot the curves of runs as a PNG file and return its path.
+    """Plot the curves of runs as a file and return its path.
 
     Args:
         runs: the runs, one curve for each in every panel.
-        path: the PNG file.
+        path: the PNG, SVG or PDF file.
 
     Raises:
         ValueError: the file cannot be written.

@@ -20,6 +20,7 @@ __all__ = [
     "GroupDifference",
     "MeanTest",
     "differences",
+    "equivalences",
     "group_differences",
     "visible_difference",
     "welch",
@@ -112,6 +113,27 @@ def differences(pairs: Sequence[tuple[Seeds, Seeds]], confidence: float = CONFID
         )
         for (test, reason), p in zip(tests, corrected, strict=True)
     ]
+
+
+def equivalences(tests: Sequence[MeanTest], margins: Sequence[float]) -> list[float]:
+    """Return for each difference the probability of one so small if the true one is beyond its margin.
+
+    This is the larger p of two one-sided tests, with Holm's correction for the number of differences. A difference
+    that is not significant may be large; only a small p here shows that it is within the margin.
+
+    Example:
+        >>> (close,) = differences([({1: 95.0, 2: 90.0, 3: 92.1}, {1: 95.1, 2: 90.0, 3: 92.0})])
+        >>> [equivalences([close.test], [margin])[0] < 0.05 for margin in (0.5, 0.1)]
+        [True, False]
+
+    Source: Schuirmann, A Comparison of the Two One-Sided Tests Procedure and the Power Approach for Assessing the
+    Equivalence of Average Bioavailability (1987), doi:10.1007/BF01068419.
+    """
+    chances = [
+        scipy.special.stdtr(test.freedom, (abs(test.interval.estimate) - margin) / test.error) if test.error > 0 else 1
+        for test, margin in zip(tests, margins, strict=True)
+    ]
+    return holm(list(map(float, chances)))
 
 
 def group_differences(groups: Mapping[str, Sequence[float]], confidence: float = CONFIDENCE) -> list[GroupDifference]:

@@ -145,6 +145,10 @@ class Run:
         """
         return np.array([self.scaled(record.get(self.metric + suffix)) for record in self.records])
 
+    def has_metric(self, suffix: str) -> bool:
+        """Return False for a `suffix` of replicas where only their mean is evaluated."""
+        return not suffix or any(self.metric + suffix in record for record in self.records if "diverged" not in record)
+
     def final_metric(self, suffix: str = "") -> float:
         """Return the metric of the last evaluation; `suffix` and unit as in `metric_values`."""
         evaluated = (record.get(self.metric + suffix) for record in reversed(self.records) if self.metric in record)

@@ -1,4 +1,4 @@
-"""The plotter of all commands and of the report: figures, curves, legends and PNG files.
+"""The plotter of all commands and of the report: figures, curves, legends and their files.
 
 Names are drawn as they are, although matplotlib reads `$…$` as a formula and leaves `_name` out of legends.
 """
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "COLORS",
+    "FORMATS",
     "LINES",
     "MARKERS",
     "add_legend",
@@ -37,12 +38,13 @@ __all__ = [
     "new_figure",
     "save",
     "style",
-    "to_png",
+    "to_image",
     "whole_ticks",
 ]
 
 COLORS = ("#0072B2", "#E69F00", "#009E73", "#CC79A7", "#D55E00", "#56B4E9", "#000000")
 """The palette of Okabe and Ito, which color-blind readers can tell apart."""
+FORMATS = ("png", "svg", "pdf")
 MARKERS = "osD^vPX"
 LINES = ("-", "--", ":", "-.")
 PANEL_WIDTH = 4.3
@@ -65,10 +67,10 @@ def check_path(path: Path) -> None:
     """Check that a plot can be written to a path, before the work for the plot begins.
 
     Args:
-        path: the PNG file; its folder is created if it is missing.
+        path: the file; its folder is created if it is missing.
 
     Raises:
-        ValueError: the name does not end in .png, or the file cannot be written.
+        ValueError: the name ends in none of `FORMATS`, or the file cannot be written.
     """
     new_figure(path, 1, 1)
     try:
@@ -94,7 +96,7 @@ def counted(n: int, noun: str = "replica") -> str:
 
 
 def new_figure(path: Path, width: float, height: float) -> Figure:
-    """Return an empty figure for a PNG file.
+    """Return an empty figure for a file.
 
     Args:
         path: the file that the figure will be saved to.
@@ -102,10 +104,10 @@ def new_figure(path: Path, width: float, height: float) -> Figure:
         height: in inches.
 
     Raises:
-        ValueError: the name of the file does not end in .png.
+        ValueError: the name of the file ends in none of `FORMATS`.
     """
-    if path.suffix.lower() != ".png":
-        raise ValueError(f"got {path} for the plot: expected a name that ends in .png")
+    if path.suffix[1:].lower() not in FORMATS:
+        raise ValueError(f"got {path} for the plot: expected a name that ends in .png, .svg or .pdf")
     return blank_figure(width, height)
 
 
@@ -181,26 +183,26 @@ def legend(figure: Figure, columns: int | None = None) -> None:
     add_legend(figure, handles, loc="outside lower center", ncols=columns or fitting, frameon=False)
 
 
-def to_png(figure: Figure, dpi: int = 120, margin: float = 0.15) -> bytes:
-    """Return a figure as the bytes of a PNG file, with a margin in inches."""
+def to_image(figure: Figure, format: str = "png", dpi: int = 120, margin: float = 0.15) -> bytes:
+    """Return a figure as the bytes of a file in one of `FORMATS`, with a margin in inches."""
     file = io.BytesIO()
-    keep_text(figure).savefig(file, dpi=dpi, format="png", bbox_inches="tight", pad_inches=margin)
+    keep_text(figure).savefig(file, dpi=dpi, format=format, bbox_inches="tight", pad_inches=margin)
     return file.getvalue()
 
 
 def save(figure: Figure, path: Path) -> Path:
-    """Write a figure as PNG and return the path.
+    """Write a figure in the format that the path names, and return the path.
 
     Args:
         figure: the figure to write.
-        path: the PNG file; its folder is created if it is missing.
+        path: the file; its folder is created if it is missing.
 
     Raises:
         ValueError: the file cannot be written.
     """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(to_png(figure))
+        path.write_bytes(to_image(figure, path.suffix[1:].lower()))
     except OSError as error:
         raise ValueError(f"the plot cannot be written to {path}: {error}") from error
     return path

@@ -178,7 +178,7 @@ def test_the_plot_is_a_png(tmp_path: Path, runs: list[Run]) -> None:
     check_png(path)
 
 
-@pytest.mark.parametrize("name", ["curves", "curves.pdf", "curves.of.runs"])
+@pytest.mark.parametrize("name", ["curves", "curves.gif", "curves.of.runs"])
 def test_another_name_gives_a_png_all_the_same_or_is_refused(tmp_path: Path, name: str) -> None:
     try:
         path = draw([run()], tmp_path / name)

@@ -162,7 +162,7 @@ def test_drawings_of_few_and_of_many_replicas(tmp_path: Path, n: int) -> None:
         (["graph", "exponential", "-n", "8", "--weights", "metropolis"], ["is directed: replica 0 receives from"]),
         (["graph", "file:nowhere.edges", "-n", "8"], ["the file cannot be read: No such file"]),
         (["graph", "ring", "-n", "8", "--epsilon", "2"], ["got epsilon = 2.0"]),
-        (["graph", "ring", "-n", "8", "--plot", "ring.pdf"], ["name that ends in .png"]),
+        (["graph", "ring", "-n", "8", "--plot", "ring.gif"], ["name that ends in .png"]),
         (["graph", "ring", "-n", "8", "--round", "-1"], ["got -1 for round: expected"]),
         (["recommend", "-n", "8", "--link", "network:latency=1"], ["unknown link 'network'"]),
         (["recommend", "hypercube", "-n", "6"], ["expected a power of two: 4 or 8"]),

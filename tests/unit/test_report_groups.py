@@ -18,7 +18,7 @@ from hvd_gossip.graphs import complete, ring_lattice, spectral_gap
 
 
 def test_a_record_without_an_expected_metric_is_damaged(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=r"epoch 2 is damaged: accuracy, accuracy_mean"):
+    with pytest.raises(ValueError, match=r"epoch 2 is damaged: accuracy missing"):
         read(write_run(tmp_path / "run", (0.5, None, 0.9)))
 
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from hvd_gossip.algorithms import algorithm
 from hvd_gossip.dbench import statistics
 from hvd_gossip.dbench.report.dispersion import mean_dispersion
 from hvd_gossip.dbench.report.groups import Group, ReportData
@@ -26,6 +27,18 @@ MAX_GAP_REPLICAS = 2048
 """The spectral gap of larger graphs takes too long and is left out."""
 RESAMPLES = 1000
 """Resamples for the interval of each epoch."""
+ONCE = "Allreduce and the complete graph take the same steps, and only one of them counts for tau."
+
+
+def distinct(groups: list[Group]) -> list[Group]:
+    """Return the groups of a scale with one of those that take the exact mean in each step, an allreduce if any."""
+
+    def is_exact(run: Run) -> bool:
+        is_plain = algorithm(run.config["algorithm"]).name == "dpsgd" and run.config["compression"] == "none"
+        return run.centralized or (is_plain and bool((run.values("neighbors_per_step") == run.config["n"] - 1).all()))
+
+    exact = sorted((group for group in groups if is_exact(group.runs[0])), key=lambda group: not group.centralized)
+    return [group for group in groups if not any(group is repeated for repeated in exact[1:])]
 
 
 def neighbors(run: Run) -> float:
@@ -83,8 +96,9 @@ def plot(data: ReportData) -> Panel:
     for line, n in enumerate(data.scales):
         for column, (name, (value, scale)) in enumerate(QUANTITIES.items()):
             axis = axes[line, column]
-            points = [draw_points(axis, group, value, scale) for group in data.groups_at(n)]
-            x, y = (np.concatenate(parts) for parts in zip(*points, strict=True))
+            points = {group.implementation: draw_points(axis, group, value, scale) for group in data.groups_at(n)}
+            counted = (points[group.implementation] for group in distinct(data.groups_at(n)))
+            x, y = (np.concatenate(parts) for parts in zip(*counted, strict=True))
             axis.set_title(f"n = {n:,}: {format_tau(statistics.correlation(x.tolist(), y.tolist()))}", fontsize=10)
             axis.set_xscale(scale if (x > 0).any() else "linear")
             label_axis(axis, title if column == 0 else "", name)
@@ -100,7 +114,7 @@ def plot(data: ReportData) -> Panel:
         f"Final test {data.first_run.metric} of the averaged model, one point for each run, with Kendall's tau and its "
         "95 % bootstrap interval over runs. An allreduce counts as n - 1 neighbors and a gap of 1. The gap of a graph "
         "that changes with the epoch is that in the middle of the run. Gini coefficients are means over tensors and "
-        "epochs."
+        f"epochs. {ONCE}"
     )
     return Panel("connections", "Connections and dispersion", caption, figure, rows)
 
@@ -129,7 +143,7 @@ def correlations(groups: list[Group], is_averaged: bool) -> list[statistics.Inte
         groups: with the same number of replicas.
         is_averaged: whether the dispersion is that after the last average of the epoch rather than before it.
     """
-    runs = [run for group in groups for run in group.runs]
+    runs = [run for group in distinct(groups) for run in group.runs]
     length = min(len(run.records) for run in runs)
     dispersion = np.stack([mean_dispersion(run, "gini", is_averaged)[:length] for run in runs])
     metric = np.stack([run.metric_values()[:length] for run in runs])
@@ -161,6 +175,6 @@ def plot_epochs(data: ReportData) -> Panel:
     caption = (
         f"Kendall's tau of the Gini coefficient of norms and the test {metric} of the averaged model after the same "
         "epoch, over all runs with so many replicas, with its 95 % bootstrap interval. Epochs in which all runs are "
-        "equally dispersed, or were not evaluated, have none."
+        "equally dispersed, or were not evaluated, have none. " + ONCE
     )
     return Panel("epoch_correlation", f"Dispersion and {metric} epoch by epoch", caption, figure, rows)

@@ -40,12 +40,12 @@ def plot_epochs(data: ReportData) -> Panel:
 
 def costs_so_far(run: Run) -> dict[str, np.ndarray]:
     """Return by name the samples, megabytes and seconds that a run has used by the end of each epoch."""
-    samples, modelled = run.info["task"].get("samples", 0), run.values("modelled_seconds")
+    samples = run.info["task"].get("samples", 0)
+    time = {MODELLED_TIME if run.is_modelled else "training time (s)": run.elapsed}
     return {
         "samples of all replicas": samples * np.arange(1, len(run.records) + 1),
         MEGABYTES: np.cumsum(run.values("bytes_per_step") * run.steps) / 1e6,
-        "training time (s)": np.cumsum(run.values("seconds")),
-        **({MODELLED_TIME: modelled} if np.isfinite(modelled).all() else {}),
+        **(time if np.isfinite(run.elapsed).any() else {}),
     }
 
 
@@ -69,7 +69,7 @@ def plot_costs(data: ReportData) -> Panel:
     caption = (
         f"Test {data.first_run.metric} of the averaged model against the samples of all replicas, the megabytes that "
         f"one replica sent, and the training time. {BAND} For an allreduce the megabytes are the fewest that any "
-        "algorithm sends. The time of a simulation is that of one process that computes all replicas."
+        "algorithm sends."
     )
     if MODELLED_TIME in names:
         caption += " Modelled time is what the steps would take on the machine that the options of the clock describe."
@@ -89,7 +89,7 @@ def draw_costs(axis: Any, group: Group, name: str, title: str, value: Callable[[
     if not all(name in costs_so_far(run) for run in group.runs):
         return []
     values, costs = group.curves(value), group.curves(lambda run: costs_so_far(run)[name])
-    draw_band(axis, group, np.nanmean(costs, axis=0), values)
+    draw_band(axis, group, np.ma.masked_invalid(costs).mean(axis=0).filled(np.nan), values)
     seeds = [run.config["seed"] for run in group.runs]
     return [
         {**row, "axis": name, "spent": float(costs[seeds.index(row["seed"]), row["epoch"] - 1])}

@@ -12,12 +12,13 @@ from typing import Any
 
 import numpy as np
 
-from hvd_gossip.compat.runs import experiment_layout
 from hvd_gossip.dbench import runs as run_folders
-from hvd_gossip.dbench.runs import Run, experiment_name, position, score
+from hvd_gossip.dbench.modelled_time import on_machine
+from hvd_gossip.dbench.runs import Run, experiment_name, position, score, validation_score
+from hvd_gossip.dbench.tuning import best_rate, edge_note
 from hvd_gossip.train import config as configuration
 
-__all__ = ["VARYING_OPTIONS", "Group", "ReportData", "learning_rate", "load"]
+__all__ = ["VARYING_OPTIONS", "Group", "ReportData", "gather", "is_tuning", "learning_rate", "load"]
 
 VARYING_OPTIONS = ("n", "seed", *configuration.RESUMABLE_OPTIONS)
 """Options that may differ between the runs of one implementation."""
@@ -78,11 +79,20 @@ class ReportData:
         groups: ordered by implementation and then by n.
         untuned: runs of experiments that try learning rates, evaluated on validation samples.
         missing: sentences on what is missing or was left out.
+        target: the metric whose time is asked for, in the unit in which it is shown; None lets the report choose.
+        margin: a difference that does not matter, likewise.
     """
 
     groups: list[Group]
     untuned: list[Run] = field(default_factory=list)
     missing: list[str] = field(default_factory=list)
+    target: float | None = None
+    margin: float | None = None
+
+    @property
+    def baseline(self) -> str:
+        """The first centralized implementation, or the first of all where there is none."""
+        return next((group for group in self.groups if group.centralized), self.groups[0]).implementation
 
     @property
     def runs(self) -> list[Run]:
@@ -105,20 +115,40 @@ class ReportData:
 
 
 def load(paths: Sequence[Path]) -> ReportData:
-    """Read run folders and group their runs.
-
-    Args:
-        paths: the run folders; those that cannot be read are listed as missing.
+    """Read run folders, time them, and group their runs; folders that cannot be read are listed as missing.
 
     Raises:
-        ValueError: no folder can be read, the runs are of different tasks, or none of them shows a result.
+        ValueError: no folder can be read, or as for `gather`.
     """
-    runs, missing = run_folders.read_all(paths)
+    runs, left_out = run_folders.read_all(paths)
+    timed, notes = on_machine(runs, {})
+    return gather(timed, left_out + notes)
+
+
+def gather(
+    runs: list[Run], missing: Sequence[str] = (), target: float | None = None, margin: float | None = None
+) -> ReportData:
+    """Group runs.
+
+    Args:
+        runs: with their times.
+        missing: sentences on what is missing.
+        target: a value of the metric as it is recorded, such as 0.86 for 86 %.
+        margin: a difference of the metric as it is shown, such as 0.5 for half a point.
+
+    Raises:
+        ValueError: the runs are of different tasks, none of them shows a result, or the target is no fraction of 1.
+    """
     if len(tasks := sorted({run.config["task"] for run in runs})) > 1:
         raise ValueError(f"got runs of the tasks {', '.join(tasks)}: a report is of one task, give those of one")
+    if target is not None and not (0 <= target <= 1 if runs[0].in_percent else math.isfinite(target)):
+        expected = "a fraction of 1, such as 0.86 for 86 %" if runs[0].in_percent else "a finite number"
+        raise ValueError(f"got target = {target:g}, expected {expected}")
     results, untuned = split_tuning(runs)
     groups, duplicates = drop_duplicates(group_runs(results))
-    return ReportData(groups, untuned, missing + duplicates + find_gaps(groups))
+    edges = (edge_note(name, n, scores) for (_, name, n), scores in tuning_scores(runs).items())
+    notes = [*missing, *duplicates, *find_gaps(groups), *filter(None, edges)]
+    return ReportData(groups, untuned, notes, None if target is None else runs[0].scaled(target), margin)
 
 
 def group_runs(runs: list[Run]) -> list[Group]:
@@ -189,6 +219,11 @@ def implementation_names(runs: list[Run]) -> list[str]:
     ]
 
 
+def is_tuning(run: Run) -> bool:
+    """Return whether an experiment has tried a learning rate by this run, on validation samples."""
+    return run.is_validated and experiment_name(run) is not None
+
+
 def split_tuning(runs: list[Run]) -> tuple[list[Run], list[Run]]:
     """Return the runs that show results, and those by which experiments have chosen learning rates.
 
@@ -197,7 +232,7 @@ def split_tuning(runs: list[Run]) -> tuple[list[Run], list[Run]]:
     Raises:
         ValueError: there are no results.
     """
-    tuning = {id(run) for run in runs if run.is_validated and experiment_name(run)} | set(map(id, outdone(runs)))
+    tuning = {id(run) for run in (*filter(is_tuning, runs), *outdone(runs))}
     results = [run for run in runs if id(run) not in tuning]
     if not results:
         raise ValueError(
@@ -207,13 +242,29 @@ def split_tuning(runs: list[Run]) -> tuple[list[Run], list[Run]]:
     return results, [run for run in runs if id(run) in tuning]
 
 
-def outdone(runs: list[Run]) -> list[Run]:
-    """Return the runs whose rate was not chosen, of experiments that try rates without validation samples."""
-    tried: dict[tuple[Path, str, int], list[Run]] = {}
+def tuning_scores(runs: list[Run]) -> dict[tuple[Path, str, int], dict[float, float]]:
+    """Return the score of each rate that was tried on validation samples, by experiment, implementation and scale."""
+    scores: dict[tuple[Path, str, int], dict[float, float]] = {}
     for run in runs:
-        if (name := experiment_name(run)) and not experiment_layout(run.folder.parent).validates:
-            tried.setdefault((run.folder.parent, name, run.config["n"]), []).append(run)
-    return [run for members in tried.values() for run in members if learning_rate(run) != chosen_rate(members)]
+        if run.is_validated and run.finished and (name := experiment_name(run)):
+            value = validation_score(run.records[-1], run.info["task"]["metric"], run.experiment.tune_by)
+            scores.setdefault((run.folder.parent, name, run.config["n"]), {})[learning_rate(run)] = value
+    return scores
+
+
+def outdone(runs: list[Run]) -> list[Run]:
+    """Return the results of experiments with a rate that another one has beaten, then or when rates were added."""
+    results: dict[tuple[Path, str, int], list[Run]] = {}
+    for run in runs:
+        if (name := experiment_name(run)) and not run.is_validated:
+            results.setdefault((run.folder.parent, name, run.config["n"]), []).append(run)
+    scores, beaten = tuning_scores(runs), []
+    for key, members in results.items():
+        if len(rates := set(map(learning_rate, members))) > 1:
+            tried = {rate: value for rate, value in scores.get(key, {}).items() if rate in rates}
+            chosen = best_rate(tried) if tried else chosen_rate(members)
+            beaten += [run for run in members if learning_rate(run) != chosen]
+    return beaten
 
 
 def chosen_rate(runs: list[Run]) -> Any:

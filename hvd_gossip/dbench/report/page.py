@@ -9,16 +9,28 @@ from typing import Any
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from hvd_gossip import __version__
-from hvd_gossip.dbench.report import connections, curves, dispersion, significance, summary, times
+from hvd_gossip.dbench.report import (
+    connections,
+    curves,
+    dispersion,
+    scaling,
+    significance,
+    summary,
+    time_to_target,
+    times,
+)
 from hvd_gossip.dbench.report.groups import VARYING_OPTIONS, ReportData
 from hvd_gossip.dbench.report.panel import Panel
 from hvd_gossip.train import config as configuration
-from hvd_gossip.utils.plotting import to_png
+from hvd_gossip.utils.plotting import to_image
 from hvd_gossip.utils.tables import Rows, html_table, write_csv
 
 __all__ = ["PAGE", "write"]
 
+FIRST_PLOTS = (scaling.plot_metric, scaling.plot_time)
+"""Those that stand with the answer."""
 PLOTS = (
+    *FIRST_PLOTS,
     curves.plot_epochs,
     curves.plot_costs,
     connections.plot,
@@ -35,25 +47,33 @@ PLOTS = (
 PAGE = "report.html"
 
 
-def write(data: ReportData, folder: Path) -> Path:
+def write(data: ReportData, folder: Path, format: str = "png") -> Path:
     """Write `report.html` with a PNG and a CSV file for each plot and table, and return the path of the page.
 
     Args:
         data: the runs.
         folder: the folder for all files, which is created if it is missing.
+        format: "svg" or "pdf" for each plot in such a file too.
 
     Raises:
         ValueError: the folder cannot be written.
     """
-    tables = {"summary": summary.numbers(data), "significance": significance.numbers(data)}
+    tables = {
+        "summary": summary.numbers(data),
+        "significance": significance.numbers(data),
+        "runs": summary.run_rows(data),
+    }
     panels = [plot(data) for plot in PLOTS]
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for name, rows in {**tables, **{panel.name: panel.rows for panel in panels}}.items():
             write_csv(folder / f"{name}.csv", rows)
-        images = {panel.name: to_png(panel.figure, dpi=110, margin=0.1) for panel in panels if panel.figure is not None}
+        figures = {panel.name: panel.figure for panel in panels if panel.figure is not None}
+        images = {name: to_image(figure, dpi=110, margin=0.1) for name, figure in figures.items()}
         for name, image in images.items():
             (folder / f"{name}.png").write_bytes(image)
+            if format != "png":
+                (folder / f"{name}.{format}").write_bytes(to_image(figures[name], format, margin=0.1))
         (folder / PAGE).write_text(render(data, panels, images), encoding="utf-8", errors="backslashreplace")
     except OSError as error:
         raise ValueError(f"the report cannot be written to {folder}: {error}") from error
@@ -73,6 +93,9 @@ def render(data: ReportData, panels: list[Panel], images: dict[str, bytes]) -> s
         html_table=html_table,
         title=f"{data.first_run.config['task']}: {', '.join(f'{n:,}' for n in data.scales)} replicas",
         facts=facts(data),
+        answer=time_to_target.sentences(data),
+        ranking=summary.ranking(data),
+        first=len(FIRST_PLOTS),
         missing=data.missing,
         summary=summary.table(data),
         differences=differences,

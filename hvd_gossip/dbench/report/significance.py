@@ -3,41 +3,64 @@
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
-from hvd_gossip.dbench.differences import POWER, Difference, differences, welch
+import numpy as np
+
+from hvd_gossip.dbench.differences import POWER, Difference, differences, equivalences, welch
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.statistics import Interval
+from hvd_gossip.dbench.runs import experiment_name
+from hvd_gossip.dbench.statistics import CONFIDENCE, Interval
 from hvd_gossip.utils.tables import Rows
 
-__all__ = ["baseline", "explanation", "numbers", "table"]
+__all__ = ["explanation", "numbers", "table"]
+
+POINTS, PART = 0.5, 0.01
+"""A difference that does not matter by default: of a metric in percent, and as a part of the baseline's other one."""
 
 
-def baseline(data: ReportData) -> str:
-    """Return the first centralized implementation, or the first of all where there is none."""
-    return next((group for group in data.groups if group.centralized), data.groups[0]).implementation
+class Comparison(NamedTuple):
+    """An implementation beside the baseline at the same scale.
+
+    Attributes:
+        group: its runs.
+        reference: those of the baseline.
+        difference: of the final metric.
+        unpaired: Welch's interval of it.
+        margin: a difference that does not matter.
+        is_within: whether the true one is shown to be smaller.
+    """
+
+    group: Group
+    reference: Group
+    difference: Difference
+    unpaired: Interval
+    margin: float
+    is_within: bool
 
 
 def table(data: ReportData) -> Rows:
     """Return a row of text for each comparison with the baseline."""
-    return [row(*comparison) for comparison in comparisons(data)]
+    return list(map(row, comparisons(data)))
 
 
 def numbers(data: ReportData) -> Rows:
     """Return the rows of `table` with one number, not rounded, in a cell."""
-    return [number_row(*comparison) for comparison in comparisons(data)]
+    return list(map(number_row, comparisons(data)))
 
 
-def comparisons(data: ReportData) -> list[tuple[Group, Difference, Interval]]:
-    """Return the difference of each implementation from the baseline at the same scale, and Welch's interval.
-
-    Groups with a single seed, or with unfinished or diverged runs, are left out.
-    """
+def comparisons(data: ReportData) -> list[Comparison]:
+    """Return each implementation beside the baseline, but for those with one seed, or unfinished or diverged runs."""
     complete = [group for group in data.groups if is_complete(group)]
-    references = {group.n: group for group in complete if group.implementation == baseline(data)}
-    compared = [g for n in data.scales for g in complete if g.n == n and references.get(n, g) is not g]
-    pairs = [(group.metrics_by_seed(), references[group.n].metrics_by_seed()) for group in compared]
-    found = zip(compared, differences(pairs), pairs, strict=True)
-    return [(group, difference, welch(*pair).interval) for group, difference, pair in found]
+    references = {group.n: group for group in complete if group.implementation == data.baseline}
+    compared = [(g, references[n]) for n in data.scales for g in complete if g.n == n and references.get(n, g) is not g]
+    pairs = [(group.metrics_by_seed(), reference.metrics_by_seed()) for group, reference in compared]
+    found, margins = differences(pairs), [data.margin or usual_margin(reference) for _, reference in compared]
+    chances = equivalences([difference.test for difference in found], margins)
+    return [
+        Comparison(*groups, difference, welch(*pair).interval, margin, p < 1 - CONFIDENCE)
+        for groups, difference, pair, margin, p in zip(compared, found, pairs, margins, chances, strict=True)
+    ]
 
 
 def is_complete(group: Group) -> bool:
@@ -45,9 +68,30 @@ def is_complete(group: Group) -> bool:
     return len(group.runs) > 1 and not group.unfinished and all(map(math.isfinite, group.final_metrics()))
 
 
-def row(group: Group, difference: Difference, unpaired: Interval) -> dict[str, str | int]:
-    """Return the row of a difference from the baseline; `unpaired` is Welch's interval."""
-    digits = "+.2f" if group.runs[0].in_percent else "+.3g"
+def usual_margin(reference: Group) -> float:
+    """Return the difference from the baseline that does not matter, unless the user names another."""
+    return POINTS if reference.runs[0].in_percent else float(f"{PART * abs(np.mean(reference.final_metrics())):.2g}")
+
+
+def held_equal(group: Group, reference: Group) -> str:
+    """Return what two groups were given the same of: "epochs", "steps", "bytes", "time" or "nothing"."""
+    runs = [*group.runs, *reference.runs]
+    budgets = {(run.folder.parent, run.experiment.budget) if experiment_name(run) else None for run in runs}
+    if len(budgets) == 1 and (found := budgets.pop()) and found[1] != "epochs":
+        return found[1]
+    return "epochs" if len({run.config["epochs"] for run in runs}) == 1 else "nothing"
+
+
+def time_ratio(comparison: Comparison) -> float:
+    """Return how many times as long as the baseline a group has trained, or NaN."""
+    own, other = (np.mean([run.elapsed[-1] for run in group.runs]) for group in comparison[:2])
+    return float(own / other)
+
+
+def row(comparison: Comparison) -> dict[str, str | int]:
+    """Return the row of a difference from the baseline."""
+    group, reference, difference, unpaired, margin, is_within = comparison
+    digits, ratio = "+.2f" if group.runs[0].in_percent else "+.3g", time_ratio(comparison)
     estimate, compared = difference.test.interval.estimate, round(difference.test.freedom) + 1
     intervals = {
         "paired interval": None if difference.reason else difference.test.interval,
@@ -57,24 +101,31 @@ def row(group: Group, difference: Difference, unpaired: Interval) -> dict[str, s
         "n": group.n,
         "implementation": group.implementation,
         "seeds": len(group.runs) if difference.reason else compared,
+        "held equal": held_equal(group, reference),
+        "time / baseline": "" if math.isnan(ratio) else f"{ratio:.2f}" if ratio > 0.1 else f"{ratio:.2g}",
         # Adding 0.0 turns -0.0 into 0.0.
         "difference": f"{round(estimate, 2 if group.runs[0].in_percent else 12) + 0.0:{digits}}",
         **{name: format_interval(interval, digits) for name, interval in intervals.items()},
         "p": f"{difference.p:.3g}",
         "significant": "yes" if difference.significant else "no",
+        "equivalent": f"within {margin:g}" if is_within else "not shown",
         "visible from": "" if math.isnan(difference.visible) else f"{difference.visible:{digits[1:]}}",
         "test": f"Welch's: {difference.reason}" if difference.reason else "paired",
     }
 
 
-def number_row(group: Group, difference: Difference, unpaired: Interval) -> dict[str, object]:
+def number_row(comparison: Comparison) -> dict[str, object]:
     """Return `row` with numbers in place of their text, and two columns for an interval."""
+    difference, unpaired = comparison.difference, comparison.unpaired
     interval = difference.test.interval
     return {
-        **{name: value for name, value in row(group, difference, unpaired).items() if not name.endswith("interval")},
+        **{name: value for name, value in row(comparison).items() if not name.endswith("interval")},
+        "time / baseline": time_ratio(comparison),
         "difference": interval.estimate,
         "p": difference.p,
+        "equivalent": "yes" if comparison.is_within else "not shown",
         "visible from": difference.visible,
+        "margin": comparison.margin,
         "paired interval, low": None if difference.reason else interval.low,
         "paired interval, high": None if difference.reason else interval.high,
         "Welch's interval, low": unpaired.low,
@@ -92,10 +143,12 @@ def format_interval(interval: Interval | None, digits: str) -> str:
 def explanation(data: ReportData, rows: Rows) -> str:
     """Return the text below the table, which tells what so few seeds cannot show."""
     return (
-        f"Difference from {baseline(data)} in the final {data.first_run.metric_title} of the averaged model. Runs with "
+        f"Difference from {data.baseline} in the final {data.first_run.metric_title} of the averaged model. It holds for "
+        "what was held equal only: at equal epochs, an implementation may have had a fraction of the time. Runs with "
         "one seed share the initial model and the order of the data, so that they are compared in pairs: p is that of "
         "the paired t-test, with Holm's correction for all rows. Welch's test, which ignores the pairs, decides only "
-        "for the reason given. Intervals have a confidence of 95 % each. "
+        "for the reason given. Intervals have a confidence of 95 % each. A difference that is not significant may be "
+        "large: only the test of equivalence, by two one-sided tests, shows that it is within a margin. "
         f"{blind_spot(rows)}Implementations with a single seed, or with unfinished or diverged runs, are left out."
     )
 

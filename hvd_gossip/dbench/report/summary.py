@@ -1,4 +1,4 @@
-"""The table of the report: what each implementation reaches at which cost."""
+"""The tables of the report: what each implementation reaches at which cost."""
 
 from __future__ import annotations
 
@@ -6,26 +6,90 @@ import math
 
 import numpy as np
 
-from hvd_gossip.dbench.compare import bytes_per_step, format_bytes, seconds_per_epoch
+from hvd_gossip.dbench import statistics
+from hvd_gossip.dbench.compare import bytes_per_step, format_bytes, format_seconds, seconds_per_epoch
+from hvd_gossip.dbench.report.connections import gini
 from hvd_gossip.dbench.report.curves import MEGABYTES, costs_so_far
 from hvd_gossip.dbench.report.groups import Group, ReportData, learning_rate
-from hvd_gossip.dbench.runs import Run
+from hvd_gossip.dbench.report.time_to_target import arrivals, duration_of, seconds_to, target_at
+from hvd_gossip.dbench.runs import Run, experiment_name, validation_score
 from hvd_gossip.utils.tables import Rows
 
-__all__ = ["mean_and_deviation", "numbers", "table"]
+__all__ = ["mean_and_deviation", "numbers", "ranking", "run_rows", "table"]
 
 MODELS = {"averaged model": "", "mean of replicas": "_mean", "worst replica": "_worst"}
 """What is evaluated, with its suffix in `Run.metric_values`."""
 
 
+def ranking(data: ReportData) -> Rows:
+    """Return a short row of text for each group, at each scale the soonest first."""
+    rows: Rows = []
+    for n in data.scales:
+        ranked = arrivals(data, n)
+        for arrival in ranked:
+            group, ratio = arrival.group, arrival.at_least / ranked[0].interval.estimate
+            over, (mean, low, high) = "" if arrival.is_complete else "over ", statistics.mean(group.final_metrics())
+            rows.append({
+                "implementation": group.implementation,
+                "n": n,
+                "seeds": seeds(group),
+                "epochs": max(len(run.records) for run in group.runs),
+                "s to target": "" if math.isnan(arrival.at_least) else over + format_seconds(arrival.at_least),
+                "/ soonest": "" if math.isnan(ratio) else f"{over}{ratio:.2f}",
+                f"final {data.first_run.metric_title}": data.first_run.format(mean),
+                "95 % interval": "" if math.isnan(low) else " to ".join(map(data.first_run.format, (low, high))),
+            })  # fmt: skip
+    return rows
+
+
+def run_rows(data: ReportData) -> Rows:
+    """Return a row of numbers for each run; those that only served to choose learning rates come last."""
+    targets = {n: target_at(data, n).value for n in data.scales}
+    results = [run_row(group.implementation, run, targets[group.n]) for group in data.groups for run in group.runs]
+    return results + [run_row(experiment_name(run), run, math.nan) | {"tuning": 1} for run in data.untuned]
+
+
+def run_row(implementation: str | None, run: Run, target: float) -> dict[str, object]:
+    """Return the final numbers of one run."""
+    last = run.records[-1]
+    return {
+        "implementation": implementation,
+        "n": run.config["n"],
+        "seed": run.config["seed"],
+        "learning rate": learning_rate(run),
+        "tuning": 0,
+        "finished": int(run.finished),
+        "diverged": int(run.diverged),
+        "epochs": len(run.records),
+        "steps": last["step"],
+        **{f"{run.metric_title}, {model}": run.final_metric(suffix) for model, suffix in MODELS.items()},
+        "test loss": -validation_score(last, run.info["task"]["metric"], "loss"),
+        "training loss": last["train_loss"],
+        "consensus distance": last["consensus_distance"],
+        "gini": gini(run),
+        "bytes per step and replica": bytes_per_step(run),
+        "modelled": int(run.is_modelled),
+        "seconds": duration_of(run),
+        "target": target,
+        "seconds to target": seconds_to(run, target),
+        "folder": str(run.folder),
+    }
+
+
 def table(data: ReportData) -> Rows:
     """Return a row of text for each group, with means and standard deviations over seeds."""
-    return [table_row(data, group) for n in data.scales for group in data.groups_at(n)]
+    rows = [table_row(data, group) for n in data.scales for group in data.groups_at(n)]
+    return [{name: value for name, value in row.items() if any(other[name] for other in rows)} for row in rows]
+
+
+def common_target(data: ReportData) -> float | None:
+    """Return the target of all scales as it is recorded: the user's, or else the task's."""
+    return data.first_run.info["task"].get("target") if data.target is None else data.target / data.first_run.scaled(1)
 
 
 def table_row(data: ReportData, group: Group) -> dict[str, str | int]:
     """Return the row of one group."""
-    title, target = data.first_run.metric_title, data.first_run.info["task"].get("target")
+    title, target = data.first_run.metric_title, common_target(data)
     rates = dict.fromkeys(learning_rate(run) for run in group.runs)
     return {
         "n": group.n,
@@ -35,7 +99,7 @@ def table_row(data: ReportData, group: Group) -> dict[str, str | int]:
         **({} if target is None else costs_to_target(group, float(target))),
         "learning rate": ", ".join(f"{rate:g}" for rate in rates if rate is not None),
         "bytes per step and replica": format_bytes(float(np.mean([bytes_per_step(run) for run in group.runs]))),
-        "seconds per epoch": f"{np.mean([seconds_per_epoch(run) for run in group.runs]):.2f}",
+        "seconds per epoch": format_seconds(float(np.mean([seconds_per_epoch(run) for run in group.runs]))),
     }
 
 
@@ -46,7 +110,7 @@ def numbers(data: ReportData) -> Rows:
 
 def number_row(data: ReportData, group: Group) -> dict[str, object]:
     """Return the numbers of one group: the columns of `table_row`, then what shares a cell with them there."""
-    title, target = data.first_run.metric_title, data.first_run.info["task"].get("target")
+    title, target = data.first_run.metric_title, common_target(data)
     metrics = {f"{title}, {model}": over_seeds(group, suffix) for model, suffix in MODELS.items()}
     costs = {} if target is None else numbers_to_target(group, float(target))
     rates = {learning_rate(run) for run in group.runs}
@@ -96,6 +160,8 @@ def mean_and_deviation(group: Group, suffix: str = "") -> str:
         suffix: as in `Run.metric_values`.
     """
     run, (mean, deviation) = group.runs[0], over_seeds(group, suffix)
+    if not any(other.has_metric(suffix) for other in group.runs):
+        return ""
     return run.format(mean) if math.isnan(deviation) else f"{run.format(mean)} ± {run.format(deviation)}"
 
 

@@ -6,6 +6,7 @@ import math
 
 import numpy as np
 
+from hvd_gossip.dbench.modelled_time import compute_seconds
 from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.report.panel import Panel
 from hvd_gossip.dbench.runs import Run
@@ -35,13 +36,27 @@ def milliseconds(group: Group, entry: str) -> float:
     return 1e3 * float(np.mean([median(run) for run in group.runs]))
 
 
+def parts_of_step(group: Group) -> dict[str, float]:
+    """Return the milliseconds of each part of a step."""
+    if not group.runs[0].is_modelled:
+        return {name: milliseconds(group, entry) for name, entry in PARTS.items()}
+    step = float(np.mean([np.fmax.reduce(run.elapsed) / run.values("step")[-1] for run in group.runs]))
+    try:
+        # Asynchronous replicas that are quick take more of the steps.
+        compute = min(step, compute_seconds(group.runs[0]))
+    except ValueError:
+        # A file of compute times may be gone.
+        compute = math.nan
+    return {"computation": 1e3 * compute, "communication": 1e3 * (step - compute)}
+
+
 def plot_step(data: ReportData) -> Panel:
     """Plot the parts of a step as a bar for each implementation and scale."""
-    times = [{name: milliseconds(group, entry) for name, entry in PARTS.items()} for group in data.groups]
+    times = [parts_of_step(group) for group in data.groups]
     labels = [f"{group.implementation}, n = {group.n:,}" for group in data.groups]
     figure = blank_figure(9.5, 0.27 * len(labels) + 1.6)
     axis, left = figure.subplots(), np.zeros(len(labels))
-    for number, name in enumerate(PARTS):
+    for number, name in enumerate(times[0]):
         widths = np.nan_to_num([parts[name] for parts in times])
         axis.barh(range(len(labels)), widths, left=left, color=COLORS[number], label=name)
         left += widths
@@ -59,10 +74,9 @@ def plot_step(data: ReportData) -> Panel:
         }
         for group, parts in zip(data.groups, times, strict=True)
     ]
-    caption = (
-        "Medians over epochs, without the first one; means over seeds. A simulation computes all replicas in one "
-        "process."
-    )
+    caption = "Medians over epochs, without the first one; means over seeds."
+    if data.first_run.is_modelled:
+        caption = "Modelled times. Communication is what no computation hides, with the wait for slower replicas."
     return Panel("costs", "Computation and communication", caption, figure, rows)
 
 

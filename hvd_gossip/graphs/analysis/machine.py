@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from hvd_gossip.compat.spellings import current_spec
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_integer, check_number
 
-__all__ = ["INTER_NODE", "INTRA_NODE", "Link", "Machine", "parse_links"]
+__all__ = ["INTER_NODE", "INTRA_NODE", "Link", "Machine", "describe_links", "parse_links"]
 
 
 @dataclass(frozen=True)
@@ -99,3 +99,20 @@ def parse_links(texts: Iterable[str]) -> dict[str, Link]:
             spec_string.check_choice("option", option, vars(INTRA_NODE), owner=f"link {name!r}")
         links[name] = Link(**{**vars(links[name]), **options})
     return links
+
+
+def describe_links(ranks_per_node: int, texts: Sequence[str]) -> str:
+    """Return in words the nodes and the links that spec strings describe, and which are assumptions.
+
+    Example:
+        >>> describe_links(1, ["inter_node:bandwidth=125e6"])
+        '1 rank on each node, 1 Gbit/s and 2 µs between nodes'
+    """
+    links, given = parse_links(texts), {spec_string.parse(current_spec("link", text))[0] for text in texts}
+    places = {"inter_node": "between nodes"} | ({"intra_node": "inside a node"} if ranks_per_node > 1 else {})
+    parts = [
+        f"{links[name].bandwidth * 8e-9:.3g} Gbit/s and {1e6 * links[name].latency:,.4g} µs {place}"
+        + " (assumed)" * (name not in given)
+        for name, place in places.items()
+    ]
+    return ", ".join([f"{ranks_per_node} rank{'s' * (ranks_per_node > 1)} on each node", *parts])

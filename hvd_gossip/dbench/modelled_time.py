@@ -1,0 +1,96 @@
+"""The time of finished runs on a described machine, which may be another one than they were trained for."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from hvd_gossip.algorithms import algorithm
+from hvd_gossip.dbench.runs import Run
+from hvd_gossip.dbench.step_costs import step_costs
+from hvd_gossip.graphs.analysis.machine import describe_links
+from hvd_gossip.train import config as configuration
+from hvd_gossip.train.options import ClockConfig, OptimizerConfig, TrainConfig
+
+__all__ = ["clock_of", "compute_seconds", "describe_machine", "on_machine"]
+
+TIMED_OPTIONS = ("graph", "algorithm", "compression", "overlap", "group_size", "failures", "fit_to_link", "n", "epochs")
+SAMPLED_STEPS = 32
+
+
+def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run], list[str]]:
+    """Return runs whose times can be compared, and sentences on those that have none or a doubtful one.
+
+    Measured times stay if all runs have them and no machine is described; otherwise all are modelled.
+
+    Args:
+        runs: as they were read.
+        clock: options of the clock in place of those of the runs.
+
+    Raises:
+        ValueError: these options are wrong.
+    """
+    if not clock and not any(run.is_modelled for run in runs):
+        return list(runs), []
+    timed, notes = [], []
+    for run in runs:
+        described = {**run.config["clock"], **clock}
+        if described == run.config["clock"] and "modelled_seconds" in run.records[0]:
+            timed.append(run)
+            continue
+        run = dataclasses.replace(run, config={**run.config, "clock": described})
+        config = timed_options(run)
+        if clock:
+            configuration.clock_model(config, run.config["n"])
+        try:
+            if not (parameters := run.info.get("parameters")):
+                raise ValueError("the size of its model is not recorded")
+            costs = step_costs(config, parameters, int(run.steps[0]))
+            elapsed = np.cumsum(run.steps * [cost.seconds for cost in costs[: len(run.records)]]).tolist()
+        except ValueError as error:
+            notes.append(f"{run.label}: no modelled time, since {error}; simulate it with the options of the clock")
+            elapsed = [None] * len(run.records)
+        if algorithm(config.algorithm).asynchronous:
+            notes.append(f"{run.label}: timed for this machine, but what it learned is that of its own pace")
+        records = [{**record, "modelled_seconds": time} for record, time in zip(run.records, elapsed, strict=True)]
+        timed.append(dataclasses.replace(run, records=records))
+    return timed, list(dict.fromkeys(notes))
+
+
+def timed_options(run: Run) -> TrainConfig:
+    """Return the options of a run that its time depends on."""
+    options = {name: run.config[name] for name in TIMED_OPTIONS}
+    return TrainConfig(**options, clock=clock_of(run), optimizer=OptimizerConfig(momentum=0.0))
+
+
+def clock_of(run: Run) -> ClockConfig:
+    """Return the options of the clock that a run is timed with."""
+    known = {field.name for field in dataclasses.fields(ClockConfig)}
+    return ClockConfig(**{name: value for name, value in run.config["clock"].items() if name in known})
+
+
+def compute_seconds(run: Run) -> float:
+    """Return the mean time that a replica computes for a step on the described machine."""
+    times, _ = configuration.clock_model(timed_options(run), run.config["n"])
+    return float(np.mean([times(step) for step in range(SAMPLED_STEPS)]))
+
+
+def describe_machine(runs: Sequence[Run]) -> str:
+    """Return a sentence on where the times of runs come from."""
+    if not runs[0].is_modelled:
+        return "Times are measured on the ranks, without evaluation."
+    if len({(repr(clock_of(run)), clock_of(run).parameters or run.info.get("parameters")) for run in runs}) > 1:
+        return "Times are modelled, and runs differ in their machine or model: see the options of each."
+    clock = clock_of(runs[0])
+    links, stragglers = ([value] if isinstance(value, str) else value for value in (clock.link, clock.stragglers))
+    parts = (
+        f"computation {clock.compute_time or '0.1 s a step (assumed)'}",
+        f"stragglers {' and '.join(stragglers)}" if stragglers else "no straggler",
+        describe_links(clock.ranks_per_node, links),
+        f"a model of {clock.parameters or runs[0].info.get('parameters', 0):,.0f} parameters",
+    )
+    advice = " Describe your machine by the options of the clock." * (clock == ClockConfig())
+    return f"Times are modelled: {'; '.join(parts)}.{advice}"

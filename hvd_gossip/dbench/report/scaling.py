@@ -1,0 +1,95 @@
+"""The first plots of a report: the metric against the number of replicas, and the time to the target."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+
+from hvd_gossip.dbench import statistics
+from hvd_gossip.dbench.compare import format_seconds
+from hvd_gossip.dbench.report.groups import ReportData
+from hvd_gossip.dbench.report.panel import Panel
+from hvd_gossip.dbench.report.time_to_target import Arrival, arrivals, target_at
+from hvd_gossip.utils.plotting import MARKERS, blank_figure, draw_curve, label_axis, legend, style
+from hvd_gossip.utils.tables import Rows
+
+__all__ = ["plot_metric", "plot_time"]
+
+
+def plot_metric(data: ReportData) -> Panel:
+    """Plot the final metric against the number of replicas, with intervals."""
+    figure = blank_figure(9.5, 4.4)
+    axis, title = figure.subplots(), data.first_run.metric_title
+    names = {group.implementation: group.number for group in data.groups}
+    rows: Rows = []
+    for place, (name, number) in enumerate(names.items()):
+        groups = [group for group in data.groups if group.implementation == name]
+        found = [statistics.mean(group.final_metrics()) for group in groups]
+        mean, low, high = np.array(found).T
+        # Side by side, so that no interval hides another.
+        x = np.array([data.scales.index(group.n) for group in groups]) + 0.3 * ((place + 0.5) / len(names) - 0.5)
+        draw_curve(axis, number, name, x, mean, markersize=6)
+        axis.vlines(x, low, high, color=style(number)["color"], linewidth=1.2)
+        rows += [
+            {"implementation": name, "n": group.n, "seeds": len(group.runs), title: mean, "low": low, "high": high}
+            for group, (mean, low, high) in zip(groups, found, strict=True)
+        ]
+    label_axis(axis, title, "replicas")
+    axis.set_xticks(range(len(data.scales)), [f"{n:,}" for n in data.scales])
+    axis.set_xlim(-0.3, len(data.scales) - 0.7)
+    legend(figure)
+    caption = (
+        f"Final test {data.first_run.metric} of the averaged model: the mean over seeds with its 95 % interval. "
+        "Intervals may overlap where runs of the same seed differ clearly: see the differences from the baseline."
+    )
+    return Panel(
+        "scaling", f"{data.first_run.metric.capitalize()} against the number of replicas", caption, figure, rows
+    )
+
+
+def plot_time(data: ReportData) -> Panel:
+    """Plot the seconds to the target, with a plot for each scale."""
+    ranked = {n: arrivals(data, n) for n in data.scales}
+    heights = [len(found) + 2 for found in ranked.values()]
+    figure = blank_figure(9.5, 0.28 * sum(heights) + 0.7)
+    axes = figure.subplots(len(ranked), squeeze=False, height_ratios=heights)[:, 0]
+    rows: Rows = []
+    for axis, (n, found) in zip(axes, ranked.items(), strict=True):
+        target = target_at(data, n)
+        draw_arrivals(axis, found)
+        axis.set_title(f"n = {n:,}: {target.text}", fontsize=11)
+        for arrival in found:
+            seconds, low, high = arrival.interval
+            rows.append(
+                {"implementation": arrival.group.implementation, "n": n, "target": target.value,
+                 "seeds": len(arrival.seconds), "reached": arrival.reached, "seconds": seconds, "low": low, "high": high}
+            )  # fmt: skip
+    axes[-1].set_xlabel("modelled seconds" if data.first_run.is_modelled else "seconds")
+    caption = (
+        "Seconds until the averaged model first reaches the target, along a straight line between two evaluations: the "
+        "geometric mean over seeds with its 95 % interval. An arrow stands where runs have ended without reaching it. "
+        "A learning rate that falls over the run lets a longer run reach a target later."
+    )
+    return Panel("time_to_target", "Time to the target", caption, figure, rows)
+
+
+def draw_arrivals(axis: Any, ranked: list[Arrival]) -> None:
+    """Draw a line for each group, the soonest at the top."""
+    labels = []
+    for place, arrival in enumerate(ranked):
+        number, (_, low, high) = arrival.group.number, arrival.interval
+        color, marker = (
+            style(number)["color"],
+            MARKERS[number % len(MARKERS)] if arrival.is_complete else r"$\rightarrow$",
+        )
+        axis.plot([arrival.at_least], [place], color=color, marker=marker, markersize=7 if arrival.is_complete else 14)
+        axis.hlines(place, low, high, color=color)
+        time = f"{'' if arrival.is_complete else 'over '}{format_seconds(arrival.at_least)} s"
+        labels.append(f"{arrival.group.implementation}: {'no time' if math.isnan(arrival.at_least) else time}")
+    if any(math.isfinite(arrival.at_least) for arrival in ranked):
+        axis.set_xscale("log")
+    label_axis(axis, "", "")
+    axis.set_yticks(range(len(ranked)), labels)
+    axis.set_ylim(len(ranked) - 0.4, -0.6)

@@ -1,0 +1,21 @@
+"""The beginning of the report on a terminal."""
+
+from __future__ import annotations
+
+from hvd_gossip.dbench.report import significance, summary, time_to_target
+from hvd_gossip.dbench.report.groups import ReportData
+from hvd_gossip.utils.tables import print_table, terminal_table
+from hvd_gossip.utils.terminal import printable
+
+__all__ = ["print_answer"]
+
+COLUMNS = ("implementation", "n", "held equal", "time / baseline", "difference", "p", "significant", "equivalent")
+
+
+def print_answer(data: ReportData) -> None:
+    """Print the sentences and the ranking that the page begins with, and the differences from the baseline."""
+    print(*map(printable, time_to_target.sentences(data)), sep="\n")
+    if len(data.runs) > 1:
+        print_table(terminal_table(summary.ranking(data)))
+    if rows := [{name: row[name] for name in COLUMNS} for row in significance.table(data)]:
+        print_table(terminal_table(rows, f"averaged model, compared with {data.baseline}"))

@@ -1,0 +1,194 @@
+"""The answer of a report: which implementation reaches the target soonest, and whether the seeds can tell."""
+
+from __future__ import annotations
+
+import math
+from itertools import combinations
+from typing import NamedTuple
+
+import numpy as np
+
+from hvd_gossip.dbench import statistics
+from hvd_gossip.dbench.compare import format_seconds
+from hvd_gossip.dbench.differences import differences
+from hvd_gossip.dbench.modelled_time import describe_machine
+from hvd_gossip.dbench.report.groups import Group, ReportData
+from hvd_gossip.dbench.runs import Run, score
+from hvd_gossip.utils.plotting import counted
+
+__all__ = ["Arrival", "Target", "arrivals", "duration_of", "seconds_to", "sentences", "target_at"]
+
+
+class Target(NamedTuple):
+    """What is to be reached at one scale.
+
+    Attributes:
+        value: of the averaged model's metric, in the unit in which it is shown.
+        text: the same in words, with where it comes from.
+    """
+
+    value: float
+    text: str
+
+
+class Arrival(NamedTuple):
+    """When the runs of a group have reached the target.
+
+    Attributes:
+        group: the runs.
+        seconds: of each; NaN for one that has not.
+    """
+
+    group: Group
+    seconds: list[float]
+
+    @property
+    def reached(self) -> int:
+        """The number of runs that have."""
+        return sum(map(math.isfinite, self.seconds))
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all have."""
+        return self.reached == len(self.seconds)
+
+    @property
+    def interval(self) -> statistics.Interval:
+        """The geometric mean of the seconds, since they are compared by ratios; NaN unless all have."""
+        return statistics.Interval(*np.exp(statistics.mean(np.log(self.seconds).tolist())).tolist())
+
+    def logarithms(self) -> dict[int, float]:
+        """Return by seed the logarithm of the seconds; of a run that has not reached it, of all that it took."""
+        pairs = zip(self.group.runs, self.seconds, strict=True)
+        return {run.config["seed"]: math.log(s if math.isfinite(s) else duration_of(run)) for run, s in pairs}
+
+    @property
+    def at_least(self) -> float:
+        """The mean of the seconds that `logarithms` stands for."""
+        return math.exp(np.mean(list(self.logarithms().values())))
+
+
+def duration_of(run: Run) -> float:
+    """Return the seconds that a run has trained for, or NaN."""
+    return float(np.fmax.reduce(run.elapsed))
+
+
+def best_value(run: Run) -> float:
+    """Return the best metric of the averaged model in any evaluation, or NaN."""
+    return float((np.fmax if run.higher_is_better else np.fmin).reduce(run.metric_values()))
+
+
+def seconds_to(run: Run, target: float) -> float:
+    """Return when a run first reaches a target, along a straight line from the evaluation before; NaN for never."""
+    values, times = run.metric_values(), run.elapsed
+    values, times = values[np.isfinite(values)], times[np.isfinite(values)]
+    reached = np.flatnonzero(values >= target if run.higher_is_better else values <= target)
+    if not len(reached):
+        return math.nan
+    if (first := reached[0]) == 0:
+        return float(times[0])
+    part = (target - values[first - 1]) / (values[first] - values[first - 1])
+    return float(times[first - 1] + part * (times[first] - times[first - 1]))
+
+
+def target_at(data: ReportData, n: int) -> Target:
+    """Return the user's target; else the task's, if it is reached; else what the baseline reaches with each seed."""
+    run, groups = data.first_run, data.groups_at(n)
+
+    def named(value: float, origin: str = "") -> Target:
+        return Target(value, f"{run.metric} {value:.4g}{' %' * run.in_percent}{origin}")
+
+    def of_worst_seed(group: Group) -> float:
+        return min(map(best_value, group.runs), key=lambda value: score(value, run.higher_is_better))
+
+    if data.target is not None:
+        return named(data.target)
+    usual = run.scaled(run.info["task"].get("target"))
+    scores = [score(of_worst_seed(group), run.higher_is_better) for group in groups]
+    if math.isfinite(usual) and max(scores) >= score(usual, run.higher_is_better):
+        return named(usual)
+    first = min(groups, key=lambda group: (math.isnan(of_worst_seed(group)), group.implementation != data.baseline))
+    return named(of_worst_seed(first), f" (what {first.implementation} reaches with each seed)")
+
+
+def arrivals(data: ReportData, n: int) -> list[Arrival]:
+    """Return the groups of a scale, the soonest first; then those that miss the target, by their final metric."""
+    target, run = target_at(data, n).value, data.first_run
+    found = [Arrival(group, [seconds_to(run, target) for run in group.runs]) for group in data.groups_at(n)]
+
+    def order(arrival: Arrival) -> tuple[float, float]:
+        final = score(float(np.mean(arrival.group.final_metrics())), run.higher_is_better)
+        return arrival.interval.estimate if arrival.is_complete else math.inf, -final
+
+    return sorted(found, key=order)
+
+
+def leads(ranked: dict[int, list[Arrival]]) -> set[tuple[int, str, str]]:
+    """Return each scale with two implementations of which the first is sooner by more than chance.
+
+    All pairs are tested together, since it is not known beforehand which one wins.
+    """
+    pairs = [
+        (n, one, other)
+        for n, found in ranked.items()
+        for one, other in combinations([a for a in found if len(a.seconds) > 1 and math.isfinite(a.at_least)], 2)
+        if one.is_complete
+    ]
+    tests = differences([(one.logarithms(), other.logarithms()) for _, one, other in pairs])
+    return {
+        (n, one.group.implementation, other.group.implementation)
+        for (n, one, other), found in zip(pairs, tests, strict=True)
+        if found.significant and found.test.interval.estimate < 0
+    }
+
+
+def sentences(data: ReportData) -> list[str]:
+    """Return one sentence for each scale, and one on the machine."""
+    ranked = {n: arrivals(data, n) for n in data.scales}
+    certain = leads(ranked)
+    return [*(sentence(data, n, found, certain) for n, found in ranked.items()), describe_machine(data.runs)]
+
+
+def sentence(data: ReportData, n: int, ranked: list[Arrival], certain: set[tuple[int, str, str]]) -> str:
+    """Return the answer at one scale."""
+    (first, *others), target = ranked, target_at(data, n)
+    name, start = first.group.implementation, f"With {counted(n)}"
+    if math.isnan(target.value):
+        return f"{start}, no implementation has a result with each seed."
+    if not any(math.isfinite(arrival.at_least) for arrival in ranked):
+        return f"{start}, no run has a time."
+    if not first.is_complete:
+        return f"{start}, no implementation reaches {target.text} with each seed; {name} ends with the best result."
+    seconds, low, high = first.interval
+    text = f"{start}, {name} reaches {target.text}{' soonest,' * bool(others)} in {format_seconds(seconds)} s"
+    text += f" (95 % interval: {format_seconds(low)} to {format_seconds(high)})" * (high > 1.001 * low)
+    for other in others:
+        if other.group.implementation == data.baseline and other.at_least > seconds:
+            share = f"{'' if other.is_complete else 'less than '}{seconds / other.at_least:.2g}"
+            text += f", {share} of the time of {data.baseline}"
+    clauses: dict[str, list[str]] = {}
+    for other in others:
+        is_behind = (n, name, other.group.implementation) in certain
+        clauses.setdefault(verdict(first, other, is_behind), []).append(other.group.implementation)
+    text += "".join(f"; {clause}: {', '.join(names)}" for clause, names in clauses.items())
+    if all(
+        s == run.elapsed[np.isfinite(run.metric_values())][0]
+        for run, s in zip(first.group.runs, first.seconds, strict=True)
+    ):
+        text += "; but the first evaluation has reached it already, so give a harder target"
+    return text + "."
+
+
+def verdict(first: Arrival, other: Arrival, is_behind: bool) -> str:
+    """Return what can be said of another implementation beside the soonest one."""
+    if any(run.diverged for run in other.group.runs) and not other.is_complete:
+        return "diverged"
+    if math.isnan(other.at_least):
+        return "without a time"
+    if not other.is_complete and other.at_least < 0.9 * first.interval.estimate:
+        return "ended too early to tell, which equal_time avoids"
+    if is_behind:
+        return "later by more than chance"
+    if not other.is_complete:
+        return "missed it" if other.reached == 0 else "missed it with some seeds"
+    return "later, but perhaps by chance"

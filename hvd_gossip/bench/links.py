@@ -1,18 +1,23 @@
-"""Latency, overhead and bandwidth of the links inside a node and between nodes, measured between a few ranks."""
+"""The machine as `recommend` needs it: its links, measured between a few ranks, and the pace of its computation."""
 
 from __future__ import annotations
 
 import statistics
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeVar
 
 import numpy as np
+import torch
 
 from hvd_gossip.bench.measure import Candidate, measure
 from hvd_gossip.comm.runtime import mpi as MPI, stall, world as worlds
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.base import chunk_bytes
 from hvd_gossip.graphs.analysis.machine import Link
+from hvd_gossip.models import SmallGPT
+from hvd_gossip.tasks.text import cross_entropy
+from hvd_gossip.train.backends import device as devices
 from hvd_gossip.utils import spec_string
 
 __all__ = ["link_options", "measure_links", "network_report"]
@@ -26,6 +31,9 @@ LINK_BYTES = 8 << 20
 """Bytes that pass a link in each direction while its bandwidth is measured."""
 SECONDS, TURN_SECONDS, MIN_TURNS = 0.5, 0.002, 3
 """Time of a measurement, and length and least number of its turns."""
+WORDS, WIDTH, BATCH = 2000, 128, (16, 32)
+"""The GPT whose step is measured: about that of the task python_topics."""
+COMPUTE_SECONDS, NOTICED_SLOWDOWN = 1.0, 1.5
 
 
 def network_report() -> str:
@@ -35,8 +43,39 @@ def network_report() -> str:
     if ranks.size == 1:
         return "one rank has no link to measure: start several, for example mpirun -n 4 hvd-gossip doctor --network"
     links = measure_links(ranks)
-    command = f"hvd-gossip recommend -n {ranks.size} --ranks_per_node {ranks.local_size} {link_options(links)}"
-    return f"{link_table(links)}\n\n{command}"
+    parameters, seconds = measure_computation(ranks)
+    usual = statistics.median_low(seconds)
+    model = f"--parameters {parameters} --compute {usual:.3g}"
+    model += f" --slowdown {max(seconds) / usual:.2g}" * (max(seconds) > NOTICED_SLOWDOWN * usual)
+    command = f"hvd-gossip recommend -n {ranks.size} --ranks_per_node {ranks.local_size} {link_options(links)} {model}"
+    computation = (
+        f"a step of a small GPT takes {1e3 * usual:.3g} ms, on the slowest rank {1e3 * max(seconds):.3g}; for your own "
+        "model give --runs FOLDER in place of --parameters and --compute"
+    )
+    return f"{link_table(links)}\n{computation}\n\n{command}"
+
+
+def measure_computation(world: World) -> tuple[int, list[float]]:
+    """Return the parameters of a small GPT, and the seconds of its step on each rank while all compute."""
+    device = devices.choose("auto", world.local_rank, world.local_size)
+    devices.share_cores(world.local_size)
+    model = SmallGPT(WORDS, WIDTH).to(device)
+    optimizer, words = torch.optim.SGD(model.parameters(), lr=0.01), torch.randint(WORDS, BATCH, device=device)
+
+    def step() -> None:
+        optimizer.zero_grad()
+        cross_entropy(model(words), words).backward()
+        optimizer.step()
+        # Reading a value waits for the device.
+        next(model.parameters())[0, 0].item()
+
+    step()
+    world.barrier()
+    begin, steps = time.perf_counter(), 0
+    while time.perf_counter() < begin + COMPUTE_SECONDS or not steps:
+        step()
+        steps += 1
+    return sum(p.numel() for p in model.parameters()), world.allgather((time.perf_counter() - begin) / steps)
 
 
 def link_table(links: Mapping[str, Link]) -> str:

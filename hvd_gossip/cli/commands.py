@@ -119,35 +119,11 @@ def graph(arguments: Any) -> None:
 
 
 def recommend(arguments: Any) -> None:
-    """Print the graphs ranked by the duration of a step, and plot them on request."""
-    from hvd_gossip.cli import graph_tables
-    from hvd_gossip.graphs.analysis import machine, recommend as recommendation
-    from hvd_gossip.utils.tables import print_table
+    """Print methods ranked by the duration of a step, or by their time to a target."""
+    from hvd_gossip.cli import recommendation
 
-    graph_tables.check_size(arguments.n)
     check_plot(arguments.plot)
-    result = recommendation.recommend(
-        arguments.n,
-        arguments.parameters,
-        arguments.ranks_per_node,
-        machine.parse_links(arguments.link),
-        arguments.epsilon,
-        arguments.bytes_per_parameter,
-        tuple(arguments.graphs),
-        arguments.seed,
-        arguments.compute,
-        arguments.max_steps,
-    )
-    if arguments.json:
-        print(graph_tables.recommendation_json(result, arguments.n, arguments.epsilon))
-    else:
-        print_table(graph_tables.recommendation_table(result, arguments.n, arguments.epsilon, arguments.max_steps))
-        print(graph_tables.recommended_command(result))
-        for name, reason in result.skipped.items():
-            print(f"skipped: {reason if name in reason else f'{name}: {reason}'}")
-    if arguments.plot:
-        path = graph_tables.plot_recommendation(result, arguments.n, arguments.epsilon, Path(arguments.plot))
-        print(f"plot: {path}", file=sys.stderr if arguments.json else sys.stdout)
+    recommendation.run(arguments)
 
 
 def dbench(arguments: Any) -> None:

@@ -14,7 +14,7 @@ from rich.table import Table
 
 from hvd_gossip.graphs import Schedule, plots, registry, schedule, simulate_consensus
 from hvd_gossip.graphs.analysis.consensus import MAX_DECAY_ROUNDS
-from hvd_gossip.graphs.analysis.recommend import Choice, Recommendation
+from hvd_gossip.graphs.analysis.recommend import OVERLAP, Choice, Recommendation
 from hvd_gossip.graphs.analysis.summary import Description
 from hvd_gossip.utils.plotting import counted
 from hvd_gossip.utils.spec_string import with_option
@@ -142,7 +142,7 @@ def plot_graphs(
     return plots.plot_consensus(curves, descriptions[0].n, descriptions[0].epsilon, path)
 
 
-def recommendation_json(result: Recommendation, n: int, epsilon: float) -> str:
+def recommendation_json(result: Recommendation, n: int, epsilon: float, assumptions: str = "") -> str:
     """Return one JSON object with the ranked graphs, best first, and the skipped ones; infinite values are null."""
     choices = [
         {
@@ -159,7 +159,7 @@ def recommendation_json(result: Recommendation, n: int, epsilon: float) -> str:
         }
         for choice in result.choices
     ]
-    others = {"skipped": result.skipped, "faster": result.faster}
+    others = {"skipped": result.skipped, "faster": result.faster, "assumptions": assumptions}
     return json.dumps({"n": n, "epsilon": epsilon, "choices": choices, **others})
 
 
@@ -173,7 +173,7 @@ def _recommendation_row(choice: Choice) -> dict[str, object]:
     gap = choice.rate.gap
     return {
         "graph": choice.graph,
-        "options": choice.options,
+        "options": "awc, overlap" if choice.options == OVERLAP else choice.options,
         "degree": choice.degree,
         "gap": f"{gap:.4f}" if gap >= 1e-3 else f"{gap:.1e}",
         "steps": _format_rounds(choice.steps, gap),
@@ -185,17 +185,23 @@ def _recommendation_row(choice: Choice) -> dict[str, object]:
 
 
 def recommended_command(result: Recommendation) -> str:
-    """Return the command that trains with the best graph, and the options that make it faster still."""
-    best = next(choice for choice in result.choices if not choice.graph.startswith("allreduce"))
+    """Return the commands that train with the best choice and the best graph, and options with shorter steps."""
+    first, best = result.choices[0], next(c for c in result.choices if not c.graph.startswith("allreduce"))
     lines = [f"best graph: hvd-gossip train --graph {shlex.quote(best.graph)} {best.options}".rstrip()]
-    allreduce = min(choice.seconds for choice in result.choices if choice.graph.startswith("allreduce"))
-    if 0 < allreduce < 1.05 * best.seconds:
-        lines.append(f"  an allreduce takes {_format_number(1e3 * allreduce)} ms and keeps all replicas equal")
-    for option, seconds in result.faster.items():
-        if option.startswith("--algorithm") and "--overlap" in best.options:
-            option += " instead of --overlap true"
-        times = [_format_number(1e3 * value) for value in (seconds, best.seconds)]
-        lines.append("  with {}: {} ms for a step instead of {}".format(option, *times))
+    if first is not best:
+        lines.insert(
+            0,
+            "best: allreduce, which keeps all replicas equal: DistributedDataParallel, or hvd-gossip train --algorithm allreduce",
+        )
+    if result.faster:
+        lines.append(
+            f"shorter steps than {_format_number(1e3 * first.seconds)} ms, of which a target may take more "
+            "(hvd-gossip dbench tells how many):"
+        )
+    for options, seconds in result.faster.items():
+        graph = "" if "--graph" in options or "diloco" in options else f"--graph {shlex.quote(best.graph)} "
+        kept = best.options if "--compression" in options or ("periodic" in options and best.options != OVERLAP) else ""
+        lines.append(f"{_format_number(1e3 * seconds):>8} ms  {graph}{options} {kept}".rstrip())
     return "\n".join(lines)
 
 
@@ -206,7 +212,7 @@ def plot_recommendation(result: Recommendation, n: int, epsilon: float, path: Pa
         ValueError: the file cannot be written, or no graph has a finite time.
     """
     points = {
-        f"{choice.graph} {choice.options}".strip(): (choice.seconds, choice.steps)
+        f"{choice.graph} {choice.options.replace(OVERLAP, '--overlap true')}".strip(): (choice.seconds, choice.steps)
         for choice in result.choices
         if 0 < choice.steps < math.inf
     }

@@ -126,7 +126,10 @@ def graph_parser() -> Parser:
     parser.add_option("--seed", type=NonNegativeInt, default=0, help="seed of random graphs")
     parser.add_option("--weights", type=str | None, default=None, help=f"rule for weights: {', '.join(RULES)}")
     parser.add_option(
-        "--plot", type=str | None, default=None, help="draw the graph, or how fast several reach consensus, to this PNG"
+        "--plot",
+        type=str | None,
+        default=None,
+        help="draw the graph, or how fast several reach consensus, to this file",
     )
     add_graph_options(parser)
     return parser
@@ -138,16 +141,30 @@ def recommend_parser() -> Parser:
 
     parser = Parser(
         description="Rank graphs, and allreduce, by the duration of a training step. Graphs with which replicas need "
-        "more than --max_steps to reach consensus come last. The default links are assumptions, not measurements: "
-        "shared memory of 20 GB/s within a node, and a network of 100 Gb/s.",
+        "more than --max_steps to reach consensus come last. With the results of an experiment, rank its "
+        "implementations by the time to a target. The default links are assumptions, not measurements: shared memory "
+        "of 20 GB/s within a node, and a network of 100 Gb/s.",
     )
     parser.add_option("graphs", nargs="*", type=str, default=[], help="spec strings (default: all graphs that fit n)")
-    parser.add_option("--ranks_per_node", type=PositiveInt, default=1, help="replicas on each node")
+    parser.add_option(
+        "--runs",
+        type=str | None,
+        default=None,
+        help="a run folder, whose computation, model and replicas count where no option gives others; or the folder of "
+        "an experiment with several implementations",
+    )
+    add_target_option(parser)
+    parser.add_option(
+        "--ranks_per_node", type=PositiveInt | None, default=None, help="replicas on each node (default: 1)"
+    )
+    parser.add_option(
+        "--slowdown", type=PositiveFloat | None, default=None, help="one replica computes so many times as long"
+    )
     parser.add_option(
         "--compute",
-        type=NonNegativeFloat,
-        default=0.0,
-        help="seconds that a replica computes for a step, behind which exchanges can hide",
+        type=NonNegativeFloat | None,
+        default=None,
+        help="seconds that a replica computes for a step, behind which exchanges can hide (default: 0)",
     )
     parser.add_option(
         "--max_steps", type=PositiveFloat, default=MAX_STEPS, help="steps to consensus that are soon enough"
@@ -162,17 +179,20 @@ def recommend_parser() -> Parser:
         "inter_node:latency=1.5e-6,bandwidth=25e9; may be given once for each of the two links",
     )
     parser.add_option("--seed", type=NonNegativeInt, default=0, help="seed of random graphs")
-    parser.add_option("--plot", type=str | None, default=None, help="write a bar chart of the times to this PNG file")
-    add_graph_options(parser)
+    parser.add_option("--plot", type=str | None, default=None, help="write a bar chart of the times to this file")
+    add_graph_options(parser, parameters=None)
     return parser
 
 
-def add_graph_options(parser: Parser) -> None:
+def add_graph_options(parser: Parser, parameters: float | None = 25.6e6) -> None:
     """Add the options that `graph` and `recommend` share."""
     parser.add_option("--json", action="store_true", help="print JSON instead of a table")
     parser.add_option("-n", "--n", type=int | None, default=None, help="number of replicas (required)")
     parser.add_option(
-        "--parameters", type=PositiveFloat, default=25.6e6, help="parameters of the model (default: those of ResNet50)"
+        "--parameters",
+        type=PositiveFloat if parameters else PositiveFloat | None,
+        default=parameters,
+        help="parameters of the model (default: those of ResNet50)",
     )
     parser.add_option(
         "--bytes_per_parameter", type=PositiveFloat, default=4.0, help="bytes that are sent for each parameter"
@@ -260,8 +280,8 @@ def doctor_parser() -> Parser:
     parser.add_option(
         "--network",
         action="store_true",
-        help="instead, measure latency and bandwidth inside a node and between nodes, and print them as the options "
-        "--link of `hvd-gossip recommend`",
+        help="instead, measure latency and bandwidth inside a node and between nodes, and the step of a small GPT, and "
+        "print them as --link and other options of `hvd-gossip recommend`",
     )
     return parser
 
@@ -342,7 +362,7 @@ SUBCOMMANDS: dict[str, tuple[Callable[[], Parser], str]] = {
     "launch": (launch_parser, "start ranks by the launcher of the batch job: Slurm, LSF, PBS, Flux or none"),
     "simulate": (simulate_parser, "train n replicas in one process, without MPI"),
     "graph": (graph_parser, "show degree, spectral gap and cost of graphs"),
-    "recommend": (recommend_parser, "rank graphs for a machine by the duration of a step"),
+    "recommend": (recommend_parser, "rank methods for a machine, by a step or by the time to a target"),
     "dbench": (dbench_parser, "run an experiment of many training runs"),
     "report": (report_parser, "tell which runs reach a target soonest, with tables and plots"),
     "bench": (bench_parser, "measure gossip beside PyTorch, Horovod and MPI"),

@@ -26,7 +26,17 @@ from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.utils.options import Parser, flatten, option_types, parse_values, to_dataclass
 
-__all__ = ["BUDGETS", "Experiment", "RunSpec", "command", "run_spec", "run_specs", "runs_of", "with_equal_budget"]
+__all__ = [
+    "BUDGETS",
+    "Experiment",
+    "RunSpec",
+    "command",
+    "run_spec",
+    "run_specs",
+    "runs_of",
+    "to_arguments",
+    "with_equal_budget",
+]
 
 RESERVED_OPTIONS = ("run", "seed", "n", "lr.base", "data.validation", "progress")
 """Options of a run that the experiment sets itself."""

@@ -15,7 +15,7 @@ from hvd_gossip.graphs.analysis.machine import describe_links
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import ClockConfig, OptimizerConfig, TrainConfig
 
-__all__ = ["clock_of", "compute_seconds", "describe_machine", "on_machine"]
+__all__ = ["describe_machine", "machine_options", "mean_times", "on_machine"]
 
 TIMED_OPTIONS = ("graph", "algorithm", "compression", "overlap", "group_size", "failures", "fit_to_link", "n", "epochs")
 SAMPLED_STEPS = 32
@@ -35,9 +35,12 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
     """
     if not clock and not any(run.is_modelled for run in runs):
         return list(runs), []
-    timed, notes = [], []
+    timed, notes, scales = [], [], {run.config["n"] for run in runs}
+    measured = {n: measured_compute([run for run in runs if run.config["n"] == n]) for n in scales}
     for run in runs:
         described = {**run.config["clock"], **clock}
+        if not described["compute_time"] and (seconds := measured[run.config["n"]]):
+            described["compute_time"] = f"constant:seconds={seconds:.3g}"
         if described == run.config["clock"] and "modelled_seconds" in run.records[0]:
             timed.append(run)
             continue
@@ -60,6 +63,28 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
     return timed, list(dict.fromkeys(notes))
 
 
+def measured_compute(runs: Sequence[Run]) -> float | None:
+    """Return the median seconds that a rank has computed for a step, or None if no run was on ranks."""
+    values = [value for run in runs if not run.is_modelled for value in run.values("compute_seconds_per_step")]
+    return float(np.nanmedian(values)) if np.isfinite(values).any() else None
+
+
+def machine_options(runs: Sequence[Run]) -> dict[str, Any]:
+    """Return the options of `hvd-gossip recommend` that runs of one scale have measured, or were simulated with."""
+    run, clock = runs[0], clock_of(runs[0])
+    options = {"n": run.config["n"], "parameters": run.info.get("parameters"), "compute": measured_compute(runs)}
+    if not run.is_modelled:
+        return options
+    times = mean_times(run)
+    return options | {
+        "parameters": clock.parameters or options["parameters"],
+        "compute": float(times.min() if clock.stragglers else times.mean()) if clock.compute_time else None,
+        "slowdown": float(times.max() / times.min()) if clock.compute_time and clock.stragglers else None,
+        "link": [clock.link] if isinstance(clock.link, str) else clock.link,
+        "ranks_per_node": clock.ranks_per_node,
+    }
+
+
 def timed_options(run: Run) -> TrainConfig:
     """Return the options of a run that its time depends on."""
     options = {name: run.config[name] for name in TIMED_OPTIONS}
@@ -72,10 +97,10 @@ def clock_of(run: Run) -> ClockConfig:
     return ClockConfig(**{name: value for name, value in run.config["clock"].items() if name in known})
 
 
-def compute_seconds(run: Run) -> float:
-    """Return the mean time that a replica computes for a step on the described machine."""
+def mean_times(run: Run) -> np.ndarray:
+    """Return the mean time that each replica computes for a step on the described machine."""
     times, _ = configuration.clock_model(timed_options(run), run.config["n"])
-    return float(np.mean([times(step) for step in range(SAMPLED_STEPS)]))
+    return np.mean([times(step) for step in range(SAMPLED_STEPS)], axis=0)
 
 
 def describe_machine(runs: Sequence[Run]) -> str:

@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 
-from hvd_gossip.dbench.modelled_time import compute_seconds
+from hvd_gossip.dbench.modelled_time import mean_times
 from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.report.panel import Panel
 from hvd_gossip.dbench.runs import Run
@@ -43,7 +43,7 @@ def parts_of_step(group: Group) -> dict[str, float]:
     step = float(np.mean([np.fmax.reduce(run.elapsed) / run.values("step")[-1] for run in group.runs]))
     try:
         # Asynchronous replicas that are quick take more of the steps.
-        compute = min(step, compute_seconds(group.runs[0]))
+        compute = min(step, float(mean_times(group.runs[0]).mean()))
     except ValueError:
         # A file of compute times may be gone.
         compute = math.nan

@@ -11,13 +11,14 @@ from typing import NamedTuple
 from hvd_gossip.graphs.analysis.consensus import Rate, check_epsilon, consensus_rate, rounds_to_consensus
 from hvd_gossip.graphs.analysis.cost import Cost, ring_allreduce_cost, schedule_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.machine import Link, Machine
+from hvd_gossip.graphs.analysis.step_time import StepTimes
 from hvd_gossip.graphs.registry import schedule
 from hvd_gossip.graphs.schedules import distinct_topologies
 from hvd_gossip.graphs.topologies.base import check_replicas
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_number
 
-__all__ = ["CANDIDATES", "Choice", "Recommendation", "recommend"]
+__all__ = ["CANDIDATES", "OVERLAP", "Choice", "Recommendation", "recommend"]
 
 CANDIDATES = (
     "ring",
@@ -40,6 +41,9 @@ CANDIDATES = (
 """The graphs that are compared by default."""
 MAX_STEPS = 100
 """Steps to consensus that count as soon enough by default. This is an assumption, which DBench can test for a task."""
+TIE = 1.05
+"""Steps within this factor of each other count as equally long, since the model is no better; mixing then decides."""
+OVERLAP = "--algorithm dpsgd:order=awc --overlap true"
 
 
 class Choice(NamedTuple):
@@ -72,8 +76,8 @@ class Recommendation(NamedTuple):
     Attributes:
         choices: the graphs, best first; those that need too many steps to consensus come last.
         skipped: the graphs that do not fit the number of replicas, each with the reason.
-        faster: options that make a step of the best graph faster still, each with its duration in seconds. They change
-            the result of the training a little.
+        faster: options for the best graph, in place of its algorithm where they name one, whose steps are shorter
+            than those of the best choice, each with its seconds. They may need more steps to a target.
     """
 
     choices: list[Choice]
@@ -91,9 +95,9 @@ class Training:
         parameters: the number of parameters of the model.
         bytes_per_parameter: the size of a parameter in a message.
         compute: the seconds that a replica computes for a step.
-        period: the steps from one exchange to the next.
         epsilon: the fraction of the disagreement that is left at consensus.
         seed: the seed of random graphs.
+        slowdown: one replica computes so many times as long.
     """
 
     n: int
@@ -103,13 +107,12 @@ class Training:
     compute: float
     epsilon: float
     seed: int
-    period: int = 1
+    slowdown: float = 1.0
 
-    def step_seconds(self, exchange: float, overlaps: bool) -> float:
-        """Return the mean duration of a step; an exchange that overlaps the computation costs what is longer."""
-        if overlaps:
-            return max(self.compute, exchange)
-        return self.compute + exchange / self.period
+    @property
+    def times(self) -> StepTimes:
+        """The durations of steps."""
+        return StepTimes(self.n, self.compute, self.slowdown)
 
     def groups(self) -> int | None:
         """Return the number of groups, if every node can be one."""
@@ -128,12 +131,14 @@ def recommend(
     seed: int = 0,
     compute: float = 0.0,
     max_steps: float = MAX_STEPS,
+    slowdown: float = 1.0,
 ) -> Recommendation:
     r"""Rank graphs by the duration of a training step, those first with which replicas reach consensus soon enough.
 
     Each graph is taken with the options that make a step fastest: exchanges that overlap the computation, or one group
     for each node, which sends one model to each neighbor instead of one for each rank. A ring allreduce and a tree
-    allreduce are ranked with them; both overlap the computation.
+    allreduce are ranked with them, as DistributedDataParallel runs them. Of steps within 5 % of each other, that with
+    the better mixing comes first.
 
     Args:
         n: the number of replicas.
@@ -146,9 +151,10 @@ def recommend(
         seed: the seed of random graphs.
         compute: the seconds that a replica computes for a step.
         max_steps: the steps to consensus that are soon enough.
+        slowdown: one replica computes so many times as long.
 
     Raises:
-        ValueError: n, parameters, epsilon or compute is out of range, or a graph in `graphs` does not fit n.
+        ValueError: n, parameters, epsilon, compute or slowdown is out of range, or a graph in `graphs` does not fit n.
 
     Example:
         >>> recommend(64, 25.6e6, ranks_per_node=4).choices[0].options
@@ -157,10 +163,13 @@ def recommend(
     n = check_replicas("recommend", n)
     check_epsilon(epsilon)
     check_number("compute", compute, lambda x: 0 <= x < math.inf, "seconds, at least 0")
+    check_number("slowdown", slowdown, lambda x: 1 <= x < math.inf, "a factor of at least 1")
+    if slowdown > 1 and not compute:
+        raise ValueError(f"got slowdown = {slowdown:g} without the seconds of the computation: give compute")
     for name in links or {}:
         spec_string.check_choice("link", name, ("intra_node", "inter_node"))
     machine = Machine(ranks_per_node, **(links or {}))
-    training = Training(n, machine, parameters, bytes_per_parameter, compute, epsilon, seed)
+    training = Training(n, machine, parameters, bytes_per_parameter, compute, epsilon, seed, slowdown)
     choices, skipped = list(_allreduce_choices(training)), {}
     for text in (graphs,) if isinstance(graphs, str) else graphs or CANDIDATES:
         try:
@@ -169,25 +178,46 @@ def recommend(
             if graphs:
                 raise
             skipped[text] = str(error)
-    choices.sort(key=lambda choice: _order(choice, max_steps))
+    choices = _ranked(choices, max_steps)
     return Recommendation(choices, skipped, _faster(choices, training))
 
 
-def _order(choice: Choice, max_steps: float) -> tuple[bool, float, float]:
-    """Return by what choices are sorted."""
-    return choice.steps > max_steps, choice.seconds, choice.steps
+def _ranked(choices: list[Choice], max_steps: float) -> list[Choice]:
+    """Return choices in their order: of those about as fast as the fastest one left, always the one that mixes best."""
+    left, ranked = sorted(choices, key=lambda choice: (choice.steps > max_steps, choice.seconds)), []
+    while left:
+        kind, limit = left[0].steps > max_steps, TIE * left[0].seconds
+        tied = [choice for choice in left if (choice.steps > max_steps) == kind and choice.seconds <= limit]
+        # An allreduce leaves no disagreement at all, and comes before the complete graph.
+        ranked.append(best := min(tied, key=lambda c: (c.steps, round(c.rate.factor, 9), not _is_allreduce(c))))
+        left = [choice for choice in left if choice is not best]
+    return ranked
+
+
+def _is_allreduce(choice: Choice) -> bool:
+    return choice.graph.startswith("allreduce")
 
 
 def _faster(choices: list[Choice], training: Training) -> dict[str, float]:
-    """Return options that shorten a step of the best graph at the cost of precision or of mixing."""
-    best = next(choice for choice in choices if not choice.graph.startswith("allreduce"))
-    changed = {"--algorithm periodic_gossip:period=2": replace(training, period=2)}
+    """Return options that shorten a step at the cost of precision or of mixing, the shortest first."""
+    best, times = next(choice for choice in choices if not _is_allreduce(choice)), training.times
+    exchange, mean = best.exchange.seconds, min(choice.exchange.seconds for choice in filter(_is_allreduce, choices))
+    period, mean_period = times.seldom_period(exchange), times.seldom_period(mean)
+    results = {f"--algorithm periodic_gossip:period={period}": times.in_turn(exchange, period)}
     if training.bytes_per_parameter > 2:
-        changed["--compression bf16"] = replace(training, bytes_per_parameter=2)
-    results = {
-        option: min(choice.seconds for choice in _graph_choices(best.graph, other)) for option, other in changed.items()
-    }
-    return {option: seconds for option, seconds in results.items() if seconds < 0.99 * best.seconds}
+        halved = _graph_choices(best.graph, replace(training, bytes_per_parameter=2))
+        results["--compression bf16"] = next(choice.seconds for choice in halved if choice.options == best.options)
+    if training.compute and training.n > 1:
+        results[f"--algorithm diloco:period={mean_period}"] = times.in_turn(mean, mean_period)
+        results["--fit_to_link true"] = times.fitted_to_link()
+    if training.slowdown > 1 and training.n > 1:
+        # Each rank of a node exchanges with one other, for all that is known on another node.
+        pair = _evaluate("one_peer_exponential", training, None).exchange.seconds
+        period = times.seldom_period(pair)
+        options = f"--graph random_ring --algorithm adpsgd:rate={1 / period:.2g} --data.sharding dynamic"
+        results[options] = times.asynchronous(pair, period)
+    shorter = {options: seconds for options, seconds in results.items() if TIE * seconds < choices[0].seconds}
+    return dict(sorted(shorter.items(), key=lambda entry: entry[1]))
 
 
 def _allreduce_choices(training: Training) -> Iterator[Choice]:
@@ -197,7 +227,8 @@ def _allreduce_choices(training: Training) -> Iterator[Choice]:
     for name, cost in (("ring", ring_allreduce_cost), ("tree", tree_allreduce_cost)):
         exchange = cost(n, training.parameters, training.machine, training.bytes_per_parameter)
         degree = min(1, n - 1) if name == "ring" else int(exchange.messages)
-        seconds, reason = training.step_seconds(exchange.seconds, True), _reason(rate, exchange, training)
+        seconds = training.times.bucketed(exchange.seconds, training.parameters * training.bytes_per_parameter)
+        reason = _reason(rate, exchange, training)
         yield Choice(f"allreduce ({name})", "", degree, rate, min(1, n - 1), exchange, seconds, reason)
 
 
@@ -207,7 +238,7 @@ def _graph_choice(text: str, training: Training, max_steps: float) -> Choice:
     Raises:
         ValueError: the graph does not fit n, or has too many edges.
     """
-    return min(_graph_choices(text, training), key=lambda choice: _order(choice, max_steps))
+    return _ranked(_graph_choices(text, training), max_steps)[0]
 
 
 def _graph_choices(text: str, training: Training) -> list[Choice]:
@@ -238,17 +269,16 @@ def _evaluate(text: str, training: Training, groups: int | None) -> Choice:
     exchange = schedule_cost(
         graph, training.parameters, training.machine, training.bytes_per_parameter, group_size=size
     )
-    # Exchanges of groups, and those of every other step, take place inside of the optimizer's step.
-    overlaps = groups is None and training.period == 1 and training.compute > 0
-    options = "--group_size node" if groups else "--overlap true" if overlaps else ""
+    # Exchanges of groups take place inside of the optimizer's step.
+    overlaps = groups is None and training.compute > 0
+    options = "--group_size node" if groups else OVERLAP if overlaps else ""
     topologies = [topology for topology, _ in distinct_topologies(graph)]
     keeps_mean = all(topology.doubly_stochastic for topology in topologies)
     reason = _reason(rate, exchange, training) + ("" if keeps_mean else "; does not keep the mean")
-    steps = rounds_to_consensus(rate, training.epsilon) * training.period
+    steps = rounds_to_consensus(rate, training.epsilon)
     degree = max(topology.degree for topology in topologies)
-    return Choice(
-        text, options, degree, rate, steps, exchange, training.step_seconds(exchange.seconds, overlaps), reason
-    )
+    seconds = training.times.overlapped(exchange.seconds) if overlaps else training.times.in_turn(exchange.seconds)
+    return Choice(text, options, degree, rate, steps, exchange, seconds, reason)
 
 
 def _reason(rate: Rate, exchange: Cost, training: Training) -> str:
@@ -261,5 +291,5 @@ def _reason(rate: Rate, exchange: Cost, training: Training) -> str:
         speed = "no consensus"
     else:
         speed = f"a round removes {100 * rate.gap:.3g} % of the disagreement"
-    limit = "computation" if training.compute > exchange.seconds else exchange.limit
+    limit = "computation" if training.slowdown * training.compute > exchange.seconds else exchange.limit
     return f"{speed}; a step is limited by {limit}"

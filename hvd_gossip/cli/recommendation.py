@@ -1,0 +1,146 @@
+"""The subcommand `recommend`: by the duration of a step, or with an experiment's results by the time to a target."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from hvd_gossip.cli import graph_tables
+from hvd_gossip.graphs.analysis.machine import describe_links, parse_links
+from hvd_gossip.graphs.analysis.recommend import recommend
+from hvd_gossip.graphs.analysis.step_time import HIDDEN
+from hvd_gossip.utils.tables import print_table, terminal_table
+from hvd_gossip.utils.terminal import printable
+
+if TYPE_CHECKING:
+    from hvd_gossip.dbench.report.groups import ReportData
+    from hvd_gossip.dbench.runs import Run
+
+__all__ = ["run"]
+
+RESNET50_PARAMETERS = 25.6e6
+METHOD_OPTIONS = {"algorithm": "dpsgd", "compression": "none", "overlap": False, "group_size": None}
+"""Options of a run that belong to its method, with their defaults."""
+
+
+def run(arguments: Any) -> None:
+    """Print the recommendation.
+
+    Raises:
+        ValueError: an option is out of range, or runs cannot be read.
+    """
+    if arguments.runs and (data := read_runs(arguments)):
+        rank_by_time(arguments, data)
+    elif arguments.target is not None:
+        raise ValueError("got --target, which takes results of several implementations: name their folder by --runs")
+    else:
+        rank_by_step(arguments)
+
+
+def read_runs(arguments: Any) -> ReportData | None:
+    """Return the results of several implementations; a single one only fills in the options that are not given."""
+    # Reading runs takes PyTorch, and seconds.
+    from hvd_gossip.dbench import modelled_time, runs
+    from hvd_gossip.dbench.report import groups
+
+    found, missing = runs.read_all([Path(arguments.runs)])
+    scales = sorted({run.config["n"] for run in found})
+    if len({group.implementation for group in groups.gather(found).groups}) == 1:
+        nearest = min(scales, key=lambda n: abs(n - (arguments.n or scales[-1])))
+        options = modelled_time.machine_options([run for run in found if run.config["n"] == nearest])
+        vars(arguments).update({name: value for name, value in options.items() if vars(arguments)[name] in (None, [])})
+        return None
+    if arguments.n not in (None, *scales):
+        raise ValueError(f"got -n {arguments.n}, but {arguments.runs} has results for {scales}: add it to the scales")
+    if arguments.graphs or arguments.plot:
+        raise ValueError("got graphs or --plot with results of an experiment: leave them out, or use hvd-gossip report")
+    clock = {
+        "compute_time": None if arguments.compute is None else f"constant:seconds={arguments.compute!r}",
+        "stragglers": arguments.slowdown and [f"slow:rank=0,factor={arguments.slowdown:g}"] * (arguments.slowdown != 1),
+        "link": arguments.link or None,
+        "ranks_per_node": arguments.ranks_per_node,
+        "parameters": arguments.parameters,
+    }
+    chosen = [run for run in found if arguments.n in (None, run.config["n"])]
+    timed, notes = modelled_time.on_machine(chosen, {name: value for name, value in clock.items() if value is not None})
+    return groups.gather(timed, missing + notes, arguments.target)
+
+
+def rank_by_time(arguments: Any, data: ReportData) -> None:
+    """Print the implementations of an experiment by their time to the target, and how the soonest is started."""
+    from hvd_gossip.dbench.report import summary, time_to_target
+    from hvd_gossip.train.records.log import finite
+
+    sentences, ranked = time_to_target.sentences(data), {n: time_to_target.arrivals(data, n) for n in data.scales}
+    for text in data.missing:
+        print(f"hvd-gossip: {text}", file=sys.stderr)
+    if arguments.json:
+        choices = [
+            {"n": n, "implementation": arrival.group.implementation, "options": options_of(arrival.group.runs[0]),
+             "seconds_to_target": arrival.interval.estimate}
+            for n, found in ranked.items() for arrival in found
+        ]  # fmt: skip
+        print(json.dumps(finite({"choices": choices, "answer": sentences[:-1], "assumptions": sentences[-1]})))
+        return
+    print(*map(printable, sentences), sep="\n")
+    print_table(terminal_table(summary.ranking(data)))
+    for n, (first, *_) in ranked.items():
+        if first.is_complete:
+            print(printable(f"best: mpirun -n {n} hvd-gossip train {options_of(first.group.runs[0])}"))
+
+
+def options_of(run: Run) -> str:
+    """Return the options of `hvd-gossip train` that make up the method of a run."""
+    from hvd_gossip.dbench.experiment import to_arguments
+
+    options = {} if run.centralized else {"graph": run.config["graph"]}
+    options |= {name: run.config[name] for name, default in METHOD_OPTIONS.items() if run.config[name] != default}
+    options |= {"data.sharding": "dynamic"} if run.config["data"]["sharding"] == "dynamic" else {}
+    return shlex.join(to_arguments(options))
+
+
+def rank_by_step(arguments: Any) -> None:
+    """Print the graphs and allreduce by the duration of a step, and plot them on request."""
+    graph_tables.check_size(n := arguments.n)
+    result = recommend(
+        n,
+        arguments.parameters or RESNET50_PARAMETERS,
+        arguments.ranks_per_node or 1,
+        parse_links(arguments.link),
+        arguments.epsilon,
+        arguments.bytes_per_parameter,
+        tuple(arguments.graphs),
+        arguments.seed,
+        arguments.compute or 0.0,
+        arguments.max_steps,
+        arguments.slowdown or 1.0,
+    )
+    if arguments.json:
+        print(graph_tables.recommendation_json(result, n, arguments.epsilon, assumptions(arguments)))
+    else:
+        print_table(graph_tables.recommendation_table(result, n, arguments.epsilon, arguments.max_steps))
+        print(f"computed for: {assumptions(arguments)}")
+        print(graph_tables.recommended_command(result))
+        for name, reason in result.skipped.items():
+            print(f"skipped: {reason if name in reason else f'{name}: {reason}'}")
+    if arguments.plot:
+        path = graph_tables.plot_recommendation(result, n, arguments.epsilon, Path(arguments.plot))
+        print(f"plot: {path}", file=sys.stderr if arguments.json else sys.stdout)
+
+
+def assumptions(arguments: Any) -> str:
+    """Return in words the machine and the model that steps are computed for, and what of it nobody has given."""
+    compute, slowdown = arguments.compute, arguments.slowdown or 1
+    parts = [
+        f"{1e3 * compute:.4g} ms of computation a step, with overlap saving {100 * HIDDEN:.0f} % of the shorter of it and the exchange"
+        if compute
+        else "no computation at all" + " (assumed, which favors gossip: give --compute or --runs)" * (compute is None),
+        f"one replica {slowdown:g} times as slow" if slowdown > 1 else "no slow replica",
+        describe_links(arguments.ranks_per_node or 1, arguments.link),
+        f"{arguments.parameters or RESNET50_PARAMETERS:,.0f} parameters"
+        + " (assumed: ResNet50)" * (arguments.parameters is None),
+    ]
+    return "; ".join(parts)

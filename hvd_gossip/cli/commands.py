@@ -13,7 +13,7 @@ from typing import Any
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.comm.runtime import launcher
 from hvd_gossip.train.options import TrainConfig
-from hvd_gossip.utils import plotting
+from hvd_gossip.utils import allocator, plotting
 from hvd_gossip.utils.options import to_dataclass
 
 __all__ = ["COMMANDS", "SINGLE_PROCESS_COMMANDS", "is_first_rank"]
@@ -93,6 +93,7 @@ def simulate(arguments: Any) -> None:
     from hvd_gossip.train.backends import device
 
     device.share_cores(1)
+    allocator.keep_freed_memory()
     print_run_folder(run.simulate(to_dataclass(TrainConfig, arguments)))
 
 

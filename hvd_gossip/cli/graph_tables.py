@@ -191,7 +191,7 @@ def recommended_command(result: Recommendation) -> str:
     if first is not best:
         lines.insert(
             0,
-            "best: allreduce, which keeps all replicas equal: DistributedDataParallel, or hvd-gossip train --algorithm allreduce",
+            "best: an allreduce, by DistributedDataParallel or hvd-gossip train --algorithm allreduce",
         )
     if result.faster:
         lines.append(

@@ -135,7 +135,7 @@ def assumptions(arguments: Any) -> str:
     """Return in words the machine and the model that steps are computed for, and what of it nobody has given."""
     compute, slowdown = arguments.compute, arguments.slowdown or 1
     parts = [
-        f"{1e3 * compute:.4g} ms of computation a step, with overlap saving {100 * HIDDEN:.0f} % of the shorter of it and the exchange"
+        f"{1e3 * compute:.4g} ms of computation a step, behind which an exchange hides by {100 * HIDDEN:.0f} %"
         if compute
         else "no computation at all" + " (assumed, which favors gossip: give --compute or --runs)" * (compute is None),
         f"one replica {slowdown:g} times as slow" if slowdown > 1 else "no slow replica",

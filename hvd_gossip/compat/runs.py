@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from hvd_gossip.compat.spellings import Tell, current_option, current_spec, quiet
 
@@ -29,7 +29,7 @@ ADDED_OPTIONS: Values = {"fit_recipe": False}
 """The values that options had in effect before they existed, where that is not today's default."""
 EMPTY_OPTIONS: Values = {"lr.decay": "none", "optimizer.name": "sgd"}
 """What options did that were stored without a value, where that is not what their default does."""
-OLD_TUNING = "metric"
+OLD_TUNING: Final = "metric"
 """What experiments chose learning rates by before they said so."""
 RECORD_ENTRIES = {"rate": "lr"}
 PARSER_TYPES: list[Any] = [

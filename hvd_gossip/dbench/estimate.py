@@ -26,6 +26,7 @@ from hvd_gossip.train.backends import device, evaluation
 from hvd_gossip.train.backends.simulated import SimulatedBackend
 from hvd_gossip.train.backends.simulated_asynchronous import AsynchronousSimulation
 from hvd_gossip.train.options import ClockConfig, TrainConfig
+from hvd_gossip.utils import allocator
 from hvd_gossip.utils.terminal import duration
 
 __all__ = ["effort", "visible_differences"]
@@ -55,6 +56,7 @@ def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simul
     seconds, disk, parent = [], 0.0, Path(experiment.folder).expanduser()
     has_begun = any(runs_of(parent, name) for name in experiment.implementations)
     device.share_cores(jobs)
+    allocator.keep_freed_memory()
     try:
         for spec in specs:
             if tasks.is_user_task((config := spec.config()).task) and not has_begun:

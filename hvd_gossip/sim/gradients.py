@@ -113,7 +113,8 @@ class Gradients:
 
     def _vmapped(self, point: dict[str, Tensor], state: dict[str, Tensor], batch: Batch) -> Tensor:
         try:
-            losses = self._losses(point, state, *batch)
+            with self.stack.batched_attention():
+                losses = self._losses(point, state, *batch)
         except RuntimeError as error:
             raise ValueError(self._advice(str(error))) from error
         check_scalar(losses[0])

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor, nn
 from torch.func import functional_call, vmap
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from hvd_gossip.mixing.dtypes import accumulation_dtype, is_inexact
 from hvd_gossip.mixing.layout import Layout, Slot
@@ -102,7 +104,12 @@ class Stack:
             return torch.stack(
                 [self.call(self.point(i), self.module_buffers_of(i), inputs) for i in range(self.n)[rows]]
             )
-        return vmap(lambda p, s: self.call(p, s, inputs))(self.point(rows), self.module_buffers_of(rows))
+        with self.batched_attention():
+            return vmap(lambda p, s: self.call(p, s, inputs))(self.point(rows), self.module_buffers_of(rows))
+
+    def batched_attention(self) -> AbstractContextManager[Any]:
+        """Return a context for vmap, which would warn of the fused attention of CPUs, and take replicas one by one."""
+        return sdpa_kernel(SDPBackend.MATH) if self.buffers[0].is_cpu else nullcontext()
 
     def point(self, rows: Rows | int) -> dict[str, Tensor]:
         """Return the parameters of some replicas, by name."""

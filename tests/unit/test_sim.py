@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import copy
+import os
+import platform
+import subprocess
+import sys
 
 import pytest
 import torch
@@ -283,3 +287,19 @@ def test_batches_for_another_number_of_replicas_are_refused():
 def test_nothing_to_train():
     with pytest.raises(ValueError, match="without a parameter to train"):
         Stack(nn.ReLU(), 2)
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="the thresholds are those of glibc")
+def test_the_command_lets_a_step_reuse_the_pages_of_the_last():
+    code = """if True:
+        import resource
+        from hvd_gossip.utils.allocator import keep_freed_memory
+        keep_freed_memory()
+        for step in range(3):
+            before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+            blocks = [bytes([1]) * (20 << 20) for _ in range(8)]
+            del blocks
+        print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+    """
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("MALLOC_")}
+    assert int(subprocess.check_output([sys.executable, "-c", code], env=environment)) < 20

@@ -64,7 +64,8 @@ def plot_time(data: ReportData) -> Panel:
             seconds, low, high = arrival.interval
             rows.append(
                 {"implementation": arrival.group.implementation, "n": n, "target": target.value,
-                 "seeds": len(arrival.seconds), "reached": arrival.reached, "seconds": seconds, "low": low, "high": high}
+                 "seeds": len(arrival.seconds), "reached": arrival.reached, "seconds": seconds, "low": low,
+                 "high": high}
             )  # fmt: skip
     axes[-1].set_xlabel("modelled seconds" if data.first_run.is_modelled else "seconds")
     caption = (
@@ -86,7 +87,7 @@ def draw_arrivals(axis: Any, ranked: list[Arrival]) -> None:
         )
         axis.plot([arrival.at_least], [place], color=color, marker=marker, markersize=7 if arrival.is_complete else 14)
         axis.hlines(place, low, high, color=color)
-        time = f"{'' if arrival.is_complete else 'over '}{format_seconds(arrival.at_least)} s"
+        time = f"{'over ' * (not arrival.is_complete)}{format_seconds(arrival.at_least)} s"
         labels.append(f"{arrival.group.implementation}: {'no time' if math.isnan(arrival.at_least) else time}")
     if any(math.isfinite(arrival.at_least) for arrival in ranked):
         axis.set_xscale("log")

@@ -143,8 +143,8 @@ def format_interval(interval: Interval | None, digits: str) -> str:
 def explanation(data: ReportData, rows: Rows) -> str:
     """Return the text below the table, which tells what so few seeds cannot show."""
     return (
-        f"Difference from {data.baseline} in the final {data.first_run.metric_title} of the averaged model. It holds for "
-        "what was held equal only: at equal epochs, an implementation may have had a fraction of the time. Runs with "
+        f"Difference from {data.baseline} in the final {data.first_run.metric_title} of the averaged model, for "
+        "what was held equal: at equal epochs, an implementation may have had a fraction of the time. Runs with "
         "one seed share the initial model and the order of the data, so that they are compared in pairs: p is that of "
         "the paired t-test, with Holm's correction for all rows. Welch's test, which ignores the pairs, decides only "
         "for the reason given. Intervals have a confidence of 95 % each. A difference that is not significant may be "

@@ -72,6 +72,8 @@ class AsynchronousSimulation(SimulatedBackend):
             orders = [Batches(self._task, data, self.replicas, 0, seed, take=lambda epoch: next(numbers))]
         self._passes = [Passes(order, setup.task) for order in orders]
         self._events = event_simulator(self.sim, setup.config, self._take_batch)
+        # The scheduler would warn if others take the first steps, and not the replica whose optimizer it knows.
+        self.optimizer._opt_called = True  # type: ignore[attr-defined]
         self._epoch_losses: list[list[Tensor]] = []
 
     def _count_steps(self) -> int:

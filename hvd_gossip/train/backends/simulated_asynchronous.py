@@ -104,7 +104,7 @@ class AsynchronousSimulation(SimulatedBackend):
         """Let all replicas together take n gradient steps."""
         for rank, loss in self._events.run(self.replicas):
             self._epoch_losses[rank].append(loss)
-        self.norms.observe(self.sim.step_count + 1, is_last=True)
+        self.norms.observe(self.sim.step_count + 1, is_last=not self._steps_left)
         self.sim.step_count += 1
 
     def newest_losses(self) -> list[float]:

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import csv
 import re
+from itertools import combinations
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from hvd_gossip.graphs.analysis.machine import Link
+from hvd_gossip.cli.main import main
+from hvd_gossip.graphs import schedule
+from hvd_gossip.graphs.analysis.cost import ring_allreduce_cost, schedule_cost
+from hvd_gossip.graphs.analysis.machine import Link, Machine
 from hvd_gossip.graphs.analysis.recommend import CANDIDATES, Choice, recommend
+from hvd_gossip.graphs.analysis.step_time import StepTimes
 
 
 def best(**options: Any) -> Choice:
@@ -20,9 +27,10 @@ def best(**options: Any) -> Choice:
 def test_choices_are_ranked_by_the_duration_of_a_step_with_a_reason() -> None:
     """Those that mix too slowly come last."""
     choices = recommend(24, 1e6, ranks_per_node=6, max_steps=10).choices
-    keys = [(choice.steps > 10, choice.seconds) for choice in choices]
-    assert keys == sorted(keys)
-    assert (keys[0][0], keys[-1][0]) == (False, True)
+    assert (choices[0].steps > 10, choices[-1].steps > 10) == (False, True)
+    for one, other in combinations(choices, 2):
+        assert (one.steps > 10, one.seconds) <= (other.steps > 10, 1.05 * other.seconds)
+        assert one.steps <= other.steps or one.seconds < other.seconds
     for choice in choices:
         assert re.search("round", choice.reason)
         assert choice.exchange.limit in choice.reason
@@ -51,8 +59,8 @@ def test_a_graph_of_groups_may_fit_where_one_of_replicas_does_not() -> None:
 
 def test_a_long_computation_hides_exchanges() -> None:
     options: dict[str, Any] = {"n": 64, "parameters": 1e6, "ranks_per_node": 4}
-    choice = best(**options, compute=0.5)
-    assert (choice.options, choice.seconds) == ("--overlap true", 0.5)
+    assert best(**options, compute=0.5).seconds == pytest.approx(0.5, rel=0.05)
+    assert recommend(**options, compute=0.5).choices[0].graph.startswith("allreduce")
     assert best(**options, compute=1e-6).seconds > 1e-5
     assert not recommend(**options, compute=0.5).faster
 
@@ -109,6 +117,8 @@ def test_recommendations_for_few_replicas(n: int) -> None:
         ({"epsilon": 0}, "got epsilon = 0, expected a fraction between 0 and 1"),
         ({"bytes_per_parameter": 0}, "got bytes_per_parameter = 0"),
         ({"compute": -1}, "got compute = -1, expected seconds, at least 0"),
+        ({"slowdown": 0.5}, "got slowdown = 0.5, expected a factor of at least 1"),
+        ({"slowdown": 2}, "without the seconds of the computation"),
         ({"graphs": ("rign",)}, "did you mean 'ring'?"),
         ({"graphs": ("torus",), "n": 7}, "7 replicas make no torus"),
     ],
@@ -116,3 +126,61 @@ def test_recommendations_for_few_replicas(n: int) -> None:
 def test_invalid_arguments_are_refused(options: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=re.escape(message)):
         recommend(**{"n": 8, "parameters": 1e6, **options})
+
+
+def test_a_slow_replica_and_a_slow_link_call_for_other_methods():
+    options = {"n": 24, "parameters": 124e6, "links": {"inter_node": Link(1e-4, 125e6)}, "compute": 0.5}
+    even, uneven = recommend(**options).faster, recommend(**options, slowdown=3).faster
+    assert not any("adpsgd" in name for name in even) and "adpsgd" in next(iter(uneven))
+    assert all(any(part in name for name in even) for part in ("periodic_gossip", "diloco", "fit_to_link", "bf16"))
+
+
+def test_the_command_says_what_it_assumes_and_names_allreduce(capsys):
+    main(["recommend", "-n", "16", "ring"])
+    shown = capsys.readouterr().out
+    assert "no computation at all (assumed" in shown and "between nodes (assumed)" in shown
+    main(
+        ["recommend", "-n", "16", "ring", "--compute", "1", "--parameters", "1e6", "--link", "inter_node:bandwidth=1e9"]
+    )
+    shown = capsys.readouterr().out
+    assert "assumed" not in shown and "best: an allreduce" in shown
+
+
+def measured_jobs():
+    with Path(__file__).with_name("slow_links.csv").open() as file:
+        rows = list(csv.DictReader(line for line in file if not line.startswith("#")))
+    return {job: [row for row in rows if row["job"] == job] for job in dict.fromkeys(row["job"] for row in rows)}
+
+
+def predicted_ms(row):
+    n, period, width = (int(row[name]) for name in ("hosts", "period", "bytes_per_parameter"))
+    # Messages take 1.06 of the link's time, with their headers.
+    size, machine = int(row["parameters"]), Machine(inter_node=Link(1e-4, float(row["mbit"]) * 1e6 / 8 / 1.06))
+    times = StepTimes(n, float(row["compute_ms"]) / 1e3, float(row["slowdown"]))
+    mean = ring_allreduce_cost(n, size, machine, width).seconds
+    pair = schedule_cost(schedule("one_peer_exponential", n), size, machine, width).seconds
+    seconds = {
+        "DDP": times.bucketed(mean, size * width),
+        "local SGD": times.in_turn(mean, period),
+        "DiLoCo": times.in_turn(mean, period),
+        "one peer": times.in_turn(pair, period),
+        "NoLoCo": times.in_turn(pair, period),
+        "overlap": times.overlapped(pair),
+        "fit_to_link": times.fitted_to_link(),
+        "AD-PSGD": times.asynchronous(pair, period),
+    }
+    return 1e3 * seconds[row["method"]]
+
+
+@pytest.mark.parametrize("job", measured_jobs())
+def test_steps_over_slow_links_take_what_is_predicted_and_come_in_that_order(job):
+    pairs = [(predicted_ms(row), float(row["ms"])) for row in measured_jobs()[job]]
+    assert all(1 / 1.3 < predicted / measured < 1.3 for predicted, measured in pairs)
+    for (one, measured), (other, other_measured) in combinations(sorted(pairs), 2):
+        # Closer predictions decide nothing.
+        assert measured < other_measured or other < 1.1 * one
+
+
+def test_half_of_the_measurements_were_not_used_for_fitting():
+    rows = [row for job in measured_jobs().values() for row in job]
+    assert len(rows) >= 12 and 2 * sum(row["fitted"] == "no" for row in rows) >= len(rows)

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 __all__ = ["HIDDEN", "StepTimes"]
 
-HIDDEN = 0.5
-"""The part of the shorter one that is saved where exchange and computation overlap; they share cores and memory."""
+HIDDEN = 0.1
+"""The part of the shorter one that is saved where exchange and computation overlap; on CPUs they share cores."""
 FITTED_TO_LINK = 0.25
 """What `fit_to_link` adds, as a part of the computation."""
 BACKWARD, BUCKET_BYTES = 2 / 3, 25 << 20
@@ -39,16 +39,13 @@ class StepTimes(NamedTuple):
 
     def overlapped(self, exchange: float) -> float:
         """Return a step whose exchange needs no gradient."""
-        return self.in_turn(exchange) - HIDDEN * min(self.compute, exchange) - self._in_wait(exchange)
-
-    def _in_wait(self, exchange: float) -> float:
-        """Return the part of an exchange that is over while the slow replica still computes."""
-        return min(max(0.0, exchange - self.compute), (self.slowdown - 1) * self.compute)
+        return self.in_turn(exchange) - HIDDEN * min(self.compute, exchange)
 
     def bucketed(self, exchange: float, nbytes: float) -> float:
         """Return a step whose allreduce begins in the backward pass, but for the last bucket of so many bytes."""
+        # No measurement has a second bucket, so the rival gets the benefit of the doubt: these hide wholly.
         early = exchange * max(0.0, 1 - BUCKET_BYTES / nbytes)
-        return self.in_turn(exchange) - HIDDEN * min(BACKWARD * self.slowdown * self.compute, early)
+        return self.in_turn(exchange) - min(BACKWARD * self.compute, early)
 
     def fitted_to_link(self) -> float:
         """Return a step that sends as much as the link carries meanwhile."""

@@ -255,8 +255,8 @@ def add_target_option(parser: Parser) -> None:
         "--target",
         type=float | None,
         default=None,
-        help="value of the metric to reach, such as 0.86 (default: the task's; if no implementation reaches that, what "
-        "the baseline reaches with each seed)",
+        help="value of the metric to reach, such as 0.86 (default: the task's; if no implementation reaches that, "
+        "nearly the best of the baseline)",
     )
 
 

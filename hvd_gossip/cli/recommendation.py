@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from hvd_gossip.cli import graph_tables
 from hvd_gossip.graphs.analysis.machine import describe_links, parse_links
-from hvd_gossip.graphs.analysis.recommend import recommend
+from hvd_gossip.graphs.analysis.recommend import MAX_STEPS, recommend
 from hvd_gossip.graphs.analysis.step_time import HIDDEN
 from hvd_gossip.utils.tables import print_table, terminal_table
 from hvd_gossip.utils.terminal import printable
@@ -22,6 +22,10 @@ if TYPE_CHECKING:
 __all__ = ["run"]
 
 RESNET50_PARAMETERS = 25.6e6
+STEP_OPTIONS: dict[str, Any] = {
+    "graphs": [], "plot": None, "bytes_per_parameter": 4, "epsilon": 1e-3, "max_steps": MAX_STEPS, "seed": 0,
+}  # fmt: skip
+"""Options of the ranking by steps alone, with their defaults."""
 METHOD_OPTIONS = {"algorithm": "dpsgd", "compression": "none", "overlap": False, "group_size": None}
 """Options of a run that belong to its method, with their defaults."""
 
@@ -55,8 +59,8 @@ def read_runs(arguments: Any) -> ReportData | None:
         return None
     if arguments.n not in (None, *scales):
         raise ValueError(f"got -n {arguments.n}, but {arguments.runs} has results for {scales}: add it to the scales")
-    if arguments.graphs or arguments.plot:
-        raise ValueError("got graphs or --plot with results of an experiment: leave them out, or use hvd-gossip report")
+    if unused := [name for name, default in STEP_OPTIONS.items() if vars(arguments)[name] != default]:
+        raise ValueError(f"got {unused[0]} with the results of an experiment, whose methods are fixed: leave it out")
     clock = {
         "compute_time": None if arguments.compute is None else f"constant:seconds={arguments.compute!r}",
         "stragglers": arguments.slowdown and [f"slow:rank=0,factor={arguments.slowdown:g}"] * (arguments.slowdown != 1),
@@ -89,7 +93,7 @@ def rank_by_time(arguments: Any, data: ReportData) -> None:
     print_table(terminal_table(summary.ranking(data)))
     for n, (first, *_) in ranked.items():
         if first.is_complete:
-            print(printable(f"best: mpirun -n {n} hvd-gossip train {options_of(first.group.runs[0])}"))
+            print(printable(f"best for {n} replicas: add {options_of(first.group.runs[0])} to hvd-gossip train"))
 
 
 def options_of(run: Run) -> str:
@@ -135,7 +139,7 @@ def assumptions(arguments: Any) -> str:
     """Return in words the machine and the model that steps are computed for, and what of it nobody has given."""
     compute, slowdown = arguments.compute, arguments.slowdown or 1
     parts = [
-        f"{1e3 * compute:.4g} ms of computation a step, behind which an exchange hides by {100 * HIDDEN:.0f} %"
+        f"{1e3 * compute:.4g} ms of computation a step, of which overlap saves {100 * HIDDEN:.0f} % at most"
         if compute
         else "no computation at all" + " (assumed, which favors gossip: give --compute or --runs)" * (compute is None),
         f"one replica {slowdown:g} times as slow" if slowdown > 1 else "no slow replica",

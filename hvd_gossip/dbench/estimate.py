@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import heapq
 import io
 import math
 import time
@@ -32,7 +33,7 @@ from hvd_gossip.utils.terminal import duration
 __all__ = ["effort", "visible_differences"]
 
 TRIAL_REPLICAS, TRIAL_STEPS, TRIAL_SECONDS = 8, 12, 1.0
-RECORD_BYTES, EPOCH_SECONDS, RUN_SECONDS = 16_000, 0.03, 0.5
+RECORD_BYTES, EPOCH_SECONDS, RUN_SECONDS = 16_000, 0.1, 2.0
 """About what the records of an epoch take on the disk and to be written, and the start of a run."""
 
 
@@ -53,7 +54,7 @@ class Trial(NamedTuple):
 def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simulated: bool) -> str:
     """Return a sentence on the time and the disk that runs take, by a few simulated steps of each implementation."""
     trials: dict[str, Trial] = {}
-    seconds, disk, parent = [], 0.0, Path(experiment.folder).expanduser()
+    seconds, disk, passing, parent = [], 0.0, 0.0, Path(experiment.folder).expanduser()
     has_begun = any(runs_of(parent, name) for name in experiment.implementations)
     device.share_cores(jobs)
     allocator.keep_freed_memory()
@@ -72,11 +73,16 @@ def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simul
             seconds.append(work / (1 if is_simulated else spec.n) + config.epochs * EPOCH_SECONDS + RUN_SECONDS)
             disk += min(config.keep_checkpoints, config.epochs) * spec.n * trial.checkpoint
             disk += config.epochs * RECORD_BYTES
+            # A run that goes on has a checkpoint in any case, and writes the next one beside it.
+            passing = max(passing, (1 + (not config.keep_checkpoints)) * spec.n * trial.checkpoint)
     except ValueError as error:
         return f"{len(specs)} runs; time and disk are not estimated: {error}"
     where = f"{jobs} at a time" if is_simulated else "if each rank computes as this process does and nothing is sent"
-    total = duration(max(sum(seconds) / jobs, *seconds))
-    return f"{len(specs)} runs take about {total}, {where}, and {format_bytes(disk)} of disk"
+    ends = [0.0] * jobs
+    for length in seconds:
+        heapq.heapreplace(ends, ends[0] + length)
+    total = duration(max(ends))
+    return f"{len(specs)} runs take roughly {total}, {where}, and {format_bytes(disk + jobs * passing)} of disk"
 
 
 def try_steps(config: TrainConfig, task: tasks.Task) -> Trial:
@@ -109,11 +115,11 @@ def visible_differences(experiment: Experiment) -> str:
     if seeds < 2 or not rows:
         return "it takes two implementations and two seeds to show any difference"
     factor = visible_difference(1 / math.sqrt(seeds), seeds - 1, (1 - CONFIDENCE) / rows)
-    text = f"{seeds} seeds show a difference from {factor:.2g} times its standard deviation over seeds on"
+    text = f"with {seeds} seeds the smallest visible difference is {factor:.2g} times the spread between seeds"
     if not (found := deviation_so_far(experiment)):
-        return f"{text}: from {factor * 0.5:.2g} points, if that is 0.5"
+        return f"{text}: {factor * 0.5:.2g} for a standard deviation of 0.5"
     deviation, unit = found
-    return f"{text}: from {factor * deviation:.2g} {unit}, by the finished runs"
+    return f"{text}: {factor * deviation:.2g} {unit}, by the finished runs"
 
 
 def deviation_so_far(experiment: Experiment) -> tuple[float, str] | None:

@@ -69,6 +69,8 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
         seen: set[tuple[Path, bool]] = set()
         while specs := [spec for spec in tuning.current_specs(experiment) if (spec.folder, spec.is_tuning) not in seen]:
             specs = [spec for spec in specs if spec.is_tuning] or specs
+            if len(experiment.learning_rates) > 1:
+                progress("trying learning rates" if specs[0].is_tuning else "all seeds with the best rates")
             seen.update((spec.folder, spec.is_tuning) for spec in specs)
             failed += run_all(experiment, specs, progress)
         for (name, n), found in tuning.searches(experiment).items():

@@ -196,16 +196,23 @@ def conflicts(old: dict[str, Any], new: dict[str, Any], folder: Path) -> list[st
     def first_differs(name: str) -> bool:
         return bool(next(iter(old[name])) != next(iter(new[name])))
 
-    found = {name: old[name] != new[name] for name in ("options", "launch", *BUDGETS)} | {
+    found = {name: old[name] != new[name] for name in ("launch", *BUDGETS)} | {
         "tune_by": len(before) > 1 and old["tune_by"] != new["tune_by"],
         "learning_rates": not set(before) <= set(now) if may_add_rates else set(before) != set(now),
         "the first implementation, which sets the budget": has_budget and first_differs("implementations"),
         "the first scale, which sets the budget": old["equal_steps"] and first_differs("scales"),
         "the first seed, with which rates are tried": len(before) > 1 and first_differs("seeds"),
     }
-    for name, options in old["implementations"].items():
-        found[f"the options of {name}"] = new["implementations"].get(name, options) != options
-    return [what for what, differs in found.items() if differs]
+    pairs = {"options": (old["options"], new["options"])} | {
+        f"the options of {name}": (options, new["implementations"].get(name, options))
+        for name, options in old["implementations"].items()
+    }
+    return [what for what, differs in found.items() if differs] + [
+        f"{what} ({name}: {was.get(name)}, now {given.get(name)})"
+        for what, (was, given) in pairs.items()
+        for name in {**was, **given}
+        if was.get(name) != given.get(name)
+    ]
 
 
 class Outline(NamedTuple):

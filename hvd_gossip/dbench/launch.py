@@ -146,4 +146,6 @@ def simulate(arguments: Sequence[str], log_path: Path, jobs: int) -> None:
             os.dup2(file.fileno(), stream.fileno())
     device.share_cores(jobs)
     sys.argv = ["hvd-gossip", *arguments]
+    # Only what it imports was wanted in advance; runpy would warn that it is there.
+    sys.modules.pop("hvd_gossip.__main__", None)
     runpy.run_module("hvd_gossip", run_name="__main__")

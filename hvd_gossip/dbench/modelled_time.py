@@ -9,11 +9,13 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.algorithms import algorithm
+from hvd_gossip.compat.spellings import current_spec
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.dbench.step_costs import step_costs
-from hvd_gossip.graphs.analysis.machine import describe_links
+from hvd_gossip.graphs.analysis.machine import describe_links, parse_links
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import ClockConfig, OptimizerConfig, TrainConfig
+from hvd_gossip.utils import spec_string
 
 __all__ = ["describe_machine", "machine_options", "mean_times", "on_machine"]
 
@@ -39,12 +41,15 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
     measured = {n: measured_compute([run for run in runs if run.config["n"] == n]) for n in scales}
     for run in runs:
         described = {**run.config["clock"], **clock}
+        if "link" in clock:
+            described["link"] = changed_links(run.config["clock"]["link"], clock["link"])
         if not described["compute_time"] and (seconds := measured[run.config["n"]]):
             described["compute_time"] = f"constant:seconds={seconds:.3g}"
         if described == run.config["clock"] and "modelled_seconds" in run.records[0]:
             timed.append(run)
             continue
-        run = dataclasses.replace(run, config={**run.config, "clock": described})
+        info = run.info | {"retimed": described != run.config["clock"]}
+        run = dataclasses.replace(run, config={**run.config, "clock": described}, info=info)
         config = timed_options(run)
         if clock:
             configuration.clock_model(config, run.config["n"])
@@ -61,6 +66,21 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
         records = [{**record, "modelled_seconds": time} for record, time in zip(run.records, elapsed, strict=True)]
         timed.append(dataclasses.replace(run, records=records))
     return timed, list(dict.fromkeys(notes))
+
+
+def changed_links(*descriptions: str | list[str]) -> list[str]:
+    """Return the links that several options of the clock describe, where later values replace earlier ones.
+
+    Example:
+        >>> changed_links("inter_node:latency=1,bandwidth=2", ["inter_node:bandwidth=3"])
+        ['inter_node:latency=1,bandwidth=3']
+    """
+    links: dict[str, dict[str, Any]] = {}
+    for texts in ([texts] if isinstance(texts, str) else texts for texts in descriptions):
+        parse_links(texts)
+        for name, values in (spec_string.parse(current_spec("link", text)) for text in texts):
+            links.setdefault(name, {}).update(values)
+    return [f"{name}:{','.join(f'{key}={value!r}' for key, value in values.items())}" for name, values in links.items()]
 
 
 def measured_compute(runs: Sequence[Run]) -> float | None:

@@ -31,7 +31,7 @@ class DataConfig:
     workers: NonNegativeInt = 0
     """Data-loader processes for each replica; 0 loads in the training process."""
     fraction: OpenUnitInterval | None = None
-    """Part of the training samples that is used, for example 0.1; the same ones for every seed (default: all)."""
+    """Part of the training samples that is used, below 1; the same ones for every seed (default: all)."""
 
 
 @dataclass

@@ -116,7 +116,10 @@ def test_a_dry_run_says_what_a_run_would(tmp_path, capsys):
     execute.run(experiment, lambda text: None)
     other = experiment_file.read(written(tmp_path, scales=[2], seeds=[1], options={"epochs": 3}))
     for call in (execute.dry_run, lambda experiment: execute.run(experiment, lambda text: None)):
-        with pytest.raises(ValueError, match="another experiment, see .*, which differs in options: choose another"):
+        with pytest.raises(
+            ValueError,
+            match="another experiment, see .*, which differs in options .epochs: None, now 3.: choose another",
+        ):
             call(other)
 
 
@@ -343,7 +346,7 @@ def test_an_experiment_grows_and_its_finished_runs_count(tmp_path):
 )
 def test_what_would_make_runs_incomparable_is_refused(tmp_path, before, changes, what):
     begin(tmp_path, **before)
-    with pytest.raises(ValueError, match=f"differs in {what}[^,]*(, [^:]*)?: choose another folder"):
+    with pytest.raises(ValueError, match=f"differs in {what}.*: choose another folder"):
         begin(tmp_path, **before | changes)
 
 
@@ -378,12 +381,14 @@ def test_a_best_rate_at_the_edge_is_told_or_extends_the_grid(tmp_path, monkeypat
 
 def test_a_dry_run_tells_the_disk_and_what_the_seeds_can_show(tmp_path, capsys):
     """The digits' model has 38,330 parameters, and as many momenta; 4 replicas keep two checkpoints."""
-    changes = {"scales": [4], "seeds": [1, 2, 3, 4, 5], "launch": "hvd-gossip simulate -n {n} {options}"}
+    changes = {"scales": [4], "seeds": [1, 2, 3, 4, 5], "jobs": 1, "launch": "hvd-gossip simulate -n {n} {options}"}
     execute.dry_run(experiment_file.read(written(tmp_path, options={"epochs": 2}, **changes)))
     *_, effort, visible = capsys.readouterr().out.splitlines()
-    megabytes = float(re.fullmatch(r"# 10 runs take about \d+ \w+, \d+ at a time, and ([\d.]+) MB of disk", effort)[1])
-    assert megabytes == pytest.approx(10 * 2 * 4 * 2 * 38_330 * 4 / 1e6, rel=0.1)
-    assert visible.startswith("# 5 seeds show a difference from 1.7 times its standard deviation")
+    megabytes = float(
+        re.fullmatch(r"# 10 runs take roughly \d+ \w+, \d+ at a time, and ([\d.]+) MB of disk", effort)[1]
+    )
+    assert megabytes == pytest.approx((10 * 2 + 1) * 4 * 2 * 38_330 * 4 / 1e6, rel=0.1)
+    assert visible.startswith("# with 5 seeds the smallest visible difference is 1.7 times")
     assert not (tmp_path / "runs").exists()
 
 

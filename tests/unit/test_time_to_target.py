@@ -121,7 +121,12 @@ def test_page_and_terminal_begin_with_the_answer_for_the_machine_that_is_given(t
     assert len(rows) == 15 and float(rows[0]["seconds to target"]) == pytest.approx(180, rel=0.05)
     assert "training time (s)" not in (out / "budgets.csv").read_text()
     main(["recommend", "--runs", str(folder), "--slowdown", "1", "--link", "inter_node:bandwidth=1e12"])
-    assert capsys.readouterr().out.splitlines()[-1] == "best: mpirun -n 4 hvd-gossip train --algorithm allreduce"
+    assert (
+        capsys.readouterr().out.splitlines()[-1] == "best for 4 replicas: add --algorithm allreduce to hvd-gossip train"
+    )
+    main(["report", str(folder), "--clock.link", "inter_node:latency=0.5"])
+    shown = capsys.readouterr().out
+    assert "32 Gbit/s and 500,000 µs" in shown and "time on another machine" in shown
 
 
 def test_recommend_takes_the_computation_of_a_run(tmp_path, capsys):

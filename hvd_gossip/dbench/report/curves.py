@@ -30,7 +30,8 @@ def plot_epochs(data: ReportData) -> Panel:
         ("training loss", lambda run: run.values("train_loss"), "log"),
         ("consensus distance", lambda run: run.values("consensus_distance"), "log"),
     )
-    figure, rows = plot_by_scale(data, lines)
+    has_replicas = any(run.has_metric("_mean") for run in data.runs)
+    figure, rows = plot_by_scale(data, lines if has_replicas else (lines[0], *lines[2:]))
     caption = (
         f"Test {data.first_run.metric} after each epoch. {BAND} Replicas that are equal have no consensus distance to "
         "show."

@@ -15,6 +15,7 @@ import numpy as np
 from hvd_gossip.dbench import runs as run_folders
 from hvd_gossip.dbench.modelled_time import on_machine
 from hvd_gossip.dbench.runs import Run, experiment_name, position, score, validation_score
+from hvd_gossip.dbench.statistics import Interval, mean
 from hvd_gossip.dbench.tuning import best_rate, edge_note
 from hvd_gossip.train import config as configuration
 
@@ -65,6 +66,11 @@ class Group:
     def final_metrics(self, suffix: str = "") -> list[float]:
         """Return the metric of the last evaluation of each run; `suffix` and unit as in `Run.metric_values`."""
         return [run.final_metric(suffix) for run in self.runs]
+
+    def final_interval(self) -> Interval:
+        """Return the mean of the final metric over seeds with its interval, which ends where percent do."""
+        found = mean(self.final_metrics())
+        return Interval(*np.clip(found, 0, 100).tolist()) if self.runs[0].in_percent else found
 
     def metrics_by_seed(self) -> dict[int, float]:
         """Return the metric of the averaged model in the last evaluation of each run, by seed."""

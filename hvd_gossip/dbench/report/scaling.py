@@ -7,7 +7,6 @@ from typing import Any
 
 import numpy as np
 
-from hvd_gossip.dbench import statistics
 from hvd_gossip.dbench.compare import format_seconds
 from hvd_gossip.dbench.report.groups import ReportData
 from hvd_gossip.dbench.report.panel import Panel
@@ -26,7 +25,7 @@ def plot_metric(data: ReportData) -> Panel:
     rows: Rows = []
     for place, (name, number) in enumerate(names.items()):
         groups = [group for group in data.groups if group.implementation == name]
-        found = [statistics.mean(group.final_metrics()) for group in groups]
+        found = [group.final_interval() for group in groups]
         mean, low, high = np.array(found).T
         # Side by side, so that no interval hides another.
         x = np.array([data.scales.index(group.n) for group in groups]) + 0.3 * ((place + 0.5) / len(names) - 0.5)

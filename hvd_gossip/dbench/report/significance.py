@@ -78,7 +78,7 @@ def held_equal(group: Group, reference: Group) -> str:
     runs = [*group.runs, *reference.runs]
     budgets = {(run.folder.parent, run.experiment.budget) if experiment_name(run) else None for run in runs}
     if len(budgets) == 1 and (found := budgets.pop()) and found[1] != "epochs":
-        return found[1]
+        return found[1] + " on another machine" * (found[1] == "time" and any(run.info.get("retimed") for run in runs))
     return "epochs" if len({run.config["epochs"] for run in runs}) == 1 else "nothing"
 
 

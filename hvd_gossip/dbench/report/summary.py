@@ -6,7 +6,6 @@ import math
 
 import numpy as np
 
-from hvd_gossip.dbench import statistics
 from hvd_gossip.dbench.compare import bytes_per_step, format_bytes, format_seconds, seconds_per_epoch
 from hvd_gossip.dbench.report.connections import gini
 from hvd_gossip.dbench.report.curves import MEGABYTES, costs_so_far
@@ -28,7 +27,7 @@ def ranking(data: ReportData) -> Rows:
         ranked = arrivals(data, n)
         for arrival in ranked:
             group, ratio = arrival.group, arrival.at_least / ranked[0].interval.estimate
-            over, (mean, low, high) = "" if arrival.is_complete else "over ", statistics.mean(group.final_metrics())
+            over, (mean, low, high) = "" if arrival.is_complete else "over ", group.final_interval()
             rows.append({
                 "implementation": group.implementation,
                 "n": n,

@@ -18,6 +18,9 @@ from hvd_gossip.utils.plotting import counted
 
 __all__ = ["Arrival", "Target", "arrivals", "duration_of", "seconds_to", "sentences", "target_at"]
 
+SLACK = 2
+"""Standard deviations over seeds by which a target that follows from the baseline is easier than its worst result."""
+
 
 class Target(NamedTuple):
     """What is to be reached at one scale.
@@ -92,7 +95,7 @@ def seconds_to(run: Run, target: float) -> float:
 
 
 def target_at(data: ReportData, n: int) -> Target:
-    """Return the user's target; else the task's, if it is reached; else what the baseline reaches with each seed."""
+    """Return the user's target; else the task's, if it is reached; else nearly the best of the baseline."""
     run, groups = data.first_run, data.groups_at(n)
 
     def named(value: float, origin: str = "") -> Target:
@@ -108,7 +111,11 @@ def target_at(data: ReportData, n: int) -> Target:
     if math.isfinite(usual) and max(scores) >= score(usual, run.higher_is_better):
         return named(usual)
     first = min(groups, key=lambda group: (math.isnan(of_worst_seed(group)), group.implementation != data.baseline))
-    return named(of_worst_seed(first), f" (what {first.implementation} reaches with each seed)")
+    # The baseline cannot miss its own worst result, while an equal implementation often would.
+    values = [best_value(member) for member in first.runs]
+    slack = SLACK * float(np.std(values, ddof=1)) if len(values) > 1 and np.isfinite(values).all() else 0.0
+    value = of_worst_seed(first) - (slack if run.higher_is_better else -slack)
+    return named(value, f" (nearly the best of {first.implementation})")
 
 
 def arrivals(data: ReportData, n: int) -> list[Arrival]:
@@ -176,7 +183,7 @@ def sentence(data: ReportData, n: int, ranked: list[Arrival], certain: set[tuple
         for run, s in zip(first.group.runs, first.seconds, strict=True)
     ):
         text += "; but the first evaluation has reached it already, so give a harder target"
-    return text + "."
+    return text + "; not all runs are finished" * any(arrival.group.unfinished for arrival in ranked) + "."
 
 
 def verdict(first: Arrival, other: Arrival, is_behind: bool) -> str:
@@ -187,8 +194,11 @@ def verdict(first: Arrival, other: Arrival, is_behind: bool) -> str:
         return "without a time"
     if not other.is_complete and other.at_least < 0.9 * first.interval.estimate:
         return "ended too early to tell, which equal_time avoids"
-    if is_behind:
-        return "later by more than chance"
     if not other.is_complete:
-        return "missed it" if other.reached == 0 else "missed it with some seeds"
-    return "later, but perhaps by chance"
+        return ("missed it" if other.reached == 0 else "missed it with some seeds") + ", perhaps by chance" * (
+            not is_behind
+        )
+    seeds = min(len(first.seconds), len(other.seconds))
+    return (
+        "later by more than chance" if is_behind else f"later, though {counted(seeds, 'seed')} cannot rule out chance"
+    )

@@ -111,7 +111,7 @@ def describe_links(ranks_per_node: int, texts: Sequence[str]) -> str:
     links, given = parse_links(texts), {spec_string.parse(current_spec("link", text))[0] for text in texts}
     places = {"inter_node": "between nodes"} | ({"intra_node": "inside a node"} if ranks_per_node > 1 else {})
     parts = [
-        f"{links[name].bandwidth * 8e-9:.3g} Gbit/s and {1e6 * links[name].latency:,.4g} µs {place}"
+        f"{links[name].bandwidth * 8e-9:.3g} Gbit/s and {1e6 * links[name].latency:,g} µs {place}"
         + " (assumed)" * (name not in given)
         for name, place in places.items()
     ]

@@ -184,7 +184,7 @@ def run_spec(
             f"the experiment sets {', '.join(reserved)} itself: remove it from the options of {name}"
             + (f", and give {instead} at the top level of the file" if instead else "")
         )
-    if options.get("graph") == ADA and not folder.exists() and any(map(is_stored_as_given, runs_of(parent, name)[:1])):
+    if options.get("graph") == ADA and any(map(has_old_ada, runs_of(parent, name))) and not is_stored_as_given(folder):
         # With any option, Ada thins out as it did in the runs that an earlier release has left here.
         options["graph"] = f"{ADA}:k_min=2"
     if learning_rate is not None:
@@ -193,6 +193,12 @@ def run_spec(
         options["data.validation"] = VALIDATION_PART
     options |= {"seed": seed, "run": str(folder), "progress": "none"}
     return RunSpec(name, n, seed, learning_rate, is_tuning, folder, options)
+
+
+@lru_cache(maxsize=4096)
+def has_old_ada(folder: Path) -> bool:
+    """Do `is_stored_as_given` once for a run that has begun, since each of the others asks."""
+    return is_stored_as_given(folder)
 
 
 def runs_of(parent: Path, name: str, n: int | None = None) -> list[Path]:

@@ -361,6 +361,9 @@ def test_a_folder_of_an_earlier_release_keeps_its_criterion_its_epochs_and_its_a
     specs = current_specs(begin(tmp_path, **changes))
     assert [spec.options["graph"] for spec in specs] == ["ada"] * 2 + ["ada:k_min=2"] * 3
     assert {(spec.learning_rate, spec.options["epochs"]) for spec in specs[2:]} == {(0.2, 5)}
+    pretend(specs[2], done=1)
+    (specs[2].folder / "config.yaml").write_text("{epochs: 5, graph: 'ada:k_min=2'}")
+    assert current_specs(begin(tmp_path, **changes)) == specs
 
 
 @pytest.mark.parametrize(("extend", "tried", "best"), [(0, 2, 0.2), (1, 3, 0.4), (5, 5, 0.8)])

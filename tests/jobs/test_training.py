@@ -305,3 +305,14 @@ def test_probes_are_recorded_and_change_no_result(train, tmp_path):
     assert taken == list(range(0, plain[-1]["step"], 5))
     assert all(record["noise"] > 0 for record in probed)
     assert all(record["noise"] == 0 for record in results["allreduce", 5])
+
+
+def test_ranks_evaluate_their_mean_alone_and_keep_no_checkpoint(train, tmp_path):
+    options = ["--task", "digits", "--graph", "ring", "--epochs", "2", "--data.fraction", "0.5", "--progress", "lines"]
+    train(2, *options, "--run", tmp_path / "all").check()
+    cheap = [*options, "--run", tmp_path / "mean", "--evaluate", "averaged", "--keep_checkpoints", "0"]
+    assert "replicas" not in train(2, *cheap).check().out
+    for short, whole in zip(records(tmp_path / "mean"), records(tmp_path / "all"), strict=True):
+        assert short.items() < whole.items() and short["samples"] == 718
+    assert not list((tmp_path / "mean" / "checkpoints").iterdir())
+    assert "all 2 epochs are done already" in train(2, *cheap).check().out

@@ -1,22 +1,27 @@
 # Which method for 24 hosts at 1 Gbit/s, one of them slow, for a GPT?
 folder: runs/slow_host
-implementations:                         # the options of hvd-gossip train for each; the first one sets the time
+implementations:          # options of hvd-gossip train; the first one sets the time
   local_sgd: {algorithm: "local_sgd:period=20"}
   allreduce: {algorithm: allreduce}
-  one_peer: {graph: one_peer_exponential, algorithm: "dpsgd:order=awc", overlap: true, compression: bf16}
-  diloco: {algorithm: "diloco:period=20,outer_momentum=0.5"}        # less than usual, for 40 periods are few
+  one_peer:
+    graph: one_peer_exponential
+    algorithm: dpsgd:order=awc
+    overlap: true
+    compression: bf16
+  diloco:                 # with less momentum than usual, for 40 periods are few
+    algorithm: diloco:period=20,outer_momentum=0.5
   adpsgd: {graph: random_ring, algorithm: "adpsgd:rate=0.1", data: {sharding: dynamic}}
-scales: [24]                             # numbers of replicas
+scales: [24]              # numbers of replicas
 seeds: [1, 2, 3]
 equal_time: true
-options:                                 # for all runs
-  task: characters                       # a small GPT stands in for the large one
+options:                  # for all runs
+  task: characters        # a small GPT stands in for the large one
   epochs: 8
   data: {batch_size: 4}
   lr: {warmup_epochs: 0.25}
   evaluate: averaged
   keep_checkpoints: 0
-  clock:                                 # the machine
+  clock:                  # the machine
     parameters: 124e6
     compute_time: lognormal:mean=0.5,sigma=0.1
     stragglers: slow:rank=0,factor=3

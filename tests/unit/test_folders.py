@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from hvd_gossip.train.config import TrainConfig, nested
+from hvd_gossip.train.config import TrainConfig, nested, with_optimizer
 from hvd_gossip.train.records.run_folder import claim
 
-VALUES = {**nested(TrainConfig()), "n": 4}
+VALUES = {**nested(with_optimizer(TrainConfig())), "n": 4}
 
 
 def test_a_new_folder_gets_the_configuration(tmp_path):

@@ -165,25 +165,30 @@ def sentence(data: ReportData, n: int, ranked: list[Arrival], certain: set[tuple
     if not any(math.isfinite(arrival.at_least) for arrival in ranked):
         return f"{start}, no run has a time."
     if not first.is_complete:
-        return f"{start}, no implementation reaches {target.text} with each seed; {name} ends with the best result."
+        return f"{start}, no implementation reaches {target.text} with each seed; {quoted(name)} ends with the best result."
     seconds, low, high = first.interval
-    text = f"{start}, {name} reaches {target.text}{' soonest,' * bool(others)} in {format_seconds(seconds)} s"
+    text = f"{start}, {quoted(name)} reaches {target.text}{' soonest,' * bool(others)} in {format_seconds(seconds)} s"
     text += f" (95 % interval: {format_seconds(low)} to {format_seconds(high)})" * (high > 1.001 * low)
     for other in others:
         if other.group.implementation == data.baseline and other.at_least > seconds:
             share = f"{'' if other.is_complete else 'less than '}{seconds / other.at_least:.2g}"
-            text += f", {share} of the time of {data.baseline}"
+            text += f", {share} of the time of {quoted(data.baseline)}"
     clauses: dict[str, list[str]] = {}
     for other in others:
         is_behind = (n, name, other.group.implementation) in certain
         clauses.setdefault(verdict(first, other, is_behind), []).append(other.group.implementation)
-    text += "".join(f"; {clause}: {', '.join(names)}" for clause, names in clauses.items())
+    text += "".join(f"; {clause}: {', '.join(map(quoted, names))}" for clause, names in clauses.items())
     if all(
         s == run.elapsed[np.isfinite(run.metric_values())][0]
         for run, s in zip(first.group.runs, first.seconds, strict=True)
     ):
         text += "; but the first evaluation has reached it already, so give a harder target"
     return text + "; not all runs are finished" * any(arrival.group.unfinished for arrival in ranked) + "."
+
+
+def quoted(name: str) -> str:
+    """Return a name as it can stand in a sentence; those made of algorithm and graph have commas."""
+    return f"'{name}'" if "," in name else name
 
 
 def verdict(first: Arrival, other: Arrival, is_behind: bool) -> str:

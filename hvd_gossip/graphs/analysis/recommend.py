@@ -157,8 +157,8 @@ def recommend(
         ValueError: n, parameters, epsilon, compute or slowdown is out of range, or a graph in `graphs` does not fit n.
 
     Example:
-        >>> recommend(64, 25.6e6, ranks_per_node=4).choices[0].options
-        '--group_size node'
+        >>> recommend(64, 25.6e6, ranks_per_node=4).choices[0].graph
+        'allreduce (ring)'
     """
     n = check_replicas("recommend", n)
     check_epsilon(epsilon)

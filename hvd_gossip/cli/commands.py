@@ -162,15 +162,14 @@ def report(arguments: Any) -> None:
     data = groups.gather(found, missing + notes, arguments.target, arguments.margin) if has_answer or is_asked else None
     if data:
         terminal.print_answer(data)
-    compared = [*data.runs, *data.untuned] if data else found
     if not data or all(len(group.runs) == 1 for group in data.groups):
-        print_table(compare.table(compared))
+        print_table(compare.table(found))
     for text in data.missing if data else missing + notes:
         print(f"hvd-gossip: {text}", file=sys.stderr)
     if data and arguments.out:
         print(f"report: {page.write(data, Path(arguments.out), arguments.format)}")
     if arguments.plot:
-        print(f"curves: {compare.draw(compared, Path(arguments.plot))}")
+        print(f"curves: {compare.draw(found, Path(arguments.plot))}")
 
 
 def bench(arguments: Any) -> None:

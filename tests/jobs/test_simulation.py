@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import glob
 import json
 import shlex
 import shutil
@@ -203,8 +202,6 @@ def test_an_experiment_of_simulations_is_run_interrupted_and_compared(cli, exper
     (folders[0] / "metrics.jsonl").write_text(lines[0])
     again = cli(0, "dbench", path)
     assert again.status == 0 and again.out.count("done in") == 1
-    # The last line is the command of the report, with a pattern for the runs.
-    pattern = shlex.split(again.out.splitlines()[-1].removeprefix("report: hvd-gossip report "))[0]
-    assert sorted(map(Path, glob.glob(pattern))) == folders  # noqa: PTH207
-    table = cli(0, "report", *folders)
+    # The last line is the command of the report.
+    table = cli(0, "report", shlex.split(again.out.splitlines()[-1].removeprefix("report: hvd-gossip report "))[0])
     assert table.status == 0 and table.out.count("ada:k0=4") == 3

@@ -165,7 +165,7 @@ def sentence(data: ReportData, n: int, ranked: list[Arrival], certain: set[tuple
     if not any(math.isfinite(arrival.at_least) for arrival in ranked):
         return f"{start}, no run has a time."
     if not first.is_complete:
-        return f"{start}, no implementation reaches {target.text} with each seed; {quoted(name)} ends with the best result."
+        return f"{start}, no implementation reaches {target.text} with each seed; {quoted(name)} ends best."
     seconds, low, high = first.interval
     text = f"{start}, {quoted(name)} reaches {target.text}{' soonest,' * bool(others)} in {format_seconds(seconds)} s"
     text += f" (95 % interval: {format_seconds(low)} to {format_seconds(high)})" * (high > 1.001 * low)

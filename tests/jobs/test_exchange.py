@@ -151,7 +151,7 @@ def test_bench_refuses_what_it_cannot_measure(commands):
         "got target without a task": "--target=0.9",
         "did you mean 'digits'": "--task=digit",
         "expected something to measure": "--sizes=[]",
-        "expected a name that ends in .png": "--plot=times.pdf",
+        "expected a name that ends in .png": "--plot=times.gif",
     }
     check_refusals(commands(2, *(["bench", option] for option in mistakes.values())), list(mistakes))
 

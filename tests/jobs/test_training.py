@@ -214,7 +214,7 @@ def test_help_and_reports_are_printed_once(cli, train, tmp_path):
     assert (job.status, job.out.count("usage:")) == (0, 1)
     train(2, "--epochs", "1", "--run", tmp_path / "run").check()
     job = cli(2, "report", tmp_path / "run")
-    assert (job.status, job.out.count("dpsgd, exponential")) == (0, 1)
+    assert (job.status, job.out.count("algorithm, graph")) == (0, 1)
     assert "\x1b" not in job.out
     job = cli(2, "report", tmp_path / "none")
     assert job.status == 2

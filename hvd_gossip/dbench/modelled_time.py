@@ -76,7 +76,7 @@ def changed_links(*descriptions: str | list[str]) -> list[str]:
         ['inter_node:latency=1,bandwidth=3']
     """
     links: dict[str, dict[str, Any]] = {}
-    for texts in ([texts] if isinstance(texts, str) else texts for texts in descriptions):
+    for texts in map(configuration.as_list, descriptions):
         parse_links(texts)
         for name, values in (spec_string.parse(current_spec("link", text)) for text in texts):
             links.setdefault(name, {}).update(values)
@@ -100,7 +100,7 @@ def machine_options(runs: Sequence[Run]) -> dict[str, Any]:
         "parameters": clock.parameters or options["parameters"],
         "compute": float(times.min() if clock.stragglers else times.mean()) if clock.compute_time else None,
         "slowdown": float(times.max() / times.min()) if clock.compute_time and clock.stragglers else None,
-        "link": [clock.link] if isinstance(clock.link, str) else clock.link,
+        "link": configuration.as_list(clock.link),
         "ranks_per_node": clock.ranks_per_node,
     }
 
@@ -130,7 +130,7 @@ def describe_machine(runs: Sequence[Run]) -> str:
     if len({(repr(clock_of(run)), clock_of(run).parameters or run.info.get("parameters")) for run in runs}) > 1:
         return "Times are modelled, and runs differ in their machine or model: see the options of each."
     clock = clock_of(runs[0])
-    links, stragglers = ([value] if isinstance(value, str) else value for value in (clock.link, clock.stragglers))
+    links, stragglers = configuration.as_list(clock.link), configuration.as_list(clock.stragglers)
     parts = (
         f"computation {clock.compute_time or '0.1 s a step (assumed)'}",
         f"stragglers {' and '.join(stragglers)}" if stragglers else "no straggler",

@@ -273,7 +273,8 @@ def check_record(path: Path, record: dict[str, Any], metric: str, evaluated: boo
     wrong = [name for name in ("step", "bytes_per_step", "seconds") if not isinstance(record.get(name), int | float)]
     # The replicas are evaluated all together, or not at all.
     of_replicas = ("_mean", "_worst", "_replicas")
-    suffixes = ("",) * evaluated + ("", *of_replicas)[evaluated:] * any(metric + end in record for end in of_replicas)
+    has_replicas = any(metric + end in record for end in of_replicas)
+    suffixes = ("", *of_replicas) if has_replicas else ("",) if evaluated else ()
     expected = ("train_loss", "consensus_distance", *(metric + suffix for suffix in suffixes))
     wrong += [name for name in expected if name not in record]
     if wrong:

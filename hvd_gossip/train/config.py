@@ -30,6 +30,7 @@ from hvd_gossip.utils.options import plain
 
 __all__ = [
     "RESUMABLE_OPTIONS",
+    "as_list",
     "check_values",
     "clock_model",
     "default_run",
@@ -162,6 +163,11 @@ def remaining_failures(failures: dict[int, list[int]], taken: int) -> dict[int, 
     return {step: ranks for step, ranks in failures.items() if step >= taken}
 
 
+def as_list(specs: str | list[str]) -> list[str]:
+    """Return the spec strings of an option that takes one, or a list of them."""
+    return [specs] if isinstance(specs, str) else specs
+
+
 def clock_model(config: TrainConfig, n: int) -> tuple[ComputeTimes, Machine]:
     """Return the compute times and the machine of the virtual time.
 
@@ -169,7 +175,7 @@ def clock_model(config: TrainConfig, n: int) -> tuple[ComputeTimes, Machine]:
         ValueError: a spec string is wrong.
     """
     clock = config.clock
-    stragglers, links = ([value] if isinstance(value, str) else value for value in (clock.stragglers, clock.link))
+    stragglers, links = as_list(clock.stragglers), as_list(clock.link)
     times = ComputeTimes(n, clock.compute_time or "constant:seconds=0.1", stragglers, config.seed)
     return times, Machine(clock.ranks_per_node, **parse_links(links))
 

@@ -9,6 +9,7 @@ import numpy as np
 from hvd_gossip.dbench.modelled_time import mean_times
 from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.report.panel import Panel
+from hvd_gossip.dbench.report.time_to_target import duration_of
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.utils.plotting import COLORS, add_legend, blank_figure, draw_curve, labeled, whole_ticks
 from hvd_gossip.utils.tables import Rows
@@ -40,7 +41,7 @@ def parts_of_step(group: Group) -> dict[str, float]:
     """Return the milliseconds of each part of a step."""
     if not group.runs[0].is_modelled:
         return {name: milliseconds(group, entry) for name, entry in PARTS.items()}
-    step = float(np.mean([np.fmax.reduce(run.elapsed) / run.values("step")[-1] for run in group.runs]))
+    step = float(np.mean([duration_of(run) / run.values("step")[-1] for run in group.runs]))
     try:
         # Asynchronous replicas that are quick take more of the steps.
         compute = min(step, float(mean_times(group.runs[0]).mean()))

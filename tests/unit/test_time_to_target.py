@@ -143,7 +143,7 @@ def test_a_quick_method_at_equal_epochs_is_not_called_worse(tmp_path):
         for s in (1, 2, 3)
     ]
     data = groups.load(folders)
-    assert "ended too early to tell, which equal_time avoids: adpsgd" in time_to_target.sentences(data)[0]
+    assert "ended too early to tell, which equal_time avoids: 'adpsgd, ring'" in time_to_target.sentences(data)[0]
     (row,) = significance.table(data)
     assert (row["held equal"], row["time / baseline"], row["significant"]) == ("epochs", "0.062", "yes")
 

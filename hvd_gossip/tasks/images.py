@@ -70,8 +70,11 @@ def normalize(pixels: np.ndarray, labels: np.ndarray, mean: np.ndarray, deviatio
         mean: of shape [channels].
         deviation: of shape [channels].
     """
-    inputs = (pixels.astype(np.float32) - mean.reshape(1, -1, 1, 1)) / deviation.reshape(1, -1, 1, 1)
-    return Images(torch.from_numpy(inputs.astype(np.float32)), torch.from_numpy(np.asarray(labels, dtype=np.int64)))
+    inputs, (mean, deviation) = pixels.astype(np.float32), (v.reshape(1, -1, 1, 1) for v in (mean, deviation))
+    # In pieces, or the values in float64 would take twice the memory of the images, several times.
+    for piece in np.array_split(inputs, max(1, inputs.size >> 16)):
+        piece[...] = (piece - mean) / deviation
+    return Images(torch.from_numpy(inputs), torch.from_numpy(np.asarray(labels, dtype=np.int64)))
 
 
 def normalize_pair(train: tuple[np.ndarray, np.ndarray], test: tuple[np.ndarray, np.ndarray]) -> tuple[Images, Images]:

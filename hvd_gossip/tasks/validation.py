@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.tasks.base import Samples, Task, check_one_for_each
+from hvd_gossip.tasks.base import Samples, Task, check_one_for_each, take_rows
 from hvd_gossip.tasks.datasets import fetch
 
 __all__ = ["SelectedSamples", "choose_validation", "hold_out", "take_part"]
@@ -31,7 +31,7 @@ class SelectedSamples:
         return len(self.indices)
 
     def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor]:
-        return fetch(self.samples, self.indices[torch.as_tensor(indices)].tolist())
+        return fetch(self.samples, take_rows(self.indices, indices).tolist())
 
 
 def hold_out(task: Task, part: float, seed: int) -> Task:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 from collections.abc import Callable, Iterator
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -16,7 +17,7 @@ from hvd_gossip.tasks.base import SampleError, skew_labels
 from hvd_gossip.train.interruptions import follow_parent, start_shielded_server
 from hvd_gossip.train.options import DataConfig
 
-__all__ = ["Batches", "DirichletSampler", "DynamicBatchSampler", "ExactSampler", "count_batches"]
+__all__ = ["Batches", "DirichletSampler", "DynamicBatchSampler", "ExactSampler", "PaddedSampler", "count_batches"]
 
 
 class DirichletSampler(Sampler[int]):
@@ -57,7 +58,21 @@ class DirichletSampler(Sampler[int]):
         return len(self.indices)
 
 
-class ExactSampler(DistributedSampler):
+@lru_cache(maxsize=1)
+def shuffled(samples: int, seed: int) -> np.ndarray:
+    """Return the order that torch's DistributedSampler draws."""
+    return torch.randperm(samples, generator=torch.Generator().manual_seed(seed)).numpy()
+
+
+class PaddedSampler(DistributedSampler):
+    """The shards of torch's DistributedSampler, for which the replicas of a process shuffle the samples only once."""
+
+    def __iter__(self) -> Iterator[int]:
+        order = shuffled(len(self.dataset), self.seed + self.epoch)  # type: ignore[arg-type]
+        return iter(order.take(np.arange(self.rank, self.total_size, self.num_replicas), mode="wrap").tolist())
+
+
+class ExactSampler(PaddedSampler):
     """The shards of torch's DistributedSampler without the samples that it repeats to make them equally long.
 
     Example:
@@ -204,13 +219,14 @@ class Batches:
         assert config.batch_size is not None
         self.replicas, self.rank, self.seed = size, rank, seed
         self.batch_size, samples = config.batch_size, task.train
+        self._samples = samples
         self.sampler: DirichletSampler | DistributedSampler | DynamicBatchSampler
         if config.dirichlet is not None:
             self.sampler = DirichletSampler(skew_labels(task), config.dirichlet, size, rank, seed)
         elif take is not None:
             self.sampler = DynamicBatchSampler(len(samples), config.batch_size, take, seed, task.min_batch_size)
         else:
-            kind = ExactSampler if is_exact else DistributedSampler
+            kind = ExactSampler if is_exact else PaddedSampler
             self.sampler = kind(samples, num_replicas=size, rank=rank, seed=seed)  # type: ignore[arg-type]
         self._batch_sampler: Any = self.sampler
         if not isinstance(self.sampler, DynamicBatchSampler):
@@ -249,4 +265,7 @@ class Batches:
         """Return the batches of one epoch, without the first `start`; of a shared order those that are left."""
         self.sampler.set_epoch(epoch)
         self._batch_sampler.start = start
-        return map(raise_if_error, self.loader)
+        if self.loader.num_workers:
+            return map(raise_if_error, self.loader)
+        # Without workers a loader only adds time, as much as it takes to fetch a small batch.
+        return map(self._samples.__getitems__, self._batch_sampler)

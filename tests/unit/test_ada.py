@@ -148,6 +148,19 @@ def test_over_a_length_it_goes_from_dense_to_a_ring(n, length):
     assert degrees[0] >= max(3, min(n - 1, int(np.log2(n))), n // 9 - 1) and degrees[0] >= degrees[1] >= degrees[2] == 2
 
 
+@settings(deadline=None, max_examples=40)
+@given(st.integers(4, 2000), st.integers(2, 40))
+def test_the_reverse_order_has_the_same_graphs(n, length):
+    ahead, back = (ada(n, over=length, reverse=reverse) for reverse in (False, True))
+    assert [back(0, epoch).degree for epoch in range(length)] == [ahead(0, e).degree for e in reversed(range(length))]
+    assert back(0, length + 5).degree == back.degree == ahead.degree
+
+
+def test_the_reverse_order_needs_the_length():
+    with pytest.raises(ValueError, match="got reverse without over"):
+        ada(24, reverse=True)
+
+
 def trained_graph(tmp_path, n=24, **options):
     return setup.build(TrainConfig(**{"graph": "ada", "run": str(tmp_path)} | options), n)
 

@@ -19,7 +19,7 @@ from hvd_gossip.graphs.schedules import Decision, FunctionSchedule
 from hvd_gossip.graphs.topologies.base import Topology, check_replicas
 from hvd_gossip.metrics.dispersion import MEASURES
 from hvd_gossip.utils import spec_string
-from hvd_gossip.utils.option_checks import check_integer, check_number
+from hvd_gossip.utils.option_checks import check_flag, check_integer, check_number
 
 __all__ = ["AdaFeedback", "ada", "ada_feedback"]
 
@@ -36,6 +36,7 @@ def ada(
     k_min: int = 2,
     by: str = "epoch",
     over: int | None = None,
+    reverse: bool = False,
 ) -> FunctionSchedule:
     r"""Return the schedule of Ada: a ring lattice of k neighbors, where k falls with the epoch or the round.
 
@@ -51,9 +52,11 @@ def ada(
         by: "epoch" or "round".
         over: in place of gamma, the number of epochs or rounds in the last of which k_min is reached; k0 is then at
             least 2 log2(n) by default. `hvd-gossip train --graph ada` gives the length of its run.
+        reverse: with `over`, the same graphs in the opposite order, so that the densest one comes last.
 
     Raises:
-        ValueError: k0 is below k_min, k_min is below 2, gamma is negative or given with `over`, or `by` is unknown.
+        ValueError: k0 is below k_min, k_min is below 2, gamma is negative or given with `over`, `reverse` is given
+            without it, or `by` is unknown.
 
     Example:
         >>> schedule = ada(96, k0=10, gamma=0.02)
@@ -61,14 +64,23 @@ def ada(
         [10, 10, 8, 8, 2, 2]
         >>> [ada(24, over=5)(round=0, epoch=epoch).degree for epoch in range(5)]
         [10, 8, 6, 4, 2]
+        >>> [ada(24, over=5, reverse=True)(round=0, epoch=epoch).degree for epoch in range(6)]
+        [2, 4, 6, 8, 10, 10]
 
     Source: Xie et al. (2025), arXiv:2509.12213; our reading.
     """
     name = spec_string.label(
-        "ada", k0=k0, gamma=gamma, k_min=None if k_min == 2 else k_min, by=None if by == "epoch" else by, over=over
+        "ada",
+        k0=k0,
+        gamma=gamma,
+        k_min=None if k_min == 2 else k_min,
+        by=None if by == "epoch" else by,
+        over=over,
+        reverse=None if reverse is False else reverse,
     )
     n, k_min = check_replicas(name, n), check_integer("k_min", k_min, 2, graph=name)
     spec_string.check_choice("clock", by, CLOCKS)
+    reverse = check_flag("reverse", reverse, graph=name)
     # The paper's n/9 is a ring up to 35 replicas.
     dense = 0 if over is None else min(n - 1, 2 * (n - 1).bit_length())
     start = max(n // 9, dense, k_min) if k0 is None else check_integer("k0", k0, graph=name)
@@ -78,17 +90,19 @@ def ada(
             raise ValueError(f"graph {name!r}: got gamma and over, expected one of them")
         # Rounded up, or the last step down could be missed.
         rate = (start - k_min) / (check_integer("over", over, 2, graph=name) - 1) * (1 + 1e-12)
+    elif reverse:
+        raise ValueError(f"graph {name!r}: got reverse without over: give the length of the run, as over=20")
     if start < k_min:
         raise ValueError(f"graph {name!r}: got k0 = {start}, expected at least k_min = {k_min}")
     rate = check_number("gamma", rate, lambda rate: 0 <= rate < float("inf"), "a number of at least 0", graph=name)
 
     lattice = _lattices(n)
-    return FunctionSchedule(
-        name,
-        n,
-        lambda round, epoch: lattice(ada_neighbors(n, start, rate, k_min, epoch if by == "epoch" else round)),
-        degree=ada_neighbors(n, start, rate, k_min, 0),
-    )
+
+    def graph(round: int, epoch: int) -> Topology:
+        time = epoch if by == "epoch" else round
+        return lattice(ada_neighbors(n, start, rate, k_min, max(0, over - 1 - time) if reverse and over else time))
+
+    return FunctionSchedule(name, n, graph, degree=ada_neighbors(n, start, rate, k_min, 0))
 
 
 def ada_neighbors(n: int, k0: int, gamma: float, k_min: int, time: int) -> int:

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.func import vmap
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime.world import World
@@ -23,6 +24,8 @@ __all__ = ["averaged_model", "batch_totals", "evaluate_ranks", "evaluate_stack",
 BATCH_SIZE = 128
 CHUNK_SAMPLES = 1024
 """Replicas are evaluated together until they have so many samples."""
+CHUNK_NUMBERS = 1 << 22
+"""More of them are, until their modules have returned so many numbers."""
 
 
 def test_batches(count: int, size: int = 1, rank: int = 0) -> Iterable[list[int]]:
@@ -107,23 +110,40 @@ def evaluate_stack(
         each: False for the mean alone.
     """
     stack.model.eval()
-    length = max(1, CHUNK_SAMPLES // min(BATCH_SIZE, len(task.test)))
-    replicas: list[tuple[float, float]] = []
-    for start in range(0, stack.n, length) if each else ():
-        chunk = stacked_totals(stack, slice(start, start + length), task, device)
-        replicas.extend(means(task, sums) for sums in chunk.tolist())
+    replicas = [means(task, sums) for sums in stacked_totals(stack, task, device).tolist()] if each else []
     loss, score = means(task, totals(averaged_model(stack, inputs), task, device).tolist())
     return Evaluation(loss, score, [loss for loss, _ in replicas], [score for _, score in replicas])
 
 
-def stacked_totals(stack: Stack, rows: slice, task: Task, device: torch.device) -> Tensor:
-    """Return sums of loss and metric of some replicas over the test set, and the samples; float64 `[rows, 3]`."""
-    batches = []
+def stacked_totals(stack: Stack, task: Task, device: torch.device) -> Tensor:
+    """Return sums of loss and metric of each replica over the test set, and the samples; float64 `[n, 3]`."""
+    sums, length = torch.zeros(stack.n, 3, dtype=torch.float64), 0
     for indices in test_batches(len(task.test)):
         inputs, targets = (tensor.to(device) for tensor in task.test.__getitems__(indices))
-        outputs = outputs_of(stack, rows, inputs)
-        batches.append(torch.stack([batch_totals(task, output, targets) for output in outputs]))
-    return torch.stack(batches).sum(dim=0)
+        length = length or chunk_length(stack, inputs)
+        for rows in (slice(start, start + length) for start in range(0, stack.n, length)):
+            sums[rows] += totals_of_rows(task, outputs_of(stack, rows, inputs), targets)
+    return sums
+
+
+def chunk_length(stack: Stack, inputs: Tensor) -> int:
+    """Return how many replicas are evaluated together: more of a model whose modules return few numbers."""
+    sizes = [inputs.numel()]
+
+    def count(_: nn.Module, __: Any, output: Any) -> None:
+        sizes.append(output.numel() if isinstance(output, Tensor) else CHUNK_NUMBERS)
+
+    with contextlib.ExitStack() as hooks:
+        # A module of TorchScript takes no hooks.
+        if any(isinstance(module, torch.jit.ScriptModule) for module in stack.model.modules()):
+            sizes.append(CHUNK_NUMBERS)
+        else:
+            for module in stack.model.modules():
+                hooks.enter_context(module.register_forward_hook(count))
+            stack.call(stack.point(0), stack.module_buffers_of(0), inputs)
+    least = max(1, CHUNK_SAMPLES // len(inputs))
+    # What a model computes outside of modules is not counted, hence the upper limit.
+    return min(max(least, CHUNK_NUMBERS // sum(sizes)), 8 * least)
 
 
 def outputs_of(stack: Stack, rows: slice, inputs: Tensor) -> Iterable[Any]:
@@ -132,6 +152,16 @@ def outputs_of(stack: Stack, rows: slice, inputs: Tensor) -> Iterable[Any]:
         if isinstance(outputs := stack.outputs(rows, inputs), Tensor):
             return outputs
     return [stack.call(stack.point(i), stack.module_buffers_of(i), inputs) for i in range(stack.n)[rows]]
+
+
+def totals_of_rows(task: Task, outputs: Iterable[Any], targets: Tensor) -> Tensor:
+    """Return `batch_totals` of several replicas; one by one where they are few, or vmap refuses loss or metric."""
+    if isinstance(outputs, Tensor) and len(outputs) > CHUNK_SAMPLES // BATCH_SIZE:
+        with contextlib.suppress(RuntimeError, TypeError, ValueError):
+            losses, scores = vmap(lambda own: (task.loss(own, targets), task.metric.per_sample(own, targets)))(outputs)
+            counts = torch.full((len(outputs),), len(targets), dtype=torch.float64)
+            return torch.stack([losses.cpu().flatten() * counts, scores.cpu().double().flatten(1).sum(1), counts], 1)
+    return torch.stack([batch_totals(task, output, targets) for output in outputs])
 
 
 def averaged_model(stack: Stack, inputs: Iterable[Iterable[Tensor]]) -> nn.Module:

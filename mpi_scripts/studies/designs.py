@@ -1,0 +1,188 @@
+"""The runs that the simulated studies consist of; which ones come next depends on the results so far."""
+
+from __future__ import annotations
+
+import math
+import shlex
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+from results import SEEDS, TUNING_SEED, Results, Row, number
+
+from hvd_gossip.dbench.experiment import VALIDATION_PART
+
+FASHION = "--task mpi_scripts/studies/small_fashion.py --evaluate_every 1000"
+SPEECH = (
+    "--task mpi_scripts/studies/small_acoustic.py --evaluate averaged --clock.parameters 43e6 --clock.ranks_per_node 4 "
+    "--clock.compute_time lognormal:mean=0.2,sigma=0.1 --clock.link inter_node:bandwidth=12.5e9,latency=5e-6"
+)
+SHORT_CNN = f"{FASHION} --model cnn --data.fraction 0.25 --epochs 4 --lr.warmup_epochs 1 --evaluate averaged"
+SHORT_LEVELS = range(-6, 7, 2)
+SLOW_LEARNER = "slow:rank=0,factor=10"
+
+GRAPHS = {
+    "allreduce": "--algorithm allreduce",
+    "exponential": "--graph exponential",
+    "torus": "--graph torus",
+    "ring": "--graph ring",
+    "one peer": "--graph one_peer_exponential",
+    "random ring": "--graph random_ring",
+    "Ada": "--graph ada",
+}
+LEARNERS = {
+    "allreduce": "--algorithm allreduce",
+    "ring": "--graph ring",
+    "random ring": "--graph random_ring",
+    "delay-by-one": "--graph ring --algorithm delayed:average=global",
+    "asynchronous ring": "--graph ring --algorithm adpsgd --data.sharding dynamic",
+    "asynchronous random ring": "--graph random_ring --algorithm adpsgd --data.sharding dynamic",
+}
+FASHION_LEVELS, SPEECH_LEVELS = {1008: 2, 96: 2, 12: -2}, {128: 8, 64: 8, 16: 6}
+"""Where the search for the rate begins, by the number of replicas."""
+
+
+@dataclass(frozen=True)
+class Run:
+    """One simulation.
+
+    Attributes:
+        name: of the implementation.
+        options: of task and implementation.
+        n: the number of replicas.
+        level: the rate after the warm-up is `0.1 sqrt(2)^level`.
+        seed: with `TUNING_SEED` the run is evaluated on validation samples.
+    """
+
+    name: str
+    options: str
+    n: int
+    level: int
+    seed: int = TUNING_SEED
+
+    @property
+    def rate(self) -> float:
+        """The learning rate after the warm-up."""
+        return 0.1 * 2 ** (self.level / 2)
+
+    @property
+    def folder(self) -> str:
+        """The run folder."""
+        task = "acoustic" if self.options.startswith(SPEECH) else "fashion"
+        return f"runs/{task}/{'_'.join(self.name.replace(',', '').split())}-n{self.n}-s{self.seed}-lr{self.rate:.3g}"
+
+    @property
+    def arguments(self) -> list[str]:
+        """Of `hvd-gossip`."""
+        tuning = f"--data.validation {VALIDATION_PART} --evaluate averaged" if self.seed == TUNING_SEED else ""
+        own = f"--lr.base {self.rate / self.n:.4g} --seed {self.seed} {tuning} --keep_checkpoints 0 --run {self.folder}"
+        return f"simulate -n {self.n} {self.options} {own}".split()
+
+    @property
+    def command(self) -> str:
+        """The line that repeats it; other numbers of threads round differently."""
+        return f"OMP_NUM_THREADS=1 hvd-gossip {shlex.join(self.arguments)}"
+
+    def seeds(self) -> list[Run]:
+        """Return this run with each of the seeds that results come from."""
+        return [replace(self, seed=seed) for seed in SEEDS]
+
+    def rows(self, results: Results) -> list[Row]:
+        """Return the results of all seeds."""
+        return [results.rows[run.command] for run in self.seeds()]
+
+
+@dataclass(frozen=True)
+class Search:
+    """The search for the rate with the lowest validation loss, as far as it has come.
+
+    Attributes:
+        tried: the runs that are done, and those that are needed next.
+        best: the one whose neighbors on both sides are worse; None while runs are missing.
+    """
+
+    tried: list[Run]
+    best: Run | None
+
+    @property
+    def result(self) -> Run:
+        """The best run of a search that has ended."""
+        if self.best is None:
+            raise SystemExit(f"the rate of {self.tried[0].name} at n = {self.tried[0].n} is open: run simulate.py")
+        return self.best
+
+    def runs(self) -> list[Run]:
+        """Return the runs of the search, and then those of all seeds at the best rate."""
+        return self.tried + (self.best.seeds() if self.best else [])
+
+
+def lowest_loss(results: Results, runs: list[Run]) -> Run:
+    """Return the run with the lowest loss, and of several that have diverged the one with the lowest rate."""
+    return min(runs, key=lambda run: (number(results.rows[run.command], "loss", math.inf), run.level))
+
+
+def search(results: Results, first: Run, is_fine: bool) -> Search:
+    """Double or halve the rate while that helps; if the search is fine, go on with factors of sqrt(2)."""
+    tried, best = [first], first
+    for distance in (2, 1) if is_fine else (2,):
+        while True:
+            around = [replace(best, level=best.level + step) for step in (-distance, distance)]
+            tried += [run for run in around if run not in tried]
+            if any(run.command not in results.rows for run in tried):
+                return Search(tried, None)
+            if (lowest := lowest_loss(results, tried)) == best:
+                break
+            best = lowest
+    return Search(tried, best)
+
+
+def fashion_search(results: Results, name: str, options: str, n: int) -> Search:
+    """Return the search of an implementation on Fashion-MNIST; with 12 replicas the loss is flat around its lowest."""
+    return search(results, Run(name, f"{FASHION} {options}", n, FASHION_LEVELS[n]), is_fine=n > 12)
+
+
+def at_rate_of(run: Run, name: str) -> Run:
+    """Return a graph's run with the scale and the rate of another one."""
+    return replace(run, name=name, options=f"{FASHION} {GRAPHS[name]}")
+
+
+def short_trial(name: str) -> list[Run]:
+    """Return a short run of a CNN with BatchNorm on 96 replicas for each rate, up to rates that are far too high."""
+    return [Run(f"{name}, short CNN", f"{SHORT_CNN} {GRAPHS[name]}", 96, level) for level in SHORT_LEVELS]
+
+
+def scale(results: Results) -> Iterator[Run]:
+    """Yield all graphs at their own best rates, and at that of allreduce."""
+    trials = short_trial("allreduce") + short_trial("exponential")
+    yield from trials
+    for n in FASHION_LEVELS:
+        searches = {name: fashion_search(results, name, options, n) for name, options in GRAPHS.items()}
+        for name, found in searches.items():
+            yield from found.runs()
+            if common := searches["allreduce"].best:
+                yield from at_rate_of(common, name).seeds()
+    for trial in trials:
+        yield from trial.seeds()
+
+
+def speech_search(results: Results, name: str, n: int) -> Search:
+    """Return the search of an implementation on the acoustic task."""
+    return search(results, Run(name, f"{SPEECH} {LEARNERS[name]}", n, SPEECH_LEVELS[n]), is_fine=False)
+
+
+def with_slow_learner(run: Run) -> Run:
+    """Return an asynchronous run with a slow learner; what synchronous ones learn does not depend on it."""
+    return replace(run, name=f"{run.name}, slow", options=f"{run.options} --clock.stragglers {SLOW_LEARNER}")
+
+
+def gap(results: Results) -> Iterator[Run]:
+    """Yield all learners at their own best rates."""
+    for n in SPEECH_LEVELS:
+        for name in LEARNERS:
+            found = speech_search(results, name, n)
+            yield from found.runs()
+            if found.best and name.startswith("asynchronous"):
+                yield from with_slow_learner(found.best).seeds()
+
+
+STUDIES = {"scale": ("fashion", scale), "gap": ("acoustic", gap)}
+"""The file of each study's results, and its runs."""

@@ -21,7 +21,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod as horovod_transport
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["Method", "Training", "orders_of_gossip", "rivals", "settings_of_gossip", "sgd", "start_gloo"]
+__all__ = ["LocalOptimizer", "Method", "Training", "orders_of_gossip", "rivals", "settings_of_gossip", "start_gloo"]
 
 SIOCGIFADDR = 0x8915
 """Asks Linux for the address of an interface."""
@@ -51,20 +51,22 @@ class Training(NamedTuple):
             self.optimizer.step()
 
 
-Method = Callable[[nn.Module, float], Training]
-"""Given a model and the learning rate, on all ranks together."""
+LocalOptimizer = Callable[[Iterable[nn.Parameter]], torch.optim.Optimizer]
+"""Makes the optimizer that a method wraps."""
+Method = Callable[[nn.Module, LocalOptimizer], Training]
+"""Called on all ranks together."""
 
 
-def rivals(world: World, periods: Sequence[int] = ()) -> dict[str, Method]:
-    """Return all methods but gossip that are available in this job, by name; local SGD with each period."""
-    methods: dict[str, Method] = {"no communication": lambda model, lr: Training(model, sgd(model.parameters(), lr))}
+def rivals(world: World, periods: Sequence[int] = (), low_ranks: Sequence[int] = (4,)) -> dict[str, Method]:
+    """Return all methods but gossip that are available in this job, by name, with each period and rank."""
+    methods: dict[str, Method] = {"no communication": lambda model, local: Training(model, local(model.parameters()))}
     if horovod_transport.installed():
         methods["Horovod"] = partial(horovod, world)
     if world.size == 1 or not start_gloo(world):
         return methods
     methods["DistributedDataParallel"] = data_parallel
     methods["DDP, fp16"] = partial(data_parallel, hook=default_hooks.fp16_compress_hook)
-    methods["DDP, PowerSGD of rank 4"] = power_sgd
+    methods |= {f"DDP, PowerSGD of rank {rank}": partial(power_sgd, rank=rank) for rank in low_ranks}
     methods |= {f"PeriodicModelAverager({period})": partial(periodic_average, period=period) for period in periods}
     if importlib.util.find_spec("decent_dp"):
         methods["decent-dp ring"] = partial(decent_dp, world)
@@ -113,53 +115,50 @@ def settings_of_gossip(graphs: Sequence[str], periods: Sequence[int]) -> dict[st
     }
 
 
-def sgd(parameters: Iterable[Tensor], lr: float) -> torch.optim.Optimizer:
-    """Return the local optimizer of all methods."""
-    return torch.optim.SGD(parameters, lr, momentum=0.9)
-
-
-def gossip(model: nn.Module, lr: float, overlap: bool = False, **options: Any) -> Training:
+def gossip(model: nn.Module, local: LocalOptimizer, overlap: bool = False, **options: Any) -> Training:
     """Train by this package."""
-    optimizer = hvd.DistributedOptimizer(sgd(model.parameters(), lr), overlap=model if overlap else None, **options)
+    optimizer = hvd.DistributedOptimizer(local(model.parameters()), overlap=model if overlap else None, **options)
     return Training(model, optimizer, optimizer.gossip.cancel_pending, not optimizer.gossip.waits_for_neighbors)
 
 
-def horovod(world: World, model: nn.Module, lr: float) -> Training:
+def horovod(world: World, model: nn.Module, local: LocalOptimizer) -> Training:
     """Train by Horovod's own optimizer, which begins during the backward pass."""
     distribute = horovod_transport.start(world).DistributedOptimizer
-    return Training(model, distribute(sgd(model.parameters(), lr), model.named_parameters()))
+    return Training(model, distribute(local(model.parameters()), model.named_parameters()))
 
 
-def data_parallel(model: nn.Module, lr: float, hook: Any = None, state: Any = None, **options: Any) -> Training:
+def data_parallel(
+    model: nn.Module, local: LocalOptimizer, hook: Any = None, state: Any = None, **options: Any
+) -> Training:
     """Train by DistributedDataParallel over Gloo."""
     wrapped = nn.parallel.DistributedDataParallel(model, **options)
     if hook:
         wrapped.register_comm_hook(state, hook)
-    return Training(wrapped, sgd(model.parameters(), lr))
+    return Training(wrapped, local(model.parameters()))
 
 
-def power_sgd(model: nn.Module, lr: float) -> Training:
+def power_sgd(model: nn.Module, local: LocalOptimizer, rank: int) -> Training:
     """Train by PowerSGD, from the earliest step that it allows."""
-    state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=4, start_powerSGD_iter=2)
+    state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=rank, start_powerSGD_iter=2)
     # The hook starts sums from callbacks: with several buckets, ranks could start them in different orders.
     one_bucket = 1 + sum(parameter.nbytes for parameter in model.parameters()) // 2**20
-    return data_parallel(model, lr, powerSGD_hook.powerSGD_hook, state, bucket_cap_mb=one_bucket)
+    return data_parallel(model, local, powerSGD_hook.powerSGD_hook, state, bucket_cap_mb=one_bucket)
 
 
-def periodic_average(model: nn.Module, lr: float, period: int) -> Training:
+def periodic_average(model: nn.Module, local: LocalOptimizer, period: int) -> Training:
     """Train by PyTorch's local SGD, whose first average follows as many steps as the later ones."""
-    optimizer, averager = sgd(model.parameters(), lr), PeriodicModelAverager(period, warmup_steps=period - 1)
+    optimizer, averager = local(model.parameters()), PeriodicModelAverager(period, warmup_steps=period - 1)
     optimizer.register_step_post_hook(lambda *_: averager.average_parameters(model.parameters()))
     return Training(model, optimizer)
 
 
-def decent_dp(world: World, model: nn.Module, lr: float) -> Training:
+def decent_dp(world: World, model: nn.Module, local: LocalOptimizer) -> Training:
     """Train by decent-dp on its ring, where a rank exchanges with one neighbor in each round."""
     from decent_dp.ddp import DecentralizedDataParallel
 
     wrapped = DecentralizedDataParallel(
         model,
-        lambda named: sgd([parameter for _, parameter in named], lr),
+        lambda named: local([parameter for _, parameter in named]),
         topology="ring",
         _local_world_size=world.node.Get_size(),
     )

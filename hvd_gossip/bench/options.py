@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from jsonargparse.typing import NonNegativeFloat, PositiveFloat, PositiveInt
+from jsonargparse.typing import NonNegativeFloat, NonNegativeInt, OpenUnitInterval, PositiveFloat, PositiveInt
 
 __all__ = ["PATHS", "BenchConfig"]
 
@@ -49,7 +49,7 @@ class BenchConfig:
     lr: PositiveFloat | None = None
     """Constant learning rate of all methods on that task (default: that of its recipe for one replica)."""
     seeds: PositiveInt = 1
-    """How often the methods train it, with the seeds 1, 2, …"""
+    """How often the methods train it, each time with the next seed."""
     methods: list[str] = field(default_factory=list)
     """Parts of the names of the methods that train it, as [DDP,fit_to_link] (default: all methods)."""
     periods: list[PositiveInt] = field(default_factory=lambda: [25])
@@ -58,3 +58,9 @@ class BenchConfig:
     """Concentration of Dirichlet-skewed shards, e.g. 0.1, with which ranks cannot do without communication."""
     slow_rank: PositiveFloat = 1.0
     """Rank 0 sleeps in each step of that task, so that its computation takes so many times as long."""
+    seed: NonNegativeInt = 1
+    """The first seed."""
+    low_ranks: list[PositiveInt] = field(default_factory=lambda: [4])
+    """Ranks of PowerSGD's matrices; each is a method of its own."""
+    validation: OpenUnitInterval | None = None
+    """Part of the training samples that is held out and evaluated in place of the test set, to choose settings."""

@@ -182,5 +182,5 @@ def draw_race(axes: Any, race: Race) -> None:
     for index, (name, curves) in enumerate(race.curves.items()):
         plotting.draw_curve(axes, index, name, curves[0].seconds, curves[0].values)
     axes.axhline(race.target, color="0.4", linewidth=0.8)
-    axes.set(title=f"{race.model} on {race.task.name}, seed 1", xlabel="seconds", ylabel=race.task.metric.name)
+    axes.set(title=f"{race.model} on {race.task.name}, first seed", xlabel="seconds", ylabel=race.task.metric.name)
     add_legend(axes, labeled(axes), fontsize=7, bbox_to_anchor=(0.5, -0.12), loc="upper center", ncols=2)

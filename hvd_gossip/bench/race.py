@@ -7,16 +7,18 @@ turn, each at its own pace.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 
 import torch
 from torch import Tensor, nn
 
 from hvd_gossip import tasks
 from hvd_gossip.bench.measure import Candidate, measure
-from hvd_gossip.bench.methods import Method, Training, sgd
+from hvd_gossip.bench.methods import LocalOptimizer, Method, Training
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
@@ -25,12 +27,16 @@ from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.torch.averaging import averageable
 from hvd_gossip.train.backends.evaluation import means, totals
 from hvd_gossip.train.backends.sampling import DirichletSampler
+from hvd_gossip.train.optimizers import create_optimizer
+from hvd_gossip.train.options import OptimizerConfig
 from hvd_gossip.utils import spec_string
 
 __all__ = ["Curve", "Race"]
 
 TURNS = 20
-"""A method that misses the target takes about so many."""
+"""A method that misses the target takes at least about so many."""
+SHORT_TURN_SECONDS, TURN_GROWTH = 1.5, 0.2
+"""A longer turn is this part of the time so far, so that quick and slow methods can share one limit."""
 
 
 @dataclass
@@ -41,7 +47,7 @@ class Curve:
         steps: taken by a rank on average until the end of each turn.
         seconds: on the clock then.
         values: the metric of the mean model then.
-        seconds_to_target: the first of the seconds with a value as good as the target, or None.
+        seconds_to_target: when a straight line between two turns first reaches the target, or None.
     """
 
     steps: list[float] = field(default_factory=list)
@@ -54,6 +60,19 @@ class Curve:
         if not self.steps:
             return 2
         return max(1, round(min(8 * self.steps[-1], turn_seconds * self.steps[-1] / self.seconds[-1])))
+
+    def reach(self, target: float) -> None:
+        """Take note that the last value is the first one as good as the target.
+
+        Example:
+            >>> (curve := Curve([2, 6], [1.0, 3.0], [0.5, 1.0])).reach(0.75)
+            >>> curve.seconds_to_target
+            2.0
+        """
+        self.seconds_to_target = self.seconds[-1]
+        if len(self.values) > 1 and math.isfinite(self.values[-2]):
+            beyond = (self.values[-1] - target) / (self.values[-1] - self.values[-2])
+            self.seconds_to_target -= beyond * (self.seconds[-1] - self.seconds[-2])
 
 
 class Race:
@@ -74,6 +93,8 @@ class Race:
         assert config.task is not None
         self._world, self._config = world, config
         self.task: Task = tasks.load(config.task, config.folder)
+        if config.validation:
+            self.task = tasks.hold_out(self.task, config.validation, config.seed)
         self.model, self.lr = config.model or self.task.model, float(config.lr or self.task.recipe.lr)
         spec_string.check_choice("model", self.model, self.task.models)
         if (target := self.task.target if config.target is None else config.target) is None:
@@ -87,12 +108,22 @@ class Race:
         self.target, self._sleep = target, 0.0
         self.curves: dict[str, list[Curve]] = {}
 
-    def run(self, methods: Mapping[str, Method], seed: int) -> None:
-        """Let the methods take turns until each has reached the target or used its time; all ranks call this."""
+    def local_optimizer(self, lr: float) -> LocalOptimizer:
+        """Return the optimizer that the task's recipe is meant for, without weight decay."""
+        return partial(create_optimizer, OptimizerConfig(name=self.task.recipe.optimizer), lr=lr)
+
+    def run(self, methods: Mapping[str, Method], seed: int, give_up: float = math.inf) -> None:
+        """Let the methods take turns until each has reached the target or used its time; all ranks call this.
+
+        Args:
+            methods: by name.
+            seed: of the first model and the batches.
+            give_up: seconds after which the result is of no interest.
+        """
         runs, self._sleep = [], self._lateness(seed)
         for name, method in methods.items():
             self.curves.setdefault(name, []).append(curve := Curve())
-            runs.append(self._turns(method, seed, curve))
+            runs.append(self._turns(method, seed, curve, give_up))
         while runs:
             runs = [run for run in runs if next(run, False)]
 
@@ -101,24 +132,25 @@ class Race:
         if self._config.slow_rank == 1:
             return 0.0
         model, batches = self.task.models[self.model](), self._batches(seed)
-        training = Training(model, sgd(model.parameters(), self.lr))
+        training = Training(model, self.local_optimizer(self.lr)(model.parameters()))
         step = Candidate("step", lambda: training.step(self.task.loss, *next(batches)))
         [timing] = measure(self._world, [step], seconds=0.0, turn_seconds=0.2)
         return (self._config.slow_rank - 1) * timing.median if self._world.rank == 0 else 0.0
 
-    def _turns(self, method: Method, seed: int, curve: Curve) -> Iterator[bool]:
+    def _turns(self, method: Method, seed: int, curve: Curve, give_up: float) -> Iterator[bool]:
         """Train by one method, and yield after each turn."""
         world, task, limit = self._world, self.task, self._config.seconds
         torch.manual_seed(seed)
         model, mean = task.models[self.model](), task.models[self.model]()
-        training, batches = method(model, self.lr), self._batches(seed)
+        training, batches = method(model, self.local_optimizer(self.lr)), self._batches(seed)
         torch.manual_seed(seed * world.size + world.rank)
         steps = seconds = 0.0
-        while seconds < limit and curve.seconds_to_target is None:
-            count = curve.next_steps(limit / TURNS)
+        while seconds < min(limit, give_up) and curve.seconds_to_target is None:
+            turn = min(limit / TURNS, max(SHORT_TURN_SECONDS, TURN_GROWTH * seconds))
+            count = curve.next_steps(turn)
             world.comm.Barrier()
             begin, taken = time.perf_counter(), 0
-            while time.perf_counter() < begin + limit / TURNS if training.is_asynchronous else taken < count:
+            while time.perf_counter() < begin + turn if training.is_asynchronous else taken < count:
                 if self._sleep:
                     time.sleep(self._sleep)
                 training.step(task.loss, *next(batches))
@@ -132,7 +164,7 @@ class Race:
             curve.seconds.append(seconds)
             curve.values.append(value)
             if value >= self.target if task.metric.higher_is_better else value <= self.target:
-                curve.seconds_to_target = seconds
+                curve.reach(self.target)
             yield True
 
     def _batches(self, seed: int) -> Iterator[tuple[Tensor, Tensor]]:

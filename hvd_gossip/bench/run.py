@@ -26,6 +26,19 @@ from hvd_gossip.utils.tables import print_table
 
 __all__ = ["check", "run"]
 
+RACE_OPTIONS = (
+    "folder",
+    "target",
+    "lr",
+    "seed",
+    "seeds",
+    "methods",
+    "periods",
+    "low_ranks",
+    "dirichlet",
+    "slow_rank",
+    "validation",
+)
 UNITS = {"": 1, "B": 1, "KB": 1000, "MB": 1000**2, "GB": 1000**3, "KIB": 1024, "MIB": 1024**2, "GIB": 1024**3}
 
 
@@ -53,7 +66,7 @@ def run(config: BenchConfig) -> list[Result]:
         compared = exchanges(world, shapes, config.graphs, config.paths, config.compressions)
         results.append(measure_and_print(world, config, title, nbytes, compared))
     if race:
-        for seed in range(1, config.seeds + 1):
+        for seed in range(config.seed, config.seed + config.seeds):
             race.run(racing, seed)
             if world.rank == 0:
                 print_table(race_table(race, seed, world.size))
@@ -72,7 +85,8 @@ def choose_methods(world: World, config: BenchConfig) -> dict[str, methods.Metho
     Raises:
         ValueError: on every rank, for a part of no name.
     """
-    known = methods.rivals(world, config.periods) | methods.settings_of_gossip(config.graphs, config.periods)
+    known = methods.rivals(world, config.periods, config.low_ranks)
+    known |= methods.settings_of_gossip(config.graphs, config.periods)
     unknown = [part for part in config.methods if not any(part in name for name in known)]
     world.raise_collectively(
         f"no method has {unknown[0]!r} in its name: there are {'; '.join(known)}" if unknown else None
@@ -85,7 +99,7 @@ def training_steps(world: World, model: str, batch_size: int, graphs: list[str])
     shape, classes = (3, 32, 32), 10
     for name, method in (methods.rivals(world) | methods.orders_of_gossip(graphs)).items():
         torch.manual_seed(0)
-        training = method(IMAGE_MODELS[model](shape, classes), 1e-3)
+        training = method(IMAGE_MODELS[model](shape, classes), partial(torch.optim.SGD, lr=1e-3, momentum=0.9))
         batch = torch.randn(batch_size, *shape), torch.randint(0, classes, (batch_size,))
         yield Candidate(name, partial(training.step, torch.nn.functional.cross_entropy, *batch))
 
@@ -120,7 +134,7 @@ def check(config: BenchConfig, n: int) -> list[tuple[str, list[torch.Size]]]:
     """
     if not (config.sizes or config.shapes or config.model or config.task):
         raise ValueError("got no sizes, no shapes and no model: expected something to measure, for example sizes [1MB]")
-    for option in ("folder", "target", "lr", "seeds", "methods", "periods", "dirichlet", "slow_rank"):
+    for option in RACE_OPTIONS:
         if not config.task and getattr(config, option) != getattr(BenchConfig(), option):
             raise ValueError(f"got {option} without a task: give --task, or leave it out")
     if config.slow_rank < 1:

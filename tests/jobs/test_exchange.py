@@ -117,8 +117,10 @@ def test_methods_race_to_a_target_on_the_same_batches(cli, tmp_path):
     for first, second in race.values():
         for curve in (first, second):
             assert all(value < 0.6 for value in curve["values"][:-1])
-            assert curve["seconds_to_target"] == (curve["seconds"][-1] if curve["values"][-1] >= 0.6 else None)
-            assert curve["seconds_to_target"] or curve["seconds"][-1] >= 0.4
+            if curve["values"][-1] >= 0.6:
+                assert [0, *curve["seconds"]][-2] < curve["seconds_to_target"] <= curve["seconds"][-1]
+            else:
+                assert curve["seconds_to_target"] is None and curve["seconds"][-1] >= 0.4
     # The first turn has the same steps for all, and gossip between two ranks is their mean.
     for ours, theirs in zip(race["gossip, default"], race["DistributedDataParallel"], strict=True):
         assert ours["values"][0] == pytest.approx(theirs["values"][0], abs=0.003)
@@ -138,6 +140,22 @@ def test_chosen_methods_race_on_skewed_shards_beside_a_slow_rank(cli, tmp_path):
         "gossip AD-PSGD, period 7",
     ]
     assert all(curve["seconds"][-1] >= 0.4 and curve["steps"][-1] > 0 for [curve] in race.values())
+
+
+def test_a_race_is_tuned_on_held_out_samples_with_the_optimizer_of_its_recipe(cli, tmp_path):
+    options = ["--sizes=[]", "--task=characters", "--target=1", "--seconds=0.01", "--lr=1e-9", "--batch_size=2"]
+    options += ["--methods=[PowerSGD]", "--low_ranks=[1,2]", "--json", tmp_path / "race.json"]
+
+    def first_values(*more):
+        cli(2, "bench", *options, *more).check()
+        race = json.loads((tmp_path / "race.json").read_text())["race"]
+        assert list(race) == ["DDP, PowerSGD of rank 1", "DDP, PowerSGD of rank 2"]
+        return [curve["values"][0] for curve in race["DDP, PowerSGD of rank 1"]]
+
+    untrained = first_values("--seed=3", "--seeds=2")
+    assert first_values("--seed=4", "--validation=0.1") != pytest.approx(untrained[1:], rel=1e-4)
+    # Two steps of SGD at this rate would change next to nothing.
+    assert first_values("--seed=4", "--lr=0.003")[0] < 0.85 * untrained[1]
 
 
 def test_bench_refuses_what_it_cannot_measure(commands):

@@ -28,7 +28,9 @@ GRAPHS = {
     "one peer": "--graph one_peer_exponential",
     "random ring": "--graph random_ring",
     "Ada": "--graph ada",
+    "pairs": "--graph base_k:k=1",
 }
+"""The last one is the default for one rank on each of several nodes."""
 LEARNERS = {
     "allreduce": "--algorithm allreduce",
     "ring": "--graph ring",
@@ -153,15 +155,14 @@ def short_trial(name: str) -> list[Run]:
 def scale(results: Results) -> Iterator[Run]:
     """Yield all graphs at their own best rates, and at that of allreduce."""
     trials = short_trial("allreduce") + short_trial("exponential")
-    yield from trials
+    for trial in trials:
+        yield from (trial, *trial.seeds())
     for n in FASHION_LEVELS:
         searches = {name: fashion_search(results, name, options, n) for name, options in GRAPHS.items()}
         for name, found in searches.items():
             yield from found.runs()
             if common := searches["allreduce"].best:
                 yield from at_rate_of(common, name).seeds()
-    for trial in trials:
-        yield from trial.seeds()
 
 
 def speech_search(results: Results, name: str, n: int) -> Search:

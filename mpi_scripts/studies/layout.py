@@ -1,0 +1,62 @@
+"""What the pages of the studies share: differences between runs of one seed, and how they are written and drawn."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeVar
+
+from hvd_gossip.dbench.differences import Difference, differences
+from hvd_gossip.dbench.statistics import Interval
+from hvd_gossip.utils import plotting
+
+Key = TypeVar("Key")
+Table = list[list[str]]
+"""The first row is the header."""
+
+
+def paired(pairs: Mapping[Key, tuple[Sequence[float], Sequence[float]]]) -> dict[Key, Difference]:
+    """Return the differences of one table, which Holm's method corrects together; values are in the order of seeds."""
+    found = differences([(dict(enumerate(one)), dict(enumerate(other))) for one, other in pairs.values()])
+    return dict(zip(pairs, found, strict=True))
+
+
+def interval_text(interval: Interval, form: str = "+.1f") -> str:
+    """Return an estimate with its interval in brackets."""
+    estimate, low, high = (signed(value, form) for value in interval)
+    return f"{estimate} ({low} to {high})"
+
+
+def signed(value: float, form: str) -> str:
+    """Return a number with a true minus sign, and without a sign if it is rounded to zero."""
+    text = format(value, form)
+    return text.lstrip("+-") if float(text) == 0 else text.replace("-", "−")
+
+
+def difference_text(difference: Difference) -> str:
+    """Return a difference in points, bold if it is more than chance."""
+    estimate, rest = interval_text(difference.test.interval).split(" ", 1)
+    return f"**{estimate}** {rest}" if difference.significant else f"{estimate} {rest}"
+
+
+def as_rst(table: Table) -> str:
+    """Return a simple table of reStructuredText."""
+    rows = [[text or "\\" for text in row] for row in table]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    rule = ["=" * width for width in widths]
+    lines = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in [rule, rows[0], rule, *rows[1:], rule])
+    return "\n".join(lines)
+
+
+def draw_intervals(axis: Any, index: int, label: str, x: Sequence[float], intervals: Sequence[Interval]) -> None:
+    """Draw a curve with a bar for each interval."""
+    estimates, lows, highs = zip(*intervals, strict=True)
+    plotting.draw_curve(axis, index, label, x, estimates, markersize=5)
+    axis.vlines(x, lows, highs, color=plotting.style(index)["color"], linewidth=1)
+
+
+def log_ticks(axis: Any, values: Sequence[float]) -> None:
+    """Make the horizontal axis logarithmic, with ticks at these values."""
+    axis.set_xscale("log")
+    axis.set_xticks(values, [f"{value:,g}" for value in values])
+    axis.minorticks_off()
+    axis.grid(alpha=0.3)

@@ -1,0 +1,46 @@
+"""Make the tables and pictures in docs/studies anew from the CSV files beside them."""
+
+from __future__ import annotations
+
+import argparse
+import re
+from pathlib import Path
+
+import scale_page
+from layout import Table, as_rst
+from results import PAGES
+
+from hvd_gossip.utils import plotting
+
+MODULES = {"scale": scale_page}
+"""Each has `tables(folder)` by name, and `pictures(folder)` by the name of their file."""
+
+
+def with_tables(text: str, tables: dict[str, Table]) -> str:
+    """Return a page with each table between the comments `.. table of NAME` and `.. end of table`."""
+    for name, table in tables.items():
+        place = re.compile(rf"^(\.\. table of {re.escape(name)}\n).*?^(?=\.\. end of table)", re.MULTILINE | re.DOTALL)
+        if not (found := place.search(text)):
+            raise ValueError(f"the page has no place for the table of {name}")
+        text = f"{text[: found.end(1)]}\n{as_rst(table)}\n\n{text[found.end() :]}"
+    return text
+
+
+def main() -> None:
+    """Rewrite the pages, or print the tables of other results."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--out", type=Path, help="folder with other CSV files, for the pictures; tables are printed")
+    out = parser.parse_args().out
+    for name, module in MODULES.items():
+        tables = module.tables(out or PAGES)
+        if out:
+            print("\n\n".join(f"{title}\n{as_rst(table)}" for title, table in tables.items()))
+        else:
+            page = PAGES / f"{name}.rst"
+            page.write_text(with_tables(page.read_text(), tables))
+        for file, figure in module.pictures(out or PAGES).items():
+            plotting.save(figure, (out or PAGES) / file)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,152 @@
+"""Tables and pictures of the study of scale."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from designs import GRAPHS, at_rate_of, fashion_search, lowest_loss, short_trial
+from layout import Table, difference_text, draw_intervals, interval_text, log_ticks, paired
+from results import Results, Row, number
+
+from hvd_gossip.dbench import statistics
+from hvd_gossip.dbench.differences import Difference
+from hvd_gossip.utils import plotting
+
+SCALES = (96, 1008)
+GOSSIP = [name for name in GRAPHS if name != "allreduce"]
+CHANCE = 10.0
+"""The accuracy of a run that has diverged."""
+MEASURES = {"neighbors": "neighbors", "gini": "Gini coefficient", "consensus_distance": "consensus distance"}
+
+Cells = dict[tuple[str, int], list[Row]]
+"""The rows of all seeds by graph and scale."""
+
+
+def read(results: Results) -> tuple[Cells, Cells]:
+    """Return the runs at tuned rates, and those at the rate of allreduce."""
+    best = {(name, n): fashion_search(results, name, GRAPHS[name], n).result for name in GRAPHS for n in SCALES}
+    tuned = {key: run.rows(results) for key, run in best.items()}
+    return tuned, {(name, n): at_rate_of(best["allreduce", n], name).rows(results) for name, n in best}
+
+
+def accuracies(rows: list[Row]) -> list[float]:
+    """Return the accuracy of each seed."""
+    return [number(row, "accuracy", CHANCE) for row in rows]
+
+
+def from_allreduce(cells: Cells) -> dict[tuple[str, int], Difference]:
+    """Return each graph's difference from allreduce at its scale."""
+    keys = [(name, n) for name in GOSSIP for n in SCALES]
+    return paired({(name, n): (accuracies(cells[name, n]), accuracies(cells["allreduce", n])) for name, n in keys})
+
+
+def accuracy_table(cells: Cells) -> Table:
+    """Return the accuracy of allreduce, and the difference of each graph from it."""
+    found = from_allreduce(cells)
+    return [
+        ["replicas", *(f"{n:,}" for n in SCALES)],
+        ["allreduce", *(f"{np.mean(accuracies(cells['allreduce', n])):.1f} %" for n in SCALES)],
+        *([name, *(difference_text(found[name, n]) for n in SCALES)] for name in GOSSIP),
+    ]
+
+
+def observations_table(tuned: Cells, common: Cells) -> Table:
+    """Return Kendall's tau of accuracy and each measure among the graphs of a seed, as the mean over seeds."""
+
+    def tau(cells: Cells, column: str, n: int) -> str:
+        accuracy = np.array([accuracies(cells[name, n]) for name in GOSSIP])
+        measure = np.array([[number(row, column) for row in cells[name, n]] for name in GOSSIP])
+        return interval_text(statistics.mean(statistics.tau(measure.T, accuracy.T).tolist()), "+.2f")
+
+    return [
+        ["accuracy and", "rates", *(f"{n:,}" for n in SCALES)],
+        *(
+            [title, rates, *(tau(cells, column, n) for n in SCALES)]
+            for column, title in MEASURES.items()
+            for rates, cells in (("common", common), ("tuned", tuned))
+        ),
+    ]
+
+
+def loss_table(tuned: Cells) -> Table:
+    """Return what each implementation loses from the smallest scale to the largest, and what it sends there."""
+    least, most = SCALES[0], SCALES[-1]
+    found = paired({name: (accuracies(tuned[name, most]), accuracies(tuned[name, least])) for name in GRAPHS})
+
+    def mean(name: str, column: str) -> float:
+        return float(np.mean([number(row, column) for row in tuned[name, most]]))
+
+    return [
+        ["", f"from {least} to {most:,}", "tuned rates", "bytes / allreduce", "worst replica"],
+        *(
+            [
+                name,
+                difference_text(found[name]),
+                ", ".join(f"{number(tuned[name, n][0], 'rate'):.2g}" for n in SCALES),
+                f"{mean(name, 'bytes') / mean('allreduce', 'bytes'):.1f}",
+                f"{mean(name, 'replicas_worst'):.1f} %",
+            ]
+            for name in GRAPHS
+        ),
+    ]
+
+
+def trial_table(results: Results) -> Table:
+    """Return the short runs of the CNN at each rate, and at the best one of each."""
+    pairs = {
+        f"{run.rate:g}": (run, other)
+        for run, other in zip(*map(short_trial, ("exponential", "allreduce")), strict=True)
+    }
+    ours, theirs = (lowest_loss(results, short_trial(name)) for name in ("exponential", "allreduce"))
+    pairs[f"tuned: {theirs.rate:g}, {ours.rate:g}"] = ours, theirs
+    values = {
+        rate: (accuracies(one.rows(results)), accuracies(other.rows(results))) for rate, (one, other) in pairs.items()
+    }
+    return [
+        ["rate", "allreduce", "exponential"],
+        *(
+            [rate, f"{np.mean(values[rate][1]):.1f} %", difference_text(found)]
+            for rate, found in paired(values).items()
+        ),
+    ]
+
+
+def tables(folder: Path) -> dict[str, Table]:
+    """Return the tables of the page by their names."""
+    tuned, common = read(results := Results("fashion", folder))
+    return {
+        "tuned rates": accuracy_table(tuned),
+        "the common rate": accuracy_table(common),
+        "the loss by scale": loss_table(tuned),
+        "correlations": observations_table(tuned, common),
+        "the short trial": trial_table(results),
+    }
+
+
+def pictures(folder: Path) -> dict[str, Any]:
+    """Return the differences from allreduce over the scale, and the accuracy at the largest one over two measures."""
+    tuned, _ = read(Results("fashion", folder))
+    figure = plotting.blank_figure(10.5, 3.8)
+    by_scale, *others = figure.subplots(1, 3)
+    found, most = from_allreduce(tuned), SCALES[-1]
+    for index, name in enumerate(GOSSIP):
+        # Side by side, or the bars would cover each other.
+        places = [n * 1.07 ** (index - 2.5) for n in SCALES]
+        draw_intervals(by_scale, index, name, places, [found[name, n].test.interval for n in SCALES])
+        for axis, column in zip(others, ("neighbors", "gini"), strict=True):
+            values = [number(row, column) for row in tuned[name, most]]
+            plotting.draw_curve(
+                axis, index, name, values, accuracies(tuned[name, most]), linestyle="none", markersize=5
+            )
+    by_scale.axhline(0, color="0.5", linestyle="--", label="allreduce")
+    by_scale.set(xlabel="replicas", ylabel="points above allreduce", title="Tuned rates, 95 % intervals")
+    log_ticks(by_scale, SCALES)
+    for axis, label in zip(others, ("neighbors", "Gini coefficient of the norms"), strict=True):
+        axis.axhline(np.mean(accuracies(tuned["allreduce", most])), color="0.5", linestyle="--")
+        axis.set(xlabel=label, ylabel="accuracy (%)", title=f"{most:,} replicas, each seed")
+        axis.grid(alpha=0.3)
+    log_ticks(others[0], [1, 2, 4, 10, 57])
+    plotting.legend(figure, len(GRAPHS))
+    return {"scale.png": figure}

@@ -1,0 +1,151 @@
+"""The races of the study of time: every method searches its rate and its setting alike, and then all take turns."""
+
+from __future__ import annotations
+
+import json
+import math
+import shlex
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+from results import SEEDS, TUNING_SEED, Results, Row, number, numbers
+from small_fashion import DEBIAN
+
+from hvd_gossip.dbench.experiment import VALIDATION_PART
+
+SLOW_HOSTS = "mpi_scripts/benchmarks/slow_hosts.py"
+MODELS: dict[str, dict[str, Any]] = {
+    "mlp": {"task": "fashion_mnist", "folder": DEBIAN, "batch_size": 64, "target": 0.86, "seconds": 300},
+    "gpt": {"task": "characters", "batch_size": 8, "target": 7.0, "seconds": 300},
+}
+FIRST_RATES = {"mlp": 0.08, "gpt": 0.01}
+CONDITIONS = [(model, slow_rank) for model in MODELS for slow_rank in (1, 5)]
+
+
+class Entry(NamedTuple):
+    """A method.
+
+    Attributes:
+        part: of its name in `hvd-gossip bench`, and of no other.
+        option: that has its setting, if there is one.
+        first: the setting at which its search begins.
+    """
+
+    part: str
+    option: str | None = None
+    first: int | None = None
+
+
+METHODS = {
+    "Horovod": Entry("Horovod"),
+    "DDP": Entry("DistributedDataParallel"),
+    "DDP, fp16": Entry("fp16"),
+    "DDP, PowerSGD": Entry("PowerSGD", "low_ranks", 4),
+    "local SGD": Entry("PeriodicModelAverager", "periods", 32),
+    "DiLoCo": Entry("DiLoCo", "periods", 32),
+    "gossip, default": Entry("default"),
+    "gossip, periodic": Entry("bf16, period", "periods", 32),
+    "gossip, fit_to_link": Entry("fit_to_link"),
+    "gossip, AD-PSGD": Entry("AD-PSGD, period", "periods", 32),
+    "no communication": Entry("no communication"),
+}
+SEARCHED_AS = {"Horovod": "DDP, fp16", "DDP": "DDP, fp16"}
+"""They take the same steps but for rounding, so the quickest of them finds the rate of all."""
+STEP_BY_STEP = ("DDP, fp16", "gossip, default")
+"""A slow rank changes nothing that they learn, and they have no setting."""
+
+
+@dataclass(frozen=True)
+class Start:
+    """One method in one race.
+
+    Attributes:
+        name: one of `METHODS`.
+        model: one of `MODELS`.
+        slow_rank: rank 0 computes so many times as long as the others.
+        rate: the constant learning rate.
+        setting: the period, or the rank of PowerSGD.
+        seed: with `TUNING_SEED` the models are evaluated on validation samples.
+    """
+
+    name: str
+    model: str
+    slow_rank: int
+    rate: float
+    setting: int | None
+    seed: int = TUNING_SEED
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """Of `hvd-gossip bench`."""
+        entry = METHODS[self.name]
+        options = {"sizes": [], "graphs": [], "model": self.model, **MODELS[self.model], "slow_rank": self.slow_rank}
+        options |= {"methods": [entry.part], "lr": self.rate, "seed": self.seed}
+        options |= {entry.option: [self.setting]} if entry.option else {}
+        return options | ({"validation": VALIDATION_PART} if self.seed == TUNING_SEED else {})
+
+    @property
+    def command(self) -> str:
+        """The line that repeats it."""
+        texts = {name: value if isinstance(value, str) else json.dumps(value) for name, value in self.options.items()}
+        words = (word for name, text in texts.items() for word in (f"--{name}", text))
+        return f"python {SLOW_HOSTS} hvd-gossip bench {shlex.join(words)}"
+
+    def seeds(self) -> list[Start]:
+        """Return this start with each of the seeds that results come from."""
+        return [replace(self, seed=seed) for seed in SEEDS]
+
+    def neighbors(self) -> list[Start]:
+        """Return the starts with half and twice the rate, and with half and twice the setting."""
+        found = [replace(self, rate=self.rate * factor) for factor in (0.5, 2)]
+        settings = [self.setting // 2, self.setting * 2] if self.setting else []
+        return found + [replace(self, setting=setting) for setting in settings if setting]
+
+
+class Heat(NamedTuple):
+    """Methods that take turns.
+
+    Attributes:
+        starts: all with one seed.
+        give_up: seconds after which a start of a search has lost.
+    """
+
+    starts: list[Start]
+    give_up: float | None = None
+
+
+def seconds_of(row: Row) -> float:
+    """Return the seconds to the target; infinity if it was missed."""
+    return number(row, "seconds_to_target", math.inf)
+
+
+def search(results: Results, name: str, model: str, slow_rank: int) -> Start | Heat:
+    """Return the start that no neighbor beats on validation samples, or the next one to try."""
+    searched = SEARCHED_AS.get(name, name)
+    best = Start(searched, model, slow_rank, FIRST_RATES[model], METHODS[searched].first)
+    if slow_rank > 1:
+        if isinstance(even := search(results, searched, model, 1), Heat):
+            return even
+        best = replace(even, slow_rank=slow_rank)
+        if searched in STEP_BY_STEP:
+            return replace(best, name=name)
+    tried: list[Start] = []
+    while untried := [start for start in [best, *best.neighbors()] if start not in tried]:
+        if untried[0].command not in results.rows:
+            return Heat(untried[:1], numbers(results.rows[best.command], "seconds_by_turn")[-1] if tried else None)
+        tried.append(untried[0])
+        best = min(tried, key=lambda start: seconds_of(results.rows[start.command]))
+    return replace(best, name=name)
+
+
+def next_heat(results: Results, model: str, slow_rank: int) -> Heat | None:
+    """Return the next start of a search, or all methods with the next seed; None when nothing is missing."""
+    chosen = []
+    for name in METHODS:
+        if isinstance(found := search(results, name, model, slow_rank), Heat):
+            return found
+        chosen.append(found)
+    for starts in zip(*(start.seeds() for start in chosen), strict=True):
+        if missing := [start for start in starts if start.command not in results.rows]:
+            return Heat(missing)
+    return None

@@ -1,0 +1,85 @@
+"""The studies: searches find the best setting, rows repeat, and the pages say what the rows do."""
+
+import math
+import shlex
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+from hvd_gossip.cli.main import main
+
+ROOT = Path(__file__).parents[2]
+sys.path.append(str(ROOT / "mpi_scripts" / "studies"))
+import designs  # noqa: E402
+import pages  # noqa: E402
+import race_design  # noqa: E402
+import simulate  # noqa: E402
+from results import PAGES, SEEDS, TUNING_SEED, Results, number  # noqa: E402
+from small_acoustic import UnrolledBLSTM  # noqa: E402
+from small_fashion import DEBIAN  # noqa: E402
+
+
+@pytest.mark.parametrize("name", pages.MODULES)
+def test_the_tables_of_a_page_are_those_of_its_rows(name):
+    text = (PAGES / f"{name}.rst").read_text()
+    tables = pages.MODULES[name].tables(PAGES)
+    assert pages.with_tables(text, tables) == text, "run mpi_scripts/studies/pages.py"
+    assert text.count(".. table of") == len(tables)
+
+
+def test_all_rows_fit_into_two_megabytes():
+    assert 0 < sum(path.stat().st_size for path in PAGES.glob("*.csv")) < 2e6
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(not Path(DEBIAN).exists(), reason="Debian's package dataset-fashion-mnist is not installed")
+def test_the_command_of_a_row_repeats_it(tmp_path, monkeypatch):
+    run = designs.short_trial("exponential")[0]
+    stored = Results("fashion").rows[run.command]
+    (tmp_path / "mpi_scripts").symlink_to(ROOT / "mpi_scripts")
+    monkeypatch.chdir(tmp_path)
+    main(shlex.split(stored["command"])[2:])
+    found = simulate.row_of(run)
+    assert (found["steps"], found["bytes"]) == (number(stored, "steps"), number(stored, "bytes"))
+    # Other processors round differently; at this low rate that hardly grows.
+    assert [found["loss"], found["gini"]] == pytest.approx([number(stored, "loss"), number(stored, "gini")], rel=0.03)
+
+
+@pytest.mark.parametrize("best", [-9, -2, 0, 1, 6])
+def test_the_search_ends_at_the_best_rate_with_worse_ones_on_both_sides(tmp_path, best):
+    first = designs.Run("ring", "--graph ring", 4, 0)
+    # Each turn reads the file anew, as a study that was interrupted does.
+    while (found := designs.search(results := Results("planted", tmp_path), first, is_fine=True)).best is None:
+        for run in found.tried:
+            results.add(run.command, {"loss": math.nan if run.level > best + 2 else float(abs(run.level - best))})
+    assert found.best.level == best and {best - 1, best + 1} < {run.level for run in found.tried}
+    assert all(("--data.validation" in run.command) == (run.seed not in SEEDS) for run in found.runs())
+
+
+def test_every_method_races_with_the_setting_that_is_best_on_validation_samples(tmp_path):
+    results, finals = Results("planted", tmp_path), []
+    while heat := race_design.next_heat(results, "mlp", 5):
+        for start in heat.starts:
+            seconds = 1 + abs(math.log2(start.rate / 0.02)) + abs(math.log2((start.setting or 8) / 8 / start.slow_rank))
+            results.add(start.command, {"seconds_to_target": seconds, "seconds_by_turn": [seconds]})
+        if heat.starts[0].seed != TUNING_SEED:
+            finals.append(heat.starts)
+    assert [[start.name for start in starts] for starts in finals] == [list(race_design.METHODS)] * len(SEEDS)
+    assert {(start.rate, start.setting) for starts in finals for start in starts} == {(0.02, None), (0.02, 32)}
+
+
+def test_the_unrolled_model_is_a_bidirectional_lstm():
+    torch.manual_seed(0)
+    ours, theirs = UnrolledBLSTM(3, 4, 5), nn.LSTM(3, 4, batch_first=True, bidirectional=True)
+    # The third gate has its tanh from a sigmoid of twice its input.
+    halved, state = torch.tensor([1, 1, 0.5, 1]).repeat_interleave(4), {}
+    for direction, end in enumerate(("_l0", "_l0_reverse")):
+        weights = {"weight_ih": ours.input, "weight_hh": ours.recurrent, "bias_ih": ours.bias, "bias_hh": 0 * ours.bias}
+        state |= {name + end: (value[direction] * halved).T.squeeze() for name, value in weights.items()}
+    theirs.load_state_dict(state)
+    windows = torch.randn(2, 6, 3)
+    torch.testing.assert_close(ours(windows), ours.classifier(theirs(windows)[0]))

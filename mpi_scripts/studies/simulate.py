@@ -73,9 +73,7 @@ def main() -> None:
     """Run the studies that the command line names."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("studies", nargs="+", choices=STUDIES)
-    parser.add_argument(
-        "--out", type=Path, default=PAGES, help="folder of the CSV files; an empty one repeats all runs"
-    )
+    parser.add_argument("--out", type=Path, default=PAGES, help="folder of the CSV files; an empty one begins anew")
     parser.add_argument("--jobs", type=int, default=usable_cores(), help="runs at the same time")
     arguments = parser.parse_args()
     out = arguments.out.resolve()

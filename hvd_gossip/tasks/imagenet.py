@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from hvd_gossip.tasks.base import Recipe, Task
+from hvd_gossip.tasks.base import Recipe, Task, take_rows
 from hvd_gossip.tasks.folder import find_folder, is_litter, warn_of
 from hvd_gossip.tasks.image_files import check_header, image_suffixes, read_image
 from hvd_gossip.tasks.images import image_models
@@ -92,7 +92,7 @@ class Photographs:
 
     def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor]:
         images = torch.stack([center_crop(self.paths[index], self.side) for index in indices])
-        return images, self.labels[torch.as_tensor(indices)]
+        return images, take_rows(self.labels, indices)
 
 
 def find_classes(folder: Path) -> list[str]:

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from hvd_gossip.models import TEXT_MODELS
-from hvd_gossip.tasks.base import Metric, Task
+from hvd_gossip.tasks.base import Metric, Task, take_rows
 
 __all__ = ["END", "PERPLEXITY", "UNKNOWN", "Tokens", "encode", "language_task", "split_sequences", "vocabulary"]
 
@@ -42,7 +42,7 @@ class Tokens:
         return len(self.words)
 
     def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor]:
-        sequences = self.words[torch.as_tensor(indices)].long()
+        sequences = take_rows(self.words, indices).long()
         return sequences[:, :-1], sequences[:, 1:]
 
 

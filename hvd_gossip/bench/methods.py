@@ -21,7 +21,16 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod as horovod_transport
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["LocalOptimizer", "Method", "Training", "orders_of_gossip", "rivals", "settings_of_gossip", "start_gloo"]
+__all__ = [
+    "MakeOptimizer",
+    "Method",
+    "Training",
+    "alone",
+    "orders_of_gossip",
+    "rivals",
+    "settings_of_gossip",
+    "start_gloo",
+]
 
 SIOCGIFADDR = 0x8915
 """Asks Linux for the address of an interface."""
@@ -51,15 +60,15 @@ class Training(NamedTuple):
             self.optimizer.step()
 
 
-LocalOptimizer = Callable[[Iterable[nn.Parameter]], torch.optim.Optimizer]
+MakeOptimizer = Callable[[Iterable[nn.Parameter]], torch.optim.Optimizer]
 """Makes the optimizer that a method wraps."""
-Method = Callable[[nn.Module, LocalOptimizer], Training]
+Method = Callable[[nn.Module, MakeOptimizer], Training]
 """Called on all ranks together."""
 
 
 def rivals(world: World, periods: Sequence[int] = (), low_ranks: Sequence[int] = (4,)) -> dict[str, Method]:
     """Return all methods but gossip that are available in this job, by name, with each period and rank."""
-    methods: dict[str, Method] = {"no communication": lambda model, local: Training(model, local(model.parameters()))}
+    methods: dict[str, Method] = {"no communication": alone}
     if horovod_transport.installed():
         methods["Horovod"] = partial(horovod, world)
     if world.size == 1 or not start_gloo(world):
@@ -115,20 +124,25 @@ def settings_of_gossip(graphs: Sequence[str], periods: Sequence[int]) -> dict[st
     }
 
 
-def gossip(model: nn.Module, local: LocalOptimizer, overlap: bool = False, **options: Any) -> Training:
+def alone(model: nn.Module, local: MakeOptimizer) -> Training:
+    """Train without communication."""
+    return Training(model, local(model.parameters()))
+
+
+def gossip(model: nn.Module, local: MakeOptimizer, overlap: bool = False, **options: Any) -> Training:
     """Train by this package."""
     optimizer = hvd.DistributedOptimizer(local(model.parameters()), overlap=model if overlap else None, **options)
     return Training(model, optimizer, optimizer.gossip.cancel_pending, not optimizer.gossip.waits_for_neighbors)
 
 
-def horovod(world: World, model: nn.Module, local: LocalOptimizer) -> Training:
+def horovod(world: World, model: nn.Module, local: MakeOptimizer) -> Training:
     """Train by Horovod's own optimizer, which begins during the backward pass."""
     distribute = horovod_transport.start(world).DistributedOptimizer
     return Training(model, distribute(local(model.parameters()), model.named_parameters()))
 
 
 def data_parallel(
-    model: nn.Module, local: LocalOptimizer, hook: Any = None, state: Any = None, **options: Any
+    model: nn.Module, local: MakeOptimizer, hook: Any = None, state: Any = None, **options: Any
 ) -> Training:
     """Train by DistributedDataParallel over Gloo."""
     wrapped = nn.parallel.DistributedDataParallel(model, **options)
@@ -137,7 +151,7 @@ def data_parallel(
     return Training(wrapped, local(model.parameters()))
 
 
-def power_sgd(model: nn.Module, local: LocalOptimizer, rank: int) -> Training:
+def power_sgd(model: nn.Module, local: MakeOptimizer, rank: int) -> Training:
     """Train by PowerSGD, from the earliest step that it allows."""
     state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=rank, start_powerSGD_iter=2)
     # The hook starts sums from callbacks: with several buckets, ranks could start them in different orders.
@@ -145,14 +159,14 @@ def power_sgd(model: nn.Module, local: LocalOptimizer, rank: int) -> Training:
     return data_parallel(model, local, powerSGD_hook.powerSGD_hook, state, bucket_cap_mb=one_bucket)
 
 
-def periodic_average(model: nn.Module, local: LocalOptimizer, period: int) -> Training:
+def periodic_average(model: nn.Module, local: MakeOptimizer, period: int) -> Training:
     """Train by PyTorch's local SGD, whose first average follows as many steps as the later ones."""
     optimizer, averager = local(model.parameters()), PeriodicModelAverager(period, warmup_steps=period - 1)
     optimizer.register_step_post_hook(lambda *_: averager.average_parameters(model.parameters()))
     return Training(model, optimizer)
 
 
-def decent_dp(world: World, model: nn.Module, local: LocalOptimizer) -> Training:
+def decent_dp(world: World, model: nn.Module, local: MakeOptimizer) -> Training:
     """Train by decent-dp on its ring, where a rank exchanges with one neighbor in each round."""
     from decent_dp.ddp import DecentralizedDataParallel
 

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from hvd_gossip import tasks
 from hvd_gossip.bench.measure import Candidate, measure
-from hvd_gossip.bench.methods import LocalOptimizer, Method, Training
+from hvd_gossip.bench.methods import MakeOptimizer, Method, alone
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
@@ -108,7 +108,7 @@ class Race:
         self.target, self._sleep = target, 0.0
         self.curves: dict[str, list[Curve]] = {}
 
-    def local_optimizer(self, lr: float) -> LocalOptimizer:
+    def local_optimizer(self, lr: float) -> MakeOptimizer:
         """Return the optimizer that the task's recipe is meant for, without weight decay."""
         return partial(create_optimizer, OptimizerConfig(name=self.task.recipe.optimizer), lr=lr)
 
@@ -132,7 +132,7 @@ class Race:
         if self._config.slow_rank == 1:
             return 0.0
         model, batches = self.task.models[self.model](), self._batches(seed)
-        training = Training(model, self.local_optimizer(self.lr)(model.parameters()))
+        training = alone(model, self.local_optimizer(self.lr))
         step = Candidate("step", lambda: training.step(self.task.loss, *next(batches)))
         [timing] = measure(self._world, [step], seconds=0.0, turn_seconds=0.2)
         return (self._config.slow_rank - 1) * timing.median if self._world.rank == 0 else 0.0

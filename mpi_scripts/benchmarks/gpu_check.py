@@ -27,6 +27,7 @@ from hvd_gossip.utils import accelerator
 Verdicts = Iterator[tuple[str, bool, str]]
 """What was checked, whether it holds on this rank, and what was seen."""
 SAMPLES, RATE, STEPS = 4096, 0.1, 4
+SGD = partial(torch.optim.SGD, momentum=0.9)
 
 
 class Check:
@@ -74,7 +75,7 @@ class Check:
         model = nn.Sequential(nn.Linear(64, 256), nn.Tanh(), nn.Linear(256, 8)).to(device)
         parts = list(model) if overlap and options["algorithm"] == "dpsgd" else []
         plain, options = (
-            methods.sgd(model.parameters(), 0.01),
+            SGD(model.parameters(), lr=0.01),
             {"transport": self.transport, "graph": "ring", **options},
         )
         return model, hvd.DistributedOptimizer(plain, overlap=model if overlap else None, parts=parts, **options)
@@ -213,7 +214,7 @@ def speed(device: torch.device, backend: str) -> None:
     gossip, width = partial(methods.gossip, transport=backend), 2048 if on_gpu else 128
     ways: dict[str, methods.Method] = {
         "DistributedDataParallel": methods.data_parallel,
-        "no communication": lambda model, lr: methods.Training(model, methods.sgd(model.parameters(), lr)),
+        "no communication": methods.alone,
         "algorithm allreduce": partial(methods.gossip, algorithm="allreduce", allreduce_backend=backend),
         "graph auto": gossip,
         "one peer, overlap": partial(gossip, graph="one_peer_exponential", algorithm="dpsgd:order=awc", overlap=True),
@@ -221,7 +222,7 @@ def speed(device: torch.device, backend: str) -> None:
     batch, steps = torch.randn(width, width, device=device), dict[str, Callable[[], object]]()
     for name, way in ways.items():
         model = nn.Sequential(*(nn.Sequential(nn.Linear(width, width), nn.Tanh()) for _ in range(8))).to(device)
-        steps[name] = partial(way(model, 1e-3).step, nn.functional.mse_loss, batch, batch)
+        steps[name] = partial(way(model, partial(SGD, lr=1e-3)).step, nn.functional.mse_loss, batch, batch)
     race(f"step of 8 layers of width {width}", steps, like)
     dist.destroy_process_group()
 

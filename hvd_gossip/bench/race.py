@@ -22,6 +22,7 @@ from hvd_gossip.bench.methods import MakeOptimizer, Method, alone
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
+from hvd_gossip.metrics.targets import first_reached
 from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.torch.averaging import averageable
@@ -60,19 +61,6 @@ class Curve:
         if not self.steps:
             return 2
         return max(1, round(min(8 * self.steps[-1], turn_seconds * self.steps[-1] / self.seconds[-1])))
-
-    def reach(self, target: float) -> None:
-        """Take note that the last value is the first one as good as the target.
-
-        Example:
-            >>> (curve := Curve([2, 6], [1.0, 3.0], [0.5, 1.0])).reach(0.75)
-            >>> curve.seconds_to_target
-            2.0
-        """
-        self.seconds_to_target = self.seconds[-1]
-        if len(self.values) > 1 and math.isfinite(self.values[-2]):
-            beyond = (self.values[-1] - target) / (self.values[-1] - self.values[-2])
-            self.seconds_to_target -= beyond * (self.seconds[-1] - self.seconds[-2])
 
 
 class Race:
@@ -163,8 +151,8 @@ class Race:
             curve.steps.append(steps)
             curve.seconds.append(seconds)
             curve.values.append(value)
-            if value >= self.target if task.metric.higher_is_better else value <= self.target:
-                curve.reach(self.target)
+            reached = first_reached(curve.seconds, curve.values, self.target, task.metric.higher_is_better)
+            curve.seconds_to_target = None if math.isnan(reached) else reached
             yield True
 
     def _batches(self, seed: int) -> Iterator[tuple[Tensor, Tensor]]:

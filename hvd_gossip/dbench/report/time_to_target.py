@@ -14,6 +14,7 @@ from hvd_gossip.dbench.differences import differences
 from hvd_gossip.dbench.modelled_time import describe_machine
 from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.runs import Run, score
+from hvd_gossip.metrics.targets import first_reached
 from hvd_gossip.utils.plotting import counted
 
 __all__ = ["Arrival", "Target", "arrivals", "duration_of", "seconds_to", "sentences", "target_at"]
@@ -83,15 +84,7 @@ def best_value(run: Run) -> float:
 
 def seconds_to(run: Run, target: float) -> float:
     """Return when a run first reaches a target, along a straight line from the evaluation before; NaN for never."""
-    values, times = run.metric_values(), run.elapsed
-    values, times = values[np.isfinite(values)], times[np.isfinite(values)]
-    reached = np.flatnonzero(values >= target if run.higher_is_better else values <= target)
-    if not len(reached):
-        return math.nan
-    if (first := reached[0]) == 0:
-        return float(times[0])
-    part = (target - values[first - 1]) / (values[first] - values[first - 1])
-    return float(times[first - 1] + part * (times[first] - times[first - 1]))
+    return first_reached(run.elapsed, run.metric_values(), target, run.higher_is_better)
 
 
 def target_at(data: ReportData, n: int) -> Target:

@@ -206,7 +206,7 @@ def functional(sim: Simulator, batch: Any, chunk: int) -> Callable[[], None]:
     def action() -> None:
         for begin in range(0, stack.n, chunk):
             rows = slice(begin, begin + chunk)
-            together(stack.point(rows), stack.values(rows), batch[0][rows], batch[1][rows])
+            together(stack.point(rows), stack.module_buffers_of(rows), batch[0][rows], batch[1][rows])
 
     return action
 

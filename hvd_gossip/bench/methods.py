@@ -22,6 +22,7 @@ from hvd_gossip.comm.transport import horovod as horovod_transport
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [
+    "POLLING",
     "MakeOptimizer",
     "Method",
     "Training",
@@ -32,6 +33,8 @@ __all__ = [
     "start_gloo",
 ]
 
+POLLING = ("Horovod", "AD-PSGD")
+"""Parts of the names of methods whose threads take cores from the others until they are freed."""
 SIOCGIFADDR = 0x8915
 """Asks Linux for the address of an interface."""
 
@@ -44,12 +47,14 @@ class Training(NamedTuple):
         optimizer: None where the backward pass updates the parameters.
         finish: complete what goes on in the background.
         is_asynchronous: whether ranks may take different numbers of steps.
+        free: end its threads, on all ranks together.
     """
 
     forward: nn.Module
     optimizer: torch.optim.Optimizer | None
     finish: Callable[[], None] = lambda: None
     is_asynchronous: bool = False
+    free: Callable[[], None] = lambda: None
 
     def step(self, loss: Callable[[Tensor, Tensor], Tensor], inputs: Tensor, targets: Tensor) -> None:
         """Take one step on a batch."""
@@ -132,13 +137,16 @@ def alone(model: nn.Module, local: MakeOptimizer) -> Training:
 def gossip(model: nn.Module, local: MakeOptimizer, overlap: bool = False, **options: Any) -> Training:
     """Train by this package."""
     optimizer = hvd.DistributedOptimizer(local(model.parameters()), overlap=model if overlap else None, **options)
-    return Training(model, optimizer, optimizer.gossip.cancel_pending, not optimizer.gossip.waits_for_neighbors)
+    runner = optimizer.gossip
+    if runner.waits_for_neighbors:
+        return Training(model, optimizer, runner.cancel_pending)
+    return Training(model, optimizer, runner.cancel_pending, is_asynchronous=True, free=runner.mixer.free)
 
 
 def horovod(world: World, model: nn.Module, local: MakeOptimizer) -> Training:
     """Train by Horovod's own optimizer, which begins during the backward pass."""
     distribute = horovod_transport.start(world).DistributedOptimizer
-    return Training(model, distribute(local(model.parameters()), model.named_parameters()))
+    return Training(model, distribute(local(model.parameters()), model.named_parameters()), free=horovod_transport.stop)
 
 
 def data_parallel(

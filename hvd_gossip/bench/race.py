@@ -2,7 +2,7 @@
 
 The clock runs for steps and for the exchanges that a turn leaves under way. It stands while the mean of the replicas is
 evaluated after each turn, which changes no replica. Ranks of an asynchronous method take as many steps as fit into a
-turn, each at its own pace.
+turn, each at its own pace. A method whose threads poll while it has no turn trains by itself, after the others.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from torch import Tensor, nn
 
 from hvd_gossip import tasks
 from hvd_gossip.bench.measure import Candidate, measure
-from hvd_gossip.bench.methods import MakeOptimizer, Method, alone
+from hvd_gossip.bench.methods import POLLING, MakeOptimizer, Method, alone
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport import allreduce
+from hvd_gossip.comm.transport import allreduce, horovod
 from hvd_gossip.metrics.targets import first_reached
 from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.base import skew_labels
@@ -101,29 +101,33 @@ class Race:
         return partial(create_optimizer, OptimizerConfig(name=self.task.recipe.optimizer), lr=lr)
 
     def run(self, methods: Mapping[str, Method], seed: int, give_up: float = math.inf) -> None:
-        """Let the methods take turns until each has reached the target or used its time; all ranks call this.
+        """Let the methods take turns until each has reached the target, used its time or diverged; on all ranks.
 
         Args:
             methods: by name.
             seed: of the first model and the batches.
             give_up: seconds after which the result is of no interest.
         """
-        runs, self._sleep = [], self._lateness(seed)
+        horovod.stop()
+        self._sleep, runs = self._sleep or self._lateness(seed), {}
         for name, method in methods.items():
             self.curves.setdefault(name, []).append(curve := Curve())
-            runs.append(self._turns(method, seed, curve, give_up))
-        while runs:
-            runs = [run for run in runs if next(run, False)]
+            runs[name] = self._turns(method, seed, curve, give_up)
+        last = [runs.pop(name) for name in methods if any(part in name for part in POLLING)]
+        for heat in [list(runs.values()), *([run] for run in last)]:
+            while heat:
+                heat = [run for run in heat if next(run, False)]
 
     def _lateness(self, seed: int) -> float:
-        """Return the seconds that this rank sleeps in a step, by the time of one without communication."""
+        """Return the seconds that rank 0 sleeps in a step, by the time of one without communication."""
         if self._config.slow_rank == 1:
             return 0.0
         model, batches = self.task.models[self.model](), self._batches(seed)
         training = alone(model, self.local_optimizer(self.lr))
         step = Candidate("step", lambda: training.step(self.task.loss, *next(batches)))
-        [timing] = measure(self._world, [step], seconds=0.0, turn_seconds=0.2)
-        return (self._config.slow_rank - 1) * timing.median if self._world.rank == 0 else 0.0
+        [timing] = measure(self._world, [step], seconds=0.0, turn_seconds=0.2, min_turns=10)
+        # Where ranks share cores, turns in which they were spread unevenly take up to twice as long.
+        return (self._config.slow_rank - 1) * min(timing.seconds)
 
     def _turns(self, method: Method, seed: int, curve: Curve, give_up: float) -> Iterator[bool]:
         """Train by one method, and yield after each turn."""
@@ -132,14 +136,14 @@ class Race:
         model, mean = task.models[self.model](), task.models[self.model]()
         training, batches = method(model, self.local_optimizer(self.lr)), self._batches(seed)
         torch.manual_seed(seed * world.size + world.rank)
-        steps = seconds = 0.0
-        while seconds < min(limit, give_up) and curve.seconds_to_target is None:
+        steps = seconds = loss = 0.0
+        while seconds < min(limit, give_up) and curve.seconds_to_target is None and not math.isnan(loss):
             turn = min(limit / TURNS, max(SHORT_TURN_SECONDS, TURN_GROWTH * seconds))
             count = curve.next_steps(turn)
             world.comm.Barrier()
             begin, taken = time.perf_counter(), 0
             while time.perf_counter() < begin + turn if training.is_asynchronous else taken < count:
-                if self._sleep:
+                if self._sleep and world.rank == 0:
                     time.sleep(self._sleep)
                 training.step(task.loss, *next(batches))
                 taken += 1
@@ -147,13 +151,14 @@ class Race:
             counts, times = zip(*world.allgather((taken, time.perf_counter() - begin)), strict=True)
             steps, seconds = steps + sum(counts) / world.size, seconds + max(times)
             mean.load_state_dict(model.state_dict())
-            value = self._evaluate_mean(mean)
+            loss, value = self._evaluate_mean(mean)
             curve.steps.append(steps)
             curve.seconds.append(seconds)
             curve.values.append(value)
             reached = first_reached(curve.seconds, curve.values, self.target, task.metric.higher_is_better)
             curve.seconds_to_target = None if math.isnan(reached) else reached
             yield True
+        training.free()
 
     def _batches(self, seed: int) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield this rank's whole batches, epoch after epoch."""
@@ -180,10 +185,9 @@ class Race:
         return torch.from_numpy(shard).repeat(-(-len(self.task.train) // len(shard)))
 
     @torch.no_grad()
-    def _evaluate_mean(self, model: nn.Module) -> float:
-        """Make a model the mean of those of all ranks, and return its metric on the test set."""
+    def _evaluate_mean(self, model: nn.Module) -> tuple[float, float]:
+        """Make a model the mean of those of all ranks, and return its loss and its metric on the test set."""
         world, task = self._world, self.task
         allreduce.means_(world, averageable(model))
         sums = allreduce.sum_(world, totals(model, task, torch.device("cpu"), world.size, world.rank))
-        _, value = means(task, sums.tolist())
-        return value
+        return means(task, sums.tolist())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import sys
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -14,7 +15,7 @@ from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
 
-__all__ = ["HorovodMean", "check_installed", "installation_problem", "installed", "join", "start"]
+__all__ = ["HorovodMean", "check_installed", "installation_problem", "installed", "join", "start", "stop"]
 
 SUMMED_DTYPES = (torch.float32, torch.float64)
 """What Horovod can sum as it is: it sums 16-bit floats in 16 bits, and bfloat16 not at all on a CPU."""
@@ -104,6 +105,12 @@ def start(world: World) -> Any:
             f"of {world.size}: start it with horovodrun --mpi or mpirun, not --gloo"
         )
     return horovod
+
+
+def stop() -> None:
+    """End Horovod if it runs, on all ranks together: its thread polls even while there is nothing to average."""
+    if (horovod := sys.modules.get("horovod.torch")) and horovod.is_initialized():
+        horovod.shutdown()
 
 
 def join() -> Callable[[], None]:

@@ -5,6 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, TypeVar
 
+import numpy as np
+from results import Row, number
+
+from hvd_gossip.dbench import statistics
 from hvd_gossip.dbench.differences import Difference, differences
 from hvd_gossip.dbench.statistics import Interval
 from hvd_gossip.utils import plotting
@@ -12,6 +16,18 @@ from hvd_gossip.utils import plotting
 Key = TypeVar("Key")
 Table = list[list[str]]
 """The first row is the header."""
+CHANCE = 10.0
+"""The accuracy of a run that has diverged."""
+
+
+def accuracies(rows: list[Row]) -> list[float]:
+    """Return the accuracy of each seed."""
+    return [number(row, "accuracy", CHANCE) for row in rows]
+
+
+def geometric_mean(seconds: Sequence[float]) -> Interval:
+    """Return the mean that suits times, which are compared by ratios."""
+    return Interval(*np.exp(statistics.mean(np.log(seconds).tolist())))
 
 
 def paired(pairs: Mapping[Key, tuple[Sequence[float], Sequence[float]]]) -> dict[Key, Difference]:
@@ -34,8 +50,18 @@ def signed(value: float, form: str) -> str:
 
 def difference_text(difference: Difference) -> str:
     """Return a difference in points, bold if it is more than chance."""
-    estimate, rest = interval_text(difference.test.interval).split(" ", 1)
-    return f"**{estimate}** {rest}" if difference.significant else f"{estimate} {rest}"
+    return emphasized(interval_text(difference.test.interval), difference.significant)
+
+
+def ratio_text(difference: Difference) -> str:
+    """Return the ratio that a difference of logarithms stands for, bold if it is more than chance."""
+    ratio = Interval(*np.exp(difference.test.interval))
+    return emphasized(interval_text(ratio, ".2f" if ratio.estimate < 3 else ".1f"), difference.significant)
+
+
+def emphasized(text: str, is_bold: bool) -> str:
+    """Return the text of an interval, with its estimate in bold on request."""
+    return "**{}** {}".format(*text.split(" ", 1)) if is_bold else text
 
 
 def as_rst(table: Table) -> str:

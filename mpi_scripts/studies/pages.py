@@ -7,12 +7,13 @@ import re
 from pathlib import Path
 
 import scale_page
+import time_page
 from layout import Table, as_rst
 from results import PAGES
 
 from hvd_gossip.utils import plotting
 
-MODULES = {"scale": scale_page}
+MODULES = {"scale": scale_page, "time": time_page}
 """Each has `tables(folder)` by name, and `pictures(folder)` by the name of their file."""
 
 
@@ -29,9 +30,12 @@ def with_tables(text: str, tables: dict[str, Table]) -> str:
 def main() -> None:
     """Rewrite the pages, or print the tables of other results."""
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("studies", nargs="+", choices=MODULES)
     parser.add_argument("--out", type=Path, help="folder with other CSV files, for the pictures; tables are printed")
-    out = parser.parse_args().out
-    for name, module in MODULES.items():
+    arguments = parser.parse_args()
+    out = arguments.out
+    for name in arguments.studies:
+        module = MODULES[name]
         tables = module.tables(out or PAGES)
         if out:
             print("\n\n".join(f"{title}\n{as_rst(table)}" for title, table in tables.items()))

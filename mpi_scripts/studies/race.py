@@ -54,8 +54,13 @@ def run_on_ranks(results: Results, model: str, slow_rank: int) -> None:
     world = worlds.current()
     heat: Heat | None = world.bcast(next_heat(results, model, slow_rank))
     assert heat
-    seed, race = heat.starts[0].seed, Race(world, BenchConfig(**heat.starts[0].options))
+    seed = heat.starts[0].seed
+    # One race for all heats with the same limit, so that a slow rank is equally slow in them.
+    races: dict[float, Race] = {}
     while heat and heat.starts[0].seed == seed:
+        if (config := BenchConfig(**heat.starts[0].options)).seconds not in races:
+            races[config.seconds] = Race(world, config)
+        race = races[config.seconds]
         race.run({start.name: method_of(start, race) for start in heat.starts}, seed, heat.give_up or math.inf)
         for start in heat.starts if world.rank == 0 else ():
             results.add(start.command, row := row_of(start, race.curves[start.name][-1]))

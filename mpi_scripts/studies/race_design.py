@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-import json
 import math
 import shlex
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+import numpy as np
 from results import SEEDS, TUNING_SEED, Results, Row, number, numbers
 from small_fashion import DEBIAN
 
-from hvd_gossip.dbench.experiment import VALIDATION_PART
+from hvd_gossip.dbench.experiment import VALIDATION_PART, to_arguments
 
 SLOW_HOSTS = "mpi_scripts/benchmarks/slow_hosts.py"
 MODELS: dict[str, dict[str, Any]] = {
-    "mlp": {"task": "fashion_mnist", "folder": DEBIAN, "batch_size": 64, "target": 0.86, "seconds": 300},
-    "gpt": {"task": "characters", "batch_size": 8, "target": 7.0, "seconds": 300},
+    "gpt": {"task": "characters", "batch_size": 16, "target": 7.0},
+    "mlp": {"task": "fashion_mnist", "folder": DEBIAN, "batch_size": 256, "target": 0.86},
 }
-FIRST_RATES = {"mlp": 0.08, "gpt": 0.01}
-CONDITIONS = [(model, slow_rank) for model in MODELS for slow_rank in (1, 5)]
+FIRST_RATES = {"mlp": 0.16, "gpt": 0.01}
+SLOW_RANK = 3
+CONDITIONS = [(model, slow_rank) for slow_rank in (1, SLOW_RANK) for model in sorted(MODELS, reverse=True)]
+SECONDS = 300
 
 
 class Entry(NamedTuple):
@@ -51,8 +53,11 @@ METHODS = {
 }
 SEARCHED_AS = {"Horovod": "DDP, fp16", "DDP": "DDP, fp16"}
 """They take the same steps but for rounding, so the quickest of them finds the rate of all."""
-STEP_BY_STEP = ("DDP, fp16", "gossip, default")
-"""A slow rank changes nothing that they learn, and they have no setting."""
+CLOCKED = ("gossip, fit_to_link", "gossip, AD-PSGD")
+"""Only for them does a slow rank change what a step learns, and with it the best rate."""
+ALONE = "no communication"
+ALONE_SECONDS = 30
+"""Replicas that are averaged only to be evaluated tell whether a race needs communication at all."""
 
 
 @dataclass(frozen=True)
@@ -81,15 +86,14 @@ class Start:
         entry = METHODS[self.name]
         options = {"sizes": [], "graphs": [], "model": self.model, **MODELS[self.model], "slow_rank": self.slow_rank}
         options |= {"methods": [entry.part], "lr": self.rate, "seed": self.seed}
+        options |= {"seconds": ALONE_SECONDS if self.name == ALONE else SECONDS}
         options |= {entry.option: [self.setting]} if entry.option else {}
         return options | ({"validation": VALIDATION_PART} if self.seed == TUNING_SEED else {})
 
     @property
     def command(self) -> str:
         """The line that repeats it."""
-        texts = {name: value if isinstance(value, str) else json.dumps(value) for name, value in self.options.items()}
-        words = (word for name, text in texts.items() for word in (f"--{name}", text))
-        return f"python {SLOW_HOSTS} hvd-gossip bench {shlex.join(words)}"
+        return f"python {SLOW_HOSTS} hvd-gossip bench {shlex.join(to_arguments(self.options))}"
 
     def seeds(self) -> list[Start]:
         """Return this start with each of the seeds that results come from."""
@@ -97,7 +101,8 @@ class Start:
 
     def neighbors(self) -> list[Start]:
         """Return the starts with half and twice the rate, and with half and twice the setting."""
-        found = [replace(self, rate=self.rate * factor) for factor in (0.5, 2)]
+        factors = (0.5, 2) if self.slow_rank == 1 or self.name in CLOCKED else ()
+        found = [replace(self, rate=self.rate * factor) for factor in factors]
         settings = [self.setting // 2, self.setting * 2] if self.setting else []
         return found + [replace(self, setting=setting) for setting in settings if setting]
 
@@ -119,6 +124,12 @@ def seconds_of(row: Row) -> float:
     return number(row, "seconds_to_target", math.inf)
 
 
+def rank_of(row: Row) -> tuple[float, float]:
+    """Return what orders the starts of a search; of those that miss the target the one that came closest is first."""
+    values = np.nan_to_num(numbers(row, "metric_by_turn"), nan=math.inf)
+    return seconds_of(row), float(np.abs(values - MODELS[row["model"]]["target"]).min())
+
+
 def search(results: Results, name: str, model: str, slow_rank: int) -> Start | Heat:
     """Return the start that no neighbor beats on validation samples, or the next one to try."""
     searched = SEARCHED_AS.get(name, name)
@@ -127,25 +138,30 @@ def search(results: Results, name: str, model: str, slow_rank: int) -> Start | H
         if isinstance(even := search(results, searched, model, 1), Heat):
             return even
         best = replace(even, slow_rank=slow_rank)
-        if searched in STEP_BY_STEP:
+        if not best.neighbors():
             return replace(best, name=name)
     tried: list[Start] = []
     while untried := [start for start in [best, *best.neighbors()] if start not in tried]:
         if untried[0].command not in results.rows:
             return Heat(untried[:1], numbers(results.rows[best.command], "seconds_by_turn")[-1] if tried else None)
         tried.append(untried[0])
-        best = min(tried, key=lambda start: seconds_of(results.rows[start.command]))
+        best = min(tried, key=lambda start: rank_of(results.rows[start.command]))
     return replace(best, name=name)
+
+
+def methods_of(slow_rank: int) -> list[str]:
+    """Return the methods that race; beside a slow rank, replicas without communication have nothing new to tell."""
+    return [name for name in METHODS if name != ALONE or slow_rank == 1]
 
 
 def next_heat(results: Results, model: str, slow_rank: int) -> Heat | None:
     """Return the next start of a search, or all methods with the next seed; None when nothing is missing."""
     chosen = []
-    for name in METHODS:
+    for name in methods_of(slow_rank):
         if isinstance(found := search(results, name, model, slow_rank), Heat):
             return found
         chosen.append(found)
     for starts in zip(*(start.seeds() for start in chosen), strict=True):
         if missing := [start for start in starts if start.command not in results.rows]:
-            return Heat(missing)
+            return Heat([start for start in missing if start.name != ALONE] or missing)
     return None

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 from designs import GRAPHS, at_rate_of, fashion_search, lowest_loss, short_trial
-from layout import Table, difference_text, draw_intervals, interval_text, log_ticks, paired
+from layout import Table, accuracies, difference_text, draw_intervals, interval_text, log_ticks, paired
 from results import Results, Row, number
 
 from hvd_gossip.dbench import statistics
@@ -16,8 +16,6 @@ from hvd_gossip.utils import plotting
 
 SCALES = (96, 1008)
 GOSSIP = [name for name in GRAPHS if name != "allreduce"]
-CHANCE = 10.0
-"""The accuracy of a run that has diverged."""
 MEASURES = {"neighbors": "neighbors", "gini": "Gini coefficient", "consensus_distance": "consensus distance"}
 
 Cells = dict[tuple[str, int], list[Row]]
@@ -29,11 +27,6 @@ def read(results: Results) -> tuple[Cells, Cells]:
     best = {(name, n): fashion_search(results, name, GRAPHS[name], n).result for name in GRAPHS for n in SCALES}
     tuned = {key: run.rows(results) for key, run in best.items()}
     return tuned, {(name, n): at_rate_of(best["allreduce", n], name).rows(results) for name, n in best}
-
-
-def accuracies(rows: list[Row]) -> list[float]:
-    """Return the accuracy of each seed."""
-    return [number(row, "accuracy", CHANCE) for row in rows]
 
 
 def from_allreduce(cells: Cells) -> dict[tuple[str, int], Difference]:

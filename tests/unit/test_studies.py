@@ -62,14 +62,25 @@ def test_the_search_ends_at_the_best_rate_with_worse_ones_on_both_sides(tmp_path
 
 def test_every_method_races_with_the_setting_that_is_best_on_validation_samples(tmp_path):
     results, finals = Results("planted", tmp_path), []
-    while heat := race_design.next_heat(results, "mlp", 5):
+    while heat := race_design.next_heat(results, "mlp", 4):
         for start in heat.starts:
             seconds = 1 + abs(math.log2(start.rate / 0.02)) + abs(math.log2((start.setting or 8) / 8 / start.slow_rank))
-            results.add(start.command, {"seconds_to_target": seconds, "seconds_by_turn": [seconds]})
+            row = {"model": "mlp", "seconds_to_target": seconds, "seconds_by_turn": [seconds], "metric_by_turn": [0.9]}
+            results.add(start.command, row)
         if heat.starts[0].seed != TUNING_SEED:
             finals.append(heat.starts)
-    assert [[start.name for start in starts] for starts in finals] == [list(race_design.METHODS)] * len(SEEDS)
+    assert [[start.name for start in starts] for starts in finals] == [race_design.methods_of(4)] * len(SEEDS)
     assert {(start.rate, start.setting) for starts in finals for start in starts} == {(0.02, None), (0.02, 32)}
+
+
+def test_of_settings_that_all_miss_the_target_the_closest_one_is_chosen(tmp_path):
+    results = Results("planted", tmp_path)
+    while isinstance(found := race_design.search(results, "gossip, default", "gpt", 1), race_design.Heat):
+        [start] = found.starts
+        values = [20.0, math.nan if start.rate > 0.01 else 8 + abs(math.log2(start.rate / 0.0025))]
+        row = {"model": "gpt", "seconds_to_target": None, "seconds_by_turn": [1, 2], "metric_by_turn": values}
+        results.add(start.command, row)
+    assert found.rate == 0.0025
 
 
 def test_the_unrolled_model_is_a_bidirectional_lstm():

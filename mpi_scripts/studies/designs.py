@@ -41,6 +41,12 @@ LEARNERS = {
 }
 FASHION_LEVELS, SPEECH_LEVELS = {1008: 2, 96: 2, 12: -2}, {128: 8, 64: 8, 16: 6}
 """Where the search for the rate begins, by the number of replicas."""
+ADA_NEIGHBORS = {96: 8, 1008: 56}
+"""On average over its run, rounded down to the even number that a lattice needs."""
+FEEDBACK_TARGETS = {96: 0.0076, 1008: 0.0096}
+"""The mean Gini coefficient of Ada's own runs."""
+LONGER = {"random ring": {96: 80, 1008: 80}, "one peer": {96: 160, 1008: 80}}
+"""Epochs: with 96 replicas as many as Ada's bytes pay for; with 1,008 these would be 570 and 1,140."""
 
 
 @dataclass(frozen=True)
@@ -165,6 +171,35 @@ def scale(results: Results) -> Iterator[Run]:
                 yield from at_rate_of(common, name).seeds()
 
 
+def of_equal_bytes(n: int) -> dict[str, str]:
+    """Return the graphs that send about as much in a step as Ada does on average, and those that send less."""
+    k = ADA_NEIGHBORS[n]
+    return {
+        "Ada": GRAPHS["Ada"],
+        "Ada, dense late": "--graph ada:over=20,reverse=true",
+        "Ada by feedback": f"--graph ada_feedback:target={FEEDBACK_TARGETS[n]}",
+        "lattice": f"--graph ring_lattice:k={k}",
+        "random regular": f"--graph random_regular:d={k}",
+        "groups": f"--graph base_k:k={k}",
+    } | {name: GRAPHS[name] for name in ("exponential", "allreduce", "random ring", "one peer")}
+
+
+def for_longer(run: Run) -> Run:
+    """Return a sparse graph's run that spends what it saves on more epochs, at the rate of the short one."""
+    epochs = LONGER[run.name][run.n]
+    return replace(run, name=f"{run.name}, {epochs} epochs", options=f"{run.options} --epochs {epochs}")
+
+
+def ada(results: Results) -> Iterator[Run]:
+    """Yield Ada and its rivals at their own best rates."""
+    for n in ADA_NEIGHBORS:
+        for name, options in of_equal_bytes(n).items():
+            found = fashion_search(results, name, options, n)
+            yield from found.runs()
+            if found.best and name in LONGER:
+                yield from for_longer(found.best).seeds()
+
+
 def speech_search(results: Results, name: str, n: int) -> Search:
     """Return the search of an implementation on the acoustic task."""
     return search(results, Run(name, f"{SPEECH} {LEARNERS[name]}", n, SPEECH_LEVELS[n]), is_fine=False)
@@ -185,5 +220,5 @@ def gap(results: Results) -> Iterator[Run]:
                 yield from with_slow_learner(found.best).seeds()
 
 
-STUDIES = {"scale": ("fashion", scale), "gap": ("acoustic", gap)}
+STUDIES = {"scale": ("fashion", scale), "ada": ("fashion", ada), "gap": ("acoustic", gap)}
 """The file of each study's results, and its runs."""

@@ -1,0 +1,72 @@
+"""Tables and pictures of the study of Ada."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from designs import ADA_NEIGHBORS, LONGER, fashion_search, for_longer, of_equal_bytes
+from layout import Table, accuracies, difference_text, log_ticks, paired
+from results import Results, Row, number
+
+from hvd_gossip.utils import plotting
+
+SCALES = list(ADA_NEIGHBORS)
+
+Cells = dict[tuple[str, int], list[Row]]
+"""The rows of all seeds by implementation and scale."""
+
+
+def read(folder: Path) -> Cells:
+    """Return the runs at tuned rates; those with more epochs come last."""
+    results = Results("fashion", folder)
+    best = {
+        (name, n): fashion_search(results, name, options, n).result
+        for n in SCALES
+        for name, options in of_equal_bytes(n).items()
+    }
+    best |= {(f"{name}, longer", n): for_longer(best[name, n]) for name in LONGER for n in SCALES}
+    return {key: run.rows(results) for key, run in best.items()}
+
+
+def part_of_bytes(cells: Cells, name: str, n: int) -> float:
+    """Return what an implementation sends in its whole run, where Ada sends 1."""
+    ours, adas = (sum(number(row, "bytes") for row in cells[key, n]) for key in (name, "Ada"))
+    return ours / adas
+
+
+def tables(folder: Path) -> dict[str, Table]:
+    """Return each implementation's difference from Ada, and its bytes."""
+    cells = read(folder)
+    rivals = [key for key in cells if key[0] != "Ada"]
+    found = paired({(name, n): (accuracies(cells[name, n]), accuracies(cells["Ada", n])) for name, n in rivals})
+
+    def columns(name: str, n: int) -> list[str]:
+        text = f"{np.mean(accuracies(cells[name, n])):.1f} %" if name == "Ada" else difference_text(found[name, n])
+        return [text, f"{part_of_bytes(cells, name, n):.2f}"]
+
+    header = ["", *(text for n in SCALES for text in (f"{n:,} replicas", "bytes"))]
+    names = dict.fromkeys(name for name, _ in cells)
+    return {"equal bytes": [header, *([name, *(text for n in SCALES for text in columns(name, n))] for name in names)]}
+
+
+def pictures(folder: Path) -> dict[str, Any]:
+    """Return the accuracy over the bytes; a line leads from a sparse graph to its longer run."""
+    cells = read(folder)
+    figure = plotting.blank_figure(9.5, 4.2)
+    for axis, n in zip(figure.subplots(1, len(SCALES)), SCALES, strict=True):
+        for index, name in enumerate(of_equal_bytes(n)):
+            names = [name, f"{name}, longer"] if name in LONGER else [name]
+            x, y = (
+                [part_of_bytes(cells, key, n) for key in names],
+                [np.mean(accuracies(cells[key, n])) for key in names],
+            )
+            look = {"linestyle": ":" if name in LONGER else "none", "fillstyle": "none" if index >= 7 else "full"}
+            plotting.draw_curve(axis, index, name, x, y, markersize=7, **look)
+        axis.axhline(np.mean(accuracies(cells["Ada", n])), color=plotting.COLORS[0], linewidth=0.8)
+        axis.set(xlabel="bytes of the run, where Ada sends 1", ylabel="accuracy (%)", title=f"{n:,} replicas")
+        least = min(part_of_bytes(cells, name, n) for name in of_equal_bytes(n))
+        log_ticks(axis, [tick for tick in (0.02, 0.05, 0.125, 0.25, 0.5, 1) if tick > 0.9 * least])
+    plotting.legend(figure, 5)
+    return {"ada.png": figure}

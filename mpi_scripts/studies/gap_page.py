@@ -1,0 +1,112 @@
+"""Tables and pictures of the study of the spectral gap."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from designs import LEARNERS, SPEECH_LEVELS, speech_search, with_slow_learner
+from layout import Table, accuracies, difference_text, draw_intervals, geometric_mean, log_ticks, paired
+from results import Results, Row, number, numbers
+
+from hvd_gossip.dbench import statistics
+from hvd_gossip.metrics.targets import first_reached
+from hvd_gossip.utils import plotting
+
+SCALES = sorted(SPEECH_LEVELS)
+TARGET = 84.0
+"""Percent of frames."""
+REPAIRS = {"synchronous": ("random ring", "ring"), "asynchronous": ("asynchronous random ring", "asynchronous ring")}
+
+Cells = dict[tuple[str, int], list[Row]]
+"""The rows of all seeds by implementation and scale."""
+
+
+def read(folder: Path) -> tuple[Cells, Cells]:
+    """Return the runs of equal learners and those with a slow one, where synchronous ones only take longer."""
+    results, even, slow = Results("acoustic", folder), {}, {}
+    for name in LEARNERS:
+        for n in SCALES:
+            best = speech_search(results, name, n).result
+            even[name, n] = best.rows(results)
+            if name.startswith("asynchronous"):
+                slow[name, n] = with_slow_learner(best).rows(results)
+            else:
+                slow[name, n] = [row | {"seconds_by_epoch": row["seconds_by_epoch_if_slow"]} for row in even[name, n]]
+    return even, slow
+
+
+def seconds(rows: list[Row]) -> list[float]:
+    """Return the modelled seconds to the target of each seed; NaN for one that misses it."""
+    return [first_reached(numbers(row, "seconds_by_epoch"), numbers(row, "accuracy_by_epoch"), TARGET) for row in rows]
+
+
+def accuracy_table(cells: Cells) -> Table:
+    """Return the accuracy of allreduce, the difference of the others from it, and what random order gains."""
+    pairs = {name: (name, "allreduce") for name in LEARNERS if name != "allreduce"}
+    pairs |= {f"random − fixed, {kind}": pair for kind, pair in REPAIRS.items()}
+    found = paired(
+        {
+            (title, n): (accuracies(cells[one, n]), accuracies(cells[other, n]))
+            for title, (one, other) in pairs.items()
+            for n in SCALES
+        }
+    )
+    return [
+        ["learners", *map(str, SCALES)],
+        ["allreduce", *(f"{np.mean(accuracies(cells['allreduce', n])):.1f} %" for n in SCALES)],
+        *([title, *(difference_text(found[title, n]) for n in SCALES)] for title in pairs),
+    ]
+
+
+def seconds_table(even: Cells, slow: Cells) -> Table:
+    """Return the seconds to the target, and the rate and the time of a step at the largest scale."""
+
+    def text(rows: list[Row]) -> str:
+        mean = geometric_mean(seconds(rows)).estimate
+        return f"{mean:.0f}" if math.isfinite(mean) else "–"
+
+    def at_most(name: str) -> list[str]:
+        rows = even[name, SCALES[-1]]
+        step = np.mean([numbers(row, "seconds_by_epoch")[-1] / number(row, "steps") for row in rows])
+        return [f"{number(rows[0], 'rate'):g}", f"{1e3 * step:.0f}"]
+
+    return [
+        ["learners", *map(str, SCALES), *(f"{n}, slow" for n in SCALES), "rate", "ms a step"],
+        *(
+            [name, *(text(cells[name, n]) for cells in (even, slow) for n in SCALES), *at_most(name)]
+            for name in LEARNERS
+        ),
+    ]
+
+
+def tables(folder: Path) -> dict[str, Table]:
+    """Return the tables of the page by their names."""
+    even, slow = read(folder)
+    return {"accuracy": accuracy_table(even), "seconds": seconds_table(even, slow)}
+
+
+def pictures(folder: Path) -> dict[str, Any]:
+    """Return the accuracy over the scale, and over the time at the largest one without and with a slow learner."""
+    even, slow = read(folder)
+    figure = plotting.blank_figure(10.5, 3.8)
+    by_scale, *by_time = figure.subplots(1, 3)
+    for index, name in enumerate(LEARNERS):
+        intervals = [statistics.mean(accuracies(even[name, n])) for n in SCALES]
+        draw_intervals(by_scale, index, name, [n * 1.03 ** (index - 2.5) for n in SCALES], intervals)
+        for axis, cells in zip(by_time, (even, slow), strict=True):
+            rows = cells[name, SCALES[-1]]
+            x, y = (
+                np.mean([numbers(row, f"{what}_by_epoch") for row in rows], axis=0) for what in ("seconds", "accuracy")
+            )
+            plotting.draw_curve(axis, index, name, x, y)
+    by_scale.set(xlabel="learners", ylabel="frames right (%)", title="After five epochs, 95 % intervals")
+    log_ticks(by_scale, SCALES)
+    for axis, title in zip(by_time, ("all alike", "one 10 times as slow"), strict=True):
+        axis.axhline(TARGET, color="0.5", linestyle="--", linewidth=1)
+        axis.set(xlabel="modelled seconds", title=f"{SCALES[-1]} learners, {title}", ylim=(74, 88), xlim=(0, None))
+        axis.grid(alpha=0.3)
+    plotting.legend(figure, len(LEARNERS))
+    return {"gap.png": figure}

@@ -19,6 +19,7 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod as horovod_transport
+from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [
@@ -138,7 +139,7 @@ def gossip(model: nn.Module, local: MakeOptimizer, overlap: bool = False, **opti
     """Train by this package."""
     optimizer = hvd.DistributedOptimizer(local(model.parameters()), overlap=model if overlap else None, **options)
     runner = optimizer.gossip
-    if runner.waits_for_neighbors:
+    if not isinstance(runner, AsynchronousRunner):
         return Training(model, optimizer, runner.cancel_pending)
     return Training(model, optimizer, runner.cancel_pending, is_asynchronous=True, free=runner.mixer.free)
 

@@ -126,7 +126,7 @@ class Race:
         training = alone(model, self.local_optimizer(self.lr))
         step = Candidate("step", lambda: training.step(self.task.loss, *next(batches)))
         [timing] = measure(self._world, [step], seconds=0.0, turn_seconds=0.2, min_turns=10)
-        # Where ranks share cores, turns in which they were spread unevenly take up to twice as long.
+        # Where ranks share cores, turns in which they were spread unevenly take longer.
         return (self._config.slow_rank - 1) * min(timing.seconds)
 
     def _turns(self, method: Method, seed: int, curve: Curve, give_up: float) -> Iterator[bool]:

@@ -11,7 +11,7 @@ import scipy.stats
 
 from hvd_gossip.compat.aliases import keep_old_names
 
-__all__ = ["CONFIDENCE", "Interval", "correlation", "holm", "mean", "tau"]
+__all__ = ["CONFIDENCE", "Interval", "correlation", "geometric_mean", "holm", "mean", "tau"]
 
 CONFIDENCE = 0.95
 RESAMPLES = 10_000
@@ -58,6 +58,16 @@ def mean(values: Sequence[float], confidence: float = CONFIDENCE) -> Interval:
         return Interval(center, math.nan, math.nan)
     half = float(scipy.stats.t.ppf((1 + confidence) / 2, len(v) - 1) * v.std(ddof=1) / math.sqrt(len(v)))
     return Interval(center, center - half, center + half)
+
+
+def geometric_mean(values: Sequence[float]) -> Interval:
+    """Return the mean that suits times, which are compared by ratios, with Student's interval of their logarithms.
+
+    Example:
+        >>> round(geometric_mean([2.0, 8.0]).estimate, 3)
+        4.0
+    """
+    return Interval(*np.exp(mean(np.log(values).tolist())).tolist())
 
 
 def correlation(

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 from designs import LEARNERS, SPEECH_LEVELS, speech_search, with_slow_learner
-from layout import Table, accuracies, difference_text, draw_intervals, geometric_mean, log_ticks, paired
+from layout import Table, accuracies, difference_text, draw_intervals, log_ticks, paired
 from results import Results, Row, number, numbers
 
 from hvd_gossip.dbench import statistics
@@ -65,7 +65,7 @@ def seconds_table(even: Cells, slow: Cells) -> Table:
     """Return the seconds to the target, and the rate and the time of a step at the largest scale."""
 
     def text(rows: list[Row]) -> str:
-        mean = geometric_mean(seconds(rows)).estimate
+        mean = statistics.geometric_mean(seconds(rows)).estimate
         return f"{mean:.0f}" if math.isfinite(mean) else "–"
 
     def at_most(name: str) -> list[str]:

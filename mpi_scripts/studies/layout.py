@@ -8,7 +8,6 @@ from typing import Any, TypeVar
 import numpy as np
 from results import Row, number
 
-from hvd_gossip.dbench import statistics
 from hvd_gossip.dbench.differences import Difference, differences
 from hvd_gossip.dbench.statistics import Interval
 from hvd_gossip.utils import plotting
@@ -23,11 +22,6 @@ CHANCE = 10.0
 def accuracies(rows: list[Row]) -> list[float]:
     """Return the accuracy of each seed."""
     return [number(row, "accuracy", CHANCE) for row in rows]
-
-
-def geometric_mean(seconds: Sequence[float]) -> Interval:
-    """Return the mean that suits times, which are compared by ratios."""
-    return Interval(*np.exp(statistics.mean(np.log(seconds).tolist())))
 
 
 def paired(pairs: Mapping[Key, tuple[Sequence[float], Sequence[float]]]) -> dict[Key, Difference]:

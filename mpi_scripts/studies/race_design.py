@@ -20,7 +20,7 @@ MODELS: dict[str, dict[str, Any]] = {
 }
 FIRST_RATES = {"mlp": 0.16, "gpt": 0.01}
 SLOW_RANK = 3
-CONDITIONS = [(model, slow_rank) for slow_rank in (1, SLOW_RANK) for model in sorted(MODELS, reverse=True)]
+CONDITIONS = [(model, slow_rank) for slow_rank in (1, SLOW_RANK) for model in MODELS]
 SECONDS = 300
 
 

@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from layout import Table, geometric_mean, paired, ratio_text
+from layout import Table, paired, ratio_text
 from race_design import ALONE, CONDITIONS, METHODS, MODELS, SLOW_RANK, Heat, methods_of, search, seconds_of
 from results import Results, Row, number, numbers
 
+from hvd_gossip.dbench.statistics import geometric_mean
 from hvd_gossip.utils import plotting
 
 TITLES = {"gpt": "GPT", "mlp": "MLP"}

@@ -59,7 +59,7 @@ class Arrival(NamedTuple):
     @property
     def interval(self) -> statistics.Interval:
         """The geometric mean of the seconds, since they are compared by ratios; NaN unless all have."""
-        return statistics.Interval(*np.exp(statistics.mean(np.log(self.seconds).tolist())).tolist())
+        return statistics.geometric_mean(self.seconds)
 
     def logarithms(self) -> dict[int, float]:
         """Return by seed the logarithm of the seconds; of a run that has not reached it, of all that it took."""

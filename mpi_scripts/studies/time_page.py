@@ -16,7 +16,6 @@ from hvd_gossip.utils import plotting
 
 TITLES = {"gpt": "GPT", "mlp": "MLP"}
 TARGETS = {"gpt": "GPT to perplexity {target:g}", "mlp": "MLP on Fashion-MNIST to {target:.0%}"}
-SHOWN = [condition for condition in CONDITIONS if condition != ("gpt", SLOW_RANK)]
 PYTORCH = ("DDP", "DDP, fp16", "DDP, PowerSGD", "local SGD")
 
 Condition = tuple[str, int]
@@ -27,7 +26,7 @@ Finals = dict[Condition, dict[str, list[Row]]]
 def read(folder: Path) -> Finals:
     """Return the races of the settings that the searches have chosen."""
     results, finals = Results("races", folder), {}
-    for model, slow_rank in SHOWN:
+    for model, slow_rank in CONDITIONS:
         finals[model, slow_rank] = {}
         for name in methods_of(slow_rank):
             best = search(results, name, model, slow_rank)
@@ -54,7 +53,7 @@ def best_of_pytorch(methods: dict[str, list[Row]]) -> str:
 
 def seconds_table(finals: Finals, slow_rank: int) -> Table:
     """Return the seconds of each method, and their ratio to those of PyTorch's quickest one with the same seed."""
-    races = {model: finals[model, slow_rank] for model in MODELS if (model, slow_rank) in finals}
+    races = {model: finals[model, slow_rank] for model in MODELS}
     ratios = paired(
         {
             (model, name): (np.log(seconds(rows)), np.log(seconds(methods[best_of_pytorch(methods)])))
@@ -116,8 +115,6 @@ def pictures(folder: Path) -> dict[str, Any]:
         for index, (slow_rank, label) in enumerate(
             ((1, "equal ranks"), (SLOW_RANK, f"one rank {SLOW_RANK} times as slow"))
         ):
-            if (model, slow_rank) not in finals:
-                continue
             methods, color = finals[model, slow_rank], plotting.COLORS[index]
             means, lows, highs = zip(*(geometric_mean(seconds(methods[name])) for name in names), strict=True)
             places = np.arange(len(names)) + 0.36 * index - 0.18

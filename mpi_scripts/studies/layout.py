@@ -15,13 +15,11 @@ from hvd_gossip.utils import plotting
 Key = TypeVar("Key")
 Table = list[list[str]]
 """The first row is the header."""
-CHANCE = 10.0
-"""The accuracy of a run that has diverged."""
 
 
 def accuracies(rows: list[Row]) -> list[float]:
-    """Return the accuracy of each seed."""
-    return [number(row, "accuracy", CHANCE) for row in rows]
+    """Return the accuracy of each seed; a run that has diverged gets nothing right."""
+    return [number(row, "accuracy", 0.0) for row in rows]
 
 
 def paired(pairs: Mapping[Key, tuple[Sequence[float], Sequence[float]]]) -> dict[Key, Difference]:

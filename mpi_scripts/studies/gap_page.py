@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -38,9 +39,14 @@ def read(folder: Path) -> tuple[Cells, Cells]:
     return even, slow
 
 
-def seconds(rows: list[Row]) -> list[float]:
-    """Return the modelled seconds to the target of each seed; NaN for one that misses it."""
-    return [first_reached(numbers(row, "seconds_by_epoch"), numbers(row, "accuracy_by_epoch"), TARGET) for row in rows]
+def seconds_in_all(row: Row) -> float:
+    """Return the modelled seconds of all epochs."""
+    return numbers(row, "seconds_by_epoch")[-1]
+
+
+def seconds_to_target(row: Row) -> float:
+    """Return the modelled seconds to the target; NaN if it is missed."""
+    return first_reached(numbers(row, "seconds_by_epoch"), numbers(row, "accuracy_by_epoch"), TARGET)
 
 
 def accuracy_table(cells: Cells) -> Table:
@@ -62,21 +68,22 @@ def accuracy_table(cells: Cells) -> Table:
 
 
 def seconds_table(even: Cells, slow: Cells) -> Table:
-    """Return the seconds to the target, and the rate and the time of a step at the largest scale."""
+    """Return the seconds of a run, and at the largest scale those to the target, which fewer learners pass at once."""
+    most = SCALES[-1]
 
-    def text(rows: list[Row]) -> str:
-        mean = statistics.geometric_mean(seconds(rows)).estimate
-        return f"{mean:.0f}" if math.isfinite(mean) else "–"
-
-    def at_most(name: str) -> list[str]:
-        rows = even[name, SCALES[-1]]
-        step = np.mean([numbers(row, "seconds_by_epoch")[-1] / number(row, "steps") for row in rows])
-        return [f"{number(rows[0], 'rate'):g}", f"{1e3 * step:.0f}"]
+    def text(seconds: Callable[[Row], float], name: str, n: int) -> str:
+        means = [statistics.geometric_mean(list(map(seconds, cells[name, n]))).estimate for cells in (even, slow)]
+        return " / ".join(f"{mean:,.0f}" if math.isfinite(mean) else "–" for mean in means)
 
     return [
-        ["learners", *map(str, SCALES), *(f"{n}, slow" for n in SCALES), "rate", "ms a step"],
+        ["learners", *map(str, SCALES), f"{most}, to {TARGET:g} %", "tuned rates"],
         *(
-            [name, *(text(cells[name, n]) for cells in (even, slow) for n in SCALES), *at_most(name)]
+            [
+                name,
+                *(text(seconds_in_all, name, n) for n in SCALES),
+                text(seconds_to_target, name, most),
+                ", ".join(f"{number(even[name, n][0], 'rate'):g}" for n in SCALES),
+            ]
             for name in LEARNERS
         ),
     ]

@@ -6,6 +6,7 @@ import argparse
 import re
 from pathlib import Path
 
+import gap_page
 import scale_page
 import time_page
 from layout import Table, as_rst
@@ -13,7 +14,7 @@ from results import PAGES
 
 from hvd_gossip.utils import plotting
 
-MODULES = {"scale": scale_page, "time": time_page}
+MODULES = {"scale": scale_page, "gap": gap_page, "time": time_page}
 """Each has `tables(folder)` by name, and `pictures(folder)` by the name of their file."""
 
 

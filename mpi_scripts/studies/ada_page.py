@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from designs import ADA_NEIGHBORS, LONGER, fashion_search, for_longer, of_equal_bytes
+from designs import ADA_NEIGHBORS, LONGER, ada_searches, for_longer
 from layout import Table, accuracies, difference_text, log_ticks, paired
 from results import Results, Row, number
 
@@ -21,11 +21,7 @@ Cells = dict[tuple[str, int], list[Row]]
 def read(folder: Path) -> Cells:
     """Return the runs at tuned rates; those with more epochs come last."""
     results = Results("fashion", folder)
-    best = {
-        (name, n): fashion_search(results, name, options, n).result
-        for n in SCALES
-        for name, options in of_equal_bytes(n).items()
-    }
+    best = {(name, n): found.result for n in SCALES for name, found in ada_searches(results, n).items()}
     best |= {(f"{name}, longer", n): for_longer(best[name, n]) for name in LONGER for n in SCALES}
     return {key: run.rows(results) for key, run in best.items()}
 
@@ -54,9 +50,10 @@ def tables(folder: Path) -> dict[str, Table]:
 def pictures(folder: Path) -> dict[str, Any]:
     """Return the accuracy over the bytes; a line leads from a sparse graph to its longer run."""
     cells = read(folder)
+    graphs = [name for name, n in cells if n == SCALES[0] and not name.endswith("longer")]
     figure = plotting.blank_figure(9.5, 4.2)
     for axis, n in zip(figure.subplots(1, len(SCALES)), SCALES, strict=True):
-        for index, name in enumerate(of_equal_bytes(n)):
+        for index, name in enumerate(graphs):
             names = [name, f"{name}, longer"] if name in LONGER else [name]
             x, y = (
                 [part_of_bytes(cells, key, n) for key in names],
@@ -66,7 +63,7 @@ def pictures(folder: Path) -> dict[str, Any]:
             plotting.draw_curve(axis, index, name, x, y, markersize=7, **look)
         axis.axhline(np.mean(accuracies(cells["Ada", n])), color=plotting.COLORS[0], linewidth=0.8)
         axis.set(xlabel="bytes of the run, where Ada sends 1", ylabel="accuracy (%)", title=f"{n:,} replicas")
-        least = min(part_of_bytes(cells, name, n) for name in of_equal_bytes(n))
+        least = min(part_of_bytes(cells, name, n) for name in graphs)
         log_ticks(axis, [tick for tick in (0.02, 0.05, 0.125, 0.25, 0.5, 1) if tick > 0.9 * least])
     plotting.legend(figure, 5)
     return {"ada.png": figure}

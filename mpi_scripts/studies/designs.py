@@ -43,8 +43,11 @@ FASHION_LEVELS, SPEECH_LEVELS = {1008: 2, 96: 2, 12: -2}, {128: 8, 64: 8, 16: 6}
 """Where the search for the rate begins, by the number of replicas."""
 ADA_NEIGHBORS = {96: 8, 1008: 56}
 """On average over its run, rounded down to the even number that a lattice needs."""
-FEEDBACK_TARGETS = {96: 0.0076, 1008: 0.0096}
-"""The mean Gini coefficient of Ada's own runs."""
+FEEDBACK = {
+    "Ada by feedback": ("", {96: 0.011, 1008: 0.011}),
+    "Ada by distance": (",measure=consensus_distance", {96: 1.2, 1008: 0.8}),
+}
+"""Further options of `ada_feedback`, and the target at which the search begins, by the number of replicas."""
 LONGER = {"random ring": {96: 80, 1008: 80}, "one peer": {96: 160, 1008: 80}}
 """Epochs: with 96 replicas as many as Ada's bytes pay for; with 1,008 these would be 570 and 1,140."""
 
@@ -177,11 +180,38 @@ def of_equal_bytes(n: int) -> dict[str, str]:
     return {
         "Ada": GRAPHS["Ada"],
         "Ada, dense late": "--graph ada:over=20,reverse=true",
-        "Ada by feedback": f"--graph ada_feedback:target={FEEDBACK_TARGETS[n]}",
         "lattice": f"--graph ring_lattice:k={k}",
         "random regular": f"--graph random_regular:d={k}",
         "groups": f"--graph base_k:k={k}",
     } | {name: GRAPHS[name] for name in ("exponential", "allreduce", "random ring", "one peer")}
+
+
+def feedback_search(results: Results, name: str, ada: Run) -> Search:
+    """Return the search for the target at which `ada_feedback` sends as much as Ada, in steps of a tenth.
+
+    It keeps Ada's rate: a higher one disperses the replicas more, and would win by the neighbors that this buys.
+    """
+
+    def excess(run: Run) -> float:
+        return math.log(number(results.rows[run.command], "bytes") / number(results.rows[ada.command], "bytes"))
+
+    measure, first = FEEDBACK[name]
+    tried, target = [], first[ada.n]
+    while True:
+        options = f"{FASHION} --graph ada_feedback:target={target:.3g}{measure}"
+        tried.append(run := replace(ada, name=f"{name}, {target:.3g}", options=options))
+        if run.command not in results.rows:
+            return Search(tried, None)
+        if (is_over := excess(run) > 0) != (excess(tried[0]) > 0):
+            return Search(tried, min(tried, key=lambda run: abs(excess(run))))
+        target *= 1.1 if is_over else 1 / 1.1
+
+
+def ada_searches(results: Results, n: int) -> dict[str, Search]:
+    """Return the searches of Ada and its rivals."""
+    found = {name: fashion_search(results, name, options, n) for name, options in of_equal_bytes(n).items()}
+    ada = found.pop("Ada")
+    return {"Ada": ada} | {name: feedback_search(results, name, ada.best) for name in FEEDBACK if ada.best} | found
 
 
 def for_longer(run: Run) -> Run:
@@ -193,8 +223,7 @@ def for_longer(run: Run) -> Run:
 def ada(results: Results) -> Iterator[Run]:
     """Yield Ada and its rivals at their own best rates."""
     for n in ADA_NEIGHBORS:
-        for name, options in of_equal_bytes(n).items():
-            found = fashion_search(results, name, options, n)
+        for name, found in ada_searches(results, n).items():
             yield from found.runs()
             if found.best and name in LONGER:
                 yield from for_longer(found.best).seeds()

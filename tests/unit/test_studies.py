@@ -60,6 +60,17 @@ def test_the_search_ends_at_the_best_rate_with_worse_ones_on_both_sides(tmp_path
     assert all(("--data.validation" in run.command) == (run.seed not in SEEDS) for run in found.runs())
 
 
+@pytest.mark.parametrize("equal", [0.005, 0.0105, 0.0125, 0.03])
+def test_ada_by_feedback_gets_the_target_that_comes_closest_to_the_bytes_of_ada(tmp_path, equal):
+    results, ada = Results("planted", tmp_path), designs.Run("Ada", "--graph ada", 96, 3)
+    results.add(ada.command, {"bytes": 1.0})
+    while (found := designs.feedback_search(results, "Ada by feedback", ada)).best is None:
+        results.add(found.tried[-1].command, {"bytes": equal / float(found.tried[-1].options.split("=")[-1])})
+    assert number(results.rows[found.best.command], "bytes") == pytest.approx(1, rel=0.05)
+    assert {run.rate for run in found.tried} == {ada.rate}
+    assert len({run.folder for run in found.runs()}) == len(found.runs())
+
+
 def test_every_method_races_with_the_setting_that_is_best_on_validation_samples(tmp_path):
     results, finals = Results("planted", tmp_path), []
     while heat := race_design.next_heat(results, "mlp", 4):

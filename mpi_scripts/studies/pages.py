@@ -6,6 +6,7 @@ import argparse
 import re
 from pathlib import Path
 
+import ada_page
 import gap_page
 import scale_page
 import time_page
@@ -14,7 +15,7 @@ from results import PAGES
 
 from hvd_gossip.utils import plotting
 
-MODULES = {"scale": scale_page, "gap": gap_page, "time": time_page}
+MODULES = {"scale": scale_page, "ada": ada_page, "gap": gap_page, "time": time_page}
 """Each has `tables(folder)` by name, and `pictures(folder)` by the name of their file."""
 
 

@@ -99,7 +99,16 @@ class Run:
 
     def rows(self, results: Results) -> list[Row]:
         """Return the results of all seeds."""
+        if any(run.command not in results.rows for run in self.seeds()):
+            raise missing(self)
         return [results.rows[run.command] for run in self.seeds()]
+
+
+def missing(run: Run) -> SystemExit:
+    """Return what ends a program that needs the result of a run."""
+    return SystemExit(
+        f"the CSV file lacks runs of {run.name} with {run.n} replicas: copy it from docs/studies, or run simulate.py"
+    )
 
 
 @dataclass(frozen=True)
@@ -118,7 +127,7 @@ class Search:
     def result(self) -> Run:
         """The best run of a search that has ended."""
         if self.best is None:
-            raise SystemExit(f"the rate of {self.tried[0].name} at n = {self.tried[0].n} is open: run simulate.py")
+            raise missing(self.tried[-1])
         return self.best
 
     def runs(self) -> list[Run]:

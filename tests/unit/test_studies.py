@@ -30,6 +30,16 @@ def test_the_tables_of_a_page_are_those_of_its_rows(name):
     assert text.count(".. table of") == len(tables)
 
 
+@pytest.mark.parametrize("kept", [(), ("validation",)])
+@pytest.mark.parametrize("name", designs.STUDIES)
+def test_a_page_says_what_to_do_when_rows_are_missing(tmp_path, name, kept):
+    file = f"{designs.STUDIES[name][0]}.csv"
+    header, *rows = (PAGES / file).read_text().splitlines()
+    (tmp_path / file).write_text("\n".join([header, *(row for row in rows if any(word in row for word in kept))]))
+    with pytest.raises(SystemExit, match=r"lacks runs of .* or run simulate\.py"):
+        pages.MODULES[name].tables(tmp_path)
+
+
 def test_all_rows_fit_into_two_megabytes():
     assert 0 < sum(path.stat().st_size for path in PAGES.glob("*.csv")) < 2e6
 

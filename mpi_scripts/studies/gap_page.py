@@ -68,7 +68,7 @@ def accuracy_table(cells: Cells) -> Table:
 
 
 def seconds_table(even: Cells, slow: Cells) -> Table:
-    """Return the seconds of a run, and at the largest scale those to the target, which fewer learners pass at once."""
+    """Return the seconds of a run, and at the largest scale those to the target; the others pass it too early."""
     most = SCALES[-1]
 
     def text(seconds: Callable[[Row], float], name: str, n: int) -> str:

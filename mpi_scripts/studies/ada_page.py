@@ -7,15 +7,12 @@ from typing import Any
 
 import numpy as np
 from designs import ADA_NEIGHBORS, LONGER, ada_searches, for_longer
-from layout import Table, accuracies, difference_text, log_ticks, paired
-from results import Results, Row, number
+from layout import Cells, Table, accuracies, difference_text, log_ticks, paired
+from results import Results, number
 
 from hvd_gossip.utils import plotting
 
 SCALES = list(ADA_NEIGHBORS)
-
-Cells = dict[tuple[str, int], list[Row]]
-"""The rows of all seeds by implementation and scale."""
 
 
 def read(folder: Path) -> Cells:

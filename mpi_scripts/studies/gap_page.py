@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 from designs import LEARNERS, SPEECH_LEVELS, speech_search, with_slow_learner
-from layout import Table, accuracies, difference_text, draw_intervals, log_ticks, paired
+from layout import Cells, Table, accuracies, difference_text, draw_intervals, log_ticks, paired
 from results import Results, Row, number, numbers
 
 from hvd_gossip.dbench import statistics
@@ -20,9 +20,6 @@ SCALES = sorted(SPEECH_LEVELS)
 TARGET = 84.0
 """Percent of frames."""
 REPAIRS = {"synchronous": ("random ring", "ring"), "asynchronous": ("asynchronous random ring", "asynchronous ring")}
-
-Cells = dict[tuple[str, int], list[Row]]
-"""The rows of all seeds by implementation and scale."""
 
 
 def read(folder: Path) -> tuple[Cells, Cells]:

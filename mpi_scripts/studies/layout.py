@@ -15,6 +15,8 @@ from hvd_gossip.utils import plotting
 Key = TypeVar("Key")
 Table = list[list[str]]
 """The first row is the header."""
+Cells = dict[tuple[str, int], list[Row]]
+"""The rows of all seeds by implementation and scale."""
 
 
 def accuracies(rows: list[Row]) -> list[float]:

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 from designs import GRAPHS, at_rate_of, fashion_search, lowest_loss, short_trial
-from layout import Table, accuracies, difference_text, draw_intervals, interval_text, log_ticks, paired
-from results import Results, Row, number
+from layout import Cells, Table, accuracies, difference_text, draw_intervals, interval_text, log_ticks, paired
+from results import Results, number
 
 from hvd_gossip.dbench import statistics
 from hvd_gossip.dbench.differences import Difference
@@ -17,9 +17,6 @@ from hvd_gossip.utils import plotting
 SCALES = (96, 1008)
 GOSSIP = [name for name in GRAPHS if name != "allreduce"]
 MEASURES = {"neighbors": "neighbors", "gini": "Gini coefficient", "consensus_distance": "consensus distance"}
-
-Cells = dict[tuple[str, int], list[Row]]
-"""The rows of all seeds by graph and scale."""
 
 
 def read(results: Results) -> tuple[Cells, Cells]:

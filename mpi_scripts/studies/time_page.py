@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 from layout import Table, paired, ratio_text
-from race_design import ALONE, CONDITIONS, METHODS, MODELS, SLOW_RANK, Heat, methods_of, search, seconds_of
+from race_design import ALONE, CONDITIONS, METHODS, MODELS, SECONDS, SLOW_RANK, Heat, methods_of, search, seconds_of
 from results import Results, Row, number, numbers
 
 from hvd_gossip.dbench.statistics import geometric_mean
@@ -38,7 +38,12 @@ def read(folder: Path) -> Finals:
 
 def seconds(rows: list[Row]) -> list[float]:
     """Return the seconds to the target of each seed, or all that a seed had if it missed it."""
-    return [min(seconds_of(row), numbers(row, "seconds_by_turn")[-1]) for row in rows]
+
+    def allowed(row: Row) -> float:
+        # One that diverges ends early, which must not pass for speed.
+        return numbers(row, "seconds_by_turn")[-1] if math.isfinite(numbers(row, "metric_by_turn")[-1]) else SECONDS
+
+    return [min(seconds_of(row), allowed(row)) for row in rows]
 
 
 def misses(rows: list[Row]) -> int:

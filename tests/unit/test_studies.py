@@ -17,6 +17,7 @@ import designs  # noqa: E402
 import pages  # noqa: E402
 import race_design  # noqa: E402
 import simulate  # noqa: E402
+import time_page  # noqa: E402
 from results import PAGES, SEEDS, TUNING_SEED, Results, number  # noqa: E402
 from small_acoustic import UnrolledBLSTM  # noqa: E402
 from small_fashion import DEBIAN  # noqa: E402
@@ -102,6 +103,15 @@ def test_of_settings_that_all_miss_the_target_the_closest_one_is_chosen(tmp_path
         row = {"model": "gpt", "seconds_to_target": None, "seconds_by_turn": [1, 2], "metric_by_turn": values}
         results.add(start.command, row)
     assert found.rate == 0.0025
+
+
+def test_a_method_that_diverges_early_is_not_the_quickest():
+    def row(to_target, last):
+        return {"seconds_to_target": to_target, "seconds_by_turn": to_target or "2", "metric_by_turn": last}
+
+    methods = {name: [row("50", "7")] * 2 for name in time_page.PYTORCH}
+    methods |= {"DDP": [row("", "nan"), row("45", "7")], "local SGD": [row("40", "7")] * 2}
+    assert time_page.best_of_pytorch(methods) == "local SGD"
 
 
 def test_the_unrolled_model_is_a_bidirectional_lstm():

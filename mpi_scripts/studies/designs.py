@@ -48,6 +48,7 @@ FEEDBACK = {
     "Ada by distance": (",measure=consensus_distance", {96: 1.2, 1008: 0.8}),
 }
 """Further options of `ada_feedback`, and the target at which the search begins, by the number of replicas."""
+FEEDBACK_TRIES = 20
 LONGER = {"random ring": {96: 80, 1008: 80}, "one peer": {96: 160, 1008: 80}}
 """Epochs: with 96 replicas as many as Ada's bytes pay for; with 1,008 these would be 570 and 1,140."""
 
@@ -198,7 +199,8 @@ def of_equal_bytes(n: int) -> dict[str, str]:
 def feedback_search(results: Results, name: str, ada: Run) -> Search:
     """Return the search for the target at which `ada_feedback` sends as much as Ada, in steps of a tenth.
 
-    It keeps Ada's rate: a higher one disperses the replicas more, and would win by the neighbors that this buys.
+    It keeps Ada's rate: a higher one disperses the replicas more, and would win by the neighbors that this buys. If no
+    target gives these bytes, the closest one is taken; the table shows what it has sent.
     """
 
     def excess(run: Run) -> float:
@@ -211,7 +213,7 @@ def feedback_search(results: Results, name: str, ada: Run) -> Search:
         tried.append(run := replace(ada, name=f"{name}, {target:.3g}", options=options))
         if run.command not in results.rows:
             return Search(tried, None)
-        if (is_over := excess(run) > 0) != (excess(tried[0]) > 0):
+        if (is_over := excess(run) > 0) != (excess(tried[0]) > 0) or len(tried) == FEEDBACK_TRIES:
             return Search(tried, min(tried, key=lambda run: abs(excess(run))))
         target *= 1.1 if is_over else 1 / 1.1
 

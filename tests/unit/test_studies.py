@@ -82,6 +82,14 @@ def test_ada_by_feedback_gets_the_target_that_comes_closest_to_the_bytes_of_ada(
     assert len({run.folder for run in found.runs()}) == len(found.runs())
 
 
+def test_the_search_for_a_target_ends_where_none_gives_the_bytes_of_ada(tmp_path):
+    results, ada = Results("planted", tmp_path), designs.Run("Ada", "--graph ada", 96, 3)
+    results.add(ada.command, {"bytes": 1.0})
+    for _ in range(designs.FEEDBACK_TRIES):
+        results.add(designs.feedback_search(results, "Ada by feedback", ada).tried[-1].command, {"bytes": 0.5})
+    assert designs.feedback_search(results, "Ada by feedback", ada).best
+
+
 def test_every_method_races_with_the_setting_that_is_best_on_validation_samples(tmp_path):
     results, finals = Results("planted", tmp_path), []
     while heat := race_design.next_heat(results, "mlp", 4):

@@ -60,6 +60,11 @@ ALONE_SECONDS = 30
 """Replicas that are averaged only to be evaluated tell whether a race needs communication at all."""
 
 
+def seconds_allowed(name: str) -> int:
+    """Return the time that a method has to reach the target."""
+    return ALONE_SECONDS if name == ALONE else SECONDS
+
+
 @dataclass(frozen=True)
 class Start:
     """One method in one race.
@@ -86,7 +91,7 @@ class Start:
         entry = METHODS[self.name]
         options = {"sizes": [], "graphs": [], "model": self.model, **MODELS[self.model], "slow_rank": self.slow_rank}
         options |= {"methods": [entry.part], "lr": self.rate, "seed": self.seed}
-        options |= {"seconds": ALONE_SECONDS if self.name == ALONE else SECONDS}
+        options |= {"seconds": seconds_allowed(self.name)}
         options |= {entry.option: [self.setting]} if entry.option else {}
         return options | ({"validation": VALIDATION_PART} if self.seed == TUNING_SEED else {})
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from layout import Table, paired, ratio_text
-from race_design import ALONE, CONDITIONS, METHODS, MODELS, SECONDS, SLOW_RANK, Heat, methods_of, search, seconds_of
+from race_design import ALONE, CONDITIONS, METHODS, MODELS, SLOW_RANK, Heat, methods_of, search, seconds_allowed
 from results import Results, Row, number, numbers
 
 from hvd_gossip.dbench.statistics import geometric_mean
@@ -37,18 +36,13 @@ def read(folder: Path) -> Finals:
 
 
 def seconds(rows: list[Row]) -> list[float]:
-    """Return the seconds to the target of each seed, or all that a seed had if it missed it."""
-
-    def allowed(row: Row) -> float:
-        # One that diverges ends early, which must not pass for speed.
-        return numbers(row, "seconds_by_turn")[-1] if math.isfinite(numbers(row, "metric_by_turn")[-1]) else SECONDS
-
-    return [min(seconds_of(row), allowed(row)) for row in rows]
+    """Return the seconds to the target of each seed; one that missed it counts all it had, though it diverged early."""
+    return [number(row, "seconds_to_target", seconds_allowed(row["method"])) for row in rows]
 
 
 def misses(rows: list[Row]) -> int:
     """Return the number of seeds that did not reach the target."""
-    return sum(math.isinf(seconds_of(row)) for row in rows)
+    return sum(not row["seconds_to_target"] for row in rows)
 
 
 def best_of_pytorch(methods: dict[str, list[Row]]) -> str:

@@ -114,11 +114,11 @@ def test_of_settings_that_all_miss_the_target_the_closest_one_is_chosen(tmp_path
 
 
 def test_a_method_that_diverges_early_is_not_the_quickest():
-    def row(to_target, last):
-        return {"seconds_to_target": to_target, "seconds_by_turn": to_target or "2", "metric_by_turn": last}
+    def row(to_target):
+        return {"method": "DDP", "seconds_to_target": to_target, "seconds_by_turn": to_target or "2"}
 
-    methods = {name: [row("50", "7")] * 2 for name in time_page.PYTORCH}
-    methods |= {"DDP": [row("", "nan"), row("45", "7")], "local SGD": [row("40", "7")] * 2}
+    methods = {name: [row("50")] * 2 for name in time_page.PYTORCH}
+    methods |= {"DDP": [row(""), row("45")], "local SGD": [row("40")] * 2}
     assert time_page.best_of_pytorch(methods) == "local SGD"
 
 

@@ -39,7 +39,7 @@ LEARNERS = {
     "asynchronous ring": "--graph ring --algorithm adpsgd --data.sharding dynamic",
     "asynchronous random ring": "--graph random_ring --algorithm adpsgd --data.sharding dynamic",
 }
-FASHION_LEVELS, SPEECH_LEVELS = {1008: 2, 96: 2, 12: -2}, {128: 8, 64: 8, 16: 6}
+FASHION_LEVELS, SPEECH_LEVELS = {1008: 2, 336: 2, 96: 2, 24: 0, 12: -2}, {128: 8, 64: 8, 16: 6}
 """Where the search for the rate begins, by the number of replicas."""
 ADA_NEIGHBORS = {96: 8, 1008: 56}
 """On average over its run, rounded down to the even number that a lattice needs."""

@@ -36,6 +36,11 @@ def interval_text(interval: Interval, form: str = "+.1f") -> str:
     return f"{estimate} ({low} to {high})"
 
 
+def margin_text(interval: Interval) -> str:
+    """Return a symmetric interval in the short form that tables of many columns need."""
+    return f"{signed(interval.estimate, '+.1f')} ± {interval.high - interval.estimate:.1f}"
+
+
 def signed(value: float, form: str) -> str:
     """Return a number with a true minus sign, and without a sign if it is rounded to zero."""
     text = format(value, form)

@@ -6,15 +6,15 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from designs import GRAPHS, at_rate_of, fashion_search, lowest_loss, short_trial
-from layout import Cells, Table, accuracies, difference_text, draw_intervals, interval_text, log_ticks, paired
+from designs import FASHION_LEVELS, GRAPHS, at_rate_of, fashion_search, lowest_loss, short_trial
+from layout import Cells, Table, accuracies, draw_intervals, emphasized, log_ticks, margin_text, paired
 from results import Results, number
 
 from hvd_gossip.dbench import statistics
 from hvd_gossip.dbench.differences import Difference
 from hvd_gossip.utils import plotting
 
-SCALES = (96, 1008)
+SCALES = sorted(FASHION_LEVELS)
 GOSSIP = [name for name in GRAPHS if name != "allreduce"]
 MEASURES = {"neighbors": "neighbors", "gini": "Gini coefficient", "consensus_distance": "consensus distance"}
 
@@ -32,13 +32,18 @@ def from_allreduce(cells: Cells) -> dict[tuple[str, int], Difference]:
     return paired({(name, n): (accuracies(cells[name, n]), accuracies(cells["allreduce", n])) for name, n in keys})
 
 
+def points(difference: Difference) -> str:
+    """Return a difference, bold if it is more than chance."""
+    return emphasized(margin_text(difference.test.interval), difference.significant)
+
+
 def accuracy_table(cells: Cells) -> Table:
     """Return the accuracy of allreduce, and the difference of each graph from it."""
     found = from_allreduce(cells)
     return [
         ["replicas", *(f"{n:,}" for n in SCALES)],
         ["allreduce", *(f"{np.mean(accuracies(cells['allreduce', n])):.1f} %" for n in SCALES)],
-        *([name, *(difference_text(found[name, n]) for n in SCALES)] for name in GOSSIP),
+        *([name, *(points(found[name, n]) for n in SCALES)] for name in GOSSIP),
     ]
 
 
@@ -48,7 +53,7 @@ def observations_table(tuned: Cells, common: Cells) -> Table:
     def tau(cells: Cells, column: str, n: int) -> str:
         accuracy = np.array([accuracies(cells[name, n]) for name in GOSSIP])
         measure = np.array([[number(row, column) for row in cells[name, n]] for name in GOSSIP])
-        return interval_text(statistics.mean(statistics.tau(measure.T, accuracy.T).tolist()), "+.2f")
+        return margin_text(statistics.mean(statistics.tau(measure.T, accuracy.T).tolist()))
 
     return [
         ["accuracy and", "rates", *(f"{n:,}" for n in SCALES)],
@@ -73,7 +78,7 @@ def loss_table(tuned: Cells) -> Table:
         *(
             [
                 name,
-                difference_text(found[name]),
+                points(found[name]),
                 ", ".join(f"{number(tuned[name, n][0], 'rate'):.2g}" for n in SCALES),
                 f"{mean(name, 'bytes') / mean('allreduce', 'bytes'):.1f}",
                 f"{mean(name, 'replicas_worst'):.1f} %",
@@ -96,10 +101,7 @@ def trial_table(results: Results) -> Table:
     }
     return [
         ["rate", "allreduce", "exponential"],
-        *(
-            [rate, f"{np.mean(values[rate][1]):.1f} %", difference_text(found)]
-            for rate, found in paired(values).items()
-        ),
+        *([rate, f"{np.mean(values[rate][1]):.1f} %", points(found)] for rate, found in paired(values).items()),
     ]
 
 
@@ -119,11 +121,11 @@ def pictures(folder: Path) -> dict[str, Any]:
     """Return the differences from allreduce over the scale, and the accuracy at the largest one over two measures."""
     tuned, _ = read(Results("fashion", folder))
     figure = plotting.blank_figure(10.5, 3.8)
-    by_scale, *others = figure.subplots(1, 3)
+    by_scale, *others = figure.subplots(1, 3, width_ratios=(3, 2, 2))
     found, most = from_allreduce(tuned), SCALES[-1]
     for index, name in enumerate(GOSSIP):
         # Side by side, or the bars would cover each other.
-        places = [n * 1.07 ** (index - 2.5) for n in SCALES]
+        places = [n * 1.05 ** (index - 3) for n in SCALES]
         draw_intervals(by_scale, index, name, places, [found[name, n].test.interval for n in SCALES])
         for axis, column in zip(others, ("neighbors", "gini"), strict=True):
             values = [number(row, column) for row in tuned[name, most]]
@@ -138,5 +140,6 @@ def pictures(folder: Path) -> dict[str, Any]:
         axis.set(xlabel=label, ylabel="accuracy (%)", title=f"{most:,} replicas, each seed")
         axis.grid(alpha=0.3)
     log_ticks(others[0], [1, 2, 4, 10, 57])
+    others[1].locator_params(axis="x", nbins=4)
     plotting.legend(figure, len(GRAPHS))
     return {"scale.png": figure}

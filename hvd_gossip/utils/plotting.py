@@ -146,6 +146,8 @@ def draw_curve(axis: Any, index: int, label: str, x: Any, y: Any, band: Any = No
         look: options of matplotlib for the line, in place of the usual ones.
     """
     usual = {"linewidth": 1.7, "marker": MARKERS[index % len(MARKERS)], "markersize": 4, **style(index)}
+    # Colors and markers repeat together, and points without a line have nothing else to be told apart by.
+    usual["fillstyle"] = "none" if index // len(MARKERS) % 2 else "full"
     axis.plot(x, y, label=label, **(usual | look))
     if band is not None:
         axis.fill_between(x, *band, color=usual["color"], alpha=0.15, linewidth=0)

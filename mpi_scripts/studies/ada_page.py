@@ -56,8 +56,7 @@ def pictures(folder: Path) -> dict[str, Any]:
                 [part_of_bytes(cells, key, n) for key in names],
                 [np.mean(accuracies(cells[key, n])) for key in names],
             )
-            look = {"linestyle": ":" if name in LONGER else "none", "fillstyle": "none" if index >= 7 else "full"}
-            plotting.draw_curve(axis, index, name, x, y, markersize=7, **look)
+            plotting.draw_curve(axis, index, name, x, y, markersize=7, linestyle=":" if name in LONGER else "none")
         axis.axhline(np.mean(accuracies(cells["Ada", n])), color=plotting.COLORS[0], linewidth=0.8)
         axis.set(xlabel="bytes of the run, where Ada sends 1", ylabel="accuracy (%)", title=f"{n:,} replicas")
         least = min(part_of_bytes(cells, name, n) for name in graphs)

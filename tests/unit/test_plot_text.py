@@ -1,10 +1,10 @@
-"""Plots show names as they are."""
+"""Plots show names as they are, and tell their curves apart."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from hvd_gossip.utils.plotting import add_legend, labeled, new_figure, save
+from hvd_gossip.utils.plotting import add_legend, blank_figure, draw_curve, labeled, new_figure, save
 
 
 def test_names_are_no_formulas_and_all_are_in_the_legend(tmp_path: Path) -> None:
@@ -25,3 +25,10 @@ def test_names_are_no_formulas_and_all_are_in_the_legend(tmp_path: Path) -> None
     for texts in (figure.legends[0].get_texts(), bars.get_yticklabels()):
         assert [text.get_text() for text in texts] == shown
     assert all(text.get_parse_math() for text in curves.get_yticklabels()), "powers of ten are formulas"
+
+
+def test_fourteen_curves_differ_in_their_points_alone():
+    axis = blank_figure(4, 3).subplots()
+    for index in range(14):
+        draw_curve(axis, index, str(index), [0], [index], linestyle="none")
+    assert len({(line.get_color(), line.get_marker(), line.get_fillstyle()) for line in axis.lines}) == 14

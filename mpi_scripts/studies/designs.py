@@ -29,8 +29,9 @@ GRAPHS = {
     "random ring": "--graph random_ring",
     "Ada": "--graph ada",
     "pairs": "--graph base_k:k=1",
+    "node peers": "--graph node_peers:ranks_per_node=4",
 }
-"""The last one is the default for one rank on each of several nodes."""
+"""The last two are the defaults on several nodes, with one rank on each and with four."""
 LEARNERS = {
     "allreduce": "--algorithm allreduce",
     "ring": "--graph ring",

@@ -36,9 +36,9 @@ def interval_text(interval: Interval, form: str = "+.1f") -> str:
     return f"{estimate} ({low} to {high})"
 
 
-def margin_text(interval: Interval) -> str:
+def margin_text(interval: Interval, digits: int = 1) -> str:
     """Return a symmetric interval in the short form that tables of many columns need."""
-    return f"{signed(interval.estimate, '+.1f')} ± {interval.high - interval.estimate:.1f}"
+    return f"{signed(interval.estimate, f'+.{digits}f')} ± {interval.high - interval.estimate:.{digits}f}"
 
 
 def signed(value: float, form: str) -> str:

@@ -16,7 +16,7 @@ from hvd_gossip.utils import plotting
 
 SCALES = sorted(FASHION_LEVELS)
 GOSSIP = [name for name in GRAPHS if name != "allreduce"]
-MEASURES = {"neighbors": "neighbors", "gini": "Gini coefficient", "consensus_distance": "consensus distance"}
+MEASURES = {"neighbors": "neighbors", "gini": "Gini", "consensus_distance": "distance"}
 
 
 def read(results: Results) -> tuple[Cells, Cells]:
@@ -53,7 +53,7 @@ def observations_table(tuned: Cells, common: Cells) -> Table:
     def tau(cells: Cells, column: str, n: int) -> str:
         accuracy = np.array([accuracies(cells[name, n]) for name in GOSSIP])
         measure = np.array([[number(row, column) for row in cells[name, n]] for name in GOSSIP])
-        return margin_text(statistics.mean(statistics.tau(measure.T, accuracy.T).tolist()))
+        return margin_text(statistics.mean(statistics.tau(measure.T, accuracy.T).tolist()), digits=2)
 
     return [
         ["accuracy and", "rates", *(f"{n:,}" for n in SCALES)],
@@ -120,12 +120,12 @@ def tables(folder: Path) -> dict[str, Table]:
 def pictures(folder: Path) -> dict[str, Any]:
     """Return the differences from allreduce over the scale, and the accuracy at the largest one over two measures."""
     tuned, _ = read(Results("fashion", folder))
-    figure = plotting.blank_figure(10.5, 3.8)
+    figure = plotting.blank_figure(10.5, 4.1)
     by_scale, *others = figure.subplots(1, 3, width_ratios=(3, 2, 2))
     found, most = from_allreduce(tuned), SCALES[-1]
     for index, name in enumerate(GOSSIP):
         # Side by side, or the bars would cover each other.
-        places = [n * 1.05 ** (index - 3) for n in SCALES]
+        places = [n * 1.05 ** (index - 3.5) for n in SCALES]
         draw_intervals(by_scale, index, name, places, [found[name, n].test.interval for n in SCALES])
         for axis, column in zip(others, ("neighbors", "gini"), strict=True):
             values = [number(row, column) for row in tuned[name, most]]
@@ -141,5 +141,5 @@ def pictures(folder: Path) -> dict[str, Any]:
         axis.grid(alpha=0.3)
     log_ticks(others[0], [1, 2, 4, 10, 57])
     others[1].locator_params(axis="x", nbins=4)
-    plotting.legend(figure, len(GRAPHS))
+    plotting.legend(figure, 5)
     return {"scale.png": figure}

@@ -10,7 +10,7 @@ import scipy
 
 from hvd_gossip.graphs.topologies.base import Row, Topology
 
-__all__ = ["GroupMeans", "Hierarchical", "Permuted", "Shuffled"]
+__all__ = ["GroupMeans", "Hierarchical", "Partition", "Permuted", "Shuffled"]
 
 
 class Permuted(Topology):
@@ -184,6 +184,53 @@ class Hierarchical(Topology):
     @property
     def doubly_stochastic(self) -> bool:
         return self.outer.doubly_stochastic
+
+
+class Partition(Topology):
+    r"""Disjoint groups whose members all get the mean of their group: `W[i, j] = m_j / sum_k m_k` within a group.
+
+    Args:
+        name: the name of the graph.
+        groups: the group of each replica, int64 of shape [n].
+        masses: m, the weight of each replica in the mean of its group (default: 1 for all).
+
+    Example:
+        >>> row = Partition("two groups", np.array([0, 1, 0, 1, 1])).row(2)
+        >>> row.sources.tolist(), row.self_weight
+        ([0], 0.5)
+    """
+
+    def __init__(self, name: str, groups: np.ndarray, masses: np.ndarray | None = None) -> None:
+        super().__init__(name, len(groups))
+        self.groups = groups
+        masses = np.ones(self.n) if masses is None else masses
+        self.weights = masses / np.bincount(groups, masses)[groups]
+        self._degrees = np.bincount(groups)[groups] - 1
+
+    def row(self, rank: int) -> Row:
+        self.check_rank(rank)
+        members = np.flatnonzero(self.groups == self.groups[rank])
+        others = members[members != rank]
+        return Row(float(self.weights[rank]), others, self.weights[others], others)
+
+    @property
+    def edge_key(self) -> Hashable:
+        return ("partition", self.groups.tobytes())
+
+    def matrix(self) -> scipy.sparse.csr_array:
+        members = scipy.sparse.csr_array((np.ones(self.n), (np.arange(self.n), self.groups)))
+        matrix = scipy.sparse.csr_array(members @ members.T.multiply(self.weights))
+        matrix.sort_indices()
+        return matrix
+
+    def max_nnz(self) -> int:
+        return int(self._degrees.sum()) + self.n
+
+    def in_degrees(self, ranks: np.ndarray) -> np.ndarray:
+        return self._degrees[ranks]
+
+    def degrees(self) -> tuple[np.ndarray, np.ndarray]:
+        return self._degrees, self._degrees
 
 
 class GroupMeans(Topology):

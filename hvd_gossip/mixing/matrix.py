@@ -15,13 +15,15 @@ from torch import Tensor
 
 from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.graphs import Schedule, StaticSchedule, Topology
-from hvd_gossip.graphs.topologies.derived import GroupMeans
+from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition
 from hvd_gossip.mixing.base import Buffers, Compressor
 from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to, sent_dtype
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
+from hvd_gossip.mixing.kernels.partition_means import partition_means
 from hvd_gossip.mixing.kernels.weighted_average import WeightedMean, matrix_average
 from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.mixing.volumes import volume
 
 __all__ = ["ExactMeanMixer", "GroupedMixer", "MatrixMixer", "column_pieces", "mean_of_rows", "real_numbers"]
 
@@ -37,7 +39,8 @@ class MatrixMixer:
     `x <- W(t) x`, with W(t) of the schedule, or `x <- x + (W(t) - I) Q(x)` where exchanged values are rounded by Q.
 
     Traffic is that of one rank, the mean over all: what each would send if it were one, a message for each buffer and
-    neighbor. `sent` has the bytes of every replica.
+    neighbor, or two in a clique, whose g members send `2 (g - 1)/g` of a buffer each. `sent` has the bytes of every
+    replica.
 
     Args:
         schedule: round -> graph.
@@ -61,21 +64,21 @@ class MatrixMixer:
         self._neighbors = 0
         self._topology: Topology | None = None
         self._matrices: dict[tuple[torch.device, torch.dtype], Matrix] = {}
-        self._out_degrees: np.ndarray
 
     def set_round(self, round: int, epoch: int) -> None:
         with self.traffic.timed():
             topology = self.schedule(round, epoch)
             if topology is not self._topology:
                 self._topology, self._matrices = topology, {}
-                self._out_degrees = topology.degrees()[1]
 
     def mix(self, buffers: Buffers) -> None:
+        assert self._topology is not None
         with self.traffic.timed():
             for buffer in buffers:
                 self._mix_buffer(buffer)
-        dtypes = (sent_dtype(buffer.dtype, self._compression) for buffer in buffers)
-        self._count([real_numbers(b[0]) * dtype.itemsize for b, dtype in zip(buffers, dtypes, strict=True)])
+        for index, buffer in enumerate(buffers):
+            sent = volume(self._topology, real_numbers(buffer[0]), buffer.dtype, self._compression)
+            self._add(sent.bytes, sent.messages, int(sent.neighbors.sum()) if index == 0 else 0)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         with self.traffic.timed():
@@ -101,6 +104,8 @@ class MatrixMixer:
 
     def self_weight(self) -> Tensor:
         assert self._topology is not None
+        if isinstance(self._topology, Partition):
+            return torch.from_numpy(self._topology.weights[:, None].copy())
         return torch.from_numpy(self._topology.matrix().diagonal()[:, None].copy())
 
     def _product(self, x: Tensor) -> Tensor:
@@ -113,8 +118,15 @@ class MatrixMixer:
 
     def _mix_buffer(self, buffer: Tensor) -> None:
         assert self._topology is not None
+        if self._topology.is_allreduce:
+            mean_of_rows([buffer])
+            return
         if isinstance(self._topology, GroupMeans):
             self._mix_groups(self._topology, buffer)
+            return
+        if isinstance(self._topology, Partition) and self._topology.cliques:
+            for piece in column_pieces(torch.view_as_real(buffer).flatten(1) if buffer.is_complex() else buffer):
+                partition_means(self._topology).mix(piece, self._compression)
             return
         exact = sent_dtype(buffer.dtype, self._compression) == buffer.dtype and compiled_mean.can_average(buffer)
         # The rounding errors of a running mean would decide the ties of 16-bit numbers.
@@ -139,7 +151,7 @@ class MatrixMixer:
             WeightedMean([1 / len(members)] * len(members)).compute(mean, members)
         mixer = MatrixMixer(between, self._compression)
         mixer.set_round(0, 0)
-        mixer.mix([means])
+        mixer._mix_buffer(means)
         torch.index_select(means, 0, torch.from_numpy(topology.groups).to(buffer.device), out=buffer)
 
     def _mix_piece(self, piece: Tensor) -> None:
@@ -152,7 +164,8 @@ class MatrixMixer:
 
     def _count(self, sizes: list[int]) -> None:
         """Add that each out-neighbor received vectors of so many bytes."""
-        degrees = self._out_degrees
+        assert self._topology is not None
+        degrees = self._topology.degrees()[1]
         self._add(sum(sizes) * degrees, sum(size > 0 for size in sizes) * degrees, int(degrees.sum()))
 
     def _add(self, size: int | np.ndarray, messages: int | np.ndarray, neighbors: int = 0) -> None:

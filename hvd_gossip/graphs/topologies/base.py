@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import scipy
 
+from hvd_gossip.graphs.topologies.cliques import Cliques, cliques_of_edges
+
 if TYPE_CHECKING:
     import networkx as nx
 
@@ -97,10 +99,13 @@ class Topology(ABC):
     Attributes:
         name: the name or spec string of the graph.
         n: the number of replicas, at least 1.
+        is_allreduce: whether ranks apply W by an allreduce, which is never compressed.
 
     Source: Lian et al., Can Decentralized Algorithms Outperform Centralized Algorithms? A Case Study for Decentralized
     Parallel Stochastic Gradient Descent (2017), arXiv:1705.09056.
     """
+
+    is_allreduce = False
 
     def __init__(self, name: str, n: int) -> None:
         self.name = name
@@ -185,6 +190,20 @@ class Topology(ABC):
     def degree(self) -> int:
         """The largest in-degree or out-degree of a replica."""
         return max(int(degrees.max()) for degrees in self.degrees())
+
+    @cached_property
+    def cliques(self) -> Cliques | None:
+        """The components of the graph if all are cliques and one has more than two members, or else None."""
+        return self._find_cliques()
+
+    def _find_cliques(self) -> Cliques | None:
+        # Two rows rule out most graphs, so that the others need not be computed.
+        first = self.row(0)
+        if not np.array_equal(first.sources, first.destinations):
+            return None
+        if len(first.sources) and not np.array_equal(self.row(int(first.sources[0])).sources[1:], first.sources[1:]):
+            return None
+        return cliques_of_edges(self.n, *edges_of(self.matrix()))
 
     @property
     def symmetric(self) -> bool:

@@ -9,6 +9,7 @@ import numpy as np
 import scipy
 
 from hvd_gossip.graphs.topologies.base import Row, Topology, check_replicas, matrix_from_rows
+from hvd_gossip.graphs.topologies.cliques import Cliques
 
 __all__ = ["Cayley", "Circulant", "Shift"]
 
@@ -94,6 +95,23 @@ class Cayley(Topology):
     def degrees(self) -> tuple[np.ndarray, np.ndarray]:
         degree = np.full(self.n, len(self._offsets))
         return degree, degree
+
+    def _find_cliques(self) -> Cliques | None:
+        size = len(self._offsets) + 1
+        if size < 3 or self.n % size:
+            return None
+        if size == self.n:
+            return Cliques(np.zeros(self.n, np.int64))
+        # The shifts must form a subgroup, whose cosets are then the cliques.
+        subgroup = np.append(0, self._offsets)
+        if not all(np.isin(self._neighbors(offset, 1), subgroup).all() for offset in self._offsets):
+            return None
+        labels = np.full(self.n, -1)
+        for rank in range(self.n):
+            if labels[rank] < 0:
+                labels[rank] = rank
+                labels[self._neighbors(np.asarray(rank), 1)] = rank
+        return Cliques(labels)
 
     @property
     def symmetric(self) -> bool:

@@ -9,8 +9,21 @@ import numpy as np
 import scipy
 
 from hvd_gossip.graphs.topologies.base import Row, Topology
+from hvd_gossip.graphs.topologies.cliques import Cliques, cliques_of_labels
 
-__all__ = ["GroupMeans", "Hierarchical", "Partition", "Permuted", "Shuffled"]
+__all__ = ["GroupMeans", "Hierarchical", "Partition", "Permuted", "Shuffled", "sliced_cliques"]
+
+MAX_CLIQUE = 64
+"""A partition with a single group of more replicas is an allreduce, so that no rank connects to all others."""
+
+
+def sliced_cliques(topology: Topology, is_compressed: bool) -> Cliques | None:
+    """Return the cliques that average by reduce-scatter and allgather, or None if whole vectors are exchanged."""
+    cliques = topology.cliques
+    # Except in a partition, the results of 16-bit slices return in 32 bits, which saves nothing among three ranks.
+    if cliques and is_compressed and cliques.largest == 3 and not isinstance(topology, Partition):
+        return None
+    return cliques
 
 
 class Permuted(Topology):
@@ -66,6 +79,10 @@ class Permuted(Topology):
     @property
     def degree(self) -> int:
         return _base_degree(self.base)
+
+    def _find_cliques(self) -> Cliques | None:
+        cliques = self.base.cliques
+        return Cliques(cliques.labels[np.argsort(self.permutation)]) if cliques else None
 
     @property
     def symmetric(self) -> bool:
@@ -206,6 +223,8 @@ class Partition(Topology):
         masses = np.ones(self.n) if masses is None else masses
         self.weights = masses / np.bincount(groups, masses)[groups]
         self._degrees = np.bincount(groups)[groups] - 1
+        is_large_group = self.n > MAX_CLIQUE and self._degrees[0] == self.n - 1
+        self.is_allreduce = bool(is_large_group and masses.min() == masses.max())
 
     def row(self, rank: int) -> Row:
         self.check_rank(rank)
@@ -225,6 +244,9 @@ class Partition(Topology):
 
     def max_nnz(self) -> int:
         return int(self._degrees.sum()) + self.n
+
+    def _find_cliques(self) -> Cliques | None:
+        return cliques_of_labels(self.groups)
 
     def in_degrees(self, ranks: np.ndarray) -> np.ndarray:
         return self._degrees[ranks]
@@ -254,6 +276,8 @@ class GroupMeans(Topology):
     def __init__(self, name: str, between: Topology, groups: np.ndarray) -> None:
         super().__init__(name, len(groups))
         self.between, self.groups, self._sizes = between, groups, np.bincount(groups)
+        if isinstance(between, Partition) and between.n > MAX_CLIQUE:
+            self.is_allreduce = np.array_equal(between.weights, self._sizes / self.n)
 
     @cached_property
     def owners(self) -> Topology:
@@ -285,6 +309,9 @@ class GroupMeans(Topology):
 
     def max_nnz(self) -> int:
         return (self.between.max_nnz() + self.between.n) * int(self._sizes.max()) ** 2
+
+    def _find_cliques(self) -> None:
+        """Return None: the means of groups are taken first, and only `between` can be averaged in cliques."""
 
 
 class SliceOwners(Topology):

@@ -17,6 +17,7 @@ from hvd_gossip.graphs.topologies.base import (
     matrix_from_rows,
     self_weight_of,
 )
+from hvd_gossip.graphs.topologies.cliques import Cliques, cliques_of_edges
 from hvd_gossip.graphs.topologies.rounding import undo_rounding
 
 __all__ = [
@@ -184,6 +185,10 @@ class LocalTopology(SymmetricTopology):
         degrees = (np.diff(neighbors, axis=1, prepend=-1) != 0).sum(axis=1)
         return degrees, degrees
 
+    def _find_cliques(self) -> Cliques | None:
+        # Rows with room for one neighbor make pairs. Random schedules have a new such graph in every round.
+        return None if self.max_nnz() <= 2 * self.n else super()._find_cliques()
+
     def matrix(self) -> scipy.sparse.csr_array:
         matrix = matrix_from_rows(*self._rows(np.arange(self.n)))
         matrix.eliminate_zeros()
@@ -257,6 +262,9 @@ class EdgeList(MetropolisTopology):
 
     def max_nnz(self) -> int:
         return 2 * len(self._heads) + self.n
+
+    def _find_cliques(self) -> Cliques | None:
+        return cliques_of_edges(self.n, np.append(self._heads, self._tails), np.append(self._tails, self._heads))
 
     def in_degrees(self, ranks: np.ndarray) -> np.ndarray:
         return self._degrees[ranks]

@@ -25,7 +25,7 @@ for part in "$@"; do
     echo "unknown part '$part': expected lint, docs, unit, jobs, mpi, mpich or quick" >&2; exit 2 ;; esac
 done
 parts=${*:-lint docs unit jobs mpi mpich}
-exchange=$(printf 'tests/mpi/test_%s.py ' dist_graph neighbor shared compression_dtypes hierarchical)
+exchange=$(printf 'tests/mpi/test_%s.py ' dist_graph neighbor shared compression_dtypes hierarchical cliques)
 
 bash "$here/setup.sh" || { echo "0 passed, 1 failed"; exit 1; }
 # shellcheck disable=SC1091

@@ -13,7 +13,6 @@ from hvd_gossip.algorithms.automatic_graph import automatic_graph
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.bench.measure import Candidate
 from hvd_gossip.bench.methods import start_gloo
-from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.world import World
@@ -69,7 +68,7 @@ def memory_copy(shapes: Sequence[torch.Size]) -> Candidate:
 
 def global_averages(world: World, shapes: Sequence[torch.Size]) -> Iterator[Candidate]:
     """Yield the means of all ranks that compete over TCP: Gloo's, ours, and that of a group of all."""
-    buffer, group = ones(shapes), HierarchicalMixer(world, schedule("complete", 1), [world.size])
+    buffer, group = ones(shapes), NeighborMixer(world, schedule("complete", 1), groups=[world.size])
     group.set_round(0, 0)
 
     def gloo() -> None:

@@ -100,7 +100,6 @@ MIXERS = (
     "mixing.matrix:MatrixMixer",
     "sim:simulator.GroupedMixer",
     "torch:mixer_builder.AllreduceMixer",
-    "torch:mixer_builder.HierarchicalMixer",
     "torch:mixer_builder.NeighborMixer",
 )
 """The mixers that a user's synchronous algorithm can be given."""

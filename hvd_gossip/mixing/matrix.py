@@ -15,6 +15,7 @@ from torch import Tensor
 
 from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.graphs import Schedule, StaticSchedule, Topology
+from hvd_gossip.graphs.families.grouped import GroupedSchedule
 from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition
 from hvd_gossip.mixing.base import Buffers, Compressor
 from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to, sent_dtype
@@ -72,10 +73,13 @@ class MatrixMixer:
                 self._topology, self._matrices = topology, {}
 
     def mix(self, buffers: Buffers) -> None:
-        assert self._topology is not None
         with self.traffic.timed():
             for buffer in buffers:
                 self._mix_buffer(buffer)
+        self.count_mix(buffers)
+
+    def count_mix(self, buffers: Buffers) -> None:
+        """Add what the replicas send to mix these buffers in this round."""
         for index, buffer in enumerate(buffers):
             sent = volume(self._topology, real_numbers(buffer[0]), buffer.dtype, self._compression)
             self._add(sent.bytes, sent.messages, int(sent.neighbors.sum()) if index == 0 else 0)
@@ -262,8 +266,8 @@ def coordinate_matrix(topology: Topology) -> Tensor:
 class GroupedMixer:
     """Groups of replicas, one after the other: `x_i <- sum_b W[a, b](t) mean_b` for a replica i of group a.
 
-    For groups of g replicas this is `X <- (W(t) (x) 11^T/g) X`. Traffic is that of one rank, the mean over all: it
-    scatters its vector over the group, gossips the mean of one slice and gathers those of the others.
+    For groups of g replicas this is `X <- (W(t) (x) 11^T/g) X`. `MatrixMixer` computes the same on `GroupMeans`, and
+    counts the traffic here, but it rounds the means of groups differently.
 
     Args:
         schedule: round -> graph of groups.
@@ -282,47 +286,36 @@ class GroupedMixer:
     """
 
     def __init__(self, schedule: Schedule, sizes: Sequence[int], compression: torch.dtype | None = None) -> None:
-        self.schedule, self._compression = schedule, compression
+        self.schedule = schedule
         self.size = sum(sizes)
-        self.traffic = Traffic()
-        self._groups, self._degree = MatrixMixer(schedule, compression), 0
+        self._groups = MatrixMixer(schedule, compression)
+        self._replicas = MatrixMixer(GroupedSchedule(schedule, sizes), compression)
+        self.traffic = self._replicas.traffic
         # Groups of the same size that follow each other are averaged at once.
         self._blocks = [(len(list(groups)), size) for size, groups in groupby(sizes)]
 
     def set_round(self, round: int, epoch: int) -> None:
         self._groups.set_round(round, epoch)
-        self._degree = int(self.schedule(round, epoch).degrees()[1].mean())
+        self._replicas.set_round(round, epoch)
 
     def mix(self, buffers: Buffers) -> None:
         with self.traffic.timed():
             for buffer in buffers:
                 for piece in column_pieces(buffer):
                     self._mix_piece(piece)
-        for buffer in buffers:
-            self._count(buffer[0])
-        self.traffic.neighbors += self._degree
+        self._replicas.count_mix(buffers)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
-        with self.traffic.timed():
-            mean_of_rows(buffers)
-        for buffer in buffers if self.size > 1 else ():
-            self.traffic.count_allreduce(buffer[0], self.size)
+        self._replicas.allreduce_mean(buffers)
 
     def _mix_piece(self, piece: Tensor) -> None:
         """Mix some columns of all replicas, `[n, columns]`."""
         rows = piece.split([count * size for count, size in self._blocks])
         blocks = [block.unflatten(0, shape) for block, shape in zip(rows, self._blocks, strict=True)]
         means = torch.cat([block.to(accumulation_dtype(piece.dtype)).mean(dim=1) for block in blocks]).to(piece.dtype)
-        self._groups.mix([means])
+        self._groups._mix_buffer(means)
         for block, mixed in zip(blocks, means.split([count for count, _ in self._blocks]), strict=True):
             block.copy_(mixed[:, None].expand_as(block))
-
-    def _count(self, x: Tensor) -> None:
-        """Add what one rank sends of its vector: the sum over all ranks, in whole numbers, divided by these."""
-        groups, width = self.schedule.n, sent_dtype(x.dtype, self._compression).itemsize
-        inside = 2 * (self.size - groups)
-        self.traffic.bytes += (inside * x.nbytes + self._degree * groups * real_numbers(x) * width) // self.size
-        self.traffic.messages += inside // groups + self._degree
 
 
 keep_old_names(__name__)

@@ -10,10 +10,11 @@ import torch
 
 from hvd_gossip.graphs import Topology
 from hvd_gossip.graphs.topologies.cliques import Cliques
-from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition, sliced_cliques
-from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
+from hvd_gossip.graphs.topologies.derived import GroupMeans, sliced_cliques
+from hvd_gossip.mixing.dtypes import sent_dtype
+from hvd_gossip.mixing.kernels.clique_average import returned_dtype
 
-__all__ = ["Volume", "returned_dtype", "volume"]
+__all__ = ["Volume", "volume"]
 
 
 class Volume(NamedTuple):
@@ -28,15 +29,6 @@ class Volume(NamedTuple):
     bytes: np.ndarray
     messages: np.ndarray
     neighbors: np.ndarray
-
-
-def returned_dtype(topology: Topology, dtype: torch.dtype, compression: torch.dtype | None) -> torch.dtype:
-    """Return the dtype in which the owner of a slice returns its results to the members of its clique."""
-    sent = sent_dtype(dtype, compression)
-    if sent == dtype.to_real() or isinstance(topology, Partition):
-        return sent
-    # Unrounded corrections give the same bits as an exchange of whole vectors.
-    return accumulation_dtype(dtype.to_real())
 
 
 @lru_cache(maxsize=128)

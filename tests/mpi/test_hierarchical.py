@@ -7,8 +7,9 @@ import pytest
 import torch
 from test_neighbor import CHUNK, DTYPES, SIZES, stacked
 
-from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer, check_group_size, ranks_of_node
+from hvd_gossip.comm.mixers.hierarchical import check_group_size, ranks_of_node
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
+from hvd_gossip.comm.transport import groups as group_transport
 from hvd_gossip.graphs import Topology, schedule
 from hvd_gossip.mixing.base import mean_scalar
 from hvd_gossip.mixing.matrix import GroupedMixer
@@ -35,11 +36,12 @@ def dense(topology: Topology, sizes: list[int]) -> np.ndarray:
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("graph", ["ring", "complete", "random_ring"])
-def test_equals_the_dense_product(here, graph, dtype):
+def test_equals_the_dense_product(here, monkeypatch, graph, dtype):
+    monkeypatch.setattr(group_transport, "PIECE_BYTES", CHUNK)
     tolerance = {torch.float64: 1e-14, torch.complex128: 1e-14, torch.bfloat16: 2**-7, torch.float16: 2**-10}
     for sizes in divisions(here.size):
         made = schedule(graph, len(sizes))
-        mixer = HierarchicalMixer(here, made, sizes, piece_bytes=CHUNK)
+        mixer = NeighborMixer(here, made, groups=sizes)
         for round, size in enumerate(SIZES):
             values = stacked(here.size, size, dtype)
             buffer = values[here.rank].clone()
@@ -55,19 +57,19 @@ def test_equals_the_dense_product(here, graph, dtype):
 
 
 @pytest.mark.parametrize("compression", [None, torch.bfloat16], ids=str)
-@pytest.mark.parametrize("graph", ["ring", "one_peer_exponential"])
+@pytest.mark.parametrize("graph", ["ring", "one_peer_exponential", "complete"])
 def test_ranks_and_the_simulator_agree(here, graph, compression):
     """Values to rounding, what ranks send on average exactly, over several rounds; a mean of all besides."""
     for sizes in divisions(here.size):
         made, values = schedule(graph, len(sizes)), stacked(here.size, 12 * here.size, torch.float64)
-        mixer, whole = HierarchicalMixer(here, made, sizes, compression), GroupedMixer(made, sizes, compression)
+        mixer, whole = NeighborMixer(here, made, compression, groups=sizes), GroupedMixer(made, sizes, compression)
         buffer = values[here.rank].clone()
         for round in range(4):
             for one, vector in ((mixer, buffer), (whole, values)):
                 one.set_round(round, 0)
                 one.mix([vector])
             torch.testing.assert_close(buffer, values[here.rank], rtol=1e-12, atol=1e-12)
-        assert here.comm.allreduce(mixer.traffic.bytes) == here.size * whole.traffic.bytes
+        assert here.comm.allreduce(mixer.traffic.bytes) // here.size == whole.traffic.bytes
         if len(set(sizes)) == 1:
             assert (mixer.traffic.messages, mixer.traffic.neighbors) == (
                 whole.traffic.messages,
@@ -83,7 +85,7 @@ def test_ranks_and_the_simulator_agree(here, graph, compression):
 def test_groups_of_one_are_plain_gossip_bit_for_bit(here):
     buffers = [stacked(here.size, 1001, torch.float64)[here.rank].to(torch.float32) for _ in range(2)]
     mixers = [
-        HierarchicalMixer(here, schedule("exponential", here.size), [1] * here.size),
+        NeighborMixer(here, schedule("exponential", here.size), groups=[1] * here.size),
         NeighborMixer(here, schedule("exponential", here.size)),
     ]
     for mixer, buffer in zip(mixers, buffers, strict=True):
@@ -95,18 +97,19 @@ def test_groups_of_one_are_plain_gossip_bit_for_bit(here):
 
 def test_bytes_that_leave_each_rank(here):
     for sizes in even_divisions(here.size):
-        mixer = HierarchicalMixer(here, schedule("ring", len(sizes)), sizes)
+        mixer = NeighborMixer(here, schedule("ring", len(sizes)), groups=sizes)
         mixer.set_round(0, 0)
-        mixer.mix([torch.ones(1000 * sizes[0])])
-        degree = min(2, len(sizes) - 1)
-        assert mixer.traffic.bytes == 4000 * (degree + 2 * (sizes[0] - 1))
+        mixer.mix([torch.ones(1200 * sizes[0])])
+        # A ring of three groups is a clique.
+        models = 4 / 3 if len(sizes) == 3 else min(2, len(sizes) - 1)
+        assert mixer.traffic.bytes == 4800 * (models + 2 * (sizes[0] - 1))
         mixer.free()
 
 
 def test_the_mean_over_groups_stays(here):
     """For groups of one size it is the mean over all ranks."""
     for sizes in divisions(here.size):
-        mixer = HierarchicalMixer(here, schedule("ring", len(sizes)), sizes)
+        mixer = NeighborMixer(here, schedule("ring", len(sizes)), groups=sizes)
         buffer = stacked(here.size, 501, torch.float64)[here.rank].clone()
         share = 1 / np.repeat(sizes, sizes)[here.rank]
         before = here.comm.allreduce(share * buffer.numpy())
@@ -131,7 +134,7 @@ def test_a_graph_for_ranks_instead_of_groups_is_refused(here):
     with pytest.raises(
         ValueError, match=f"made for {here.size} replicas, but this job has {here.size // 2} groups of ranks"
     ):
-        HierarchicalMixer(here, schedule("ring", here.size), [2] * (here.size // 2))
+        NeighborMixer(here, schedule("ring", here.size), groups=[2] * (here.size // 2))
 
 
 def test_a_node_is_found(here):
@@ -142,11 +145,12 @@ def test_a_node_is_found(here):
 def test_groups_that_span_nodes_give_the_same_around_rings(here, monkeypatch, dtype):
     monkeypatch.setattr(here, "node_of", range(here.size))
     monkeypatch.setenv("HVD_GOSSIP_CHUNK_BYTES", str(CHUNK))
+    monkeypatch.setattr(group_transport, "PIECE_BYTES", 20 * CHUNK)
     for sizes in even_divisions(here.size):
         made, values = schedule("ring", len(sizes)), stacked(here.size, 1001, dtype)
-        mixer, x = HierarchicalMixer(here, made, sizes, piece_bytes=20 * CHUNK), values[here.rank].clone()
+        mixer, x = NeighborMixer(here, made, groups=sizes), values[here.rank].clone()
         mixer.set_round(0, 0)
         mixer.mix([x])
-        assert (mixer._transport._ring is not None) == (sizes[0] > 1)
+        assert (mixer.transport_of([x])._ring is not None) == (sizes[0] > 1)
         torch.testing.assert_close(x, torch.from_numpy(dense(made(0), sizes)[here.rank]).to(dtype) @ values)
         mixer.free()

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import lru_cache, partial
+from itertools import accumulate
 from typing import TYPE_CHECKING
 
 import torch
@@ -22,16 +24,18 @@ from hvd_gossip.comm.transport.base import Transport
 from hvd_gossip.comm.transport.batches import BatchTransport, exchange_now, mean_by
 from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
 from hvd_gossip.comm.transport.choice import TransportChoice
-from hvd_gossip.comm.transport.dist_graph import DistGraphs
-from hvd_gossip.comm.transport.groups import BatchGroupTransport, GroupTransport
+from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
 from hvd_gossip.comm.transport.messages import CompressedAverage, MessageTransport, NeighborAverage
+from hvd_gossip.comm.transport.routes import Routes
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
-from hvd_gossip.graphs.topologies.derived import GroupMeans
+from hvd_gossip.graphs.families.grouped import GroupedSchedule
+from hvd_gossip.graphs.topologies.derived import GroupMeans, sliced_cliques
 from hvd_gossip.mixing.base import Buffers, Compressor
-from hvd_gossip.mixing.dtypes import sent_dtype
+from hvd_gossip.mixing.dtypes import as_real, sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.mixing.volumes import volume
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -44,11 +48,11 @@ class NeighborMixer(RankMixer):
 
     Neighbors on the same node read bound parameters directly from shared memory. Everything else travels by
     neighborhood collectives on graph communicators, unless NCCL or Gloo is chosen, which then carry everything. Where
-    W takes the means of groups, vectors travel slice by slice.
+    W is made of cliques or takes the means of groups, vectors travel slice by slice.
 
     Args:
         world: the ranks.
-        schedule: round -> graph, for as many replicas as there are ranks.
+        schedule: round -> graph, for as many replicas as there are ranks, or groups.
         compression: the dtype that exchanged values are rounded to: torch.bfloat16, torch.float16, or None.
             `x_i <- x_i + sum_j W[i, j] (Q(x_j) - Q(x_i))` keeps the mean over all replicas, and equal replicas too.
         chunk_bytes: at most so many bytes go to one neighbor in one call (default: by what lies between the ranks).
@@ -56,6 +60,7 @@ class NeighborMixer(RankMixer):
             HVD_GOSSIP_SHARED_MEMORY, or yes).
         node: the ranks that share this rank's memory (default: those of its node).
         choice: what carries the averages, as it is now and at each `bind` (default: MPI).
+        groups: the number of ranks of each group, if `schedule` connects groups of ranks that follow each other.
 
     Attributes:
         world: the ranks.
@@ -79,25 +84,27 @@ class NeighborMixer(RankMixer):
         shared_memory: bool | None = None,
         node: Intracomm | None = None,
         choice: TransportChoice | None = None,
+        groups: Sequence[int] | None = None,
     ) -> None:
-        check_schedule(world, schedule)
-        self.size, self.schedule, self.traffic = world.size, schedule, Traffic()
+        self.size, self.traffic = world.size, Traffic()
         self.world, self._compression = world, compression
+        self._groups = groups
+        self._follow_schedule(schedule)
         self._chunk_bytes = chunk_bytes or base.chunk_bytes(world)
         self._compressed = CompressedAverage(self._chunk_bytes, world.latency)
         shared = world.run_collectively(lambda: use_shared_memory(shared_memory))
-        self._node = (node or world.node) if shared else None
+        # Groups send slices to each other, and would not read a published copy.
+        self._node = (node or world.node) if shared and not groups else None
         self.graphs = DistGraphs(world)
         self.choice = choice or TransportChoice(world)
         self._follow_choice()
-        self._by_groups = self._overlaps = False
+        self._sends_slices = self._overlaps = False
         self.bound: Buffers | None = None
         self.transport: Transport = self._messages
         self.thread = ProgressThread() if progress_thread.is_allowed() else None
         self._next_graph: Future | None = None
         # Schedules with a period use the same few graphs again and again.
-        self._row_of = lru_cache(maxsize=16)(lambda topology: topology.row(world.rank))
-        self._drawn: dict[int, tuple[Topology, Row]] = {}
+        self._row_of = lru_cache(maxsize=CACHED_GRAPHS)(lambda topology: topology.row(world.rank))
         self._topology: Topology | None = None
         self._row: Row
         self._round = self._epoch = self._mixes = self._bound_bytes = 0
@@ -109,15 +116,28 @@ class NeighborMixer(RankMixer):
     def _new_average(self) -> NeighborAverage:
         return NeighborAverage(self._chunk_bytes, self._compression, self.world.latency, self.choice.is_direct)
 
+    def _follow_schedule(self, schedule: Schedule) -> None:
+        check_schedule(self.world, schedule, len(self._groups) if self._groups else None)
+        self.schedule = schedule
+        self._of_ranks: Schedule = GroupedSchedule(schedule, self._groups) if self._groups else schedule
+        self._drawn: dict[int, tuple[Topology, Row]] = {}
+
+    def _pool(self) -> Callable[[int], int]:
+        replica = self.world.rank
+        if self._groups:
+            replica = bisect_right(list(accumulate(self._groups)), replica)
+        return self.choice.pool(self.schedule, replica)
+
     def _follow_choice(self) -> None:
-        """Make the transports of vectors that are not bound, and of groups."""
-        group, of_groups = self.choice.group, (self.graphs, self._new_average(), self.traffic)
+        """Make the transports of vectors that are not bound."""
+        group = self.choice.group
         self._chosen = group, self.choice.is_direct
-        self._pooled = self.choice.pool(self.schedule, self.world.rank)
+        self._pooled = self._pool()
         self._messages: Transport = (
             BatchTransport(group, self._compression) if group else MessageTransport(self.graphs, self._new_average())
         )
-        self._groups = BatchGroupTransport(group, *of_groups) if group else GroupTransport(*of_groups)
+        self._routes = self._bound_routes = Routes(self.graphs, self._new_average(), group)
+        self._carrier = self._bound_carrier = self._messages
 
     def bind(self, parameters: FlatParameters, overlap: bool = False) -> None:
         """Move parameters to where they are mixed at the least cost, with `overlap` in the background."""
@@ -125,8 +145,7 @@ class NeighborMixer(RankMixer):
             return
         self.join()
         if self.bound is not None:
-            self.transport.free()
-            self.unbind()
+            self._free_bound()
         if self._chosen != (self.choice.group, self.choice.is_direct):
             self._follow_choice()
             self.unbind()
@@ -137,16 +156,30 @@ class NeighborMixer(RankMixer):
         if transport:
             self.bound, self.transport, self._overlaps = parameters.buffers, transport, overlap
             self._bound_bytes = self._sent_bytes(self.bound)
+            self._bound_carrier = transport
+            self._bound_routes = self._routes
+            if overlap:
+                # Ranks may average parameters and other vectors in different orders, so they share no communicator.
+                self._bound_routes = Routes(DistGraphs(self.world), self._new_average(), self.choice.group)
         if self._topology:
             self._prepare(self._topology)
 
     def unbind(self) -> None:
-        self.bound, self.transport = None, self._messages
+        self.bound = None
+        self.transport = self._bound_carrier = self._messages
+
+    def _free_bound(self) -> None:
+        """Free the communicators of the parameters, on all ranks together."""
+        self.transport.free()
+        if self._bound_routes is not self._routes:
+            self._bound_routes.graphs.free()
+            self._bound_routes = self._routes
+        self.unbind()
 
     def set_schedule(self, schedule: Schedule) -> None:
         self.join()
-        check_schedule(self.world, schedule)
-        self.schedule, self._drawn, self._pooled = schedule, {}, self.choice.pool(schedule, self.world.rank)
+        self._follow_schedule(schedule)
+        self._pooled = self._pool()
 
     def set_round(self, round: int, epoch: int) -> None:
         """Make W(t) the mixing matrix of this round."""
@@ -161,26 +194,26 @@ class NeighborMixer(RankMixer):
         self.traffic.seconds += time.perf_counter() - start
 
     def _prepare(self, topology: Topology) -> None:
-        self._messages.prepare(topology, self._row)
+        cliques = sliced_cliques(topology, self._compression is not None)
+        self._sends_slices = cliques is not None or isinstance(topology, GroupMeans)
+        self._carrier = self._routes.find(topology, self._messages) if self._sends_slices else self._messages
+        self._carrier.prepare(topology, self._row)
         if self.bound is not None:
-            self.transport.prepare(topology, self._row)
-        self._by_groups = isinstance(topology, GroupMeans)
-        if self._by_groups:
-            self._groups.prepare(topology)
+            direct = self.transport
+            self._bound_carrier = self._bound_routes.find(topology, direct) if self._sends_slices else direct
+            self._bound_carrier.prepare(topology, self._row)
 
     def _look_up(self, round: int, epoch: int) -> tuple[Topology, Row]:
         """Return the graph of a round, and this rank's row of it."""
-        if type(self.schedule) is not ShuffledSchedule:
-            return (topology := self.schedule(round, epoch)), self._row_of(topology)
+        if type(self._of_ranks) is not ShuffledSchedule:
+            return (topology := self._of_ranks(round, epoch)), self._row_of(topology)
         if round not in self._drawn:
-            self._drawn = self.schedule.rows_ahead(round, self.world.rank)
+            self._drawn = self._of_ranks.rows_ahead(round, self.world.rank)
         return self._drawn[round]
 
     def transport_of(self, buffers: Buffers) -> Transport:
         """Return what averages these buffers in this round."""
-        if self._by_groups:
-            return self._groups
-        return self.transport if buffers is self.bound else self._messages
+        return self._bound_carrier if buffers is self.bound else self._carrier
 
     def mix(self, buffers: Buffers) -> None:
         """Replace x by `W(t) x` in place, for each buffer."""
@@ -196,15 +229,15 @@ class NeighborMixer(RankMixer):
 
     def complete(self, buffers: Buffers, transport: Transport, messages: int) -> None:
         """Count an average that a transport has done, and let that get ready for the next one."""
-        if transport is self._groups:
-            self.traffic.waited = self._waited()
-            return
         is_bound = buffers is self.bound
-        self._count(self._bound_bytes if is_bound else self._sent_bytes(buffers), messages)
+        if self._sends_slices:
+            self._count_slices(buffers, messages)
+        else:
+            self._count(self._bound_bytes if is_bound else self._sent_bytes(buffers), messages)
         # With overlap, ranks may start the averages of a step at different times: only the last one has one place.
         if transport.has_connections and self.schedule.period != 1 and self.thread and (is_bound or not self._overlaps):
             # The next round's communicator is built while this rank computes; another epoch may make it useless.
-            self._next_graph = self.thread.submit(self._connect, transport, self._round + 1, self._epoch)
+            self._next_graph = self.thread.submit(self._connect, is_bound, self._round + 1, self._epoch)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         """Replace x by `11^T/n x` in place, whatever the graph."""
@@ -246,16 +279,32 @@ class NeighborMixer(RankMixer):
         traffic.neighbors += degree
         traffic.waited = self._waited()
 
+    def _count_slices(self, buffers: Buffers, messages: int) -> None:
+        """Add an average by slices; shared memory counts as the messages that it replaces."""
+        for index, buffer in enumerate(buffers):
+            sent = volume(self._topology, as_real(buffer).numel(), buffer.dtype, self._compression)
+            self.traffic.bytes += int(sent.bytes[self.world.rank])
+            if index == 0:
+                self.traffic.neighbors += int(sent.neighbors[self.world.rank])
+        self.traffic.messages += messages
+        self.traffic.waited = self._waited()
+
     def _waited(self) -> float:
         if self.choice.group:
             return self.choice.group.waited
         bound = self.transport.waited if self.bound else 0
-        return self._messages.waited + self._compressed.waited + self._groups.waited + bound
+        if self._bound_routes is not self._routes:
+            bound += self._bound_routes.waited
+        return self._messages.waited + self._compressed.waited + self._routes.waited + bound
 
-    def _connect(self, transport: Transport, round: int, epoch: int) -> None:
+    def _connect(self, is_bound: bool, round: int, epoch: int) -> None:
         # Errors are raised, and failures of ranks noticed, when that round comes.
         with contextlib.suppress(ValueError, RuntimeError):
-            transport.connect(self.schedule(round, epoch))
+            topology = self._of_ranks(round, epoch)
+            if is_bound:
+                self._bound_routes.find(topology, self.transport).connect(topology)
+            else:
+                self._routes.find(topology, self._messages).connect(topology)
 
     def join(self) -> None:
         """Wait for the communicator that is being built: MPI's calls on a communicator have one order on all ranks."""
@@ -266,8 +315,11 @@ class NeighborMixer(RankMixer):
     def _describe_wait(self) -> Waiting:
         assert self._topology is not None
         row = self._row
-        ranks = self._groups.peers if self._by_groups else sorted({*row.sources.tolist(), *row.destinations.tolist()})
-        return Waiting(ranks, f"in round {self._round} of graph {self._topology.name!r} (optimizer.step)")
+        ranks = sorted({*row.sources.tolist(), *row.destinations.tolist()})
+        if self._carrier is self._routes.groups:
+            ranks = self._routes.groups.peers
+        graph = f"{self._topology.name!r} of groups" if self._groups else repr(self._topology.name)
+        return Waiting(ranks, f"in round {self._round} of graph {graph} (optimizer.step)")
 
     def free(self) -> None:
         """End what goes on in the background and free the graph communicators; parameters stay where they are."""
@@ -275,5 +327,4 @@ class NeighborMixer(RankMixer):
             self.thread.free()
         self._next_graph = None
         self.graphs.free()
-        self.transport.free()
-        self.unbind()
+        self._free_bound()

@@ -132,7 +132,8 @@ class OverlapMixer(MixerAround):
         if is_bound and not in_place:
             out = self._aside = self._aside or [torch.empty_like(buffer) for buffer in x]
             with self.traffic.timed(), mixer.waiting_for:
-                x = transport.publish(x)
+                # One copy serves all transports that the rounds of a schedule take.
+                x = mixer.transport.publish(x)
             self._writes.watch(x)
         elif not in_place:
             out = [torch.empty_like(buffer) for buffer in x]

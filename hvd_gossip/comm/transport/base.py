@@ -122,6 +122,10 @@ class Transport(ABC):
         assign(self._published, x)
         return self._published
 
+    def keeps_cliques(self, topology: Topology) -> bool:
+        """Return whether this averages a graph of cliques faster than messages of slices would, alike on all ranks."""
+        return False
+
     def connect(self, topology: Topology) -> None:  # noqa: B027
         """Set up ahead, in a second thread, what `average` would set up for a graph."""
 

@@ -27,7 +27,7 @@ from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real, sent_dtype
 from hvd_gossip.mixing.kernels.weighted_average import rounded, weighted_average
 from hvd_gossip.utils import accelerator
 
-__all__ = ["BatchTransport", "Enqueued", "exchange_now", "mean_by", "mean_steps"]
+__all__ = ["BatchTransport", "Enqueued", "exchange_now", "finish", "mean_by", "mean_steps"]
 
 CHUNK_BYTES = 32 << 20
 """For one neighbor in one batch: a millisecond of a fast network, and little of the memory of a GPU."""

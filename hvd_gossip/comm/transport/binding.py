@@ -9,6 +9,8 @@ import os
 import warnings
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.base import CHUNK_BYTES, Transport
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
@@ -47,13 +49,13 @@ def bind_parameters(
     """
     memory = share_memory(world, parameters, node)
     compiled = all(compiled_mean.can_average(x, sent_dtype(x.dtype, average.compression)) for x in parameters.buffers)
-    reports = world.allgather((overlap, memory is not None, len(memory.segments) if memory else 1, compiled))
-    overlaps, shares, reached, compiles = zip(*reports, strict=True)
+    near = list(memory.segments) if memory else [world.rank]
+    reports = world.allgather((overlap, memory is not None, len(near), min(near), compiled))
+    overlaps, shares, reached, nodes, compiles = zip(*reports, strict=True)
     if not any(overlaps) and not any(shares):
         return None
     if memory is None or min(reached) < world.size:
-        near = list(memory.segments) if memory else []
-        return MessageTransport(DistGraphs(world, exclude=near), average, memory)
+        return MessageTransport(DistGraphs(world, exclude=near if memory else ()), average, memory, np.array(nodes))
     if any(overlaps):
         # In the background nobody shall wait for more ranks than the neighbors.
         return SharedTransport(world.rank, parameters, memory, average.compression, piece_bytes=CHUNK_BYTES)

@@ -15,6 +15,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import staging, torch_group
 from hvd_gossip.comm.transport.torch_group import BACKENDS, TorchGroup
 from hvd_gossip.graphs import Schedule
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.utils import accelerator, spec_string
 from hvd_gossip.utils.user_warning import warn_user
@@ -166,7 +167,9 @@ class TransportChoice:
             schedule: round -> graph.
             replica: the row of this rank.
         """
-        if self.group is None or schedule.period is not None or schedule.n <= MAX_PEERS + 1:
+        # A cycle of partitions has no period only because each group size has its own.
+        repeats = schedule.period is not None or isinstance(schedule, GroupCycle)
+        if self.group is None or repeats or schedule.n <= MAX_PEERS + 1:
             return lambda round: round
         peers, own = set[int](), SCANNED_ROUNDS
         for t in range(SCANNED_ROUNDS):

@@ -24,7 +24,7 @@ from hvd_gossip.utils import accelerator
 if TYPE_CHECKING:
     from mpi4py.MPI import Distgraphcomm, Intracomm
 
-__all__ = ["Edges", "NeighborExchange", "Neighbors", "Window", "memory_of"]
+__all__ = ["Arrivals", "Edges", "NeighborExchange", "Neighbors", "Window", "memory_of"]
 
 MAX_IN_FLIGHT_BYTES = 2 << 20
 """Bytes on their way to one neighbor at a time."""
@@ -98,6 +98,32 @@ class Window:
         return min(seconds, MAX_NAP_SECONDS) if seconds >= MIN_NAP_SECONDS else 0.0
 
 
+class Arrivals:
+    """Tells a window the pace at which the chunks of one exchange arrive.
+
+    Args:
+        window: is told.
+        nbytes: the size of a chunk.
+        chunks: their number.
+    """
+
+    def __init__(self, window: Window, nbytes: int, chunks: int) -> None:
+        self._window = window
+        self._nbytes = nbytes
+        self._index = 0
+        self._first = 0.0
+        # The first chunks of a neighbor that was early are there at once, and tell nothing of the link.
+        self._telling = max(3, min(2 * window.size(nbytes), chunks - 1))
+
+    def count(self) -> None:
+        """Record that another chunk has arrived."""
+        if self._index == 0:
+            self._first = time.perf_counter()
+        elif self._index >= self._telling:
+            self._window.measure(self._index * self._nbytes, time.perf_counter() - self._first)
+        self._index += 1
+
+
 class Space(NamedTuple):
     """Where one chunk of every in-neighbor arrives.
 
@@ -157,20 +183,17 @@ class NeighborExchange:
     def _stream(
         self, graph: Neighbors, degree: int, chunks: Sequence[Tensor], dtype: torch.dtype, ahead: int
     ) -> Iterator[Sequence[Tensor]]:
-        window, nbytes, first = self._window, chunks[0].numel() * dtype.itemsize, 0.0
+        window = self._window
+        nbytes = chunks[0].numel() * dtype.itemsize
         pending: deque[tuple[Callable[[], bool], Tensor, Space]] = deque()
-        # The first chunks of a neighbor that was early are there at once, and tell nothing of the link.
-        telling = max(3, min(2 * window.size(nbytes), len(chunks) - 1))
+        arrivals = Arrivals(window, nbytes, len(chunks))
         for index in range(len(chunks)):
             for chunk in chunks[index + len(pending) : index + min(ahead, window.size(nbytes))]:
                 pending.append(self._start(graph, degree, chunk, dtype))
             done, _, space = pending[0]
             self.waited += stall.wait(done, nap=window.nap(len(pending) * nbytes))
             pending.popleft()
-            if index == 0:
-                first = time.perf_counter()
-            elif index >= telling:
-                window.measure(index * nbytes, time.perf_counter() - first)
+            arrivals.count()
             yield space.parts
             self._free.append(space)
 

@@ -21,9 +21,10 @@ from hvd_gossip.graphs.topologies.derived import Shuffled
 if TYPE_CHECKING:
     from mpi4py.MPI import Distgraphcomm, Intracomm
 
-__all__ = ["DistGraphs", "edge_balance", "raise_edge"]
+__all__ = ["CACHED_GRAPHS", "DistGraphs", "edge_balance", "raise_edge"]
 
-
+CACHED_GRAPHS = 32
+"""Graphs whose communicators and rows are kept: enough for the partitions of all group sizes of a `GroupCycle`."""
 MAX_DIRECT_BYTES = 32 << 20
 """Larger vectors take so long that a new communicator for each round does not count."""
 
@@ -46,7 +47,7 @@ class DistGraphs:
         True
     """
 
-    def __init__(self, world: World, limit: int = 16, exclude: Collection[int] = ()) -> None:
+    def __init__(self, world: World, limit: int = CACHED_GRAPHS, exclude: Collection[int] = ()) -> None:
         if limit < 1:
             raise ValueError(f"got limit = {limit}, expected at least 1 communicator")
         self.world = world

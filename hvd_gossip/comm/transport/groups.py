@@ -2,8 +2,8 @@
 
 Each rank owns one slice of the vector: it averages that slice over its group, gossips it with the ranks that own the
 same slice in other groups, and sends it to its group. So one vector leaves a node for each neighbor of its group,
-whatever the number of its ranks. There are as many slices as the smallest group has ranks, so that each slice has an
-owner in every group.
+whatever the number of its ranks, and `2 (k - 1)/k` vectors where k groups form a clique. There are as many slices as
+the smallest group has ranks, so that each slice has an owner in every group.
 
 Source: Zhang et al., Improving Efficiency in Large-Scale Decentralized Distributed Training (2020), arXiv:2002.01119
 (super-learners).
@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from itertools import pairwise
-from typing import Any, cast
+from typing import cast
 
 import numpy as np
 from torch import Tensor
@@ -25,17 +25,17 @@ from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.transport.base import EAGER_BYTES, Transport, split
 from hvd_gossip.comm.transport.batches import BatchTransport
 from hvd_gossip.comm.transport.chunks import Edges, memory_of
-from hvd_gossip.comm.transport.dist_graph import DistGraphs
-from hvd_gossip.comm.transport.messages import NeighborAverage, check_buffer
+from hvd_gossip.comm.transport.cliques import BatchCliqueTransport, MessageCliqueTransport
+from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
+from hvd_gossip.comm.transport.messages import MessageTransport, NeighborAverage, check_buffer
 from hvd_gossip.comm.transport.ring import Ring
 from hvd_gossip.comm.transport.staging import Staging
 from hvd_gossip.comm.transport.torch_group import TorchGroup
 from hvd_gossip.graphs import Row, Topology
-from hvd_gossip.graphs.topologies.derived import GroupMeans
+from hvd_gossip.graphs.topologies.derived import GroupMeans, sliced_cliques
 from hvd_gossip.mixing.base import Buffers
-from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
+from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.mixing.kernels.weighted_average import WeightedMean
-from hvd_gossip.mixing.traffic import Traffic
 
 __all__ = ["PIECE_BYTES", "BatchGroupTransport", "GroupTransport"]
 
@@ -49,32 +49,38 @@ class GroupTransport(Transport):
     Args:
         graphs: communicators of all ranks, on which a call that waits for others ends when any rank dies.
         average: how slices are averaged between groups.
-        traffic: counts what this transport sends, which is less than the edges of its graph would carry.
-        piece_bytes: at most so many bytes of a vector are averaged at a time.
 
     Attributes:
         peers: the ranks that this one exchanges with in the current round.
     """
 
-    def __init__(
-        self, graphs: DistGraphs, average: NeighborAverage, traffic: Traffic, piece_bytes: int = PIECE_BYTES
-    ) -> None:
-        self._graphs, self._average, self._traffic, self._piece_bytes = graphs, average, traffic, piece_bytes
+    def __init__(self, graphs: DistGraphs, average: NeighborAverage) -> None:
+        self._graphs = graphs
+        self._average = average
+        self._direct: Transport = MessageTransport(graphs, average)
+        self._cliques: Transport = MessageCliqueTransport(graphs, average)
+        self._messages = 0
         self._rank, self._staging = graphs.world.rank, Staging()
-        self._row_of = lru_cache(maxsize=32)(lambda owners, rank=self._rank: owners.row(rank))
+        self._row_of = lru_cache(maxsize=CACHED_GRAPHS)(lambda owners, rank=self._rank: owners.row(rank))
         self._groups, self._waited, self._memory = np.empty(0), 0.0, tuple[Tensor, ...]()
         self._ring: Ring | None = None
         self.peers: list[int] = []
 
     @property
     def waited(self) -> float:
-        return self._waited + self._average.waited + (self._ring.waited if self._ring else 0.0)
+        return self._waited + self._direct.waited + self._cliques.waited + (self._ring.waited if self._ring else 0.0)
 
     def prepare(self, topology: Topology, row: Row | None = None) -> None:
         self._topology = cast("GroupMeans", topology)
         if self._topology.groups is not self._groups:
             self._join(self._topology.groups)
         self._row = self._row_of(self._topology.owners)
+        if sliced_cliques(self._topology.between, self._average.compression is not None):
+            self._between = self._cliques
+            self._between.prepare(topology, self._row)
+        else:
+            self._between = self._direct
+            self._between.prepare(self._topology.owners, self._row)
         self.peers = sorted({*self._others, *self._row.sources.tolist(), *self._row.destinations.tolist()})
 
     def _join(self, groups: np.ndarray) -> None:
@@ -89,15 +95,18 @@ class GroupTransport(Transport):
         self._ring = Ring(self._graphs.comm, members, chunk_bytes, world.latency) if is_ring else None
 
     def average(self, x: Buffers, out: Buffers, progress: BufferProgress | None = None) -> int:
+        self._messages = 0
         for index, (buffer, result) in enumerate(zip(x, out, strict=True)):
             check_buffer(buffer)
             with self._staged(result if result is buffer else result.copy_(buffer)) as values:
-                for piece in split(values, max(1, self._piece_bytes // values.dtype.to_real().itemsize)):
-                    self._mix_around(self._ring, piece) if self._ring else self._mix_piece(piece)
+                for piece in split(values, max(1, PIECE_BYTES // values.dtype.to_real().itemsize)):
+                    if self._ring:
+                        self._mix_around(self._ring, piece)
+                    else:
+                        self._mix_piece(piece)
             if progress:
                 progress.report(index, len(buffer))
-        self._traffic.neighbors += len(self._row.destinations)
-        return 0
+        return self._messages
 
     def _staged(self, vector: Tensor) -> AbstractContextManager[Tensor]:
         return self._staging.staged(vector)
@@ -123,8 +132,7 @@ class GroupTransport(Transport):
         # A request that a failure leaves behind goes on reading and writing its memory, which must not be freed.
         self._memory = (*sent, *received)
         self._carry(sent, received)
-        self._traffic.bytes += sum(vector.nbytes for vector in sent)
-        self._traffic.messages += len(sent)
+        self._messages += len(sent)
 
     def _carry(self, sent: Sequence[Tensor], received: Sequence[Tensor]) -> None:
         edges = Edges(self._graphs.comm, self._others, self._others)
@@ -138,21 +146,14 @@ class GroupTransport(Transport):
         self._gossip(own, own)
         ring.allgather(slices)
         piece.copy_(slices.view(-1)[: len(piece)])
-        self._traffic.count_allreduce(slices, len(slices))
+        self._messages += 2 * len(self._others)
 
     def _gossip(self, mean: Tensor, own: Tensor) -> None:
         """Average the mean of this rank's slice with those of its other owners, and write it to the slice."""
         if self._topology.between.n == 1:
             own.copy_(mean)
-            return
-        self._traffic.messages += self._average_owners(mean, own)
-        nbytes = len(own) * sent_dtype(own.dtype, self._average.compression).itemsize
-        self._traffic.bytes += len(self._row.destinations) * nbytes
-
-    def _average_owners(self, mean: Tensor, own: Tensor) -> int:
-        # Owners of different slices are no neighbors, and may differ in the number of chunks that they exchange.
-        graph = self._graphs[self._topology.owners]
-        return len(self._row.destinations) * self._average.average(graph, self._row, mean, own)
+        else:
+            self._messages += self._between.average([mean], [own])
 
 
 class BatchGroupTransport(GroupTransport):
@@ -160,12 +161,15 @@ class BatchGroupTransport(GroupTransport):
 
     Args:
         group: carries them.
-        others: as for `GroupTransport`.
+        graphs: as for `GroupTransport`.
+        average: has the compression.
     """
 
-    def __init__(self, group: TorchGroup, *others: Any) -> None:
-        super().__init__(*others)
-        self._group, self._between = group, BatchTransport(group, self._average.compression)
+    def __init__(self, group: TorchGroup, graphs: DistGraphs, average: NeighborAverage) -> None:
+        super().__init__(graphs, average)
+        self._group = group
+        self._direct = BatchTransport(group, average.compression)
+        self._cliques = BatchCliqueTransport(group, average.compression)
 
     @property
     def waited(self) -> float:
@@ -174,7 +178,6 @@ class BatchGroupTransport(GroupTransport):
     def prepare(self, topology: Topology, row: Row | None = None) -> None:
         super().prepare(topology)
         self._ring = None
-        self._between.prepare(topology, self._row)
 
     def _staged(self, vector: Tensor) -> AbstractContextManager[Tensor]:
         return nullcontext(vector)
@@ -182,6 +185,3 @@ class BatchGroupTransport(GroupTransport):
     def _carry(self, sent: Sequence[Tensor], received: Sequence[Tensor]) -> None:
         sends, receives = (list(zip(self._others, side, strict=True)) for side in (sent, received))
         self._group.batch(sends, receives)()
-
-    def _average_owners(self, mean: Tensor, own: Tensor) -> int:
-        return self._between.average([mean], [own])

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -19,6 +20,7 @@ from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers
 from hvd_gossip.comm.transport.staging import Staging
 from hvd_gossip.graphs import Row, Topology
+from hvd_gossip.graphs.topologies.derived import Partition
 from hvd_gossip.mixing.base import Buffers, Compressor
 from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
 from hvd_gossip.mixing.kernels.weighted_average import rounded, weighted_average
@@ -34,10 +36,18 @@ class MessageTransport(Transport):
         graphs: communicators with the neighbors that `memory` does not reach.
         average: how vectors are averaged.
         memory: shared by the ranks of this node; without it, any vectors can be averaged.
+        nodes: for each rank, the lowest rank that shares its memory (default: no ranks share any).
     """
 
-    def __init__(self, graphs: DistGraphs, average: NeighborAverage, memory: SharedBuffers | None = None) -> None:
+    def __init__(
+        self,
+        graphs: DistGraphs,
+        average: NeighborAverage,
+        memory: SharedBuffers | None = None,
+        nodes: np.ndarray | None = None,
+    ) -> None:
         self._graphs, self._average, self._memory = graphs, average, memory
+        self._nodes = nodes
         self._published = memory.own.vectors if memory else ()
         self._peers = Peers({}, (), ())
         self._topology: Topology
@@ -52,6 +62,13 @@ class MessageTransport(Transport):
         if memory := self._memory:
             sides = row.sources.tolist(), row.destinations.tolist()
             self._peers = memory.peers(*([rank for rank in side if rank in memory.segments] for side in sides))
+
+    def keeps_cliques(self, topology: Topology) -> bool:
+        cliques = topology.cliques
+        if self._nodes is None or cliques is None or isinstance(topology, Partition):
+            return False
+        firsts = cliques.order[cliques.starts[cliques.labels]]
+        return np.array_equal(self._nodes, self._nodes[firsts])
 
     def connect(self, topology: Topology) -> None:
         self._graphs[topology]

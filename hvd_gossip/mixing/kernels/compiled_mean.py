@@ -47,7 +47,8 @@ def round_into(out: Tensor, values: Tensor) -> None:
 class CompiledMeans:
     """`out_r <- t_0, t_1, …` of row r, folded by `t <- t + number_j (t_j - t)`, for any number of rows at once.
 
-    With a compression Q it is `out_r <- t_0 + sum_j number_j (Q(t_j) - Q(t_0))` of float32.
+    With a compression Q it is `out_r <- t_0 + sum_j number_j (Q(t_j) - Q(t_0))` of float32. If t_0 is given
+    rounded too, the result is the sum alone.
 
     Args:
         numbers: one for each term, row by row; that of a row's first term is not used.
@@ -88,6 +89,8 @@ class CompiledMeans:
         places = addresses(terms)
         if self._compression is None:
             name = f"means_{NAMES[outs[0].dtype]}"
+        elif terms[0].dtype == self._compression:
+            name = f"corrections_as_{NAMES[self._compression]}"
         elif space is None:
             name = f"{'shared' if terms[-1].dtype == torch.float32 else 'received'}_as_{NAMES[self._compression]}"
         else:

@@ -43,11 +43,28 @@ OF_TYPE(differences)(float *out, void *const *terms, const double *weights, size
         out[i] = own[i] + total[i];
 }
 
+/* out <- sum_j weight_j (t_j - t_0) of rounded terms: what `differences` adds to the first term, bit for bit. */
+INLINE void
+OF_TYPE(correction)(float *out, void *const *terms, const double *weights, size_t count, size_t begin, size_t length)
+{
+    float own[FLOATS];
+    for (size_t i = 0; i < length; i++) {
+        own[i] = OF_TYPE(widen)(((const uint16_t *)terms[0])[begin + i]);
+        out[i] = 0;
+    }
+    for (size_t j = 1; j < count; j++) {
+        const float weight = (float)weights[j];
+        for (size_t i = 0; i < length; i++)
+            out[i] += weight * (OF_TYPE(widen)(((const uint16_t *)terms[j])[begin + i]) - own[i]);
+    }
+}
+
 #define OF_SHARED(...) OF_TYPE(differences)(__VA_ARGS__, 0)
 #define OF_RECEIVED(...) OF_TYPE(differences)(__VA_ARGS__, 1)
 ROWS(OF_TYPE(means), uint16_t, FLOATS, OF_TYPE(mean_of_block))
 ROWS(OF_TYPE(shared_as), float, FLOATS, OF_SHARED)
 ROWS(OF_TYPE(received_as), float, FLOATS, OF_RECEIVED)
+ROWS(OF_TYPE(corrections_as), float, FLOATS, OF_TYPE(correction))
 
 /* The same for all rows in place. A block of each vector is rounded once, into `space`, where the terms point to. */
 CLONES void

@@ -80,13 +80,25 @@ class WeightedAverage:
 
         Were the parts averaged as they are, every round would draw replicas that agree towards rounded values.
         """
-        weights, dtype = self.weights[1:], accumulation_dtype(own.dtype)
+        dtype = accumulation_dtype(own.dtype)
+        total = self._correction(own, parts, dtype)
+        torch.add(own, total, out=out) if dtype == own.dtype else out.copy_(own.to(dtype) + total)
+
+    def compute_correction(self, out: Tensor, own: Tensor, parts: Sequence[Tensor]) -> None:
+        """Write what `compute` adds to the rank's own values, of which it is enough to know the rounded ones."""
+        if self.is_compiled(out):
+            self._differences.compute([out], [own, *parts])
+        else:
+            out.copy_(self._correction(own, parts, out.dtype))
+
+    def _correction(self, own: Tensor, parts: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
+        weights = self.weights[1:]
         sent = self._compression or own.dtype
         own_rounded = round_to(own, sent).to(dtype)
         total = torch.mul(own_rounded, self.weights[0] + sum(weights) - 1)
         for weight, part in zip(weights, parts, strict=True):
             total.add_(round_to(part, sent).to(dtype) - own_rounded, alpha=weight)
-        torch.add(own, total, out=out) if dtype == own.dtype else out.copy_(own.to(dtype) + total)
+        return total
 
 
 class WeightedMean:

@@ -10,7 +10,8 @@ from torch import Tensor
 
 from hvd_gossip.comm.collectives.matching import check_operation
 from hvd_gossip.comm.mixers.base import RankMixer
-from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer, ranks_of_node
+from hvd_gossip.comm.mixers.hierarchical import ranks_of_node
+from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.graphs import StaticSchedule, Topology
@@ -93,12 +94,12 @@ def hierarchical_neighbor_allreduce(
     return apply_to_vector(result, lambda vector: mixer.mix([vector]))
 
 
-def mixer_of(context: NeighborContext, topology: Topology, per_machine: int) -> HierarchicalMixer:
+def mixer_of(context: NeighborContext, topology: Topology, per_machine: int) -> NeighborMixer:
     """Return what averages on a graph of machines: that of the last call, if it was on the same graph."""
     key = fingerprint_of(topology)
     if context.machine_mixer is None or context.machine_mixer[0] != key:
         if context.machine_mixer is not None:
             context.machine_mixer[1].free()
-        mixer = HierarchicalMixer(context.world, StaticSchedule(topology), [per_machine] * topology.n)
+        mixer = NeighborMixer(context.world, StaticSchedule(topology), groups=[per_machine] * topology.n)
         context.machine_mixer = key, mixer
     return context.machine_mixer[1]

@@ -9,7 +9,8 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.comm.collectives.neighbor_queue import NeighborQueue
-from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer, ranks_of_node
+from hvd_gossip.comm.mixers.hierarchical import ranks_of_node
+from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import Topology, from_networkx, reweight, schedule
@@ -54,7 +55,7 @@ class NeighborContext:
         self.world = ranks
         self.topology: Topology = static_topology("exponential", ranks.size)
         self.machine_topology: Topology | None = None
-        self.machine_mixer: tuple[bytes, HierarchicalMixer] | None = None
+        self.machine_mixer: tuple[bytes, NeighborMixer] | None = None
         self.queue = NeighborQueue(ranks)
         self._warnings: set[str] = set()
 

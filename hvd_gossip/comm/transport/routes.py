@@ -1,0 +1,100 @@
+"""Which transport averages the graph of a round: that of its edges, or one that needs fewer bytes for its shape."""
+
+from __future__ import annotations
+
+from hvd_gossip.comm.runtime.progress_thread import BufferProgress
+from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.allreduce import Sums
+from hvd_gossip.comm.transport.base import Steps, Transport
+from hvd_gossip.comm.transport.batches import finish, mean_steps
+from hvd_gossip.comm.transport.cliques import BatchCliqueTransport, MessageCliqueTransport
+from hvd_gossip.comm.transport.dist_graph import DistGraphs
+from hvd_gossip.comm.transport.groups import BatchGroupTransport, GroupTransport
+from hvd_gossip.comm.transport.messages import NeighborAverage
+from hvd_gossip.comm.transport.torch_group import TorchGroup
+from hvd_gossip.graphs import Row, Topology
+from hvd_gossip.graphs.topologies import derived
+from hvd_gossip.graphs.topologies.derived import GroupMeans, sliced_cliques
+from hvd_gossip.mixing.base import Buffers
+
+__all__ = ["Routes"]
+
+
+class Routes:
+    """The transports of cliques, of groups on a graph, and of a large group of all ranks; ranks create them together.
+
+    Args:
+        graphs: communicators with all neighbors, which these transports use in turn.
+        average: has the size of chunks, the compression, and whether MPI is given the memory of a device.
+        group: carries the averages, or None for MPI.
+
+    Attributes:
+        graphs: the communicators.
+        groups: the transport of `GroupMeans`.
+    """
+
+    def __init__(self, graphs: DistGraphs, average: NeighborAverage, group: TorchGroup | None) -> None:
+        self.graphs = graphs
+        self._is_compressed = average.compression is not None
+        self._cliques: Transport
+        self.groups: GroupTransport
+        if group:
+            self._cliques = BatchCliqueTransport(group, average.compression)
+            self.groups = BatchGroupTransport(group, graphs, average)
+        else:
+            self._cliques = MessageCliqueTransport(graphs, average)
+            # Groups stage the vectors of a device in main memory.
+            staged = NeighborAverage(average.chunk_bytes, average.compression, graphs.world.latency)
+            self.groups = GroupTransport(graphs, staged)
+        # Where ranks go on without others, an allreduce would block the communicator of the whole job.
+        needs_mean = graphs.world.size > derived.MAX_CLIQUE and not graphs.world.may_lose_ranks
+        self._mean = MeanTransport(graphs.world, group) if needs_mean else None
+
+    @property
+    def waited(self) -> float:
+        """Seconds that these transports have waited for messages of MPI so far."""
+        return self._cliques.waited + self.groups.waited
+
+    def find(self, topology: Topology, direct: Transport) -> Transport:
+        """Return the transport of a graph, alike on all ranks; `direct` exchanges whole vectors along its edges."""
+        if topology.is_allreduce and self._mean:
+            return self._mean
+        if isinstance(topology, GroupMeans):
+            return self.groups
+        if sliced_cliques(topology, self._is_compressed) and not direct.keeps_cliques(topology):
+            return self._cliques
+        return direct
+
+
+class MeanTransport(Transport):
+    """The mean of all ranks by an allreduce, for which a rank connects to few others.
+
+    Args:
+        world: the ranks.
+        group: takes the sums, or None for MPI.
+    """
+
+    def __init__(self, world: World, group: TorchGroup | None) -> None:
+        self._carrier = group or Sums(world, world.unique_name("sums"))
+        self._messages = 2 * (world.size - 1)
+
+    @property
+    def waited(self) -> float:
+        return 0.0
+
+    def prepare(self, topology: Topology, row: Row) -> None:
+        """Do nothing: there is only one such graph."""
+
+    def average(self, x: Buffers, out: Buffers, progress: BufferProgress | None = None) -> int:
+        if isinstance(self._carrier, TorchGroup):
+            return finish(self.steps(x, out))
+        for index, (buffer, result) in enumerate(zip(x, out, strict=True)):
+            self._carrier.mean_(result.copy_(buffer))
+            if progress:
+                progress.report(index, len(buffer))
+        return self._messages * len(x)
+
+    def steps(self, x: Buffers, out: Buffers) -> Steps:
+        assert isinstance(self._carrier, TorchGroup)
+        yield from mean_steps(self._carrier, x, out)
+        return self._messages * len(x)

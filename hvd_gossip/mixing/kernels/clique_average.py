@@ -1,0 +1,112 @@
+"""The arithmetic of an average in a clique, where each member computes one slice of the result for all members."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from hvd_gossip.graphs import Topology
+from hvd_gossip.graphs.topologies.derived import Partition
+from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
+from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage, WeightedMean, rounded, weighted_average
+
+__all__ = ["CliqueAverage", "returned_dtype"]
+
+
+def returned_dtype(topology: Topology, dtype: torch.dtype, compression: torch.dtype | None) -> torch.dtype:
+    """Return the dtype in which the owner of a slice returns its results to the members of its clique."""
+    sent = sent_dtype(dtype, compression)
+    if sent == dtype.to_real() or isinstance(topology, Partition):
+        return sent
+    # Unrounded corrections give the same bits as an exchange of whole vectors.
+    return accumulation_dtype(dtype.to_real())
+
+
+class CliqueAverage:
+    """What the owner of a slice computes for the members of its clique.
+
+    In a `Partition` it takes one mean for all. In other graphs it computes the row of each member as that member would,
+    so that results do not depend on the transport. With a compression Q it returns the corrections
+    `sum_j W[i, j] (Q(x_j) - Q(x_i))`, which the members add: a rounded mean would swallow small updates.
+
+    Args:
+        topology: W, which has cliques.
+        replica: a member of the clique.
+        compression: the dtype that exchanged values are rounded to, or None.
+
+    Attributes:
+        members: the replicas of the clique, in ascending order.
+        place: the index of `replica` among them.
+    """
+
+    def __init__(self, topology: Topology, replica: int, compression: torch.dtype | None) -> None:
+        assert topology.cliques
+        self.members: list[int] = topology.cliques.members(replica).tolist()
+        self.place = self.members.index(replica)
+        self._topology = topology
+        self._compression = compression
+        self._mean = None
+        if isinstance(topology, Partition):
+            self._mean = WeightedMean(topology.weights[self.members].tolist())
+        self._rows: dict[torch.dtype, list[WeightedAverage]] = {}
+
+    def dtypes(self, dtype: torch.dtype) -> tuple[torch.dtype, torch.dtype]:
+        """Return the dtypes in which values of `dtype` are sent to the owner of a slice, and returned by it."""
+        return sent_dtype(dtype, self._compression), returned_dtype(self._topology, dtype, self._compression)
+
+    def compute(self, parts: Tensor, dtype: torch.dtype) -> Tensor:
+        """Return the results of all members as `[g, length]`, or as `[1, length]` if they are equal.
+
+        Args:
+            parts: the slice of each member as it was sent, contiguous, `[g, length]`.
+            dtype: the real dtype of the members' vectors.
+        """
+        if self._mean is None:
+            return self._compute_rows(parts, dtype)
+        terms = parts.to(dtype)
+        mean = terms.new_empty(1, terms.shape[1])
+        self._mean.compute(mean[0], terms.unbind())
+        if parts.dtype == dtype:
+            return mean
+        corrections = torch.sub(mean, terms, out=terms)
+        return rounded(corrections.view(-1), parts.dtype).view(parts.shape)
+
+    def apply(self, out: Tensor, own: Tensor, result: Tensor) -> None:
+        """Write the average of a member's own values, given what the owners have returned; `out` may be `own`."""
+        if sent_dtype(own.dtype, self._compression) == own.dtype:
+            out.copy_(result)
+        else:
+            torch.add(own, result, out=out)
+
+    def mix_in_memory(self, vectors: Sequence[Tensor], outs: Mapping[int, Tensor]) -> None:
+        """Do all steps at once in a `Partition` whose vectors this rank can read.
+
+        Args:
+            vectors: the real values of each member.
+            outs: where averages are written, by the place of their member; they may be its values.
+        """
+        assert self._mean
+        sent = sent_dtype(vectors[0].dtype, self._compression)
+        if sent == vectors[0].dtype:
+            results = torch.empty_like(vectors[0])[None]
+            self._mean.compute(results[0], vectors)
+        else:
+            results = self.compute(torch.stack([rounded(vector, sent) for vector in vectors]), vectors[0].dtype)
+        for place, out in outs.items():
+            self.apply(out, vectors[place], results[place % len(results)])
+
+    def _compute_rows(self, parts: Tensor, dtype: torch.dtype) -> Tensor:
+        if parts.dtype not in self._rows:
+            rows = map(self._topology.row, self.members)
+            self._rows[parts.dtype] = [weighted_average(row, parts.dtype) for row in rows]
+        results = torch.empty_like(parts, dtype=dtype)
+        terms = parts.unbind()
+        for place, (average, result) in enumerate(zip(self._rows[parts.dtype], results, strict=True)):
+            others = terms[:place] + terms[place + 1 :]
+            if parts.dtype == dtype:
+                average.compute(result, terms[place], others)
+            else:
+                average.compute_correction(result, terms[place], others)
+        return results

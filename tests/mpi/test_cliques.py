@@ -1,0 +1,280 @@
+"""Reduce-scatter and allgather in cliques, against the exchange of whole vectors and against the simulator."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+from pretended_gpu import Streams, strict_groups
+from test_neighbor import CHUNK, DTYPES, reference, stacked
+
+from hvd_gossip.comm.mixers.neighbor import NeighborMixer
+from hvd_gossip.comm.mixers.overlap import OverlapMixer
+from hvd_gossip.comm.runtime import stall
+from hvd_gossip.comm.runtime.progress_thread import BufferProgress
+from hvd_gossip.comm.transport import batches, binding, cliques, shared_average
+from hvd_gossip.comm.transport.choice import TransportChoice
+from hvd_gossip.comm.transport.cliques import CliqueTransport
+from hvd_gossip.comm.transport.dist_graph import DistGraphs
+from hvd_gossip.comm.transport.messages import NeighborAverage
+from hvd_gossip.comm.transport.routes import MeanTransport
+from hvd_gossip.graphs import MatrixTopology, StaticSchedule, Topology, complete, schedule
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.graphs.topologies import derived
+from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition
+from hvd_gossip.mixing.flat_buffers import FlatParameters
+from hvd_gossip.mixing.kernels import compiled_mean
+from hvd_gossip.mixing.matrix import MatrixMixer
+
+LENGTHS = [0, 1, 5, 64, 3001]
+COMPRESSIONS = [None, torch.bfloat16, torch.float16]
+IS_COMPILED = compiled_mean.library() is not None
+
+
+@pytest.fixture(autouse=True)
+def short_pipeline(monkeypatch):
+    """Let short vectors have many pieces, and more of them than scatters run ahead."""
+    monkeypatch.setenv("HVD_GOSSIP_CHUNK_BYTES", str(CHUNK))
+    monkeypatch.setattr(cliques, "MAX_IN_FLIGHT_BYTES", 4 * CHUNK)
+    monkeypatch.setattr(batches, "CHUNK_BYTES", 4 * CHUNK)
+    monkeypatch.setattr(shared_average, "MEAN_BYTES", 4 * CHUNK)
+
+
+def labels_of(n: int) -> list[np.ndarray]:
+    """Return one group of all, a rank that stays alone, and groups of unequal size whose ranks alternate."""
+    ranks = np.arange(n)
+    return [0 * ranks, (ranks == 1).astype(np.int64), ranks % 3 % 2]
+
+
+def named_graphs(n: int) -> list[Topology]:
+    """Return graphs of cliques, with equal weights and with a different row for each member."""
+    graphs = [complete(n), schedule("base_k:k=3", n)(0), schedule("random_ring", n)(1)]
+    for number, labels in enumerate(labels_of(n)):
+        weights = np.random.default_rng(number).uniform(0.1, 1, (n, n)) * (labels[:, None] == labels)
+        graphs.append(MatrixTopology(f"cliques {number}", weights / weights.sum(axis=1, keepdims=True)))
+    return graphs
+
+
+def partitions(n: int) -> list[Topology]:
+    """Return partitions of ranks, and of unequal nodes whose ranks do not follow each other."""
+    graphs: list[Topology] = [Partition(f"partition {i}", labels) for i, labels in enumerate(labels_of(n))]
+    graphs.append(Partition("masses", labels_of(n)[0], np.arange(1.0, n + 1)))
+    nodes = np.array([0, 1, 2, 2, 1, 0, 2])[np.arange(n) % 7]
+    masses = np.bincount(nodes)
+    graphs.append(GroupMeans("nodes", Partition("all nodes", 0 * masses, masses), nodes))
+    return graphs
+
+
+def mix_once(mixer, buffer: torch.Tensor, round: int = 0, level: int = 0) -> torch.Tensor:
+    mixer.set_round(round, level)
+    mixer.mix([buffer])
+    return buffer
+
+
+def simulated(graph: Topology, values: torch.Tensor, compression) -> tuple[torch.Tensor, MatrixMixer]:
+    mixer = MatrixMixer(StaticSchedule(graph), compression)
+    return mix_once(mixer, values.clone()), mixer
+
+
+@pytest.mark.parametrize("compression", COMPRESSIONS, ids=str)
+@pytest.mark.parametrize("dtype", DTYPES, ids=str)
+def test_named_graphs_give_the_bits_of_the_direct_exchange(here, dtype, compression):
+    direct = NeighborAverage(CHUNK, compression)
+    with DistGraphs(here) as graphs:
+        for graph in named_graphs(here.size):
+            mixer = NeighborMixer(here, StaticSchedule(graph), compression)
+            for length in LENGTHS if here.size > 1 else ():
+                expected = stacked(here.size, length, dtype)[here.rank].clone()
+                buffer = mix_once(mixer, expected.clone())
+                direct.average(graphs[graph], graph.row(here.rank), expected)
+                is_exact = IS_COMPILED and (compression is None or dtype.to_real() != torch.float64)
+                torch.testing.assert_close(buffer, expected, **({"rtol": 0, "atol": 0} if is_exact else {}))
+            mixer.free()
+
+
+def test_a_clique_sends_less_than_two_models(here):
+    n = here.size
+    mixer = NeighborMixer(here, StaticSchedule(complete(n)))
+    buffer = mix_once(mixer, torch.ones(1000 * n))
+    assert isinstance(mixer.transport_of([buffer]), CliqueTransport) == (n > 2)
+    assert mixer.traffic.bytes == 8000 * (n - 1)
+
+
+@pytest.mark.parametrize("compression", COMPRESSIONS, ids=str)
+def test_the_bytes_that_are_counted_are_those_that_leave(here, monkeypatch, compression):
+    sent = []
+    start = cliques.MessageCliqueTransport._start
+
+    def counting_start(self, slices, received):
+        sent.append(sum(slices.lengths) * slices.vector.itemsize)
+        return start(self, slices, received)
+
+    monkeypatch.setattr(cliques.MessageCliqueTransport, "_start", counting_start)
+    for graph in [*named_graphs(here.size), *partitions(here.size)[:-1]]:
+        mixer = NeighborMixer(here, StaticSchedule(graph), compression)
+        sent.clear()
+        mix_once(mixer, torch.ones(3001))
+        assert not sent or sum(sent) == mixer.traffic.bytes
+        assert mixer.traffic.bytes == simulated(graph, torch.ones(here.size, 3001), compression)[1].sent[here.rank]
+        mixer.free()
+
+
+@pytest.mark.parametrize("dtype", DTYPES, ids=str)
+def test_partitions_equal_the_dense_product(here, dtype):
+    tolerance = {torch.float64: 1e-14, torch.complex128: 1e-14, torch.bfloat16: 2**-6, torch.float16: 2**-9}
+    for graph in partitions(here.size):
+        mixer = NeighborMixer(here, StaticSchedule(graph))
+        for length in LENGTHS:
+            values = stacked(here.size, length, dtype)
+            expected = reference(graph, values, here.rank)
+            buffer = mix_once(mixer, values[here.rank].clone())
+            torch.testing.assert_close(buffer.to(expected.dtype), expected, rtol=0, atol=2 * tolerance.get(dtype, 1e-6))
+        mixer.free()
+
+
+@pytest.mark.skipif(not IS_COMPILED, reason="the package was installed without a compiler")
+@pytest.mark.parametrize("compression", COMPRESSIONS, ids=str)
+@pytest.mark.parametrize("way", ["messages", "gloo", "rows", "slices", "in place", "aside", "gloo aside"])
+def test_partitions_give_the_bits_of_the_simulator_by_every_transport(here, monkeypatch, way, compression):
+    monkeypatch.setattr(binding, "MIN_SLICED_BYTES", dict.fromkeys((False, True), 0 if way == "slices" else 1 << 30))
+    # Chunks of this size would make the ranks of a node pass their slices around a ring, in another order.
+    monkeypatch.setattr(here, "node_of", [0] * here.size)
+    choice = TransportChoice(here, "gloo" if "gloo" in way else "mpi")
+    values = stacked(here.size, 3008, torch.float32)
+    overlaps = way in ("in place", "aside", "gloo aside")
+    for graph in partitions(here.size):
+        parameters = FlatParameters([values[here.rank].clone()])
+        choice.follow(parameters.buffers)
+        inner = NeighborMixer(here, StaticSchedule(graph), compression, shared_memory=way != "messages", choice=choice)
+        mixer = OverlapMixer(inner) if overlaps else inner
+        mixer.bind(parameters)
+        mixer.set_round(0, 0)
+        mixer.start_mix(parameters.buffers, in_place=way == "in place")
+        mixer.mix(parameters.buffers)
+        expected, simulator = simulated(graph, values, compression)
+        # The simulator rounds the compressed exchange of pairs in another order.
+        is_exact = compression is None or getattr(graph, "between", graph).cliques
+        torch.testing.assert_close(parameters.buffers[0], expected[here.rank], rtol=0, atol=0 if is_exact else 1e-6)
+        assert mixer.traffic.bytes == simulator.sent[here.rank]
+        inner.free()
+
+
+@pytest.mark.parametrize("compression", COMPRESSIONS[1:], ids=str)
+def test_compression_swallows_no_small_update(here, compression):
+    """Replicas that differ by less than 16 bits can show keep their own values."""
+    mixer = NeighborMixer(here, StaticSchedule(partitions(here.size)[0]), compression)
+    before = torch.full((100,), 1 + 1e-6 * (here.rank + 1))
+    assert torch.equal(mix_once(mixer, before.clone()), before)
+
+
+@pytest.mark.parametrize("ranks_per_node", [1, 2])
+def test_a_cycle_of_partitions_builds_each_communicator_once(here, ranks_per_node):
+    cycle = GroupCycle([rank // ranks_per_node for rank in range(here.size)])
+    mixer = NeighborMixer(here, cycle)
+    simulator = MatrixMixer(cycle)
+    values = stacked(here.size, 101, torch.float64)
+    buffer = values[here.rank].clone()
+    built = []
+    for _ in range(2):
+        for level, round in np.ndindex(len(cycle.sizes), 8):
+            mix_once(mixer, buffer.add_(here.rank), round, level)
+            mix_once(simulator, values.add_(torch.arange(here.size)[:, None]), round, level)
+        mixer.join()
+        built.append(mixer.graphs.built)
+    assert built[0] == built[1]
+    torch.testing.assert_close(buffer, values[here.rank])
+    assert mixer.traffic.bytes == simulator.sent[here.rank]
+
+
+def test_progress_is_reported_piece_by_piece(here):
+    if here.size < 3:
+        pytest.skip("pairs exchange whole vectors")
+    graph = partitions(here.size)[0]
+    values = stacked(here.size, 3001, torch.float32)
+    expected = reference(graph, values, here.rank).float()
+    x = [values[here.rank].clone()]
+    lengths = []
+
+    class Checked(BufferProgress):
+        def report(self, buffer, length):
+            torch.testing.assert_close(x[buffer][:length], expected[:length])
+            lengths.append(length)
+
+    mixer = NeighborMixer(here, StaticSchedule(graph))
+    mixer.set_round(0, 0)
+    mixer.transport_of(x).average(x, x, Checked())
+    assert len(set(lengths)) > 5
+
+
+@pytest.mark.parametrize("waits", [0, 3, 6])
+def test_a_failed_exchange_leaves_each_value_averaged_or_unchanged(here, monkeypatch, waits):
+    if here.size < 3:
+        pytest.skip("pairs exchange whole vectors")
+    mixer = NeighborMixer(here, StaticSchedule(complete(here.size)))
+    buffer = mix_once(mixer, torch.zeros(3001)).add_(here.rank)
+    monkeypatch.setattr(mixer.transport_of([buffer]), "_in_flight", lambda: 1)
+    left = iter(range(waits))
+    wait = stall.wait
+
+    def failing_wait(done, **options):
+        seconds = wait(done, **options)
+        if next(left, None) is None:
+            raise RuntimeError("a rank has died")
+        return seconds
+
+    with monkeypatch.context() as patch, pytest.raises(RuntimeError, match="has died"):
+        patch.setattr(stall, "wait", failing_wait)
+        mixer.mix([buffer])
+    is_averaged = torch.isclose(buffer, torch.tensor((here.size - 1) / 2))
+    assert (is_averaged | (buffer == here.rank)).all()
+
+
+@pytest.mark.parametrize("backend", ["mpi", "gloo"])
+@pytest.mark.parametrize("overlaps", [False, True])
+def test_a_large_group_of_all_ranks_is_an_allreduce(here, monkeypatch, backend, overlaps):
+    if here.size < 4:
+        pytest.skip("three nodes are needed, of which one has two ranks")
+    monkeypatch.setattr(derived, "MAX_CLIQUE", 2)
+    values = stacked(here.size, 3008, torch.float32)
+    choice = TransportChoice(here, backend)
+    for graph in (partitions(here.size)[0], partitions(here.size)[-1]):
+        parameters = FlatParameters([values[here.rank].clone()])
+        choice.follow(parameters.buffers)
+        inner = NeighborMixer(here, StaticSchedule(graph), torch.bfloat16, choice=choice)
+        mixer = OverlapMixer(inner) if overlaps else inner
+        mixer.bind(parameters)
+        mixer.set_round(0, 0)
+        assert isinstance(inner.transport_of(parameters.buffers), MeanTransport)
+        mixer.start_mix(parameters.buffers)
+        mixer.mix(parameters.buffers)
+        expected, simulator = simulated(graph, values, torch.bfloat16)
+        torch.testing.assert_close(parameters.buffers[0], values.mean(dim=0))
+        torch.testing.assert_close(parameters.buffers[0], expected[here.rank])
+        assert mixer.traffic.bytes == simulator.sent[here.rank]
+        inner.free()
+
+
+@pytest.mark.parametrize("compression", COMPRESSIONS[:2], ids=str)
+@pytest.mark.parametrize("way", ["nccl", "staged", "direct"])
+def test_vectors_of_a_gpu_are_averaged_in_the_order_of_its_streams(here, monkeypatch, way, compression):
+    values = stacked(here.size, 1024, torch.float32)
+    graphs = [complete(here.size), *partitions(here.size)[::4]]
+    results = [simulated(graph, values, compression)[0][here.rank] for graph in graphs]
+    monkeypatch.setattr("hvd_gossip.comm.transport.staging.cuda_aware", lambda: way == "direct")
+    streams = Streams(monkeypatch)
+    with strict_groups(here, monkeypatch, streams):
+        choice = TransportChoice(here, "nccl" if way == "nccl" else "mpi")
+        for graph, expected in zip(graphs, results, strict=True):
+            parameters = FlatParameters([torch.zeros(1024)])
+            choice.follow(parameters.buffers)
+            inner = NeighborMixer(here, StaticSchedule(graph), compression, shared_memory=False, choice=choice)
+            mixer = OverlapMixer(inner) if way == "nccl" else inner
+            mixer.bind(parameters)
+            mixer.set_round(0, 0)
+            with streams.late(own=True, others=True):
+                parameters.buffers[0].copy_(values[here.rank])
+                mixer.start_mix(parameters.buffers, in_place=True)
+                mixer.mix(parameters.buffers)
+            # Without the compiled functions, a correction may be rounded to the next 16-bit number.
+            torch.testing.assert_close(parameters.buffers[0], expected, rtol=0, atol=0.04 if compression else 1e-6)
+            inner.free()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
@@ -14,8 +14,9 @@ from torch import Tensor
 
 from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.graphs import Topology
-from hvd_gossip.graphs.analysis.cost import group_cost, ring_allreduce_cost, tree_allreduce_cost
+from hvd_gossip.graphs.analysis.cost import edge_cost, group_cost, ring_allreduce_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.machine import Machine
+from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, DelegatingMixer, Mixer
 from hvd_gossip.mixing.dtypes import sent_dtype
 from hvd_gossip.mixing.matrix import GroupedMixer, MatrixMixer, real_numbers
@@ -72,7 +73,9 @@ class StepClock:
         self._compute_times, self._machine, self._is_hidden = compute_times, machine or Machine(), is_hidden
         self.times, self.pace, self._staleness = np.zeros(mixer.size), Pace(mixer.size), delay * (mixer.size - 1)
         self._averaged, self._exchange_seconds, self._exchanges = self.times, 0.0, 0
-        self._gossip_cost = lru_cache(maxsize=64)(self._compute_gossip_cost)
+        self._group_cost = lru_cache(maxsize=64)(group_cost)
+        self._edge_cost = lru_cache(maxsize=64)(edge_cost)
+        self._latest = lru_cache(maxsize=64)(latest_function)
 
     @property
     def seconds(self) -> float:
@@ -118,26 +121,27 @@ class StepClock:
         costs = (cost(len(self.times), nbytes, self._machine, 1) for cost in (ring_allreduce_cost, tree_allreduce_cost))
         self._end_average(np.full_like(self._averaged, self._averaged.max()), min(cost.seconds for cost in costs))
 
-    def gossip(self, topology: Topology, nbytes: float, group_size: int = 1) -> None:
+    def gossip(self, topology: Topology, nbytes: float, group_size: int = 1, is_compressed: bool = False) -> None:
         """Wait for the in-neighbors and their messages; of groups, for an allreduce within each group before.
 
         Args:
             topology: the graph of replicas, or of groups.
-            nbytes: the size of a message.
+            nbytes: the size of a whole vector in a message.
             group_size: replicas of a group.
+            is_compressed: whether these are 16 bits in place of 32.
         """
+        if topology.is_allreduce:
+            self.allreduce(2 * nbytes if is_compressed else nbytes)
+            return
         groups = self._averaged.reshape(-1, group_size).max(axis=1)
-        seconds, destinations, sources = self._gossip_cost(topology, nbytes, group_size)
-        times = groups.copy()
-        np.maximum.at(times, destinations, groups[sources])
-        self._end_average(times.repeat(group_size), seconds)
+        width = 2 if is_compressed else 4
+        seconds = self._group_cost(topology, group_size, nbytes / width, self._machine, width).seconds
+        self._end_average(self._latest(topology)(groups).repeat(group_size), seconds)
 
-    def _compute_gossip_cost(
-        self, topology: Topology, nbytes: float, group_size: int
-    ) -> tuple[float, np.ndarray, np.ndarray]:
-        """Return the seconds of an average, and the edges of the graph."""
-        edges = topology.matrix().tocoo()
-        return group_cost(topology, group_size, nbytes, self._machine, 1).seconds, edges.row, edges.col
+    def send_payloads(self, topology: Topology, nbytes: float) -> None:
+        """Wait for the in-neighbors and their encoded vectors, which cannot be cut into slices."""
+        seconds = self._edge_cost(topology, nbytes, self._machine).seconds
+        self._end_average(self._latest(topology)(self._averaged), seconds)
 
     def _end_average(self, times: np.ndarray, seconds: float) -> None:
         self._averaged = times + seconds
@@ -152,6 +156,31 @@ class StepClock:
         """Continue where `state_dict` was taken."""
         self.times, self._arrivals = np.array(state["times"]), np.array(state.get("arrivals", state["times"]))
         self.pace.load_state_dict(state["pace"])
+
+
+def latest_function(topology: Topology) -> Callable[[np.ndarray], np.ndarray]:
+    """Return the function from the time of each replica to the latest time among it and its in-neighbors."""
+    if isinstance(topology, GroupMeans):
+        between = latest_function(topology.between)
+        return lambda times: between(latest_of_groups(topology.groups, times))[topology.groups]
+    if cliques := topology.cliques:
+        return lambda times: latest_of_groups(cliques.labels, times)[cliques.labels]
+    destinations, sources, _ = topology.coordinates()
+    return partial(latest_of_edges, destinations, sources)
+
+
+def latest_of_groups(groups: np.ndarray, times: np.ndarray) -> np.ndarray:
+    """Return the latest time in each group, given the group of each replica."""
+    latest = np.zeros(groups.max() + 1)
+    np.maximum.at(latest, groups, times)
+    return latest
+
+
+def latest_of_edges(destinations: np.ndarray, sources: np.ndarray, times: np.ndarray) -> np.ndarray:
+    """Return the latest time among each replica and the sources of its edges."""
+    latest = times.copy()
+    np.maximum.at(latest, destinations, times[sources])
+    return latest
 
 
 class ClockedMixer(DelegatingMixer):
@@ -190,7 +219,13 @@ class ClockedMixer(DelegatingMixer):
 
     def mix(self, buffers: Buffers) -> None:
         super().mix(buffers)
-        self._tell(sum(self._timed_length(x) * sent_dtype(x.dtype, self._compression).itemsize for x in buffers))
+        nbytes = sum(self._timed_length(x) * sent_dtype(x.dtype, self._compression).itemsize for x in buffers)
+        if isinstance(self._mixer, MatrixMixer | GroupedMixer):
+            schedule = self._mixer.schedule
+            group_size = self._mixer.size // schedule.n
+            self._clock.gossip(schedule(*self._round), nbytes, group_size, self._compression is not None)
+        else:
+            self._clock.allreduce(nbytes)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         super().allreduce_mean(buffers)
@@ -199,17 +234,11 @@ class ClockedMixer(DelegatingMixer):
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
         """As `NeighborhoodMixer`."""
         result = super().mix_compressed(buffers, compressor, seed)
-        self._tell(sum(compressor.nbytes(math.ceil(self._scale * x[0].numel()), x.dtype) for x in buffers))
+        nbytes = sum(compressor.nbytes(math.ceil(self._scale * x[0].numel()), x.dtype) for x in buffers)
+        assert isinstance(self._mixer, MatrixMixer)
+        self._clock.send_payloads(self._mixer.schedule(*self._round), nbytes)
         return result
 
     def _timed_length(self, x: Tensor) -> int:
         """Return the real numbers in a message; one number, such as the weight of push-sum, does not grow."""
         return real_numbers(x[0]) if x[0].numel() == 1 else math.ceil(self._scale * real_numbers(x[0]))
-
-    def _tell(self, nbytes: int) -> None:
-        """Tell the clock that every replica has sent so many bytes to each of its neighbors."""
-        if isinstance(self._mixer, MatrixMixer | GroupedMixer):
-            schedule = self._mixer.schedule
-            self._clock.gossip(schedule(*self._round), nbytes, self._mixer.size // schedule.n)
-        else:
-            self._clock.allreduce(nbytes)

@@ -48,13 +48,18 @@ def test_bytes_and_links_equal_a_count_edge_by_edge(name: str, n: int, ranks_per
     topology = graphs.schedule(name, n)(0)
     expected = count_messages(topology, ranks_per_node)
     slow_links = {"intra_node": Link(0.0, 1.0), "inter_node": Link(0.0, 1.0)}
+    # In a clique two slices travel along each edge, in place of the 40 bytes of all parameters.
+    messages = 2 if topology.cliques else 1
+    edge_bytes = 80 / n if topology.cliques else 40
     for kind in slow_links:
         machine = Machine(ranks_per_node, **{"intra_node": FREE_LINK, "inter_node": FREE_LINK, kind: slow_links[kind]})
-        cost = gossip_cost(topology, parameters=10, machine=machine, bytes_per_parameter=2)
-        assert (cost.bytes, cost.messages) == (20 * expected["sent"], expected["sent"])
-        assert cost.seconds == pytest.approx(20 * expected[kind])
+        cost = gossip_cost(topology, parameters=10, machine=machine)
+        assert (cost.bytes, cost.messages) == pytest.approx(
+            (edge_bytes * expected["sent"], messages * expected["sent"])
+        )
+        assert cost.seconds == pytest.approx(edge_bytes * expected[kind])
         if expected[kind]:
-            assert cost.link_bytes == 20 * expected[kind]
+            assert cost.link_bytes == pytest.approx(edge_bytes * expected[kind])
 
 
 def test_a_ring_of_nodes_has_one_message_each_way_over_the_network() -> None:
@@ -97,7 +102,7 @@ def test_inside_one_node_the_network_is_not_used() -> None:
     for cost in (ring_allreduce_cost(8, 1e6, machine), tree_allreduce_cost(8, 1e6, machine)):
         assert cost.link == "inside a node"
         assert cost.seconds < 1
-    assert gossip_cost(complete(8), 1e6, machine).seconds == pytest.approx(7 * 4e6 / 1e9)
+    assert gossip_cost(complete(8), 1e6, machine).seconds == pytest.approx(2 * 7 / 8 * 4e6 / 1e9)
 
 
 def test_a_schedule_costs_the_mean_of_its_period() -> None:

@@ -36,7 +36,7 @@ def test_every_round_of_a_long_period_counts(period: int) -> None:
     schedule = graphs.schedule(f"periodic:period={period}", 12)
     topologies = distinct_topologies(schedule)
     assert sum(count for _, count in topologies) == period
-    expected = ((period - 1) * exponential(12).degree + complete(12).degree) / period
+    expected = ((period - 1) * exponential(12).degree + 2 * complete(12).degree) / period
     assert describe(schedule).messages_per_step == pytest.approx(expected)
     assert schedule_cost(schedule, 1e6, Machine()).messages == pytest.approx(expected)
 
@@ -68,7 +68,7 @@ def test_a_schedule_without_a_period_is_described_over_32_rounds() -> None:
 
 def test_the_mean_degree_of_a_users_schedule_is_that_of_its_rounds() -> None:
     schedule = FunctionSchedule("custom", 8, lambda t, epoch: complete(8) if t % 4 == 0 else ring(8))
-    assert describe(schedule).messages_per_step == pytest.approx((7 + 3 * 2) / 4)
+    assert describe(schedule).messages_per_step == pytest.approx((2 * 7 + 3 * 2) / 4)
     assert describe(schedule).rounds == 1
 
 

@@ -85,7 +85,7 @@ def test_high_latency_favors_graphs_with_few_messages() -> None:
     assert graphs.index("base_k:k=4") < graphs.index("allreduce (ring)")
     wide = {"inter_node": Link(latency=1e-9, bandwidth=1e9)}
     graphs = [choice.graph for choice in recommend(64, 1e6, links=wide).choices]
-    assert graphs.index("allreduce (ring)") < graphs.index("base_k:k=4")
+    assert graphs.index("allreduce (ring)") < graphs.index("exponential")
 
 
 def test_a_weaker_consensus_takes_fewer_steps() -> None:

@@ -5,6 +5,8 @@ The ranks of a node share its link to the network, and every link transfers in b
 
 `t = o max_i(out_i + in_i) + latency + max(inter-node bytes / bandwidth, intra-node bytes / bandwidth)`
 
+The members of a clique send slices in two phases, `2 (g - 1)/g` of the parameters each, and the latency counts twice.
+
 Source: Culler et al., LogP: Towards a Realistic Model of Parallel Computation (1993), doi:10.1145/155332.155333;
 Rabenseifner, Optimization of Collective Reduction Operations (2004), doi:10.1007/978-3-540-24685-5_1 (allreduce).
 """
@@ -21,15 +23,19 @@ from hvd_gossip.graphs.analysis.machine import Machine
 from hvd_gossip.graphs.analysis.placement import place
 from hvd_gossip.graphs.schedules import Schedule, as_schedule, distinct_topologies
 from hvd_gossip.graphs.topologies.base import Topology, check_replicas, check_topology, edges_of
+from hvd_gossip.graphs.topologies.cliques import Cliques
+from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition, sliced_cliques
 from hvd_gossip.utils.option_checks import check_number
 
 __all__ = [
     "Cost",
+    "edge_cost",
     "gossip_cost",
     "group_cost",
     "message_size",
     "ring_allreduce_cost",
     "schedule_cost",
+    "sends_slices",
     "tree_allreduce_cost",
 ]
 
@@ -61,25 +67,70 @@ def gossip_cost(
     bytes_per_parameter: float = 4,
     nodes: np.ndarray | None = None,
 ) -> Cost:
-    """Return the cost of a step in which every rank sends all its parameters to each of its out-neighbors.
+    """Return the cost of a step on a graph.
+
+    A rank sends all its parameters to each of its out-neighbors, except in cliques and in groups, which send slices.
 
     Args:
         topology: the graph of the round.
         parameters: the number of parameters of the model.
         machine: the nodes and links.
-        bytes_per_parameter: the size of a parameter in a message.
+        bytes_per_parameter: the size of a parameter in a message; 2 stands for float32 that is compressed to 16 bits.
         nodes: the node of each replica, numbers from 0 on, shape [n] (default: replicas follow each other on nodes).
 
     Raises:
         ValueError: parameters or bytes_per_parameter is not positive and finite, or W has too many weights.
 
     Example:
-        >>> from hvd_gossip.graphs import ring
-        >>> gossip_cost(ring(8), 1e6, Machine()).bytes
-        8000000.0
+        >>> from hvd_gossip.graphs import complete, ring
+        >>> gossip_cost(ring(8), 1e6, Machine()).bytes, gossip_cost(complete(8), 1e6, Machine()).bytes
+        (8000000.0, 7000000.0)
     """
     check_topology(topology)
     size = message_size(parameters, bytes_per_parameter)
+    if nodes is None:
+        nodes = np.arange(topology.n) // machine.ranks_per_node
+    is_compressed = bytes_per_parameter == 2
+    full_size = 2 * size if is_compressed else size
+    if topology.is_allreduce:
+        return ring_allreduce_cost(topology.n, full_size, machine, 1)
+    if isinstance(topology, GroupMeans):
+        groups = Cliques(topology.groups)
+        inside = clique_cost(groups, 2 * full_size, machine, nodes)
+        nodes_of_groups = nodes[groups.order[groups.starts[:-1]]]
+        between = gossip_cost(topology.between, parameters, machine, bytes_per_parameter, nodes_of_groups)
+        return cost_in_turn(inside, between, int(groups.sizes.min()))
+    if cliques := sliced_cliques(topology, is_compressed):
+        returned_size = size if isinstance(topology, Partition) else full_size
+        return clique_cost(cliques, size + returned_size, machine, nodes)
+    return edge_cost(topology, size, machine, nodes)
+
+
+def sends_slices(topology: Topology) -> bool:
+    """Return whether ranks may send less on a graph than all parameters along each edge."""
+    return isinstance(topology, GroupMeans) or topology.cliques is not None
+
+
+def clique_cost(cliques: Cliques, size: float, machine: Machine, nodes: np.ndarray) -> Cost:
+    """Return the cost of a reduce-scatter and an allgather in each clique.
+
+    Args:
+        cliques: of the ranks.
+        size: the bytes of all slices as they are scattered, plus their bytes as they are gathered.
+        machine: the nodes and links.
+        nodes: the node of each rank, numbers from 0 on, shape [n].
+    """
+    near = Cliques(cliques.labels * (int(nodes.max()) + 1) + nodes).sizes
+    bytes_per_peer = size / cliques.sizes
+    intra_bytes = float(((near - 1) * bytes_per_peer).max())
+    inter_bytes = float(np.bincount(nodes, (cliques.sizes - near) * bytes_per_peer).max())
+    peers = cliques.largest - 1
+    sent_bytes = size * peers / cliques.largest
+    return step_cost(sent_bytes, 2.0 * peers, 4 * peers, intra_bytes, inter_bytes, machine, latencies=2)
+
+
+def edge_cost(topology: Topology, size: float, machine: Machine, nodes: np.ndarray | None = None) -> Cost:
+    """Return the cost of a message of `size` bytes along each edge; the other arguments are those of `gossip_cost`."""
     destinations, sources = edges_of(topology.full_matrix())
     if nodes is None:
         nodes = np.arange(topology.n) // machine.ranks_per_node
@@ -220,9 +271,14 @@ def group_cost(
     if group_size == 1:
         return between
     inside = ring_allreduce_cost(group_size, parameters, machine, bytes_per_parameter)
+    return cost_in_turn(inside, between, group_size)
+
+
+def cost_in_turn(inside: Cost, between: Cost, slices: int) -> Cost:
+    """Return the cost of an average inside of groups and one between them, which so many ranks of a group share."""
     slowest = max(inside, between, key=lambda cost: cost.seconds)
     return slowest._replace(
-        bytes=inside.bytes + between.bytes / group_size,
+        bytes=inside.bytes + between.bytes / slices,
         messages=inside.messages + between.messages,
         seconds=inside.seconds + between.seconds,
     )

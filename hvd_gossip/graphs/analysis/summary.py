@@ -10,7 +10,8 @@ import numpy as np
 
 from hvd_gossip.graphs import stationary
 from hvd_gossip.graphs.analysis.consensus import consensus_rate, rounds_to_consensus, simulate_consensus
-from hvd_gossip.graphs.analysis.cost import message_size
+from hvd_gossip.graphs.analysis.cost import gossip_cost, message_size, sends_slices
+from hvd_gossip.graphs.analysis.machine import Machine
 from hvd_gossip.graphs.schedules import Schedule, as_schedule, distinct_topologies
 from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.utils.option_checks import check_integer
@@ -106,7 +107,13 @@ def describe(
     topologies, counts = zip(*rounds_used, strict=True)
     in_degrees, out_degrees = zip(*(topology.degrees() for topology in topologies), strict=True)
     edges = float(np.average([degrees.sum() for degrees in in_degrees], weights=counts))
-    messages = float(np.average([int(degrees.max()) for degrees in out_degrees], weights=counts))
+    sent = [
+        gossip_cost(topology, parameters, Machine(), bytes_per_parameter)[:2]
+        if sends_slices(topology)
+        else (size * int(degrees.max()), int(degrees.max()))
+        for topology, degrees in zip(topologies, out_degrees, strict=True)
+    ]
+    sent_bytes, messages = np.average(sent, axis=0, weights=counts).tolist()
     rate = consensus_rate(schedule, round, epoch)
     rounds = rounds_to_consensus(rate, epsilon)
     max_limit_weight, min_limit_weight = _extreme_limit_weights(topologies)
@@ -128,7 +135,7 @@ def describe(
         rounds=int(rounds) if math.isfinite(rounds) else None,
         rounds_simulated=_simulate(schedule, epsilon, rounds, edges + schedule.n, epoch) if round is None else None,
         parameters=parameters,
-        bytes_per_step=size * messages,
+        bytes_per_step=sent_bytes,
         messages_per_step=messages,
         max_limit_weight=max_limit_weight,
         min_limit_weight=min_limit_weight,

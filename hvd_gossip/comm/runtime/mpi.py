@@ -18,11 +18,15 @@ from pathlib import Path
 from typing import Any
 
 from hvd_gossip.comm.runtime import launcher, process
+from hvd_gossip.comm.runtime.network import has_rdma
 from hvd_gossip.comm.runtime.process import clear_time_limit, set_time_limit
 from hvd_gossip.utils.compiled import load_library
 
 START_SECONDS = float(os.environ.get("HVD_GOSSIP_START_SECONDS", "600"))
 """Time for all ranks to start MPI, where the launcher does not end the job when one of them dies before."""
+
+PREPARED_RANKS = 4096
+"""Up to so many ranks, Open MPI prepares for all peers when it starts, if the network is TCP."""
 
 LOADED = Path("/proc/self/maps")
 """Lists the libraries of this process."""
@@ -72,6 +76,10 @@ def _start() -> Any:
     global _ends_here, _ends_by_mpi4py
     import mpi4py
 
+    if not has_rdma():
+        # Open MPI otherwise sets up a peer at the first message to it. If a second thread accepts a connection from
+        # that peer meanwhile, it finds no address for the peer and drops the connection.
+        os.environ.setdefault("OMPI_MCA_mpi_add_procs_cutoff", str(PREPARED_RANKS))
     rc = mpi4py.rc
     initialize, finalize = rc.initialize, rc.finalize
     if "mpi4py.MPI" not in sys.modules:

@@ -1,0 +1,56 @@
+"""Average in cliques of ranks and of nodes; print the models that leave this rank's host in a round of each."""
+
+import json
+from pathlib import Path
+
+import torch
+
+from hvd_gossip.comm.mixers.neighbor import NeighborMixer
+from hvd_gossip.comm.mixers.overlap import OverlapMixer
+from hvd_gossip.comm.runtime import world
+from hvd_gossip.graphs import schedule
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.mixing.flat_buffers import FlatParameters
+from hvd_gossip.mixing.matrix import MatrixMixer
+
+LENGTH = 400_000
+LAST_LEVEL = 9
+
+
+def bytes_of_host() -> int:
+    """Return what this host has sent so far, once all ranks have come here."""
+    ranks.barrier()
+    lines = Path("/proc/self/net/dev").read_text().splitlines()
+    sent = next(int(line.split()[9]) for line in lines if "eth0:" in line)
+    ranks.barrier()
+    return sent
+
+
+world.start()
+ranks = world.current()
+cycle = GroupCycle(ranks.nodes())
+cases = {
+    "pairs of nodes": (cycle, 0, None),
+    "all nodes": (cycle, LAST_LEVEL, None),
+    "all nodes, bf16": (cycle, LAST_LEVEL, torch.bfloat16),
+    "complete": (schedule("complete", ranks.size), 0, None),
+}
+models = {}
+for name, (graph, level, compression) in cases.items():
+    for overlaps in (False, True):
+        values = torch.randn(ranks.size, LENGTH, generator=torch.Generator().manual_seed(0))
+        parameters = FlatParameters([values[ranks.rank].clone()])
+        mixer = NeighborMixer(ranks, graph, compression)
+        mixer = OverlapMixer(mixer) if overlaps else mixer
+        mixer.bind(parameters)
+        simulator = MatrixMixer(graph, compression)
+        before = bytes_of_host()
+        mixer.set_round(0, level)
+        mixer.start_mix(parameters.buffers)
+        mixer.mix(parameters.buffers)
+        models[name] = (bytes_of_host() - before) / (4 * LENGTH)
+        simulator.set_round(0, level)
+        simulator.mix([values])
+        torch.testing.assert_close(parameters.buffers[0], values[ranks.rank])
+        assert mixer.traffic.bytes == simulator.sent[ranks.rank]
+print(json.dumps([ranks.rank, models]))

@@ -78,7 +78,8 @@ class StepRequests:
             with self._lock:
                 # A fast rank may have joined again already.
                 self._joined.append((phase, rank))
-            for step in list(self._steps.items()):
+            # A rank whose notice is from the last join must not take a step of this phase without its data.
+            for step in list(self._steps.items()) if phase >= self._phase else ():
                 self._send([rank], STEP_TAG, step)
 
     def requested_steps(self) -> list[tuple[int, int]]:

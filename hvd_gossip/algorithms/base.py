@@ -63,6 +63,9 @@ class Algorithm(ABC):
         has_global_momentum: of such a method, whether momenta decay by the mean steps of all replicas.
         requirements: what W has to be.
         capabilities: what the method can be combined with.
+        uses_gain: whether the updates of optimizers such as Adam are scaled to the length that allreduce would give.
+            None leaves them unscaled as False does, but with a warning.
+        built_from: the spec string that the algorithm was built from, or None.
     """
 
     name: str = "custom"
@@ -71,6 +74,8 @@ class Algorithm(ABC):
     has_global_momentum: bool = False
     requirements: Requirements = Requirements()
     capabilities: Capabilities = Capabilities()
+    uses_gain: bool | None = None
+    built_from: str | None = None
 
     def prepare(self, schedule: Schedule) -> Schedule:
         """Return the schedule to mix with when the user asks for this one.

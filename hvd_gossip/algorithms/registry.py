@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 
 from hvd_gossip.algorithms.a2cid2 import A2CiD2
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
 from hvd_gossip.algorithms.adaptive_period import AdaptivePeriod
 from hvd_gossip.algorithms.adpsgd import ADPSGD
 from hvd_gossip.algorithms.allreduce import Allreduce
@@ -27,8 +29,9 @@ from hvd_gossip.algorithms.quasi_global import QuasiGlobal
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.compat.aliases import TableWithOldKeys
 from hvd_gossip.compat.spellings import current_spec
+from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.utils import spec_string
-from hvd_gossip.utils.option_checks import check_integer
+from hvd_gossip.utils.option_checks import check_flag, check_integer
 
 __all__ = ["ALGORITHMS", "algorithm"]
 
@@ -60,6 +63,7 @@ def gossip_pga(period: int = 6, order: str = "atc") -> Algorithm:
 
 ALGORITHMS: dict[str, Callable[..., Algorithm]] = {
     "a2cid2": A2CiD2,
+    "adaptive_groups": AdaptiveGroups,
     "adaptive_period": AdaptivePeriod,
     "adpsgd": ADPSGD,
     "allreduce": Allreduce,
@@ -92,6 +96,7 @@ def algorithm(name: str | Algorithm) -> Algorithm:
 
     Args:
         name: a name with options, as `"dpsgd"` or `"dpsgd:order=awc"`, or an `Algorithm`, which is returned as it is.
+            Every algorithm has the option `gain`; see `Algorithm.uses_gain`. "auto" is the default, "adaptive_groups".
 
     Raises:
         ValueError: unknown name, option or value.
@@ -106,4 +111,18 @@ def algorithm(name: str | Algorithm) -> Algorithm:
         raise ValueError(f"got the class {name.__name__}: expected an instance, for example {name.__name__}()")
     if isinstance(name, Algorithm):
         return name
-    return spec_string.build("algorithm", current_spec("algorithm", name), ALGORITHMS)
+    spec = choose_algorithm() if is_auto(name) else current_spec("algorithm", name)
+    key, options = spec_string.parse(spec)
+    spec_string.check_choice("algorithm", key, ALGORITHMS)
+    gain = options.pop("gain", None) if "gain" not in inspect.signature(ALGORITHMS[key]).parameters else None
+    built: Algorithm = spec_string.make("algorithm", spec, ALGORITHMS[key], key, options, also=("gain",))
+    # A user's algorithm may be a frozen dataclass.
+    attributes = vars(built)
+    attributes["built_from"] = spec
+    if gain is not None:
+        attributes["uses_gain"] = check_flag("gain", gain, algorithm=key)
+    elif isinstance(base := getattr(built, "base", None), Algorithm):
+        attributes["uses_gain"] = base.uses_gain
+    if built.uses_gain and built.centralized:
+        raise ValueError(f"algorithm {key!r} steps with the mean gradient and needs no gain: remove gain=true")
+    return built

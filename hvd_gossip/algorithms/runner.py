@@ -9,15 +9,31 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer, State, copies
+from hvd_gossip.algorithms.dpsgd import DPSGD
+from hvd_gossip.algorithms.feedback.controller import Controller
+from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.compat.states import upgrade_counters, upgrade_fields
 from hvd_gossip.graphs import Schedule, Topology, schedule
-from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.graphs.registry import is_auto
+from hvd_gossip.mixing.base import Buffers, IdentityMixer, Mixer
 from hvd_gossip.mixing.traffic import Traffic
 
-__all__ = ["Runner", "check_combination", "is_finite", "pack_state", "prepare_schedule", "unpack_state"]
+__all__ = [
+    "Runner",
+    "began_with_dpsgd",
+    "build_controller",
+    "check_combination",
+    "is_finite",
+    "needs_feedback_loop",
+    "pack_state",
+    "prepare_schedule",
+    "unpack_state",
+]
 
 
 class Runner(ABC):
@@ -34,6 +50,8 @@ class Runner(ABC):
         step_count: steps taken so far.
         epoch: for graphs that change with it; set by the user.
         observers: called in each step between the local update and the average that follows.
+        feedback: has the current `group_size`, `period`, `gain` and `excess_loss`; None unless the algorithm is
+            `adaptive_groups` or has `gain=true`, and with a single replica.
     """
 
     def __init__(self, algorithm: Algorithm, mixer: Mixer) -> None:
@@ -42,6 +60,7 @@ class Runner(ABC):
         self.mixer = mixer
         self.step_count = self.epoch = 0
         self.observers: list[Callable[[], None]] = []
+        self.feedback: Feedback | None = None
         self._state: State = None
         self._has_state = False
         self._packed_state: Any = None
@@ -63,18 +82,32 @@ class Runner(ABC):
     @property
     def traffic(self) -> Traffic:
         """What this process has sent so far."""
-        return self.mixer.traffic.plus(self._past_traffic)
+        traffic = self.mixer.traffic.plus(self._past_traffic)
+        return traffic.plus(self.feedback.traffic) if self.feedback else traffic
+
+    def _switch_algorithm(self, algorithm: Algorithm, feedback: Feedback | None) -> None:
+        """Go on with the default or with D-PSGD in its place; neither has a state that would have to be converted."""
+        if self.feedback:
+            self._past_traffic = self._past_traffic.plus(self.feedback.traffic)
+            self.feedback.traffic = Traffic()
+        self.requested_algorithm = algorithm
+        self.algorithm = algorithm if self.mixer.size > 1 else Solo()
+        self.feedback = feedback
 
     def replace_mixer(self, mixer: Mixer) -> None:
         """Average by another mixer from now on; the algorithm's state is made anew."""
-        self._past_traffic, self.mixer = self.traffic, mixer
+        self._past_traffic = self._past_traffic.plus(self.mixer.traffic)
+        self.mixer = mixer
         self.reset_state()
 
     def begin_step(self) -> None:
         """Set the mixer's round, and make or restore the algorithm's state where there is none."""
         if not self._has_state:
             self._make_state()
-        self.mixer.set_round(self.algorithm.round_of(self.step_count), self.epoch)
+        if self.feedback and (controller := self.feedback.controller):
+            self.mixer.set_round(controller.state.round, max(0, controller.level))
+        else:
+            self.mixer.set_round(self.algorithm.round_of(self.step_count), self.epoch)
 
     def _make_state(self) -> None:
         """Make the algorithm's state, or restore it from what was saved."""
@@ -102,6 +135,8 @@ class Runner(ABC):
             self._is_replaced,
             self._keep_result,
         )
+        if self.feedback and self.feedback.controller and not self.feedback.controller.averages:
+            mixer = IdentityMixer(self.mixer.size, self.mixer.traffic)
         state = self.algorithm.step(self.buffers, local, mixer or self.mixer, self._state)
         if state is None and self._state is not None:
             raise ValueError(
@@ -109,6 +144,8 @@ class Runner(ABC):
             )
         self._state = state
         self.step_count += 1
+        if self.feedback:
+            self.feedback.end_step()
 
     def _is_replaced(self) -> bool:
         """Return whether the scripts of all replicas have replaced parameters since the last call."""
@@ -133,13 +170,32 @@ class Runner(ABC):
     def state_dict(self) -> dict[str, Any]:
         """Return the counters and the algorithm's state."""
         state = pack_state(self._state) if self._has_state else self._packed_state
-        return {"step_count": self.step_count, "epoch": self.epoch, "algorithm": state}
+        method = self.requested_algorithm.name
+        return {"step_count": self.step_count, "epoch": self.epoch, "algorithm": state, "method": method}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken."""
         state = upgrade_counters(state)
         self.step_count, self.epoch = int(state.get("step_count", 0)), int(state.get("epoch", 0))
         self.reset_state(state.get("algorithm"))
+
+
+def began_with_dpsgd(state: Mapping[str, Any]) -> bool:
+    """Return whether a saved state is one of D-PSGD, the default of earlier releases, whose states name none."""
+    return bool(state) and state.get("method", DPSGD.name) == DPSGD.name
+
+
+def needs_feedback_loop(algorithm: Algorithm) -> bool:
+    """Return whether the replicas of an algorithm have to be measured, for the gain or for the size of their groups."""
+    return bool(algorithm.uses_gain) or isinstance(algorithm, AdaptiveGroups)
+
+
+def build_controller(algorithm: Algorithm, mixer: Any) -> Controller | None:
+    """Return the controller of the groups that a mixer averages in, if the algorithm has one."""
+    if not isinstance(algorithm, AdaptiveGroups):
+        return None
+    assert isinstance(mixer.schedule, GroupCycle)
+    return Controller(mixer.schedule.sizes, algorithm.tolerance, algorithm.max_period)
 
 
 def prepare_schedule(algorithm: Algorithm, graph: str | Topology | Schedule, n: int) -> Schedule:
@@ -153,6 +209,8 @@ def prepare_schedule(algorithm: Algorithm, graph: str | Topology | Schedule, n: 
     Raises:
         ValueError: the graph does not fit the number of replicas or the algorithm.
     """
+    if isinstance(algorithm, AdaptiveGroups) and is_auto(graph):
+        return GroupCycle([0] * n)
     return algorithm.prepare(schedule(graph, n))
 
 

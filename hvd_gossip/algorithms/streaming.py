@@ -55,4 +55,7 @@ def fitted_to_link(
             raise ValueError(f"got {option} with fit_to_link, which chooses what is sent and when: leave one out")
     if survives:
         raise ValueError("got fit_to_link with on_failure, but its ranks cannot go on without others: leave one out")
-    return Streaming()
+    streaming = Streaming()
+    streaming.uses_gain = algorithm.uses_gain
+    streaming.built_from = algorithm.built_from
+    return streaming

@@ -100,7 +100,7 @@ def options_of(run: Run) -> str:
     """Return the options of `hvd-gossip train` that make up the method of a run."""
     from hvd_gossip.dbench.experiment import to_arguments
 
-    options = {} if run.centralized else {"graph": run.config["graph"]}
+    options = {} if run.centralized or run.adapts_groups else {"graph": run.config["graph"]}
     options |= {name: run.config[name] for name, default in METHOD_OPTIONS.items() if run.config[name] != default}
     options |= {"data.sharding": "dynamic"} if run.config["data"]["sharding"] == "dynamic" else {}
     return shlex.join(to_arguments(options))

@@ -19,8 +19,10 @@ from typing import Any, Literal
 from jsonargparse import ArgumentError, ArgumentParser
 from jsonargparse.typing import NonNegativeInt, PositiveFloat, PositiveInt
 
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
 from hvd_gossip.compat.runs import experiment_layout
 from hvd_gossip.dbench import budgets
+from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.train.adaptive_graph import ADA, is_stored_as_given
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import run_folder
@@ -187,12 +189,34 @@ def run_spec(
     if options.get("graph") == ADA and any(map(has_old_ada, runs_of(parent, name))) and not is_stored_as_given(folder):
         # With any option, Ada thins out as it did in the runs that an earlier release has left here.
         options["graph"] = f"{ADA}:k_min=2"
+    if uses_default(options) and began_with_dpsgd(parent):
+        options["algorithm"] = "dpsgd"
     if learning_rate is not None:
         options["lr.base"] = learning_rate
     if validates:
         options["data.validation"] = VALIDATION_PART
     options |= {"seed": seed, "run": str(folder), "progress": "none"}
     return RunSpec(name, n, seed, learning_rate, is_tuning, folder, options)
+
+
+def uses_default(options: Mapping[str, Any]) -> bool:
+    """Return whether the options of a run say nothing about how replicas average."""
+    named = {name: options[name] for name in ("graph", "group_size", "fit_to_link") if name in options}
+    return options.get("algorithm", AUTO) == AUTO and choose_algorithm(**named) == AdaptiveGroups.name
+
+
+def began_with_dpsgd(parent: Path) -> bool:
+    """Return whether an experiment has runs of a release whose default algorithm was dpsgd."""
+    return any(has_old_default(path.parent) for path in parent.glob(f"*/{run_folder.ABOUT}"))
+
+
+@lru_cache(maxsize=4096)
+def has_old_default(folder: Path) -> bool:
+    """Read a run's release once, since each of the other runs asks; a damaged run is reported when it is read."""
+    try:
+        return run_folder.predates_adaptive_groups(folder)
+    except ValueError:
+        return False
 
 
 @lru_cache(maxsize=4096)

@@ -56,7 +56,7 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
         try:
             if not (parameters := run.info.get("parameters")):
                 raise ValueError("the size of its model is not recorded")
-            costs = step_costs(config, parameters, int(run.steps[0]))
+            costs = step_costs(config, parameters, int(run.steps[0]), run.records)
             elapsed = np.cumsum(run.steps * [cost.seconds for cost in costs[: len(run.records)]]).tolist()
         except ValueError as error:
             notes.append(f"{run.label}: no modelled time, since {error}; simulate it with the options of the clock")

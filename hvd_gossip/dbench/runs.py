@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.algorithms import algorithm
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.dbench import experiment_file
 from hvd_gossip.train import config as configuration, norms
 from hvd_gossip.train.norms import Norms
@@ -64,7 +65,7 @@ class Run:
         name, is_simulated = self.config["algorithm"], self.info.get("simulated")
         if self.centralized:
             return f"{name} ({'simulated' if is_simulated else self.config['allreduce_backend']})"
-        return f"{name}, {self.config['graph']}"
+        return name if self.adapts_groups else f"{name}, {self.config['graph']}"
 
     @property
     def experiment(self) -> experiment_file.Outline:
@@ -85,6 +86,11 @@ class Run:
     def centralized(self) -> bool:
         """Whether the algorithm is an allreduce."""
         return algorithm(self.config["algorithm"]).centralized
+
+    @property
+    def adapts_groups(self) -> bool:
+        """Whether the algorithm chooses its own groups, and has no graph."""
+        return isinstance(algorithm(self.config["algorithm"]), AdaptiveGroups)
 
     @property
     def is_validated(self) -> bool:

@@ -5,17 +5,20 @@ The simulator and its clock take a few steps of a tiny model, whose messages are
 
 from __future__ import annotations
 
+import bisect
 import dataclasses
 import math
 import warnings
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import nn
 
-from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms import Algorithm, algorithm
 from hvd_gossip.graphs import Schedule
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.schedules import needs_feedback
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.sim import Simulator
@@ -47,13 +50,17 @@ class StepCost(NamedTuple):
 _measured: dict[str, StepCost] = {}
 
 
-def step_costs(config: TrainConfig, parameters: float, steps_per_epoch: int) -> list[StepCost]:
+def step_costs(
+    config: TrainConfig, parameters: float, steps_per_epoch: int, records: Sequence[Mapping[str, Any]] = ()
+) -> list[StepCost]:
     """Return the cost of a step in each epoch.
 
     Args:
         config: of the run, with its replicas and epochs.
         parameters: of its model, where the clock names no others.
         steps_per_epoch: of the run.
+        records: of its epochs, which tell the groups that `adaptive_groups` has chosen. Without them, each of its steps
+            counts as one of a single group, the most that it can cost.
 
     Raises:
         ValueError: the traffic is known only after training, or the graph cannot be built.
@@ -69,6 +76,9 @@ def step_costs(config: TrainConfig, parameters: float, steps_per_epoch: int) -> 
         method, graph = setup.build_method(config, config.n or 1)
         if needs_feedback(graph) or method.name in ADAPTIVE_ALGORITHMS or config.fit_to_link or config.failures:
             raise ValueError("what it sends is decided while it trains")
+        if isinstance(graph, GroupCycle):
+            chosen = [record.get("group_steps") for record in records] or [None] * (config.epochs or 0)
+            return [cost_of_groups(config, graph, steps or {str(graph.n): 1}) for steps in chosen]
         costs, thins_out = [], ADA in config.graph and not method.centralized
         for epoch in range(config.epochs or 0):
             # Only Ada changes in the course of a run, and epochs with the same degree cost the same.
@@ -78,6 +88,19 @@ def step_costs(config: TrainConfig, parameters: float, steps_per_epoch: int) -> 
                 _measured[key] = measure(config, method, graph, epoch, step)
             costs.append(_measured[key])
     return costs
+
+
+def cost_of_groups(config: TrainConfig, cycle: GroupCycle, group_steps: Mapping[str, int]) -> StepCost:
+    """Return the mean cost of steps, given how many of them had each group size; a size of 1 means no average."""
+    costs = []
+    for size in map(int, group_steps):
+        level = min(bisect.bisect_left(cycle.sizes, size), len(cycle.sizes) - 1)
+        fixed = dataclasses.replace(config, algorithm="dpsgd" if size > 1 else "solo")
+        key = repr((config.n, config.seed, config.compression, config.overlap, config.clock, fixed.algorithm, level))
+        if key not in _measured:
+            _measured[key] = measure(fixed, algorithm(fixed.algorithm), cycle, epoch=level, step=0)
+        costs.append(_measured[key])
+    return StepCost(*np.average(costs, axis=0, weights=list(group_steps.values())).tolist())
 
 
 def measure(config: TrainConfig, method: Algorithm, graph: Schedule, epoch: int, step: int) -> StepCost:

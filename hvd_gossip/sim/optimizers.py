@@ -14,6 +14,7 @@ from typing import Any
 from torch import nn, optim
 
 from hvd_gossip.algorithms.base import LearningRates
+from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.optimizer_state import StateTensors, state_tensors
 from hvd_gossip.sim.gradients import Gradients
 from hvd_gossip.sim.stack import Stack
@@ -102,16 +103,21 @@ class LocalOptimizers:
             for parameter, view in zip(parameters, self.stack.parameters.values(), strict=True):
                 parameter.data = view[i]
 
-    def update(self) -> None:
+    def update(self, feedback: Feedback | None = None) -> None:
         """Take every replica's own step; one without a gradient takes none."""
         for index in range(len(self.all)):
-            self.update_block(index)
+            self.update_block(index, feedback)
 
-    def update_block(self, index: int) -> None:
+    def update_block(self, index: int, feedback: Feedback | None = None) -> None:
         """Take the steps of one optimizer: of one replica where each has its own."""
         copy_options(self.lead, self.all[index])
         self._assign_gradients(index)
-        self.all[index].step()
+        optimizer, rows = self.all[index], self.rows[index]
+        if feedback:
+            feedback.before_update(optimizer, index, rows.stop - rows.start)
+        optimizer.step()
+        if feedback:
+            feedback.after_update(optimizer, index)
 
     def _assign_gradients(self, index: int) -> None:
         present = self._present[self.rows[index]]

@@ -3,16 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, check_no_graph, choose_algorithm
 from hvd_gossip.algorithms.base import LearningRates
+from hvd_gossip.algorithms.feedback.gain import warn_of_short_steps
+from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.optimizer_state import StateTensors
-from hvd_gossip.algorithms.runner import Runner, check_combination, prepare_schedule
+from hvd_gossip.algorithms.runner import (
+    Runner,
+    began_with_dpsgd,
+    build_controller,
+    check_combination,
+    needs_feedback_loop,
+    prepare_schedule,
+)
 from hvd_gossip.graphs import Schedule, Topology
+from hvd_gossip.graphs.registry import AUTO, is_auto
+from hvd_gossip.mixing.background_means import SimulatedMeans
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.matrix import ExactMeanMixer, GroupedMixer, MatrixMixer
 from hvd_gossip.sim.batches import Batch
@@ -35,8 +48,10 @@ class Simulator(Runner):
         optimizer: return the local optimizer of a list of parameters: `lambda p: torch.optim.SGD(p, lr=0.1)`. See
             `hvd_gossip.sim.optimizers` for what it is given.
         loss: `loss(model, *batch)`, a number (default: the cross entropy of inputs and labels).
-        graph: a name with options, as "ring", a `Topology`, or a `Schedule`.
-        algorithm: a name of `hvd_gossip.algorithms`, or an `Algorithm`.
+        graph: a name with options, as "ring", a `Topology`, or a `Schedule`; "auto" is "exponential" for algorithms
+            that need a graph.
+        algorithm: a name of `hvd_gossip.algorithms`, or an `Algorithm`. "auto" is "adaptive_groups", or "dpsgd" if a
+            graph or a group size is given, or if a state of "dpsgd" is loaded.
         compression: the dtype that exchanged values are rounded to: torch.bfloat16, torch.float16, or None.
         group_size: replicas that follow each other and hold the mean of their group, while groups gossip with groups
             on the graph, which is one of groups then; None for no groups.
@@ -68,8 +83,8 @@ class Simulator(Runner):
         optimizer: OptimizerFactory,
         loss: Loss = cross_entropy,
         *,
-        graph: str | Topology | Schedule = "exponential",
-        algorithm: str | Algorithm = "dpsgd",
+        graph: str | Topology | Schedule = "auto",
+        algorithm: str | Algorithm = "auto",
         compression: torch.dtype | None = None,
         group_size: int | None = None,
         chunk: int | None = None,
@@ -80,7 +95,8 @@ class Simulator(Runner):
         spec_string.check_choice("randomness", randomness, RANDOMNESS)
         chunk = choose_chunk(chunk, randomness, model)
         compression = getattr(compression, "dtype", compression)  # of hvd.Compression
-        method = build_algorithm(algorithm)
+        method = build_algorithm(choose_algorithm(graph, group_size) if is_auto(algorithm) else algorithm)
+        check_no_graph(method, graph, group_size)
         self.stack = Stack(model, n)
         super().__init__(method, build_mixer(method, graph, compression, equal_groups(n, group_size)))
         self.gradients = Gradients(self.stack, loss, chunk, randomness, seed)
@@ -88,6 +104,14 @@ class Simulator(Runner):
         self.optimizers = LocalOptimizers(self.stack, self.gradients, optimizer, uneven, shared)
         self.optimizer = self.optimizers.lead
         check_combination(method, self.optimizer.param_groups, compression, group_size)
+        warn_of_short_steps(method, self.optimizer, n)
+        self._is_default = is_auto(algorithm) and isinstance(method, AdaptiveGroups)
+        self.feedback = self._build_feedback(method)
+
+    def _build_feedback(self, method: Algorithm) -> Feedback | None:
+        if self.n == 1 or not needs_feedback_loop(method):
+            return None
+        return Feedback(self.n, SimulatedMeans(self.n), method, build_controller(method, self.mixer))
 
     @property
     def n(self) -> int:
@@ -123,7 +147,9 @@ class Simulator(Runner):
             if self.algorithm.capabilities.uses_gradient:
                 self.transform_gradient(self.gradients.values)
                 self._mark_present()
-            self.finish_step(self.optimizers.update)
+            self.finish_step(partial(self.optimizers.update, self.feedback))
+            if self.feedback:
+                self.feedback.correct_momentum()
         return losses
 
     def keep(self, rows: Sequence[int], mixer: Mixer) -> None:
@@ -137,6 +163,9 @@ class Simulator(Runner):
         self.gradients.keep(rows)
         self.optimizers.keep(rows, self.gradients)
         self.replace_mixer(mixer)
+        if self.feedback:
+            controller = build_controller(self.algorithm, mixer)
+            self.feedback.resize(self.n, SimulatedMeans(self.n), controller.sizes if controller else ())
 
     def _mark_present(self) -> None:
         """Let a replica without a gradient of its own step where the algorithm has given it one."""
@@ -153,6 +182,7 @@ class Simulator(Runner):
             **super().state_dict(),
             "optimizers": self.optimizers.state_dict(),
             "random": self.gradients.streams.states,
+            "feedback": self.feedback and self.feedback.state_dict(),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -165,6 +195,18 @@ class Simulator(Runner):
         self.optimizers.load_state_dict(state["optimizers"])
         super().load_state_dict(state)
         self.gradients.streams.states = dict(state["random"])
+        if self._is_default:
+            self._continue_with(build_algorithm("dpsgd" if began_with_dpsgd(state) else AUTO))
+        if self.feedback:
+            self.feedback.load_state_dict(state.get("feedback") or self.feedback.initial_state())
+
+    def _continue_with(self, method: Algorithm) -> None:
+        """Use the algorithm that a loaded state began with."""
+        if method.name != self.requested_algorithm.name:
+            assert isinstance(self.mixer, MatrixMixer)
+            self.mixer.schedule = prepare_schedule(method, AUTO, self.n)
+            self._switch_algorithm(method, self._build_feedback(method))
+            warn_of_short_steps(method, self.optimizer, self.n)
 
 
 def build_mixer(

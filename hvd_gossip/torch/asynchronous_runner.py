@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Any
 
 from torch import Tensor
 
 from hvd_gossip.algorithms.adpsgd import decayed_for
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
+from hvd_gossip.comm.runtime.failures import failures_ignored
+from hvd_gossip.comm.transport.background_means import Guard
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
 
 __all__ = ["AsynchronousRunner", "SuperLearnerRunner"]
+
+
+def ignoring_failures(call: Callable[[], Any]) -> Any:
+    """Return the result of a call that needs other ranks, or None if one has died; the gain then stays as it is."""
+    with failures_ignored():
+        return call()
+    return None
 
 
 class AsynchronousRunner(OptimizerRunner):
@@ -29,6 +39,10 @@ class AsynchronousRunner(OptimizerRunner):
     def needs_gradient_first(self) -> bool:
         """Return True: the gradient belongs to the model as it was, not to what exchanges have made of it."""
         return True
+
+    @property
+    def _guard(self) -> Guard:
+        return ignoring_failures if self._world.may_lose_ranks else super()._guard
 
     def _bind(self) -> None:
         with self.flat:

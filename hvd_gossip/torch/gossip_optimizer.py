@@ -90,9 +90,12 @@ class GossipOptimizer(torch.optim.Optimizer):
 
         def update() -> None:
             nonlocal loss
-            arguments = () if closure is None else (closure,)
-            result = super(GossipOptimizer, self).step(*arguments)
-            loss = result if arguments else loss
+            step = super(GossipOptimizer, self).step
+            if self.gossip.feedback:
+                result = self.gossip.feedback.update(self, step, closure)
+            else:
+                result = step() if closure is None else step(closure)
+            loss = loss if closure is None else result
 
         self.gossip.step(update)
         return loss
@@ -166,6 +169,8 @@ class GossipOptimizer(torch.optim.Optimizer):
     def set_graph(self, graph: str | Topology | Schedule) -> None:
         """Average on another graph from the next step on; all ranks call it, and rounds go on counting.
 
+        An optimizer with the default algorithm goes on with "dpsgd" on this graph, and "auto" brings the default back.
+
         Args:
             graph: as for `DistributedOptimizer`. Only what "auto" has become is a part of `state_dict`.
 
@@ -180,10 +185,13 @@ class GossipOptimizer(torch.optim.Optimizer):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the wrapped optimizer's state; plain optimizers ignore its key "hvd_gossip"."""
+        self.gossip.finish()
         return {**super().state_dict(), "hvd_gossip": self.gossip.state_dict()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load what `state_dict` returned, here or from a plain optimizer."""
+        # The end of an average corrects the momentum, which must be the old one.
+        self.gossip.finish()
         super().load_state_dict(state_dict)
         self.gossip.load_state_dict(state_dict.get("hvd_gossip", {}))
         # accelerate may have been imported late; it loads the state of an optimizer that it prepares.

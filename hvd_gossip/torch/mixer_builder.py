@@ -10,13 +10,15 @@ from typing import Any
 import torch
 
 from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.automatic_graph import automatic_graph
-from hvd_gossip.algorithms.runner import prepare_schedule
+from hvd_gossip.algorithms.dpsgd import DPSGD
+from hvd_gossip.algorithms.runner import began_with_dpsgd, prepare_schedule
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.base import RankMixer
-from hvd_gossip.comm.mixers.hierarchical import HierarchicalMixer, check_group_size
+from hvd_gossip.comm.mixers.hierarchical import check_group_size
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.mixers.streaming import StreamingMixer
@@ -25,7 +27,8 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.torch_group import BACKENDS
 from hvd_gossip.graphs import Schedule, Topology, schedule
-from hvd_gossip.graphs.registry import DENSE, is_auto
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.graphs.registry import AUTO, DENSE, is_auto
 from hvd_gossip.graphs.resized import remaining_groups, resized
 
 __all__ = ["MixerBuilder"]
@@ -38,36 +41,52 @@ class AutomaticGraph:
         ranks: the world.
         method: the algorithm.
         has_groups: whether the graph connects groups of ranks.
+        is_default: whether no algorithm was named either, so that a loaded state of D-PSGD continues with it.
 
     Attributes:
-        name: the spec string.
         is_open: whether `settle` has to be called before the next step.
     """
 
-    def __init__(self, ranks: World, method: Algorithm, has_groups: bool) -> None:
-        self._ranks, self._size, self.name = ranks, ranks.size, automatic_graph(method, ranks.nodes(), has_groups)
+    def __init__(self, ranks: World, method: Algorithm, has_groups: bool, is_default: bool) -> None:
+        self._ranks, self._size, self._name = ranks, ranks.size, automatic_graph(method, ranks.nodes(), has_groups)
+        self._is_default = is_default
+        self._is_adaptive = isinstance(method, AdaptiveGroups)
         # Exchanges that are fitted to the link count their own rounds, and keep nothing in a state.
         self._is_fixed = method.capabilities.streams or method.asynchronous or method.centralized
-        self.is_open = self._needs_meeting = self.name != DENSE and not self._is_fixed
+        self._is_fixed |= self._is_adaptive and not is_default
+        self.is_open = self._needs_meeting = is_default or (self._name != DENSE and not self._is_fixed)
+
+    @property
+    def name(self) -> str:
+        """The spec string, or "auto" while `AdaptiveGroups` chooses the groups."""
+        return AUTO if self._is_adaptive else self._name
 
     def state_dict(self) -> dict[str, Any]:
         """Return what an optimizer's state has to hold."""
-        return {} if self._is_fixed else {"graph": {"name": self.name, "size": self._size}}
+        return {} if self._is_fixed else {"graph": {"name": self._name, "size": self._size}}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Take the graph of a state of as many ranks; one that names none has had the default of earlier releases."""
+        if not state or self._is_fixed:
+            return
+        before = self.name
         saved = state.get("graph", {"name": DENSE, "size": self._size})
-        if state and not self._is_fixed and saved["size"] == self._size and saved["name"] != self.name:
-            self.name, self.is_open = saved["name"], True
+        if saved["size"] == self._size:
+            self._name = saved["name"]
+        self._is_adaptive = self._is_default and not began_with_dpsgd(state)
+        self.is_open |= self.name != before
 
     def settle(self, step_count: int) -> str:
         """Return the graph of the next steps; before the first one, ranks compare what they have loaded."""
         if self._needs_meeting:
+            loaded = self._ranks.allgather((self._is_adaptive, self._name, step_count))
+            self._is_adaptive = all(is_adaptive for is_adaptive, _, _ in loaded)
             # A graph that never changes lets ranks count their steps differently.
-            if len(set(self._ranks.allgather((self.name, step_count)))) > 1:
-                self.name = DENSE
-            if self._ranks.rank == 0:
-                sys.stderr.write(f"hvd_gossip: graph auto is {self.name} on {len(set(self._ranks.nodes()))} nodes\n")
+            if len(set(loaded)) > 1:
+                self._name = DENSE
+            nodes = len(set(self._ranks.nodes()))
+            if self._ranks.rank == 0 and nodes > 1 and not self._is_adaptive:
+                sys.stderr.write(f"hvd_gossip: graph auto is {self._name} on {nodes} nodes\n")
         self.is_open = self._needs_meeting = False
         return self.name
 
@@ -99,9 +118,12 @@ class MixerBuilder:
         group_size: the number of ranks of a group, "node", or None for no groups.
         overlap: whether averages can run in the background.
         transport: one of `TRANSPORTS`.
+        is_default: whether the algorithm is `AdaptiveGroups` only because none was named. D-PSGD then takes its place
+            when a graph is set, or when a state of D-PSGD is loaded.
 
     Attributes:
         transport: what that has become, for the parameters that it has last been told.
+        is_default: as given.
         automatic: what "auto" has become, or None where the user has named a graph.
 
     Raises:
@@ -118,7 +140,10 @@ class MixerBuilder:
         group_size: int | str | None,
         overlap: bool = False,
         transport: str = "auto",
+        is_default: bool = False,
     ) -> None:
+        self.is_default = is_default
+        self._graph_method = DPSGD() if is_default else method
         self._ranks, self._method, self._has_groups = ranks, method, group_size is not None
         self._allreduce_backend, self._compression, self._overlap = allreduce_backend, compression, overlap
         self.transport = choice_of(ranks, method, transport, allreduce_backend)
@@ -127,7 +152,9 @@ class MixerBuilder:
 
     def _choose(self, graph: str | Topology | Schedule) -> None:
         """Build mixers of this graph from now on."""
-        self.automatic = AutomaticGraph(self._ranks, self._method, self._has_groups) if is_auto(graph) else None
+        self.automatic = None
+        if is_auto(graph):
+            self.automatic = AutomaticGraph(self._ranks, self._method, self._has_groups, self.is_default)
         self._graph = self.automatic.name if self.automatic else graph
 
     def _find_members(self, group_size: int | str | None) -> tuple[list[int], int]:
@@ -155,11 +182,10 @@ class MixerBuilder:
         if self._method.centralized:
             return AllreduceMixer(self._ranks, self._allreduce_backend, self._compression, self.transport)
         graph, groups = self._prepare(self._graph)
-        if max(groups) > 1:
-            return HierarchicalMixer(self._ranks, graph, groups, self._compression, choice=self.transport)
         if self._method.capabilities.streams:
             return StreamingMixer(self._ranks, graph)
-        mixer = NeighborMixer(self._ranks, graph, self._compression, choice=self.transport)
+        sizes = groups if max(groups) > 1 else None
+        mixer = NeighborMixer(self._ranks, graph, self._compression, choice=self.transport, groups=sizes)
         is_later = self._method.capabilities.averages_later and not self._ranks.recovery
         return OverlapMixer(mixer) if self._overlap or is_later else mixer
 
@@ -194,8 +220,11 @@ class MixerBuilder:
 
     def _prepare(self, graph: str | Topology | Schedule) -> tuple[Schedule, list[int]]:
         """Return the schedule that the algorithm mixes with, and the number of ranks in each group."""
-        ranks, (left, groups) = self._ranks, self._remaining(graph)
-        prepare = partial(prepare_schedule, self._method, left, len(groups))
+        ranks = self._ranks
+        if is_auto(graph):
+            return GroupCycle(ranks.nodes()), [1] * ranks.size
+        left, groups = self._remaining(graph)
+        prepare = partial(prepare_schedule, self._graph_method, left, len(groups))
         return ranks.run_collectively(lambda: ranks.warn_on_rank_0(prepare)), groups
 
     def _remaining(self, graph: str | Topology | Schedule) -> tuple[str | Topology | Schedule, list[int]]:
@@ -204,5 +233,5 @@ class MixerBuilder:
         if ranks.recovery is None or ranks.size == len(self._members):
             return graph, [self._group_size] * count
         left = remaining_groups([self._members.index(number) for number in ranks.recovery.numbers], self._group_size)
-        resize = partial(resized, survivors=list(left), check=self._method.prepare)
+        resize = partial(resized, survivors=list(left), check=self._graph_method.prepare)
         return ranks.warn_on_rank_0(lambda: resize(schedule(graph, count))), list(left.values())

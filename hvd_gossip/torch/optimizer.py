@@ -9,6 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, check_no_graph, choose_algorithm
+from hvd_gossip.algorithms.feedback.gain import warn_of_short_steps
 from hvd_gossip.algorithms.runner import check_combination
 from hvd_gossip.algorithms.streaming import fitted_to_link
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
@@ -57,7 +59,7 @@ def DistributedOptimizer(
     process_set: ProcessSet | None = global_process_set,
     *,
     graph: str | Topology | Schedule | None = "auto",
-    algorithm: str | Algorithm = "dpsgd",
+    algorithm: str | Algorithm = "auto",
     allreduce_backend: str = "horovod",
     overlap: nn.Module | None = None,
     parts: Sequence[nn.Module] = (),
@@ -67,7 +69,9 @@ def DistributedOptimizer(
 ) -> GossipOptimizer:
     """Make an optimizer distributed, in place: it stays the same object and an instance of its class.
 
-    D-PSGD: `x_i <- sum_j W[i, j] (x_j + u(x_j, g_j))`, u the wrapped optimizer's own update.
+    Each step applies the wrapped optimizer's own update, and then averages the parameters with those of some other
+    ranks. By default, the update is scaled and the groups are sized so that the mean model follows the model that
+    allreduce would train.
 
     Args:
         optimizer: any `torch.optim.Optimizer`; its parameters move into flat buffers, each with a storage of its own.
@@ -83,11 +87,13 @@ def DistributedOptimizer(
         sparse_as_dense: Horovod's hint; sparse gradients are exchanged dense and given back sparse.
         process_set: the ranks that train together; a rank outside trains alone. MPI's allreduce stands in for
             Horovod's.
-        graph: a name with options, as "ring" or "base_k:k=2", a `Topology`, or a `Schedule`. "auto" is "exponential"
-            on one node, and sends one model from each node in a step where there are several. `algorithm="allreduce"`
-            has none, and warns of it.
-        algorithm: "dpsgd" (update, then mix), "dpsgd:order=awc" (mix, then update), "allreduce", another name of
-            `hvd_gossip.algorithms`, or an `Algorithm`.
+        graph: a name with options, as "ring" or "base_k:k=2", a `Topology`, or a `Schedule`. For an algorithm
+            that needs a graph, "auto" is "exponential" on one node, and sends one model from each node in a step where
+            there are several. `algorithm="allreduce"` has none, and warns of it.
+        algorithm: "auto" is "adaptive_groups", or "dpsgd" if `graph`, `group_size` or `fit_to_link` is given. Others
+            are "dpsgd:order=awc" (mix, then update), "allreduce", any name of `hvd_gossip.algorithms`, or an
+            `Algorithm`. With the option `gain=true`, as in "adpsgd:gain=true", steps of optimizers such as Adam are as
+            long as those of allreduce.
         allreduce_backend: what carries `algorithm="allreduce"`: "horovod", "mpi" where Horovod is not installed, "nccl"
             or "gloo".
         overlap: the model, to run averages in the background of its forward and backward passes.
@@ -126,6 +132,9 @@ def DistributedOptimizer(
         # Horovod itself would have to know the set too.
         allreduce_backend = "mpi"
     parts = list(parts) if isinstance(parts, Iterator) else parts
+    graph = AUTO if graph is None else graph
+    is_unnamed = is_auto(algorithm)
+    algorithm = choose_algorithm(graph, group_size, fit_to_link) if is_unnamed else algorithm
 
     def check() -> tuple[Algorithm, dict[int, str]]:
         check_optimizer(optimizer)
@@ -137,6 +146,7 @@ def DistributedOptimizer(
         dtype = sent_as(compression)
         if check_flag("fit_to_link", fit_to_link):
             method = fitted_to_link(method, dtype, overlap is not None, group_size, ranks.recovery is not None)
+        check_no_graph(method, graph, group_size)
         check_exchange(method, dtype, op)
         check_combination(method, optimizer.param_groups, dtype, group_size)
         if method.asynchronous:
@@ -148,17 +158,21 @@ def DistributedOptimizer(
         return method, names
 
     method, names = ranks.run_collectively(check)
-    graph = AUTO if graph is None else graph
     if method.centralized and not is_auto(graph) and ranks.rank == 0:
         warn_user(f"got a graph with algorithm {method.name!r}, which averages over all ranks: leave graph out")
     if method.centralized and transport not in ("auto", allreduce_backend) and ranks.rank == 0:
         warn_user(f"got transport {transport} with algorithm {method.name!r}: its option is allreduce_backend")
     if not method.centralized and allreduce_backend in BACKENDS and transport != allreduce_backend and ranks.rank == 0:
         warn_user(f"got allreduce_backend {allreduce_backend} with algorithm {method.name!r}: its option is transport")
+    if ranks.rank == 0:
+        warn_of_short_steps(method, optimizer, ranks.size)
     dtype = sent_as(compression)
+    is_default = is_unnamed and isinstance(method, AdaptiveGroups)
     ranks.check_all_same(
         {
             "algorithm": algorithm if isinstance(algorithm, str) else method.name,
+            "whether the algorithm was named": is_default,
+            "the algorithm's gain": bool(method.uses_gain),
             "allreduce_backend": allreduce_backend,
             "compression": dtype,
             "op": op,
@@ -170,9 +184,10 @@ def DistributedOptimizer(
             "graph 'auto'": is_auto(graph) and bool(ranks.latency),
         }
     )
-    mixers = MixerBuilder(ranks, method, graph, allreduce_backend, dtype, group_size, overlap is not None, transport)
+    overlaps = overlap is not None
+    mixers = MixerBuilder(ranks, method, graph, allreduce_backend, dtype, group_size, overlaps, transport, is_default)
     make_way_for(optimizer, ranks)
-    resources, overlaps = Resources(ranks), overlap is not None
+    resources = Resources(ranks)
 
     def create_runner() -> OptimizerRunner:
         with resources.collect():

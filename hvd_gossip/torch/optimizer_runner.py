@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
@@ -11,14 +12,20 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.base import LearningRates
+from hvd_gossip.algorithms.dpsgd import DPSGD
+from hvd_gossip.algorithms.feedback.gain import describe_method, warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors, state_tensors
-from hvd_gossip.algorithms.runner import Runner, unpack_state
+from hvd_gossip.algorithms.runner import Runner, build_controller, needs_feedback_loop, unpack_state
 from hvd_gossip.comm.collectives.joined_steps import announce_step, register_steps
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.runtime.world import Resources
+from hvd_gossip.comm.transport.background_means import Guard
 from hvd_gossip.graphs import Schedule
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.graphs.schedules import fingerprint
 from hvd_gossip.mixing.base import Buffers, finish_later
 from hvd_gossip.mixing.flat_buffers import FlatGradients, FlatParameters
@@ -27,6 +34,7 @@ from hvd_gossip.torch.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.mixer_builder import MixerBuilder
 from hvd_gossip.torch.non_finite import FiniteCheck, ScalerState, SharedOverflow, unscale
 from hvd_gossip.torch.overlap import DeferredAverage
+from hvd_gossip.torch.rank_feedback import RankFeedback
 from hvd_gossip.torch.write_follower import WriteFollower
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -52,6 +60,7 @@ class OptimizerRunner(Runner):
         backward_passes: counts those since the last step, where there are other ranks.
         before_step: given the optimizer when a step begins, once ranks that have joined know of the step.
         warns_of_nan: whether a rank whose gradient is not finite says so.
+        names_method: whether rank 0 prints the start-up line in the next step.
         rejoin_step: the first step in which all ranks average again after one has died; 0 once they do.
 
     Raises:
@@ -59,6 +68,7 @@ class OptimizerRunner(Runner):
     """
 
     mixer: RankMixer
+    feedback: RankFeedback | None
     rejoin_step = 0
     waits_for_neighbors = True
     """Whether a step may need steps of other ranks."""
@@ -95,16 +105,46 @@ class OptimizerRunner(Runner):
         self.backward_passes, self.warns_of_nan = BackwardPasses(passes), True
         self._shared_overflow = SharedOverflow()
         self._flatten()
+        self._rank_feedback = self.feedback = self._build_feedback()
+        self.names_method = self.feedback is not None
+
+    def _build_feedback(self) -> RankFeedback | None:
+        if self._world.size == 1 or not needs_feedback_loop(self.algorithm):
+            return None
+        with self.resources.collect():
+            return RankFeedback(self._world, self._guard, self.algorithm, build_controller(self.algorithm, self.mixer))
+
+    @property
+    def _guard(self) -> Guard:
+        """Makes a call that needs other ranks."""
+        return lambda call: call()
 
     def step(self, update: Callable[[], None]) -> None:
         """Take one whole step, `x <- W (x + u(x, g))` for D-PSGD; `update` is the optimizer's own, and adds u."""
         scaler = unscale(self._optimizer)
         with torch.no_grad():
             self.begin_step()
+            if self.feedback and self.feedback.agree() and self.feedback.controller:
+                # The loaded state has a round and a level of its own.
+                super().begin_step()
+            if self.names_method:
+                self._name_method()
             has_gradient = self._synchronize_gradients(scaler)
-            self._update_and_mix(update if has_gradient else lambda: None)
+            self._update_and_mix(update if has_gradient else self._skip_update)
             if self.warns_of_nan:
                 self._finite_check.finish(self.step_count)
+
+    def _name_method(self) -> None:
+        self.names_method = False
+        text = "algorithm dpsgd, since a graph was set or a state of dpsgd was loaded"
+        if self.feedback:
+            text = describe_method(self.algorithm, self._optimizer, 'algorithm="dpsgd"')
+        if self._world.rank == 0:
+            sys.stderr.write(f"hvd_gossip: {text}\n")
+
+    def _skip_update(self) -> None:
+        if self.feedback:
+            self.feedback.skip_update(self._optimizer)
 
     def begin_step(self) -> None:
         """Prepare the step; parameters may have been replaced, added, frozen or freed, on all ranks alike."""
@@ -168,6 +208,10 @@ class OptimizerRunner(Runner):
             defers = not self.algorithm.keeps_parameters(self._state)
             self.finish_step(update_parameters, self._deferred if defers else None)
             self._writes.after_step(x, self._state)
+        if self.feedback and self._deferred:
+            self._deferred.when_done(self.feedback.correct_momentum)
+        elif self.feedback:
+            self.feedback.correct_momentum()
 
     def synchronize(self) -> None:
         """Average gradients now, where ranks step with their mean.
@@ -312,9 +356,21 @@ class OptimizerRunner(Runner):
         """Follow another schedule from the next step on, on all ranks alike."""
         old = self.mixer.schedule
         self.mixer.set_schedule(schedule)
+        if self._mixers and self._mixers.is_default:
+            self._use_default(isinstance(schedule, GroupCycle))
         if self.algorithm.requirements.static and self.step_count and fingerprint(old) != fingerprint(schedule):
             # The state holds products with the old W.
             self._writes.has_replaced = True
+
+    def _use_default(self, is_adaptive: bool) -> None:
+        """Go on with the default algorithm, or with D-PSGD in its place."""
+        if is_adaptive == isinstance(self.requested_algorithm, AdaptiveGroups):
+            return
+        method = build_algorithm(AUTO if is_adaptive else DPSGD.name)
+        self._switch_algorithm(method, self._rank_feedback if is_adaptive else None)
+        self.names_method = self._world.size > 1
+        if self._world.rank == 0:
+            warn_of_short_steps(method, self._optimizer, self._world.size)
 
     def reset_state(self, packed: Any = None) -> None:
         super().reset_state(packed)
@@ -369,8 +425,13 @@ class OptimizerRunner(Runner):
         self.finish()
         finish_later(self.mixer)
         state = super().state_dict()
+        if self._mixers and self._mixers.is_default and self._mixers.automatic:
+            # A state that was loaded since the last step has decided this.
+            state["method"] = AdaptiveGroups.name if self._mixers.automatic.name == AUTO else DPSGD.name
         if self._mixers and self._mixers.automatic:
             state |= self._mixers.automatic.state_dict()
+        if self._rank_feedback:
+            state["feedback"] = self._rank_feedback.state_dict()
         if writes := self._writes.state_dict():
             state["writes"] = writes
         if state["algorithm"] and (self.algorithm.requirements.doubly_stochastic or self.exchanges_gradients):
@@ -389,6 +450,8 @@ class OptimizerRunner(Runner):
         super().load_state_dict(state)
         if self._mixers and self._mixers.automatic:
             self._mixers.automatic.load_state_dict(state)
+        if self._rank_feedback:
+            self._rank_feedback.load_state_dict(state.get("feedback", {}))
         self._writes.saved = state.get("writes")
         self._may_not_fit = state.get("parameters_changed", False)
         self._has_foreign_state = state.get("rank", self._world.rank) != self._world.rank

@@ -142,6 +142,14 @@ class DeferredAverage(DelegatingMixer):
         self._class: Any = type("Parameter", (PendingParameter,), {})
         self._are_plain = all(type(parameter) is nn.Parameter for parameter in flat.parameters)
         self._lock, self._steps_without = threading.RLock(), 0
+        self._then: Callable[[set[int] | None], None] | None = None
+
+    def when_done(self, then: Callable[[set[int] | None], None]) -> None:
+        """Call a function before anybody sees the average: with the ids of parameters that have arrived, or None."""
+        if self._class.average is None:
+            then(None)
+        else:
+            self._then = then
 
     def mix(self, buffers: Buffers) -> None:
         if buffers is not self._flat.buffers or not self._can_defer():
@@ -176,6 +184,9 @@ class DeferredAverage(DelegatingMixer):
             self.finish()
         for parameter in pending:
             parameter.__class__ = nn.Parameter
+        if self._then and pending:
+            with outside_transforms():
+                self._then(set(map(id, pending)))
 
     def finish(self) -> None:
         """Wait for the whole average, if one is under way."""
@@ -187,14 +198,18 @@ class DeferredAverage(DelegatingMixer):
                         with outside_transforms():
                             self._mixer.mix(self._flat.buffers)
                 finally:
+                    then = self._then
                     self.forget()
+                if then:
+                    with outside_transforms():
+                        then(None)
 
     def forget(self) -> None:
         """Let the parameters be plain ones again."""
         for parameter in self._flat.parameters:
             if type(parameter) is self._class:
                 parameter.__class__ = nn.Parameter
-        self._class.average = None
+        self._class.average = self._then = None
         _under_way.discard(self)
 
 

@@ -8,6 +8,7 @@ import torch
 
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
+from hvd_gossip.comm.transport.background_means import Guard
 from hvd_gossip.comm.transport.broadcast import broadcast_
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
 from hvd_gossip.torch.write_follower import WriteFollower
@@ -43,6 +44,10 @@ class SurvivingRunner(OptimizerRunner):
             self.reset_state()
         super().begin_step()
 
+    @property
+    def _guard(self) -> Guard:
+        return self.mixer.exchange
+
     def _is_replaced(self) -> bool:
         return bool(self.mixer.exchange(super()._is_replaced))
 
@@ -58,6 +63,9 @@ class SurvivingRunner(OptimizerRunner):
             self._copy_replica(steps.index(max(steps)))
         self.replace_mixer(mixer)
         self._flatten()
+        if self._rank_feedback:
+            with self.resources.collect():
+                self._rank_feedback.recover(self._guard)
 
     def _copy_replica(self, rank: int) -> None:
         """Give all ranks the parameters of one of them, and the state of its optimizer."""

@@ -13,10 +13,12 @@ from typing import Any
 
 from hvd_gossip import tasks
 from hvd_gossip.algorithms import algorithm
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
 from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.compat.runs import current_options, stored_options
 from hvd_gossip.graphs.analysis.machine import Machine, parse_links
+from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.models import MODELS
 from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.tasks import Task
@@ -47,6 +49,7 @@ __all__ = [
     "stored",
     "unflatten",
     "warn_of_late_failures",
+    "with_algorithm",
     "with_optimizer",
 ]
 
@@ -111,6 +114,13 @@ def with_optimizer(config: TrainConfig) -> TrainConfig:
         return config
     name = tasks.OPTIMIZERS.get(config.task, "sgd")
     return dataclasses.replace(config, optimizer=dataclasses.replace(config.optimizer, name=name))
+
+
+def with_algorithm(config: TrainConfig) -> TrainConfig:
+    """Return the configuration with the algorithm that "auto" stands for in a new run."""
+    if config.algorithm != AUTO:
+        return config
+    return dataclasses.replace(config, algorithm=choose_algorithm(config.graph, config.group_size, config.fit_to_link))
 
 
 def parse_failures(text: str | None, n: int) -> dict[int, list[int]]:
@@ -199,6 +209,7 @@ def resolve(config: TrainConfig, task: Task, n: int) -> TrainConfig:
     Raises:
         ValueError: the task has no such model.
     """
+    config = with_algorithm(config)
     recipe, model = fit(config, task, n), task.model
     if config.model is not None:
         spec_string.check_choice("model", config.model, task.models, owner=f"task {config.task!r}")
@@ -237,7 +248,9 @@ def run_path(config: TrainConfig, n: int) -> Path:
 
 def default_run(config: TrainConfig, n: int) -> str:
     """Return a run folder named after the main options."""
-    graph = "" if algorithm(config.algorithm).centralized else f"-{config.graph}"
+    config = with_algorithm(config)
+    method = algorithm(config.algorithm)
+    graph = "" if method.centralized or isinstance(method, AdaptiveGroups) else f"-{config.graph}"
     wire = "" if config.compression == "none" else f"-{config.compression}"
     wire += "-fit" * config.fit_to_link
     groups = "" if config.group_size is None else f"-g{config.group_size}"

@@ -23,6 +23,8 @@ class MuonWithAdamW(optim.Optimizer):
     Muon's steps are scaled to the size of AdamW's, so that one learning rate fits both.
     """
 
+    normalizes_gradients = orthogonalizes_matrices = True
+
     def __init__(self, params: Iterable[nn.Parameter], lr: float, weight_decay: float) -> None:
         # Stored states name parameters by their place in the model, so they stay in one group.
         super().__init__(params, {"lr": lr, "weight_decay": weight_decay})

@@ -104,14 +104,16 @@ class TrainConfig:
     """The model: cnn, mlp, resnet20, densenet100 or resnet50 for images, lstm or gpt for text, blstm or blstm_small
     for speech (default: the task's own)."""
     graph: str = "auto"
-    """Who averages with whom, as NAME:option=value,…: see hvd-gossip graph --help; random ones follow the seed. auto is
-    exponential on one node, and sends one model from each node in a step where there are several; a run that is resumed
-    keeps its graph."""
-    algorithm: str = "dpsgd"
-    """How, as NAME:option=value,…: dpsgd (update, then mix), dpsgd:order=awc (mix, then update), allreduce
-    (centralized), adpsgd and a2cid2 (asynchronous), adaptive_period, average_state, choco, d2, dasgd, decentlam,
-    delayed, diloco, dsgd_ac, exact_diffusion, gossip_pga, gradient_tracking, local_sgd, noloco,
-    periodic_global_average, periodic_gossip, push_diging, push_sum, quasi_global, or solo (no communication)."""
+    """Who averages with whom, as NAME:option=value,…: see hvd-gossip graph --help; random ones follow the seed. auto
+    leaves the groups to adaptive_groups. For other algorithms it is exponential on one node, and sends one model from
+    each node in a step where there are several; a run that is resumed keeps its graph."""
+    algorithm: str = "auto"
+    """The training method, as NAME:option=value,…. auto is adaptive_groups, which follows allreduce, or dpsgd if graph,
+    group_size or fit_to_link is given; a run that is resumed keeps its method. The others are dpsgd (update, then mix),
+    dpsgd:order=awc (mix, then update), allreduce (centralized), adpsgd and a2cid2 (asynchronous), adaptive_period,
+    average_state, choco, d2, dasgd, decentlam, delayed, diloco, dsgd_ac, exact_diffusion, gossip_pga,
+    gradient_tracking, local_sgd, noloco, periodic_global_average, periodic_gossip, push_diging, push_sum, quasi_global,
+    and solo (no communication). Add gain=true to make their steps with Adam as long as those of allreduce."""
     allreduce_backend: str = "horovod"
     """Who carries the algorithm allreduce: horovod, mpi where Horovod is not installed, nccl or gloo."""
     compression: Literal["none", "bf16", "fp16"] = "none"

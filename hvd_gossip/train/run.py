@@ -6,6 +6,7 @@ import dataclasses
 from functools import partial
 from pathlib import Path
 
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.comm.mixers.hierarchical import ranks_of_node
 from hvd_gossip.comm.runtime import job, world
 from hvd_gossip.comm.runtime.world import World
@@ -25,6 +26,9 @@ from hvd_gossip.train.setup import Setup
 from hvd_gossip.train.trainer import Trainer
 
 __all__ = ["simulate", "train"]
+
+SIMULATED = "simulated-"
+"""The beginning of the names of default run folders of the simulator."""
 
 
 def train(config: TrainConfig) -> Path:
@@ -53,10 +57,12 @@ def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
         config = from_first(ranks, partial(choose_part, config, size))
     if config.group_size == "node":
         config = dataclasses.replace(config, group_size=str(ranks_of_node(ranks)))
+    # Ranks may see different folders, and that of rank 0 counts.
+    config = from_first(ranks, partial(setup.keep_algorithm, config, size))
     if config.graph == AUTO:
         config = choose_graph(config, ranks, size)
     parts = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: setup.build(config, size)))
-    if config.placement == "auto" and not parts.algorithm.centralized and config.group_size is None:
+    if config.placement == "auto" and parts.has_graph and config.group_size is None:
         ranks = place_replicas(parts, ranks)
     backend = AsynchronousMPIBackend if parts.algorithm.asynchronous else MPIBackend
     return Trainer(parts, backend(parts, ranks))
@@ -69,7 +75,7 @@ def choose_graph(config: TrainConfig, ranks: World, size: int) -> TrainConfig:
     choose = partial(setup.choose_graph, config, size, nodes)
     # Ranks may see different folders, and that of rank 0 counts.
     chosen = ranks.bcast(ranks.run_collectively(lambda: ranks.warn_on_rank_0(choose)))
-    is_news = len(set(nodes)) > 1 or chosen.graph != DENSE
+    is_news = chosen.graph != AUTO and (len(set(nodes)) > 1 or chosen.graph != DENSE)
     if is_news and ranks.rank == 0 and config.progress != "none" and not setup.method_of(config).centralized:
         reason = f"for {len(set(nodes))} node{'s' * (len(set(nodes)) > 1)}"
         if (configuration.run_path(chosen, size) / CONFIG).exists():
@@ -112,10 +118,12 @@ def simulate(config: TrainConfig) -> Path:
         raise ValueError(f"got transport {config.transport}, but replicas in one process send nothing: leave it out")
     if config.elastic:
         config = choose_part(config, n)
+    config = setup.keep_algorithm(config, n, SIMULATED)
     if config.run is None:
-        config = dataclasses.replace(config, graph=DENSE) if config.graph == AUTO else config
+        if config.graph == AUTO and not isinstance(setup.method_of(config), AdaptiveGroups):
+            config = dataclasses.replace(config, graph=DENSE)
         folder = Path(configuration.default_run(config, n))
-        config = dataclasses.replace(config, run=str(folder.with_name(f"simulated-{folder.name}")))
+        config = dataclasses.replace(config, run=str(folder.with_name(SIMULATED + folder.name)))
     parts = setup.build(config, n)
     if config.failures and parts.algorithm.asynchronous:
         raise ValueError(

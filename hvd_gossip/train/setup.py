@@ -10,10 +10,13 @@ from typing import NamedTuple
 
 from hvd_gossip import tasks
 from hvd_gossip.algorithms import Algorithm, algorithm
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, check_no_graph
 from hvd_gossip.algorithms.automatic_graph import automatic_graph
+from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.runner import check_combination
 from hvd_gossip.algorithms.streaming import fitted_to_link
 from hvd_gossip.graphs import Schedule, schedule
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, DENSE
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.tasks import Task
@@ -44,6 +47,11 @@ class Setup(NamedTuple):
     algorithm: Algorithm
     schedule: Schedule
 
+    @property
+    def has_graph(self) -> bool:
+        """Whether the algorithm averages on the graph of the configuration."""
+        return not self.algorithm.centralized and not isinstance(self.algorithm, AdaptiveGroups)
+
 
 def build(config: TrainConfig, n: int) -> Setup:
     """Build the parts of a run on n replicas.
@@ -52,7 +60,7 @@ def build(config: TrainConfig, n: int) -> Setup:
         ValueError: values that are impossible or contradict each other, or data that is missing.
     """
     configuration.check_values(config, n)
-    config = choose_graph(config, n)
+    config = choose_graph(keep_algorithm(config, n), n)
     # Mistakes are told before data is loaded, and warnings once the length of the run is known.
     check(config, n)
     task = tasks.load(config.task, config.data.folder)
@@ -124,6 +132,31 @@ def check(config: TrainConfig, n: int) -> None:
         build_method(config, n)
 
 
+def keep_algorithm(config: TrainConfig, n: int, prefix: str = "") -> TrainConfig:
+    """Return the configuration with an algorithm in place of "auto": that of its run folder, or that of a new run.
+
+    Earlier releases ran dpsgd by default, and their commands continue their runs.
+
+    Args:
+        config: as the user gave it.
+        n: the number of replicas.
+        prefix: of the names of default run folders.
+    """
+    chosen = configuration.with_algorithm(config)
+    if config.algorithm != AUTO or chosen.algorithm != AdaptiveGroups.name:
+        return chosen
+    old = dataclasses.replace(config, algorithm=DPSGD.name)
+    if config.run is not None:
+        path = configuration.run_path(config, n) / run_folder.CONFIG
+        return old if path.exists() and run_folder.read_config(path).get("algorithm") == DPSGD.name else chosen
+    for graph in (AUTO, DENSE):
+        folder = configuration.run_path(dataclasses.replace(old, graph=graph), n)
+        # Today's runs of dpsgd have the same names, but the user has asked for their algorithm.
+        if run_folder.predates_adaptive_groups(folder.with_name(prefix + folder.name)):
+            return old
+    return chosen
+
+
 def choose_graph(config: TrainConfig, n: int, nodes: Sequence[int] = ()) -> TrainConfig:
     """Return the configuration with a graph in place of "auto": that of its run folder, or one for the nodes.
 
@@ -132,7 +165,7 @@ def choose_graph(config: TrainConfig, n: int, nodes: Sequence[int] = ()) -> Trai
         n: the number of replicas.
         nodes: the node of each of them (default: there is one).
     """
-    if config.graph != AUTO:
+    if config.graph != AUTO or isinstance(method_of(config), AdaptiveGroups):
         return config
     graph = automatic_graph(method_of(config), nodes or [0] * n, config.group_size is not None)
     # Other nodes than before must find the same folder; one node, and earlier releases, name it after their graph.
@@ -151,7 +184,8 @@ def method_of(config: TrainConfig) -> Algorithm:
     Raises:
         ValueError: it is unknown, or cannot be fitted to the link as is asked for.
     """
-    method, compression = algorithm(config.algorithm), COMPRESSION_DTYPES[config.compression]
+    method = algorithm(configuration.with_algorithm(config).algorithm)
+    compression = COMPRESSION_DTYPES[config.compression]
     if not config.fit_to_link:
         return method
     return fitted_to_link(method, compression, config.overlap, config.group_size, config.on_failure != "abort")
@@ -164,8 +198,14 @@ def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
         ValueError: names the algorithm, what it needs, and what it got.
     """
     method = method_of(config)
-    spec = automatic_graph(method, [0] * n) if config.graph == AUTO else config.graph
-    graph = schedule(spec, configuration.graph_size(config, n), config.seed)
+    check_no_graph(method, config.graph, config.group_size)
+    graph: Schedule
+    if isinstance(method, AdaptiveGroups):
+        # These are the nodes of a simulation; ranks find out their own.
+        graph = GroupCycle([replica // config.clock.ranks_per_node for replica in range(n)])
+    else:
+        spec = automatic_graph(method, [0] * n) if config.graph == AUTO else config.graph
+        graph = schedule(spec, configuration.graph_size(config, n), config.seed)
     optimizer = configuration.with_optimizer(config).optimizer
     param_group = {"momentum": optimizer.momentum} if optimizer.name == "sgd" else {}
     compression = COMPRESSION_DTYPES[config.compression]

@@ -12,6 +12,7 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR
 
+from hvd_gossip.algorithms.feedback.gain import describe_method
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint, needs_feedback
 from hvd_gossip.metrics.dispersion import MEASURES
@@ -110,7 +111,8 @@ class Trainer:
         self._divergence = DivergenceCheck(parts, backend, lambda step: rate * factor(step))
         self._steps_between, self._seconds_between = parse_interval(config.checkpoint_every)
         self._recorder = Recorder(self.group, config, self.steps, self.task.metric)
-        self._used_schedule = None if parts.algorithm.centralized else parts.schedule
+        self._algorithm = parts.algorithm
+        self._used_schedule = parts.schedule if parts.has_graph else None
 
     def run(self) -> Path | None:
         """Train all epochs that are not done yet, and return the run folder.
@@ -219,6 +221,9 @@ class Trainer:
         record: dict[str, Any] = {"epoch": epoch + 1, "step": (epoch + 1) * self.steps, "lr": current.lr}
         record |= backend.results(epoch, configuration.is_evaluated(epoch + 1, self.config.evaluate_every, self.epochs))
         record |= probe_entries(current.probes) | self._costs(self.steps)
+        if backend.stepper.feedback:
+            # The metric of a task may have one of these names.
+            record = record | backend.stepper.feedback.summary() | record
         if recorded := backend.norms.gather(self.group, epoch + 1):
             norms.save(self.folder / "norms", recorded)
         record |= {"norms_seconds_per_step": backend.norms.reset_seconds() / self.steps, **norms.dispersion(recorded)}
@@ -293,6 +298,8 @@ class Trainer:
     def _claim_folder(self) -> None:
         self._recorder.claim()
         self._recorder.say(f"trains on {self.backend.device_text}")
+        if self.backend.stepper.feedback:
+            self._recorder.say(describe_method(self._algorithm, self.backend.optimizer, "--algorithm dpsgd"))
         save_about(self.folder, self.task, self.backend.model, self.config.n or 1, self.backend.is_simulated)
 
     def _resume(self) -> None:

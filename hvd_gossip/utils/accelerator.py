@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 __all__ = [
+    "HostCopy",
     "Mark",
     "beside",
     "current_device",
@@ -125,6 +126,31 @@ def handed_over(function: Callable[..., T], tensors: Sequence[Tensor]) -> Callab
 def host_memory(like: Tensor) -> Tensor:
     """Return a vector in main memory for the values of a tensor; page-locked for a GPU, which then copies directly."""
     return torch.empty(like.numel(), dtype=like.dtype, pin_memory=like.is_cuda)
+
+
+class HostCopy:
+    """A copy of a tensor on its way to main memory; the host does not wait for a GPU until it needs the values.
+
+    Args:
+        tensor: is not written afterwards.
+    """
+
+    def __init__(self, tensor: Tensor) -> None:
+        if has_streams(tensor):
+            self._values = host_memory(tensor).view(tensor.shape).copy_(tensor, non_blocking=True)
+        else:
+            self._values = tensor.cpu()
+        self._marks = marks([tensor])
+
+    def has_arrived(self) -> bool:
+        """Return whether the values are in main memory."""
+        return all(mark.event.query() for mark in self._marks)
+
+    def values(self) -> Tensor:
+        """Return the copy, after waiting for it if it has not arrived."""
+        for mark in self._marks:
+            mark.event.synchronize()
+        return self._values
 
 
 def lock_pages(vector: Tensor, device: torch.device, owner: object) -> None:

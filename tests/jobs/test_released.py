@@ -15,6 +15,8 @@ from harness import ROOT, records
         ("502d5da", "dpsgd", 0),
         ("502d5da", "gradient_tracking", 0),
         ("502d5da", "adpsgd", 0),
+        ("d3c5e6e", "characters", 0),
+        ("d3c5e6e", "diloco", 0),
     ],
 )
 def test_a_stored_run_ends_as_in_its_release(train, tmp_path, monkeypatch, release, name, warnings):
@@ -27,5 +29,15 @@ def test_a_stored_run_ends_as_in_its_release(train, tmp_path, monkeypatch, relea
     *kept, last = records(folder / name)
     assert all(old.items() <= new.items() for old, new in zip(expected["stored_records"], kept, strict=True))
     tolerance = 0.01 if expected.get("resumed_is_exact", True) else 0.05
-    for entry in ("epoch", "step", "train_loss", "loss", "accuracy"):
+    for entry in ("epoch", "step", "train_loss", "loss", last["metric"]):
         assert last[entry] == pytest.approx(expected["resumed_last_record"][entry], abs=tolerance)
+    assert "gain" not in last
+
+
+def test_a_script_continues_its_stored_states_with_the_previous_default(run):
+    folder = ROOT / "tests/released/stored_d3c5e6e"
+    expected = json.loads((folder / "expected.json").read_text())["script"]["after_3_more_steps"]
+    job = run(2, folder / "script.py", folder / "script").check()
+    for found, then in zip(json.loads(job.out), expected, strict=True):
+        assert found["parameters"] == pytest.approx(then["parameters"], abs=1e-6)
+    assert "hvd_gossip: algorithm dpsgd, since" in job.err and "'dpsgd:gain=true'" in job.err

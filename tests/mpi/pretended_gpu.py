@@ -5,6 +5,7 @@ from collections import deque
 from contextlib import contextmanager
 from functools import partial
 from types import SimpleNamespace
+from typing import NamedTuple
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
@@ -15,6 +16,19 @@ from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.utils import accelerator
 
 _lock = threading.RLock()
+
+
+class Event(NamedTuple):
+    """A place in the work of a stream."""
+
+    stream: "Stream"
+    place: int
+
+    def query(self):
+        return self.stream.done >= self.place
+
+    def synchronize(self):
+        self.stream.synchronize(self.place)
 
 
 class Stream:
@@ -31,13 +45,13 @@ class Stream:
 
     def record_event(self):
         with _lock:
-            return self, self.done + len(self.queue)
+            return Event(self, self.done + len(self.queue))
 
     def wait_event(self, event):
         self.enqueue(partial(event[0].synchronize, event[1]))
 
     def synchronize(self, until=None):
-        with _lock, _disable_current_modes():
+        with _lock, _disable_current_modes(), torch.no_grad():
             while self.queue and (until is None or self.done < until):
                 self.done += 1
                 self.queue.popleft()()
@@ -92,9 +106,10 @@ class Streams(TorchDispatchMode):
         tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
         if function.is_view or not tensors or "empty" in function.__name__:
             return run()
-        if function._schema.is_mutable and all(map(self.is_on_device, tensors)):
+        is_asynchronous_copy = function is torch.ops.aten.copy_.default and args[2:] == (True,)
+        if is_asynchronous_copy or (function._schema.is_mutable and all(map(self.is_on_device, tensors))):
             stream.enqueue(run)
-            return (kwargs or {}).get("out", args[0])
+            return (kwargs or {}).get("out", args[0]) if function._schema.returns else None
         if all(map(self.is_on_device, tensors)) and isinstance(result := run(), torch.Tensor):
             stream.enqueue(lambda: result.copy_(run()))
             return result

@@ -68,6 +68,7 @@ def test_options_that_were_stored_without_a_value_mean_what_they_did():
         ("stored_0c97a42/dbench", [92.22, 94.17, 93.61, 90.28]),
         ("stored_502d5da", [97.5, 97.5, 96.11, 91.39]),
         ("stored_502d5da/dbench", [92.22, 94.17, 95.0, 91.11]),
+        ("stored_d3c5e6e", [15.32, 85.15, 98.33, 90.48, 90.48]),
     ],
 )
 def test_stored_runs_are_reported(folder, accuracies):
@@ -99,6 +100,44 @@ def test_runs_that_an_experiment_has_left_take_the_recipe_of_the_others(enter):
     Path("dbench").mkdir()
     experiment_file.save(experiment_file.read(Path("experiment.yaml")), Path("dbench"))
     assert {spec.config().fit_recipe for spec in run_specs(experiment_file.read(Path("experiment.yaml")))} == {None}
+
+
+def as_of_an_earlier_release(folder):
+    about = json.loads((folder / "about.json").read_text())
+    del about["default_algorithm"]
+    (folder / "about.json").write_text(json.dumps(about))
+
+
+def test_a_repeated_command_finds_the_run_of_the_previous_default_but_not_one_that_named_dpsgd(enter, capsys):
+    enter("stored_d3c5e6e")
+    command = ["simulate", "-n=2", "--task=small.py", "--epochs=1", "--data.fraction=0.1"]
+    old, new = (
+        Path("runs/simulated-small.py-exponential-dpsgd-n2-s1"),
+        Path("runs/simulated-small.py-adaptive_groups-n2-s1"),
+    )
+    main([*command, "--algorithm=dpsgd"])
+    main(command)
+    assert "gain" in log.read(new / "metrics.jsonl")[0]
+    shutil.rmtree(new)
+    as_of_an_earlier_release(old)
+    capsys.readouterr()
+    main(command)
+    assert f"{old}: 1 of 1 epochs are done already" in capsys.readouterr().out
+    assert not new.exists()
+
+
+def test_an_elastic_run_of_the_previous_default_keeps_it_in_its_next_part(enter):
+    enter("stored_d3c5e6e")
+    part = run_folder.choose_part(TrainConfig(task="characters", run="characters", elastic=True), 3)
+    assert (part.run, setup.keep_algorithm(part, 3).algorithm) == ("characters-part2", "dpsgd")
+
+
+def test_runs_that_an_experiment_has_left_keep_the_previous_default(enter):
+    enter("stored_d3c5e6e")
+    experiment = dataclasses.replace(experiment_file.read(Path("experiment.yaml")), implementations={"default": {}})
+    for folder, algorithm in (("dbench", "dpsgd"), ("new", "auto")):
+        specs = run_specs(dataclasses.replace(experiment, folder=folder))
+        assert {spec.config().algorithm for spec in specs} == {algorithm}
 
 
 def test_a_stored_run_keeps_its_recipe(enter):

@@ -26,11 +26,15 @@ class Votes:
 
     Args:
         world: the ranks, which create it together.
+
+    Attributes:
+        ranks: the communicator of the votes, on which all ranks may exchange more after a unanimous one.
     """
 
     def __init__(self, world: World) -> None:
         world.barrier("take its first step")
-        self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("votes"))
+        self.ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("votes"))
+        self.ranks.needs_all = world.needs_all
         # The last votes may still be open when Python frees its own memory.
         self._memory = MPI.Alloc_mem(4 * MAX_OPEN)
         self._answers = deque(np.frombuffer(self._memory, np.int32).reshape(MAX_OPEN, 1))
@@ -42,9 +46,9 @@ class Votes:
         self._answers.rotate()
         answer = self._answers[0]
         answer[0] = says_yes
-        self._open.append(self._ranks.comm.Iallreduce(MPI.IN_PLACE, answer, op=MPI.MIN))
+        self._open.append(self.ranks.comm.Iallreduce(MPI.IN_PLACE, answer, op=MPI.MIN))
         limit = 1 if says_yes else MAX_OPEN
-        self._ranks.wait(lambda: self._count_open(limit) < limit, "tell whether its parameters were replaced")
+        self.ranks.wait(lambda: self._count_open(limit) < limit, "tell whether its parameters were replaced")
         return says_yes and bool(answer[0])
 
     def _count_open(self, limit: int) -> int:

@@ -54,10 +54,17 @@ def spectral_gap(run: Run) -> float:
     n = run.config["n"] // int(run.config.get("group_size") or 1)
     middle = len(run.records) // 2
     degree = run.records[middle].get("neighbors_per_step")
+    if run.adapts_groups:
+        return gap_of_groups(n, run.records[middle].get("group_size") or n)
     if run.config["graph"].startswith("ada_feedback") and degree is not None:
         # The degree was decided during training, so that only the records know it.
         return graph_gap(f"ring_lattice:k={round(degree)}" if degree < n - 1 else "complete", n, 0, 0)
     return graph_gap(run.config["graph"], n, run.config["seed"], middle)
+
+
+def gap_of_groups(n: int, size: float) -> float:
+    """Return the spectral gap of random groups of a size, which the partitions of `adaptive_groups` resemble."""
+    return 1 - math.sqrt((n / size - 1) / (n - 1)) if n > 1 else 1.0
 
 
 @lru_cache(maxsize=256)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -13,7 +14,7 @@ from hvd_gossip.dbench.runs import Run
 from hvd_gossip.utils.plotting import grid, label_axis, legend
 from hvd_gossip.utils.tables import Rows
 
-__all__ = ["MEGABYTES", "costs_so_far", "decisions", "plot_costs", "plot_epochs", "plot_neighbors"]
+__all__ = ["MEGABYTES", "costs_so_far", "decisions", "plot_costs", "plot_epochs", "plot_feedback", "plot_neighbors"]
 
 BAND = "Lines are means over seeds, bands reach from the minimum to the maximum."
 MEGABYTES = "MB sent per replica"
@@ -119,6 +120,27 @@ def plot_neighbors(data: ReportData) -> Panel:
     figure, rows = plot_by_scale(adaptive, lines)
     caption = "Neighbors that each replica received from in a step of each epoch, as counted during training."
     return Panel("adaptive_graphs", ADAPTIVE_TITLE, caption, figure, rows)
+
+
+def plot_feedback(data: ReportData) -> Panel:
+    """Plot group size, gain and excess loss against the epoch, for the runs that have recorded them."""
+    title = "Group size, gain and excess loss"
+    measured = ReportData([group for group in data.groups if "gain" in group.runs[0].records[0]])
+    if not measured.groups:
+        return Panel("feedback", title, "No plot: no implementation uses adaptive_groups or gain=true.", None, [])
+    names = {"group size": "group_size", "gain": "gain", "excess loss": "excess_loss"}
+    lines = [
+        (label, partial(Run.values, name=name), "linear")
+        for label, name in names.items()
+        if any(name in run.records[0] for run in measured.runs)
+    ]
+    figure, rows = plot_by_scale(measured, lines)
+    caption = (
+        "Means over the steps of each epoch. The group size is the number of replicas that average together. The gain "
+        "lengthens the updates of optimizers such as Adam. The excess loss estimates how far the mean loss of the "
+        f"replicas is above the loss of their mean. {BAND}"
+    )
+    return Panel("feedback", title, caption, figure, rows)
 
 
 def decisions(data: ReportData) -> Rows:

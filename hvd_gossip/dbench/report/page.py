@@ -39,6 +39,7 @@ PLOTS = (
     dispersion.plot_averaging,
     dispersion.plot_depth,
     dispersion.plot_ranks,
+    curves.plot_feedback,
     curves.plot_neighbors,
     times.plot_step,
     times.plot_pace,

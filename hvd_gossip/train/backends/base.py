@@ -9,6 +9,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
+from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.train.backends.evaluation import means
@@ -28,6 +29,7 @@ class Stepper(Protocol):
     """What runs the algorithm: the gossip of a rank's optimizer, or the simulator."""
 
     step_count: int
+    feedback: Feedback | None
 
     @property
     def traffic(self) -> Traffic:

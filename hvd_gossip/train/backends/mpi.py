@@ -64,7 +64,8 @@ class MPIBackend(Backend):
             self.device_text += (
                 f"; allreduce by {config.allreduce_backend}" if setup.algorithm.centralized else by_gossip
             )
-        # The trainer itself tells of a run that diverges.
+        # The trainer itself names the method, and tells of a run that diverges.
+        self.optimizer.gossip.names_method = False
         self.optimizer.gossip.warns_of_nan = False
         if config.init_from:
             initial_model.install_optimizer_state(self.optimizer, self.model.named_parameters(), state)
@@ -99,7 +100,7 @@ class MPIBackend(Backend):
         return hvd.DistributedOptimizer(
             build_optimizer(config.optimizer, config.lr, size, self.model.parameters()),
             self.model.named_parameters(),
-            graph=None if setup.algorithm.centralized else setup.schedule,
+            graph=setup.schedule if setup.has_graph else None,
             algorithm=config.algorithm if config.fit_to_link else setup.algorithm,
             allreduce_backend=config.allreduce_backend,
             compression=COMPRESSION_DTYPES[config.compression],

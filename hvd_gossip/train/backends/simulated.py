@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.asynchronous.pace import Pace
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.resized import remaining_groups, resized
 from hvd_gossip.graphs.schedules import StaticSchedule
 from hvd_gossip.graphs.topologies.cayley import Circulant
@@ -112,7 +113,11 @@ class SimulatedBackend(Backend):
         config, self._rows = self._setup.config, len(rows)
         self._numbers = [self._numbers[row] for row in rows]
         groups = remaining_groups(self._numbers, int(config.group_size or 1))
-        graph = resized(self._setup.schedule, list(groups), check=self._setup.algorithm.prepare)
+        graph = self._setup.schedule
+        if isinstance(graph, GroupCycle):
+            graph = GroupCycle([number // config.clock.ranks_per_node for number in self._numbers])
+        else:
+            graph = resized(graph, list(groups), check=self._setup.algorithm.prepare)
         compression = COMPRESSION_DTYPES[config.compression]
         self.sim.keep(rows, build_mixer(self._setup.algorithm, graph, compression, list(groups.values())))
         self._shards.generators = [self._shards.generators[row] for row in rows]

@@ -174,6 +174,9 @@ def line(record: dict[str, Any], epochs: int, metric: Metric) -> str:
     staleness = ""
     if pace := record.get("asynchrony"):
         staleness = f"staleness {np.mean(pace['staleness_mean']):.1f} (max {max(pace['staleness_max'])})  "
+    names = {"group_size": "group size {:.3g}", "gain": "gain {:.3g}", "excess_loss": "excess loss {:.2g}"}
+    measured = ", ".join(text.format(record[key]) for key, text in names.items() if key in record and key != name)
+    measured += "  " if measured else ""
     speed = ""
     if "samples" in record:
         seconds = max(record["seconds"], 1e-9)
@@ -181,7 +184,7 @@ def line(record: dict[str, Any], epochs: int, metric: Metric) -> str:
         speed = f", {record['samples'] / seconds:,.0f} samples/s, {100 * share:.0f} % communication"
     return (
         f"epoch {record['epoch']:>{len(str(epochs))}}/{epochs}  train loss {record['train_loss']:.4f}  {reached}"
-        f"consensus distance {record['consensus_distance']:.3g}  {staleness}{record['seconds']:.1f} s{speed}"
+        f"consensus distance {record['consensus_distance']:.3g}  {measured}{staleness}{record['seconds']:.1f} s{speed}"
     )
 
 

@@ -20,7 +20,9 @@ from typing import IO, Any
 import yaml
 from torch import nn
 
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.tasks import Task
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
@@ -30,7 +32,17 @@ from hvd_gossip.utils.files import write
 from hvd_gossip.utils.version import version as own_version
 from hvd_gossip.utils.yaml_files import read_mapping, values_of
 
-__all__ = ["CONFIG", "choose_part", "claim", "lock", "read_about", "read_config", "save_about"]
+__all__ = [
+    "ABOUT",
+    "CONFIG",
+    "choose_part",
+    "claim",
+    "lock",
+    "predates_adaptive_groups",
+    "read_about",
+    "read_config",
+    "save_about",
+]
 
 CONFIG = "config.yaml"
 ABOUT = "about.json"
@@ -127,6 +139,11 @@ def read_config(path: Path) -> dict[str, Any]:
     return configuration.unflatten(configuration.stored(configuration.flat(values)))
 
 
+def predates_adaptive_groups(folder: Path) -> bool:
+    """Return whether a folder holds a run of a release whose default algorithm was dpsgd."""
+    return (folder / ABOUT).exists() and "default_algorithm" not in read_about(folder)
+
+
 def choose_part(config: TrainConfig, n: int) -> TrainConfig:
     """Return the configuration of the newest part of a run, or of a new one if that has another number of ranks.
 
@@ -149,6 +166,8 @@ def choose_part(config: TrainConfig, n: int) -> TrainConfig:
     saved = read_config(parts[-1] / CONFIG)
     # Another number of ranks must not change the length of the run, as it would that of a fitted recipe.
     kept: dict[str, Any] = {name: saved.get(name) for name in ("epochs", "fit_recipe") if getattr(config, name) is None}
+    if config.algorithm == AUTO and saved.get("algorithm") == "dpsgd":
+        kept["algorithm"] = "dpsgd"
     config = dataclasses.replace(config, **kept)
     if saved.get("n") == n:
         origin = {name: saved[name] for name in ("init_from", "keep_epochs") if len(parts) > 1}
@@ -181,6 +200,7 @@ def save_about(folder: Path, task: Task, model: nn.Module, replicas: int, is_sim
         "parameters": sum(parameter.numel() for parameter in model.parameters()),
         "replicas": replicas,
         "simulated": is_simulated,
+        "default_algorithm": AdaptiveGroups.name,
         "versions": {name: version for name, version in versions.items() if version is not None},
         "machine": machine(),
         "started": date.today().isoformat(),

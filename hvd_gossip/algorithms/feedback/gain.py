@@ -1,0 +1,119 @@
+"""The gain: by how much a local update has to be lengthened to be as long as that of allreduce.
+
+An optimizer such as Adam divides by the size of the local gradient, which holds n times the noise variance of the mean
+gradient. The mean of n replicas then moves up to `sqrt(n)` times more slowly than the model of allreduce. For each
+tensor, `gain = sqrt(mean_i |g_i|^2 / |mean_i g_i|^2)`, with both terms averaged over time.
+
+Source: Johnson et al., AdaScale SGD: A User-Friendly Algorithm for Distributed Training (2020), arXiv:2007.05105, uses
+the same ratio to scale the learning rate of centralized SGD.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+import torch
+
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
+from hvd_gossip.algorithms.base import Algorithm
+from hvd_gossip.algorithms.feedback import optimizer_kinds
+from hvd_gossip.algorithms.solo import Solo
+from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.user_warning import warn_user
+
+__all__ = ["Gains", "describe_method", "warn_of_short_steps"]
+
+DECAY = 0.99
+"""Per step, of the running means."""
+TOLERANCE = 1e-4
+"""A gain this close to 1 comes from rounding errors, and is not worth a copy of the parameters."""
+
+
+@dataclass
+class Gains:
+    """The gain of each parameter of an optimizer, by its position.
+
+    Attributes:
+        values: the gains.
+        moments: the running means of the local square, of the square of the mean, and of 1, which removes their bias.
+        mean: the mean gain of the tensors that were measured last.
+
+    Example:
+        >>> gains = Gains()
+        >>> gains.update([0, 1], np.array([[1.0, 1.0], [4.0, 1.0]]), [0.0, 0.0], steps=1, replicas=16)
+        >>> gains.values
+        [1.0, 2.0]
+    """
+
+    values: list[float] = field(default_factory=list)
+    moments: list[list[float]] = field(default_factory=list)
+    mean: float = 1.0
+
+    def extend(self, count: int) -> None:
+        """Make room for so many parameters; new ones have a gain of 1."""
+        for _ in range(len(self.values), count):
+            self.values.append(1.0)
+            self.moments.append([0.0, 0.0, 0.0])
+
+    def update(
+        self, positions: Sequence[int], squares: np.ndarray, epsilons: Sequence[float], steps: int, replicas: int
+    ) -> None:
+        """Take a measurement into account.
+
+        Args:
+            positions: of the measured tensors, in ascending order.
+            squares: for each of them, the mean square per coordinate on a replica and that of the mean; `[tensors, 2]`.
+            epsilons: what the optimizer adds to the root of the mean square.
+            steps: the number of steps that the measurement stands for.
+            replicas: their number.
+        """
+        self.extend(positions[-1] + 1)
+        moments = np.array([self.moments[position] for position in positions])
+        measured = np.column_stack([squares, np.ones(len(squares))])
+        moments += (1 - DECAY**steps) * (measured - moments)
+        local, mean = np.sqrt(moments[:, :2] / moments[:, 2:]).T + epsilons
+        # Independent noise gives sqrt(n). More is measured only where the gradients of the replicas cancel out.
+        gains = np.clip(local / np.maximum(mean, 1e-150), 1, replicas**0.5)
+        gains[gains < 1 + TOLERANCE] = 1
+        for position, gain, row in zip(positions, gains.tolist(), moments.tolist(), strict=True):
+            self.values[position] = gain
+            self.moments[position] = row
+        self.mean = float(gains.mean())
+
+
+def describe_method(algorithm: Algorithm, optimizer: torch.optim.Optimizer, old_default: str) -> str:
+    """Return the start-up line of an algorithm that is measured; `old_default` is how the user would name D-PSGD."""
+    gain = describe_gain(optimizer) if algorithm.uses_gain else "updates are not scaled"
+    if isinstance(algorithm, AdaptiveGroups):
+        return f"algorithm {algorithm.name} ({old_default} gives the previous default); {gain}"
+    return f"algorithm {algorithm.name}; {gain}"
+
+
+def describe_gain(optimizer: torch.optim.Optimizer) -> str:
+    """Return a clause that says whether the updates of an optimizer are scaled."""
+    name = type(optimizer).__name__
+    if optimizer_kinds.normalizes(optimizer):
+        return f"updates of {name} are scaled to the length that allreduce would give"
+    if optimizer_kinds.is_known(optimizer):
+        return f"updates of {name} need no scaling"
+    return (
+        f"updates of {name} are not scaled (if it normalizes gradients as Adam does, set "
+        "optimizer.normalizes_gradients = True)"
+    )
+
+
+def warn_of_short_steps(algorithm: Algorithm, optimizer: torch.optim.Optimizer, replicas: int) -> None:
+    """Warn if an optimizer needs the gain, and the user has neither asked for it nor declined it."""
+    averages_models = replicas > 1 and not algorithm.centralized and not isinstance(algorithm, Solo)
+    if algorithm.uses_gain is not None or not averages_models or not optimizer_kinds.normalizes(optimizer):
+        return
+    remedy = "set the algorithm's attribute uses_gain to True to match them, or to False"
+    if algorithm.built_from:
+        spec = spec_string.with_option(algorithm.built_from, gain=True)
+        remedy = f"use algorithm {spec!r} to match them, or gain=false"
+    warn_user(
+        f"steps of {type(optimizer).__name__} are up to {replicas**0.5:.2g} times shorter with this algorithm than "
+        f"with Horovod: {remedy} to silence this warning"
+    )

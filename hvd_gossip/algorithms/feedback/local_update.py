@@ -1,0 +1,139 @@
+"""The update of a torch optimizer, lengthened by the gain, and the correction of its momentum after an average."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from hvd_gossip.algorithms.feedback import optimizer_kinds
+from hvd_gossip.utils import accelerator
+
+__all__ = ["LocalUpdate", "Trained", "trained_parameters"]
+
+
+class Trained(NamedTuple):
+    """A parameter that an optimizer trains.
+
+    Attributes:
+        position: its place among all parameters of the optimizer, which stays when others are frozen or added.
+        parameter: the tensor.
+        group_index: the index of its parameter group.
+    """
+
+    position: int
+    parameter: Tensor
+    group_index: int
+
+
+def trained_parameters(optimizer: torch.optim.Optimizer) -> list[Trained]:
+    """Return the parameters that are neither frozen nor empty; those that share their memory count once."""
+    pairs = [(p, index) for index, group in enumerate(optimizer.param_groups) for p in group["params"]]
+    found: dict[int, Trained] = {}
+    for position, (parameter, index) in enumerate(pairs):
+        if parameter.requires_grad and parameter.numel():
+            found.setdefault(parameter.data_ptr(), Trained(position, parameter, index))
+    return list(found.values())
+
+
+class Correction(NamedTuple):
+    """`m <- m + factor sqrt(v) (before - x)`, due when the average of the parameter x has arrived."""
+
+    parameter: Tensor
+    before: Tensor
+    momentum: Tensor
+    squares: Tensor | None
+    factor: float
+
+
+class LocalUpdate:
+    """Changes what one optimizer does to its parameters. The gain and the correction share one copy of them."""
+
+    def __init__(self) -> None:
+        self._copies: dict[int, Tensor] = {}
+        self._scaled: list[tuple[Tensor, Tensor, float]] = []
+        self._corrections: list[Correction] = []
+
+    def _copy_for(self, trained: Trained) -> Tensor:
+        """Return the memory for a copy of a parameter."""
+        parameter = trained.parameter
+        copy = self._copies.get(trained.position)
+        kind = (parameter.shape, parameter.dtype, parameter.device)
+        if copy is None or (copy.shape, copy.dtype, copy.device) != kind:
+            with torch.inference_mode(False):
+                copy = self._copies[trained.position] = torch.empty_like(parameter, requires_grad=False)
+        return copy
+
+    def begin(self, optimizer: torch.optim.Optimizer, stepping: Iterable[Trained], gains: Sequence[float]) -> None:
+        """Before the optimizer's step, remember where weight decay alone would take the parameters."""
+        self._scaled = []
+        for index, group in enumerate(optimizer.param_groups):
+            members = [t for t in stepping if t.group_index == index and gains[t.position] != 1]
+            if not members:
+                continue
+            copies = list(map(self._copy_for, members))
+            torch._foreach_copy_(copies, [t.parameter for t in members])
+            factor: Any = optimizer_kinds.decay_factor(optimizer, group)
+            if factor is not None:
+                torch._foreach_mul_(copies, factor)
+            self._scaled += [(t.parameter, copy, gains[t.position]) for t, copy in zip(members, copies, strict=True)]
+
+    def apply_gain(self) -> None:
+        """After the optimizer's step, multiply the rest of each update by its gain."""
+        if self._scaled:
+            parameters, copies, gains = zip(*self._scaled, strict=True)
+            torch._foreach_lerp_(parameters, copies, [1 - gain for gain in gains])
+            self._scaled = []
+
+    def prepare_correction(
+        self,
+        optimizer: torch.optim.Optimizer,
+        stepping: Iterable[Trained],
+        gains: Sequence[float],
+        factors: Sequence[float],
+    ) -> None:
+        """Remember the parameters before their average.
+
+        Args:
+            optimizer: has taken its step.
+            stepping: the parameters that it has updated; the momentum of others would grow without decaying.
+            gains: by position.
+            factors: for each parameter group, the share of the average that is fed back, over the learning rate.
+        """
+        self._corrections = []
+        for trained in stepping:
+            group = optimizer.param_groups[trained.group_index]
+            form = optimizer_kinds.step_per_momentum(optimizer, group, optimizer.state.get(trained.parameter, {}))
+            if form and factors[trained.group_index]:
+                momentum, squares, scale = form
+                factor = factors[trained.group_index] / (scale * gains[trained.position])
+                self._corrections.append(
+                    Correction(trained.parameter, self._copy_for(trained), momentum, squares, factor)
+                )
+        if self._corrections:
+            torch._foreach_copy_([c.before for c in self._corrections], [c.parameter for c in self._corrections])
+
+    def correct_momentum(self, arrived: Collection[int] | None = None) -> None:
+        """Feed the average back into the momentum: of the parameters with these ids, or of all that are left."""
+        due = [c for c in self._corrections if arrived is None or id(c.parameter) in arrived]
+        self._corrections = [c for c in self._corrections if arrived is not None and id(c.parameter) not in arrived]
+        # A GPU wants few kernels. On a CPU, one tensor at a time stays in the cache and needs the least memory.
+        on_device = [c for c in due if accelerator.is_on_device(c.parameter)]
+        on_host = [[c] for c in due if not accelerator.is_on_device(c.parameter)]
+        for batch in filter(None, [on_device, *on_host]):
+            apply_corrections(batch)
+
+
+def apply_corrections(batch: Sequence[Correction]) -> None:
+    """Apply corrections of one optimizer, which all have second moments or all have none."""
+    parameters, differences, momenta, squares, factors = zip(*batch, strict=True)
+    torch._foreach_sub_(differences, parameters)
+    if squares[0] is not None:
+        torch._foreach_addcmul_(momenta, differences, torch._foreach_sqrt(squares), factors)
+    elif len(set(factors)) == 1:
+        torch._foreach_add_(momenta, differences, alpha=factors[0])
+    else:
+        torch._foreach_mul_(differences, factors)
+        torch._foreach_add_(momenta, differences)

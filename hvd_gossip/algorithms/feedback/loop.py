@@ -1,0 +1,357 @@
+"""The feedback loop around the local update, written once for ranks and for the simulator.
+
+In some steps each replica samples its gradient, its parameters and its update. The samples are summed over all replicas
+in the background. Every rank uses the sum exactly `LAG` steps later, so all ranks compute the same gains and choose
+the same groups without waiting for each other in the current step.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import deque
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hvd_gossip.algorithms.base import Algorithm
+from hvd_gossip.algorithms.feedback import optimizer_kinds, statistics
+from hvd_gossip.algorithms.feedback.controller import Controller, ControllerState
+from hvd_gossip.algorithms.feedback.gain import Gains
+from hvd_gossip.algorithms.feedback.local_update import LocalUpdate, Trained, trained_parameters
+from hvd_gossip.graphs.seeds import hash64
+from hvd_gossip.mixing.background_means import BackgroundMeans, PendingMean
+from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.utils import accelerator
+
+__all__ = ["Feedback"]
+
+LAG = 2
+"""Steps from a measurement to its use."""
+DENSE_STEPS, MAX_GAP = 256, 7
+"""The first steps are all measured. Later the gaps are random up to this length, so that no period can alias them."""
+MIN_RATE_PART = 0.1
+"""Corrections are divided by at least this part of the highest learning rate so far. Otherwise a rate near zero would
+inflate the momentum, and a warm restart would throw the replicas apart."""
+
+
+@dataclass
+class FeedbackState:
+    """What the loop remembers; with a synchronous algorithm it is the same on all ranks.
+
+    Attributes:
+        step: the number of steps so far.
+        due: the next step that is measured.
+        last_used: the step of the last measurement that was used.
+        excess: the last measured excess loss.
+        peak_rates: the highest learning rate of each parameter group so far.
+        counted_steps: the number of steps since the last summary.
+        gain_sum: the sum of the mean gain over these steps.
+        excess_sum: the sum of the excess loss over these steps.
+        group_steps: of these steps, how many had each group size; 1 stands for no average.
+    """
+
+    step: int = 0
+    due: int = 0
+    last_used: int = -1
+    excess: float = 0.0
+    peak_rates: list[float] = field(default_factory=list)
+    counted_steps: int = 0
+    gain_sum: float = 0.0
+    excess_sum: float = 0.0
+    group_steps: dict[int, int] = field(default_factory=dict)
+
+
+class Measurement(NamedTuple):
+    """What is needed to read a sum of samples.
+
+    Attributes:
+        step: in which it was taken.
+        level: of the controller in that step.
+        lengths: of the sampled tensors.
+        positions: of the same tensors.
+        epsilons: what the optimizer adds to the size of each one's gradient; empty if it needs no gain.
+        by_update: whether each one's update has a fixed length, so that the gain follows from the updates.
+    """
+
+    step: int
+    level: int
+    lengths: tuple[int, ...]
+    positions: list[int]
+    epsilons: list[float]
+    by_update: list[bool]
+
+
+class Sampling(NamedTuple):
+    """A sample that is completed after the update.
+
+    Attributes:
+        measurement: what it belongs to.
+        parameters: the sampled tensors.
+        coordinates: of each of them.
+        values: the gradients and the parameters before the update, `[replicas, samples]` each.
+    """
+
+    measurement: Measurement
+    parameters: list[Tensor]
+    coordinates: list[slice]
+    values: list[Tensor]
+
+
+class Feedback:
+    """Measures the replicas, scales their updates by the gain, and lets a controller choose their groups.
+
+    A runner calls `before_update` and `after_update` around the step of each optimizer, `correct_momentum` when the
+    average has arrived, and `end_step`.
+
+    Args:
+        size: the number of replicas.
+        means: takes the means of the samples.
+        algorithm: says whether the gain is used, and whether replicas take their steps at their own pace. If they do, a
+            measurement is used when it has arrived, and only then does the next one begin.
+        controller: None to apply only the gain.
+
+    Attributes:
+        traffic: what one rank has sent for the measurements.
+    """
+
+    def __init__(self, size: int, means: BackgroundMeans, algorithm: Algorithm, controller: Controller | None) -> None:
+        self.size = size
+        self.means = means
+        self.controller = controller
+        self.state = FeedbackState()
+        self.gains = Gains()
+        self.traffic = Traffic()
+        self.is_asynchronous = algorithm.asynchronous
+        self._uses_gain = bool(algorithm.uses_gain)
+        self._updates: dict[int, LocalUpdate] = {}
+        self._stepping: list[Trained] = []
+        self._samples: dict[int, Tensor] = {}
+        self._sampling: Sampling | None = None
+        self._measurement: Measurement | None = None
+        self._pending: deque[tuple[Measurement, PendingMean]] = deque()
+        self._started = 0
+
+    @property
+    def gain(self) -> float:
+        """The factor by which updates are lengthened, as the mean over the trained tensors."""
+        return self.gains.mean
+
+    @property
+    def excess_loss(self) -> float:
+        """The last estimate of how far the mean loss of the replicas is above the loss of their mean."""
+        return self.state.excess
+
+    @property
+    def group_size(self) -> int | None:
+        """The number of ranks that average as a group, or None if the algorithm has a graph of its own."""
+        return self.controller.group_size if self.controller else None
+
+    @property
+    def period(self) -> int:
+        """The number of steps from one average to the next."""
+        return self.controller.period if self.controller else 1
+
+    def before_update(
+        self, optimizer: torch.optim.Optimizer, block: int = 0, rows: int = 1, skips: bool = False
+    ) -> None:
+        """Prepare the step of an optimizer whose gradients are ready.
+
+        Args:
+            optimizer: of one replica, or of several.
+            block: its number, in the simulator.
+            rows: the number of replicas that are stacked in its parameters.
+            skips: whether it takes no step, because its gradients have overflowed.
+        """
+        trained = trained_parameters(optimizer)
+        self._stepping = [] if skips else [t for t in trained if t.parameter.grad is not None]
+        if trained:
+            self.gains.extend(trained[-1].position + 1)
+        if trained and self.state.step >= self.state.due and not (self.is_asynchronous and self._pending):
+            self._begin_sample(optimizer, trained, rows, skips)
+        if block not in self._updates:
+            self._updates[block] = LocalUpdate()
+        if self._needs_gain(optimizer):
+            self._updates[block].begin(optimizer, self._stepping, self.gains.values)
+
+    def _needs_gain(self, optimizer: torch.optim.Optimizer) -> bool:
+        return self._uses_gain and optimizer_kinds.normalizes(optimizer)
+
+    def _begin_sample(self, optimizer: torch.optim.Optimizer, trained: list[Trained], rows: int, skips: bool) -> None:
+        parameters = [t.parameter for t in trained]
+        lengths = tuple(statistics.real_length(p) // rows for p in parameters)
+        # Asynchronous replicas agree on the number of the measurement, but not on that of the step.
+        seed = self._started if self.is_asynchronous else self.state.step
+        coordinates = statistics.sampler(lengths).coordinates(seed)
+        is_double = parameters[0].dtype.to_real() == torch.float64
+        like = parameters[0].new_empty(0, dtype=torch.float64 if is_double else torch.float32)
+        gradients = [None if skips else p.grad for p in parameters]
+        samples = [statistics.take(tensors, coordinates, rows, like) for tensors in (gradients, parameters)]
+        groups = [optimizer.param_groups[t.group_index] for t in trained]
+        epsilons = list(map(optimizer_kinds.epsilon, groups)) if self._needs_gain(optimizer) else []
+        by_update = [optimizer_kinds.orthogonalizes(optimizer, p) for p in parameters]
+        level = self.controller.level if self.controller else 0
+        measurement = Measurement(self.state.step, level, lengths, [t.position for t in trained], epsilons, by_update)
+        self._sampling = Sampling(measurement, parameters, coordinates, samples)
+
+    def after_update(self, optimizer: torch.optim.Optimizer, block: int = 0) -> None:
+        """Complete the step of an optimizer: apply the gain, and remember what the average will change."""
+        update = self._updates[block]
+        update.apply_gain()
+        if self._sampling:
+            self._measurement, parameters, coordinates, samples = self._sampling
+            updated = statistics.take(parameters, coordinates, len(samples[0]), samples[0])
+            self._samples[block] = torch.stack([*samples, updated])
+            self._sampling = None
+        if self.controller:
+            update.prepare_correction(optimizer, self._stepping, self.gains.values, self._correction_factors(optimizer))
+        self._stepping = []
+
+    def _correction_factors(self, optimizer: torch.optim.Optimizer) -> list[float]:
+        """Return for each parameter group the share of the average that is fed back, over the learning rate."""
+        assert self.controller
+        controller = self.controller
+        if not isinstance(optimizer, optimizer_kinds.WITH_MOMENTUM):
+            return [0.0] * len(optimizer.param_groups)
+        rates = [float(group["lr"]) for group in optimizer.param_groups]
+        peaks = self.state.peak_rates + rates[len(self.state.peak_rates) :]
+        self.state.peak_rates = list(map(max, rates, peaks))
+        # The first average removes differences that the momentum has not caused.
+        if not controller.averages or not controller.state.round:
+            return [0.0] * len(rates)
+        share = momentum_share(controller.group_size, self.size) / controller.period
+        divisors = (max(rate, MIN_RATE_PART * peak) for rate, peak in zip(rates, peaks, strict=False))
+        return [share / divisor if divisor else 0.0 for divisor in divisors]
+
+    @torch.no_grad()
+    def correct_momentum(self, arrived: Collection[int] | None = None) -> None:
+        """Feed the average back into the momentum: of the parameters with these ids, or of all that are left."""
+        for update in self._updates.values():
+            update.correct_momentum(arrived)
+
+    def end_step(self, blocks: int = 1) -> None:
+        """Start the sum of the samples once so many optimizers have given theirs, and use the sums that are due."""
+        state = self.state
+        if self._measurement and len(self._samples) >= blocks:
+            self._start_mean(self._measurement)
+        self._count_step()
+        self.means.progress()
+        while self._pending and self._is_due(*self._pending[0]):
+            measurement, pending = self._pending.popleft()
+            with self.traffic.timed():
+                mean = pending.wait()
+            if estimates := statistics.sampler(tuple(measurement.lengths)).estimates(mean):
+                self._use(measurement, estimates)
+        state.step += 1
+
+    def _is_due(self, measurement: Measurement, pending: PendingMean) -> bool:
+        return pending.is_done() if self.is_asynchronous else self.state.step >= measurement.step + LAG
+
+    def _start_mean(self, measurement: Measurement) -> None:
+        stacked = torch.cat([self._samples[block] for block in sorted(self._samples)], dim=1)
+        samples = accelerator.HostCopy(stacked)
+        sampler = statistics.sampler(measurement.lengths)
+        self.traffic.bytes += 2 * (self.size - 1) * sampler.length * stacked.element_size() // self.size
+        self.traffic.messages += (self.size - 1).bit_length()
+        pending = self.means.start(lambda: sampler.contribution(*samples.values().numpy()), samples.has_arrived)
+        self._pending.append((measurement, pending))
+        self._samples = {}
+        self._measurement = None
+        self._started += 1
+        step = self.state.step
+        gap = 1 if step < DENSE_STEPS else 1 + int(hash64(np.array([step], np.uint64))[0]) % MAX_GAP
+        self.state.due = step + gap
+
+    def _count_step(self) -> None:
+        state = self.state
+        state.counted_steps += 1
+        state.gain_sum += self.gain
+        state.excess_sum += state.excess
+        if self.controller:
+            size = self.controller.group_size if self.controller.averages else 1
+            state.group_steps[size] = state.group_steps.get(size, 0) + 1
+            self.controller.count_step()
+
+    def _use(self, measurement: Measurement, estimates: statistics.Estimates) -> None:
+        state = self.state
+        steps = max(1, measurement.step - state.last_used)
+        state.last_used = measurement.step
+        state.excess = estimates.excess
+        if measurement.epsilons:
+            by_update = np.array(measurement.by_update)
+            squares = np.where(by_update[:, None], estimates.updates, estimates.gradients)
+            epsilons = np.where(by_update, 0.0, measurement.epsilons).tolist()
+            self.gains.update(measurement.positions, squares, epsilons, steps, self.size)
+        if self.controller:
+            self.controller.observe(measurement.level, estimates.excess, estimates.decrease, steps)
+
+    def summary(self) -> dict[str, Any]:
+        """Return the means over the steps since the last call, as entries of a record."""
+        state = self.state
+        steps = state.counted_steps
+        entries: dict[str, Any] = {"gain": state.gain_sum / steps} if steps else {}
+        if state.group_steps:
+            entries["group_size"] = sum(size * count for size, count in state.group_steps.items()) / steps
+            entries["group_steps"] = {str(size): count for size, count in sorted(state.group_steps.items())}
+            entries["excess_loss"] = state.excess_sum / steps
+        state.counted_steps = 0
+        state.gain_sum = state.excess_sum = 0.0
+        state.group_steps = {}
+        return entries
+
+    def resize(self, size: int, means: BackgroundMeans, group_sizes: Sequence[int]) -> None:
+        """Go on with another number of replicas, which can form groups of these sizes; measurements begin anew."""
+        if self.controller:
+            self.controller.sizes = group_sizes
+        self.size = size
+        self.means = means
+        self._updates = {}
+        self._pending.clear()
+        self._started = 0
+
+    def initial_state(self) -> dict[str, Any]:
+        """Return the state before the first step."""
+        empty = {"controller": None, "pending": [], "partial": None}
+        return {"size": self.size, "loop": asdict(FeedbackState()), "gains": asdict(Gains()), **empty}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state. Sums that are under way are saved as this process's part, so that nobody has to wait."""
+        pending = [] if self.is_asynchronous else self._pending
+        measurement = self._measurement and self._measurement._asdict()
+        return {
+            "size": self.size,
+            "loop": asdict(self.state),
+            "gains": asdict(self.gains),
+            "controller": asdict(self.controller.state) if self.controller else None,
+            "pending": [{**taken._asdict(), "values": torch.tensor(mean.contribution())} for taken, mean in pending],
+            "partial": {"number": self._started, "measurement": measurement, "samples": dict(self._samples)},
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue where `state_dict` was taken; unless they are asynchronous, all ranks call it in the same step."""
+        self.state = FeedbackState(**copy.deepcopy(state["loop"]))
+        self.gains = Gains(**copy.deepcopy(state["gains"]))
+        if self.controller:
+            self.controller.state = ControllerState(**copy.deepcopy(state["controller"] or {}))
+        if partial := state["partial"]:
+            self._started = partial["number"]
+            self._measurement = partial["measurement"] and Measurement(**partial["measurement"])
+            self._samples = dict(partial["samples"])
+        if self.is_asynchronous:
+            return
+        self._pending.clear()
+        for saved in state["pending"] if state["size"] == self.size else ():
+            measurement = Measurement(*(saved[name] for name in Measurement._fields))
+            self._pending.append((measurement, self.means.start(saved["values"].cpu().numpy().copy)))
+
+
+def momentum_share(group_size: int, replicas: int) -> float:
+    """Return the share of an average that is fed back into the momentum.
+
+    With a share of 1 and a single group, all replicas get the momentum of allreduce. Small groups correct only a part
+    of a replica's deviation, and gained nothing from larger shares than these in our simulations.
+    """
+    return 1.0 if group_size >= replicas else 0.85 - 1.1 / group_size

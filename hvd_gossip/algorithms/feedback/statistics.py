@@ -1,0 +1,144 @@
+"""Statistics of all replicas, estimated from a few coordinates of each parameter.
+
+A replica contributes one short vector. The mean of these vectors over all replicas gives every estimate.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hvd_gossip.graphs.seeds import hash64
+
+__all__ = ["Estimates", "Sampler", "real_length", "sampler", "take"]
+
+MIN_SAMPLES = 32
+"""Coordinates of a tensor, unless it has fewer."""
+SAMPLED_PART, MAX_SAMPLES = 1 / 512, 16_384
+"""A larger tensor gives this part of its coordinates, or less if the model would give more than so many."""
+
+
+class Estimates(NamedTuple):
+    """What one measurement shows, with g the gradient, u the update and x the parameters of a replica.
+
+    Attributes:
+        gradients: for each tensor, the mean square of g and that of mean g, per coordinate; `[tensors, 2]`.
+        updates: the same for u.
+        excess: `mean_i <g_i, x_i - mean x> / 2`, which is `mean_i f(x_i) - f(mean x)` for a quadratic loss f.
+        decrease: `-<mean g, mean u>`, the decrease of the loss of the mean model to first order.
+    """
+
+    gradients: np.ndarray
+    updates: np.ndarray
+    excess: float
+    decrease: float
+
+
+@lru_cache(maxsize=16)
+def sampler(lengths: tuple[int, ...]) -> Sampler:
+    """Return the sampler for tensors of these lengths."""
+    return Sampler(lengths)
+
+
+class Sampler:
+    """Takes evenly spaced coordinates from a random start in each tensor; all ranks take the same ones.
+
+    Args:
+        lengths: the number of real values in each tensor of a replica, at least 1.
+
+    Attributes:
+        length: of the vector that a replica contributes.
+    """
+
+    def __init__(self, lengths: Sequence[int]) -> None:
+        part = min(SAMPLED_PART, MAX_SAMPLES / max(1, sum(lengths)))
+        counts = [min(length, max(MIN_SAMPLES, int(part * length))) for length in lengths]
+        self._strides = [coprime_stride(length, count) for length, count in zip(lengths, counts, strict=True)]
+        self._counts = np.array(counts, np.int64)
+        self._spans = (self._counts - 1) * np.array(self._strides, np.int64) + 1
+        self._choices = (np.array(lengths) - self._spans + 1).astype(np.uint64)
+        self._firsts = np.cumsum(self._counts) - self._counts
+        # Each sampled coordinate stands for this many of its tensor.
+        self._weights = np.repeat(np.array(lengths) / self._counts, self._counts)
+        self.length = 3 * len(self._weights) + 2 * len(lengths) + 1
+
+    def coordinates(self, seed: int) -> list[slice]:
+        """Return the coordinates of each tensor in the measurement of this number."""
+        keys = np.arange(len(self._counts), dtype=np.uint64) + np.uint64(seed << 24)
+        starts = (hash64(keys) % self._choices).astype(np.int64)
+        return list(map(slice, starts.tolist(), (starts + self._spans).tolist(), self._strides))
+
+    def contribution(self, g: np.ndarray, x: np.ndarray, updated: np.ndarray) -> np.ndarray:
+        """Return the sum of the vectors that some replicas contribute.
+
+        Args:
+            g: the sampled gradients, `[replicas, samples]`.
+            x: the parameters at which they were computed.
+            updated: the parameters after the local update.
+        """
+        with np.errstate(all="ignore"):
+            u = updated - x
+            squares = [np.add.reduceat(np.square(values), self._firsts, axis=1) for values in (g, u)]
+            product = (g * x @ self._weights)[:, None]
+            rows = np.concatenate([g, u, x, *squares, product], axis=1, dtype=x.dtype)
+            return rows.sum(axis=0, dtype=np.float64).astype(x.dtype)
+
+    def estimates(self, mean: np.ndarray) -> Estimates | None:
+        """Return the estimates from the mean contribution of all replicas, or None if that is not finite."""
+        if not np.isfinite(mean).all():
+            return None
+        length = 3 * len(self._weights)
+        mean = mean.astype(np.float64)
+        g, u, x = mean[:length].reshape(3, -1)
+        g_squares, u_squares = mean[length:-1].reshape(2, -1)
+        return Estimates(
+            gradients=self._mean_squares(g_squares, g),
+            updates=self._mean_squares(u_squares, u),
+            excess=float(mean[-1] - g * x @ self._weights) / 2,
+            decrease=-float(g * u @ self._weights),
+        )
+
+    def _mean_squares(self, local: np.ndarray, mean: np.ndarray) -> np.ndarray:
+        return np.stack([local, np.add.reduceat(np.square(mean), self._firsts)], axis=1) / self._counts[:, None]
+
+
+def coprime_stride(length: int, count: int) -> int:
+    """Return the largest stride for so many coordinates that does not stay in a few columns of a matrix.
+
+    Example:
+        >>> coprime_stride(32 * 32, 32)
+        31
+    """
+    return next(stride for stride in range(length // count, 0, -1) if math.gcd(stride, length) == 1)
+
+
+def real_length(tensor: Tensor) -> int:
+    """Return the number of real values in a tensor."""
+    return tensor.numel() * (2 if tensor.is_complex() else 1)
+
+
+def take(tensors: Sequence[Tensor | None], coordinates: Sequence[slice], rows: int, like: Tensor) -> Tensor:
+    """Return the sampled values of some tensors, `[rows, samples]`, on the device and in the dtype of `like`.
+
+    Args:
+        tensors: each holds `rows` replicas; None stands for zeros.
+        coordinates: of each tensor.
+        rows: the number of replicas.
+        like: gives the device and the dtype.
+    """
+    parts = []
+    for tensor, where in zip(tensors, coordinates, strict=True):
+        if tensor is None:
+            parts.append(like.new_zeros(rows, len(range(where.start, where.stop, where.step))))
+            continue
+        values = tensor.to_dense() if tensor.is_sparse else tensor
+        if values.is_complex():
+            values = torch.view_as_real(values.resolve_conj())
+        parts.append(values.reshape(rows, -1)[:, where].to(like))
+    return torch.cat(parts, dim=1)

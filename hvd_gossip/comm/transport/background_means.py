@@ -1,0 +1,112 @@
+"""Means of short vectors over all ranks by nonblocking allreduce; a rank waits only when it needs a result."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
+from hvd_gossip.comm.runtime.world import World
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Request
+
+__all__ = ["Guard", "RankMeans"]
+
+Guard = Callable[[Callable[[], Any]], Any]
+"""Returns the result of a call that needs other ranks, or None if it is left out or fails because one has died."""
+
+
+class Mean:
+    """One mean; see `hvd_gossip.mixing.background_means.PendingMean`."""
+
+    def __init__(self, means: RankMeans, compute: Callable[[], np.ndarray], is_ready: Callable[[], bool]) -> None:
+        self._means = means
+        self._compute = compute
+        self.is_ready = is_ready
+        self._contribution: np.ndarray | None = None
+        self._result: np.ndarray | None = None
+        self.request: Request | None = None
+        self._memory: Any = None
+
+    def contribution(self) -> np.ndarray:
+        """Return this rank's vector."""
+        if self._contribution is None:
+            self._contribution = self._compute()
+        return self._contribution
+
+    def post(self, ranks: CollectiveChecks) -> None:
+        """Start the allreduce."""
+        values = self.contribution()
+        # The last sums may still be open when Python frees its own memory.
+        self._memory = MPI.Alloc_mem(values.nbytes)
+        total = np.frombuffer(self._memory, values.dtype)
+        total[:] = values
+        self.request = ranks.comm.Iallreduce(MPI.IN_PLACE, total, op=MPI.SUM)
+
+    def test(self, size: int) -> bool:
+        """Return whether the allreduce is complete, and take its result if so."""
+        if self.request is None or not self.request.Test():
+            return False
+        self._result = np.frombuffer(self._memory, self.contribution().dtype) / size
+        MPI.Free_mem(self._memory)
+        return True
+
+    def is_done(self) -> bool:
+        """Return whether the result has arrived."""
+        return self._result is not None
+
+    def wait(self) -> np.ndarray:
+        """Return the mean, or NaN if a rank has died."""
+        if self._result is None:
+            self._means.wait_for(self)
+        return np.full_like(self.contribution(), np.nan) if self._result is None else self._result
+
+
+class RankMeans:
+    """Takes means in the order in which they are started, on a communicator of its own.
+
+    Args:
+        world: the ranks, which create it together.
+        guard: is given every call that needs other ranks.
+    """
+
+    def __init__(self, world: World, guard: Guard) -> None:
+        self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("statistics"))
+        self._ranks.needs_all = world.needs_all
+        self._guard = guard
+        self._open: deque[Mean] = deque()
+
+    def start(self, contribution: Callable[[], np.ndarray], is_ready: Callable[[], bool] = lambda: True) -> Mean:
+        """Start a mean; it is sent once `is_ready` says that the contribution has left the GPU."""
+        self._open.append(Mean(self, contribution, is_ready))
+        return self._open[-1]
+
+    def progress(self) -> None:
+        """Send what is ready, and take the results that have arrived."""
+        if self._open:
+            self._guard(self._advance)
+
+    def _advance(self) -> None:
+        for mean in self._open:
+            if mean.request is None:
+                if not mean.is_ready():
+                    break
+                mean.post(self._ranks)
+        while self._open and self._open[0].test(self._ranks.size):
+            self._open.popleft()
+
+    def wait_for(self, mean: Mean) -> None:
+        """Wait for a mean, and for those before it."""
+        # Only a host that is several steps ahead of its GPU has to wait for it here.
+        mean.contribution()
+
+        def is_done() -> bool:
+            self._advance()
+            return mean.is_done()
+
+        self._guard(lambda: self._ranks.wait(is_done, "contribute to the statistics of a step (optimizer.step)"))

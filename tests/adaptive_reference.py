@@ -1,0 +1,100 @@
+"""A small regression problem, and the default algorithm on it with dense matrices and exact statistics."""
+
+import math
+
+import torch
+from torch import nn
+
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
+
+SHAPES = ((4, 5), (4,), (2, 4), (2,))
+"""No tensor has more values than are sampled, so the package's statistics are exact too."""
+OPTIMIZERS = {
+    "sgd": lambda parameters: torch.optim.SGD(parameters, lr=0.05, momentum=0.9),
+    "adamw": lambda parameters: torch.optim.AdamW(parameters, lr=0.03, weight_decay=0.1),
+}
+
+
+def build_model(dtype=torch.float64):
+    torch.manual_seed(3)
+    return nn.Sequential(nn.Linear(5, 4), nn.Tanh(), nn.Linear(4, 2)).to(dtype)
+
+
+def batch(step, n, dtype=torch.float64):
+    """Inputs and noisy targets of all replicas."""
+    generator = torch.Generator().manual_seed(step)
+    inputs = torch.randn(n, 3, 5, generator=generator, dtype=torch.float64)
+    noise = torch.randn(n, 3, 2, generator=generator, dtype=torch.float64)
+    return inputs.to(dtype), (inputs[..., :2].sin() + 0.5 * noise).to(dtype)
+
+
+def loss(model, inputs, targets):
+    return (model(inputs) - targets).square().mean()
+
+
+def flat(model):
+    return nn.utils.parameters_to_vector(model.parameters()).detach().clone()
+
+
+def gradients(x, step):
+    model, rows = build_model(), []
+    for point, inputs, targets in zip(x, *batch(step, len(x)), strict=True):
+        nn.utils.vector_to_parameters(point, model.parameters())
+        parts = torch.autograd.grad(loss(model, inputs, targets), list(model.parameters()))
+        rows.append(torch.cat([part.flatten() for part in parts]))
+    return torch.stack(rows)
+
+
+def per_tensor(values):
+    """Each value replaced by the mean of its tensor."""
+    return torch.cat([part.mean().expand(len(part)) for part in values.split([math.prod(s) for s in SHAPES])])
+
+
+def reference(name, nodes, steps, tolerance):
+    """Return the parameters of all replicas after fewer than 256 steps, and the group size of each step."""
+    n, cycle = len(nodes), GroupCycle(nodes)
+    top = len(cycle.sizes) - 1
+    x = flat(build_model()).repeat(n, 1)
+    m, v = torch.zeros_like(x), torch.zeros_like(x)
+    gain = 1.0
+    local = mean = progress = scale = level = 0
+    measured, window, sizes = [], [], []
+    for t in range(steps):
+        used = level if t else top
+        g = gradients(x, t)
+        if name == "sgd":
+            m = 0.9 * m + g
+            step_size, decayed = 0.05, x
+        else:
+            m = 0.9 * m + 0.1 * g
+            v = 0.999 * v + 0.001 * g * g
+            root = (v / (1 - 0.999 ** (t + 1))).sqrt()
+            step_size, decayed = 0.03 * gain / (1 - 0.9 ** (t + 1)) / root, x * (1 - 0.03 * 0.1)
+        updated = decayed - step_size * m * (1 if name == "sgd" else root / (root + 1e-8))
+        excess = float(((x - x.mean(0)) * g).sum()) / n / 2
+        measured.append((used, g, excess, -float(g.mean(0) @ (updated - x).mean(0))))
+
+        x = torch.from_numpy(cycle(t, used).matrix().toarray()) @ updated
+        sizes.append(cycle.sizes[used])
+        if t:
+            m = m + (1 if used == top else 0.85 - 1.1 / sizes[-1]) * (updated - x) / step_size
+        if t < 2:
+            continue
+
+        then, g, excess, decrease = measured[t - 2]
+        if name == "adamw":
+            local = 0.99 * local + 0.01 * per_tensor(g.square().mean(0))
+            mean = 0.99 * mean + 0.01 * per_tensor(g.mean(0).square())
+            weight = 1 - 0.99 ** (t - 1)
+            gain = (((local / weight).sqrt() + 1e-8) / ((mean / weight).sqrt() + 1e-8)).clamp(1, n**0.5)
+        progress = 0.995 * progress + decrease
+        scale = max(scale, abs(progress))
+        limit = tolerance * min(1, scale)
+        window += [excess] * (then == level)
+        if then == level and (len(window) == 4 or abs(sum(window)) > 4 * limit):
+            ratio, window = abs(sum(window)) / len(window) / limit, []
+            if ratio > 1:
+                level = min(top, level + 1 + int(math.log2(ratio)))
+            elif ratio < 0.5:
+                level = max(0, level - 1)
+    return x, sizes

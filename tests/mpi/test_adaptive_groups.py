@@ -1,0 +1,243 @@
+"""The default algorithm on ranks: the dense reference, with every option, and every way to resume."""
+
+import copy
+
+import pytest
+import torch
+from adaptive_reference import OPTIMIZERS, batch, build_model, flat, loss, reference
+from pretended_gpu import Streams, strict_groups
+
+from hvd_gossip import torch as hvd
+from hvd_gossip.comm.runtime import world
+from hvd_gossip.sim import Simulator
+
+TIGHT = "adaptive_groups:tolerance=0.002"
+"""The small problem needs larger groups now and then only at this tolerance."""
+
+
+@pytest.fixture(autouse=True)
+def _started():
+    hvd.init()
+    yield
+    hvd.shutdown()
+
+
+class Script:
+    """A model and its distributed optimizer."""
+
+    def __init__(self, name="adamw", overlap=False, parts=False, dtype=torch.float64, **options):
+        self.model, self.dtype = build_model(dtype), dtype
+        options |= {"overlap": self.model} if overlap else {}
+        options |= {"parts": list(self.model)} if parts else {}
+        self.optimizer = hvd.DistributedOptimizer(OPTIMIZERS[name](self.model.parameters()), **options)
+        self.gossip = self.optimizer.gossip
+
+    def loss(self, step):
+        return loss(self.model, *(part[hvd.rank()] for part in batch(step, hvd.size(), self.dtype)))
+
+    def train(self, steps):
+        for step in steps:
+            self.optimizer.zero_grad()
+            self.loss(step).backward()
+            self.optimizer.step()
+        return flat(self.model)
+
+    def save(self):
+        return copy.deepcopy((self.model.state_dict(), self.optimizer.state_dict()))
+
+    def load(self, saved):
+        self.model.load_state_dict(saved[0])
+        self.optimizer.load_state_dict(copy.deepcopy(saved[1]))
+
+    def check_agreement(self):
+        """Check that all ranks have chosen the same groups and gains."""
+        if feedback := self.gossip.feedback:
+            own = repr((feedback.state, feedback.gains, feedback.controller.state))
+            assert set(hvd.allgather_object(own)) == {own}
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.parametrize("carrier", ["shared memory", "messages", "gloo"])
+def test_ranks_equal_the_dense_reference(name, carrier, monkeypatch):
+    monkeypatch.setenv("HVD_GOSSIP_SHARED_MEMORY", str(int(carrier == "shared memory")))
+    expected, _ = reference(name, [0] * hvd.size(), 40, tolerance=0.002)
+    script = Script(name, algorithm=TIGHT, transport="gloo" if carrier == "gloo" else "mpi")
+    torch.testing.assert_close(script.train(range(40)), expected[hvd.rank()], rtol=0, atol=1e-9)
+    script.check_agreement()
+
+
+@pytest.mark.parametrize("method", ["auto", "adaptive_groups:tolerance=1,max_period=4", "dpsgd:order=awc,gain=true"])
+def test_ranks_equal_the_simulator_beyond_the_steps_that_are_all_measured(method):
+    script = Script(algorithm=method)
+    sim = Simulator(build_model(), hvd.size(), OPTIMIZERS["adamw"], loss, algorithm=method)
+    for step in range(280):
+        sim.step(batch(step, hvd.size()))
+    torch.testing.assert_close(script.train(range(280)), flat(sim.stack.replica(hvd.rank())), rtol=0, atol=1e-6)
+    assert script.gossip.traffic.bytes == pytest.approx(sim.traffic.bytes, rel=0.35 if hvd.size() % 2 else 0.01)
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.parametrize("options", [{}, {"parts": True}, {"transport": "gloo"}, {"compression": hvd.Compression.bf16}])
+def test_overlap_changes_no_bit(name, options):
+    plain = Script(name, algorithm=TIGHT, dtype=torch.float32, **{**options, "parts": False})
+    overlapped = Script(name, algorithm=TIGHT, dtype=torch.float32, overlap=True, **options)
+    assert torch.equal(overlapped.train(range(30)), plain.train(range(30)))
+
+
+@pytest.mark.parametrize("shared", "01")
+def test_16_bits_give_nearly_the_same_model(shared, monkeypatch):
+    monkeypatch.setenv("HVD_GOSSIP_SHARED_MEMORY", shared)
+    method = "adaptive_groups:tolerance=1e-9"
+    exact = Script(algorithm=method, dtype=torch.float32).train(range(30))
+    rounded = Script(algorithm=method, dtype=torch.float32, compression=hvd.Compression.bf16).train(range(30))
+    torch.testing.assert_close(rounded, exact, rtol=0, atol=0.05)
+
+
+@pytest.mark.parametrize("method", ["auto", TIGHT, "gradient_tracking:gain=true"])
+@pytest.mark.parametrize("stop", [0, 1, 15])
+def test_a_resumed_script_is_equal_bit_for_bit(method, stop):
+    first = Script(algorithm=method, overlap=True)
+    first.train(range(stop))
+    saved = first.save()
+    expected = first.train(range(stop, 30))
+    for script in (Script(algorithm=method, overlap=True), first):
+        script.load(saved)
+        assert torch.equal(script.train(range(stop, 30)), expected)
+
+
+@pytest.mark.parametrize("route", ["rank 0 alone", "broadcast", "all load that of rank 0"])
+@pytest.mark.parametrize("steps_before", [0, 5])
+def test_ranks_agree_however_a_state_is_loaded(route, steps_before):
+    first = Script()
+    first.train(range(20))
+    saved = hvd.broadcast_object(first.save())
+    script = Script()
+    script.train(range(steps_before))
+    if hvd.rank() == 0 or route == "all load that of rank 0":
+        script.load(saved)
+    if route == "broadcast":
+        hvd.broadcast_optimizer_state(script.optimizer)
+    script.train(range(20, 32))
+    script.check_agreement()
+    is_unused = route == "rank 0 alone" and steps_before
+    assert hvd.size() == 1 or script.gossip.feedback.state.step == (17 if is_unused else 32)
+
+
+def test_the_first_step_names_the_method_once(capsys):
+    Script().train(range(3))
+    lines = capsys.readouterr().err.splitlines()
+    assert len(lines) == (hvd.rank() == 0 and hvd.size() > 1)
+    assert all('adaptive_groups (algorithm="dpsgd" gives' in line and "AdamW are scaled" in line for line in lines)
+
+
+def test_a_state_of_the_previous_default_continues_with_it_also_after_another_save():
+    old = Script(algorithm="dpsgd")
+    old.train(range(5))
+    saved = old.save()
+    del saved[1]["hvd_gossip"]["method"]
+    between, new = Script(), Script()
+    between.load(saved)
+    new.load(between.save())
+    assert torch.equal(new.train(range(5, 12)), old.train(range(5, 12)))
+    assert new.gossip.requested_algorithm.name == "dpsgd"
+
+
+def test_set_graph_goes_on_with_dpsgd_and_auto_brings_the_default_back():
+    named, script = Script(graph="ring"), Script()
+    script.optimizer.set_graph("ring")
+    assert torch.equal(script.train(range(6)), named.train(range(6)))
+    script.optimizer.set_graph("auto")
+    script.train(range(6, 12))
+    assert script.gossip.requested_algorithm.name == "adaptive_groups"
+    assert hvd.size() == 1 or script.gossip.feedback.gain > 1
+    with pytest.raises(ValueError, match="chooses its own groups"):
+        Script(algorithm=TIGHT).optimizer.set_graph("ring")
+
+
+@pytest.mark.parametrize("way", ["closure", "scaler", "accumulation"])
+def test_other_ways_to_step_give_the_same_model(way):
+    expected = Script(dtype=torch.float32).train(range(12))
+    script = Script(dtype=torch.float32, backward_passes_per_step=2)
+    scaler = torch.amp.GradScaler("cpu")
+    for step in range(12):
+        script.optimizer.zero_grad()
+        if way == "closure":
+            script.optimizer.step(lambda step=step: script.loss(step).backward())
+        elif way == "scaler":
+            scaler.scale(script.loss(step)).backward()
+            scaler.step(script.optimizer)
+            scaler.update()
+        else:
+            for _ in range(2):
+                (script.loss(step) / 2).backward()
+            script.optimizer.step()
+    assert torch.equal(flat(script.model), expected)
+
+
+def test_an_overflow_on_one_rank_spoils_neither_the_statistics_nor_the_momentum():
+    script, scaler = Script(dtype=torch.float32), torch.amp.GradScaler("cpu")
+    for step in range(12):
+        script.optimizer.zero_grad()
+        scaler.scale(script.loss(step) * (torch.inf if step in (0, 5) and hvd.rank() == 0 else 1)).backward()
+        scaler.step(script.optimizer)
+        scaler.update()
+    assert flat(script.model).isfinite().all()
+    script.check_agreement()
+    assert hvd.size() == 1 or script.gossip.feedback.gain > 1
+
+
+def test_what_a_step_hook_writes_is_not_scaled():
+    def clamp(*_):
+        for parameter in script.model.parameters():
+            parameter.data.clamp_(-0.1, 0.1)
+
+    script = Script()
+    script.optimizer.register_step_post_hook(clamp)
+    for step in range(12):
+        assert script.train([step]).abs().max() <= 0.1 + 1e-12
+
+
+def test_ranks_with_less_data_join():
+    script = Script(algorithm=TIGHT)
+    for _ in range(2):
+        script.train(range(8 + 9 * hvd.rank()))
+        hvd.join()
+    script.check_agreement()
+    assert script.gossip.step_count == 2 * (8 + 9 * (hvd.size() - 1))
+    assert flat(script.model).abs().max() < 3
+
+
+def test_frozen_and_added_parameters_keep_the_gains_of_the_others():
+    script = Script()
+    script.train(range(10))
+    script.model[0].requires_grad_(False)
+    script.model.extra = torch.nn.Parameter(torch.zeros(3))
+    script.optimizer.add_param_group({"params": [script.model.extra]})
+    script.train(range(10, 11))
+    script.check_agreement()
+    assert hvd.size() == 1 or [gain > 1 for gain in script.gossip.feedback.gains.values[2:]] == [True, True, False]
+
+
+def test_adpsgd_has_the_gain_at_any_pace():
+    script = Script(algorithm="adpsgd:gain=true")
+    for step in range(60):
+        script.train([step])
+        hvd.barrier()
+    script.train(range(5 * hvd.rank()))
+    assert hvd.size() == 1 or 1.1 < script.gossip.feedback.gain <= hvd.size() ** 0.5
+
+
+def test_a_step_leaves_its_work_on_the_gpu_without_waiting_for_it(monkeypatch):
+    expected = Script("sgd", dtype=torch.float32).train(range(8))
+    streams = Streams(monkeypatch)
+    with strict_groups(world.current(), monkeypatch, streams):
+        script = Script("sgd", dtype=torch.float32, transport="nccl")
+        with streams.late(own=True, others=False):
+            stream = streams.current_stream()
+            for step in range(8):
+                script.optimizer.zero_grad()
+                script.loss(step).backward()
+                gradients = stream.record_event()
+                script.optimizer.step()
+                assert not gradients.query()
+        torch.testing.assert_close(flat(script.model), expected)

@@ -23,6 +23,7 @@ from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
 from hvd_gossip.graphs import Row, ring, schedule
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.mixing.flat_buffers import FlatParameters
@@ -54,6 +55,7 @@ def exchanges(
     yield Candidate("MPI allreduce", allreduce(world, ones(shapes)))
     if world.latency and chunk_bytes(world) <= EAGER_BYTES:
         yield from global_averages(world, shapes)
+        yield from group_averages(world, shapes, paths)
     if horovod_transport.installed():
         yield horovod(world, shapes)
     for graph, path, compression in itertools.product(graphs, paths, compressions):
@@ -79,6 +81,37 @@ def global_averages(world: World, shapes: Sequence[torch.Size]) -> Iterator[Cand
         yield Candidate("Gloo allreduce", gloo)
     yield Candidate("our global average", lambda: mean_(world, buffer))
     yield Candidate("our average of one group", lambda: group.mix([buffer]), free=group.free)
+
+
+def group_averages(world: World, shapes: Sequence[torch.Size], paths: Sequence[str]) -> Iterator[Candidate]:
+    """Yield an average in groups of nodes for each size of a `GroupCycle`, by MPI and, if asked for, by Gloo."""
+    cycle = GroupCycle(world.nodes())
+    backends = ["mpi", "gloo"] if "gloo" in paths else ["mpi"]
+    for level, backend in itertools.product(range(len(cycle.sizes)), backends):
+        yield group_average(world, shapes, cycle, level, backend)
+
+
+def group_average(world: World, shapes: Sequence[torch.Size], cycle: GroupCycle, level: int, backend: str) -> Candidate:
+    """Return the average in groups of one size; it reports what leaves a node, for a comparison with its link."""
+    buffer = ones(shapes)
+    choice = TransportChoice(world, backend)
+    choice.follow([buffer])
+    mixer = NeighborMixer(world, cycle, choice=choice)
+    first = cycle(0, level)
+    nodes = getattr(first, "between", first).degree + 1
+    rounds = 0
+
+    def run() -> None:
+        nonlocal rounds
+        mixer.set_round(rounds, level)
+        mixer.mix([buffer])
+        rounds += 1
+
+    def sent() -> tuple[int, int, int]:
+        phases = 2 if nodes > 2 else 1
+        return rounds * 2 * (nodes - 1) * buffer.nbytes // nodes, mixer.traffic.messages, rounds * phases
+
+    return Candidate(f"groups of {nodes} nodes{', gloo' if backend == 'gloo' else ''}", run, sent, mixer.free)
 
 
 def horovod(world: World, shapes: Sequence[torch.Size]) -> Candidate:

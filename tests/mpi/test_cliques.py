@@ -14,6 +14,7 @@ from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.transport import batches, binding, cliques, shared_average
 from hvd_gossip.comm.transport.choice import TransportChoice
+from hvd_gossip.comm.transport.chunks import Window
 from hvd_gossip.comm.transport.cliques import CliqueTransport
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.messages import NeighborAverage
@@ -184,6 +185,21 @@ def test_a_cycle_of_partitions_builds_each_communicator_once(here, ranks_per_nod
     assert built[0] == built[1]
     torch.testing.assert_close(buffer, values[here.rank])
     assert mixer.traffic.bytes == simulator.sent[here.rank]
+
+
+@pytest.mark.parametrize("compression", COMPRESSIONS[:2], ids=str)
+def test_members_agree_on_the_median_proposed_size_of_pieces(here, monkeypatch, compression):
+    if here.size < 3:
+        pytest.skip("pairs exchange whole vectors")
+    monkeypatch.setenv("HVD_GOSSIP_CHUNK_BYTES", "60000")
+    monkeypatch.setattr(Window, "queue_bytes", lambda _: 10_000 * (10 - here.rank))
+    graph = partitions(here.size)[0]
+    values = stacked(here.size, 300_001, torch.float32)
+    mixer = NeighborMixer(here, StaticSchedule(graph), compression)
+    buffer = mix_once(mixer, values[here.rank].clone())
+    assert mixer.transport_of([buffer])._agreed_bytes == 10_000 * (10 - (here.size - 1) // 2)
+    expected = simulated(graph, values, compression)[0][here.rank]
+    torch.testing.assert_close(buffer, expected, rtol=0, atol=0 if IS_COMPILED else 0.04)
 
 
 def test_progress_is_reported_piece_by_piece(here):

@@ -92,6 +92,10 @@ class Window:
         nbytes = min(self._rate * self._seconds, MAX_IN_FLIGHT_BYTES) if self._seconds else MAX_IN_FLIGHT_BYTES
         return max(2, math.ceil(nbytes / chunk_bytes))
 
+    def queue_bytes(self) -> int:
+        """Return what the link has lately carried in `QUEUE_SECONDS`, or 0 if that has not been measured."""
+        return int(self._rate * QUEUE_SECONDS)
+
     def nap(self, nbytes: int) -> float:
         """Return how long a rank may sleep between two looks while so many bytes are in flight, or 0."""
         seconds = nbytes / self._rate / 4 if self._rate else 0.0
@@ -103,24 +107,26 @@ class Arrivals:
 
     Args:
         window: is told.
-        nbytes: the size of a chunk.
-        chunks: their number.
+        nbytes: the size of the first chunk.
+        chunks: about their number.
     """
 
     def __init__(self, window: Window, nbytes: int, chunks: int) -> None:
         self._window = window
-        self._nbytes = nbytes
+        self._nbytes = 0
         self._index = 0
         self._first = 0.0
         # The first chunks of a neighbor that was early are there at once, and tell nothing of the link.
         self._telling = max(3, min(2 * window.size(nbytes), chunks - 1))
 
-    def count(self) -> None:
-        """Record that another chunk has arrived."""
+    def count(self, nbytes: int) -> None:
+        """Record that another chunk of so many bytes has arrived."""
         if self._index == 0:
             self._first = time.perf_counter()
-        elif self._index >= self._telling:
-            self._window.measure(self._index * self._nbytes, time.perf_counter() - self._first)
+        else:
+            self._nbytes += nbytes
+        if self._index >= self._telling:
+            self._window.measure(self._nbytes, time.perf_counter() - self._first)
         self._index += 1
 
 
@@ -193,7 +199,7 @@ class NeighborExchange:
             done, _, space = pending[0]
             self.waited += stall.wait(done, nap=window.nap(len(pending) * nbytes))
             pending.popleft()
-            arrivals.count()
+            arrivals.count(nbytes)
             yield space.parts
             self._free.append(space)
 

@@ -12,6 +12,7 @@ from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
+from statistics import median_high
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -21,7 +22,7 @@ from torch import Tensor
 from hvd_gossip.comm.runtime import mpi as MPI, stall
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.transport import batches
-from hvd_gossip.comm.transport.base import EAGER_BYTES, Steps, Transport, split
+from hvd_gossip.comm.transport.base import EAGER_BYTES, Steps, Transport
 from hvd_gossip.comm.transport.chunks import MAX_IN_FLIGHT_BYTES, Arrivals, Edges, Neighbors, Window, memory_of
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
 from hvd_gossip.comm.transport.messages import NeighborAverage, check_buffer
@@ -31,6 +32,7 @@ from hvd_gossip.comm.transport.torch_group import TorchGroup
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.mixing.base import Buffers, assign
+from hvd_gossip.mixing.dtypes import as_real
 from hvd_gossip.mixing.kernels.clique_average import CliqueAverage
 from hvd_gossip.utils import accelerator
 
@@ -38,9 +40,11 @@ __all__ = ["BatchCliqueTransport", "CliqueTransport", "MessageCliqueTransport"]
 
 PIECE_BYTES = 1 << 20
 """Bytes of a piece on a node and with RDMA: its slices are still in cache when they are averaged."""
-TCP_PIECE_BYTES = 60_000
-"""Bytes of a piece over TCP. Its slices leave at once, and more would wait in the queues of a slow link."""
-MIN_SLICE_BYTES = 2 << 10
+TCP_PIECE_BYTES = 120_000
+"""Bytes of a piece over TCP, until the members have agreed on a size that fits their links."""
+FIRST_PIECES = 2
+"""Pieces of that size at the beginning of a vector; the members' proposals travel meanwhile."""
+MIN_SLICE_BYTES = 4 << 10
 """Large cliques have larger pieces, so that the overhead of a message stays small."""
 
 
@@ -105,9 +109,14 @@ class CliqueTransport(Transport):
 
     def prepare(self, topology: Topology, row: Row) -> None:
         self._clique = self._clique_of(topology)
-        size = len(self._clique.places) + 1
-        self._slice_bytes = min(self._chunk_bytes, max(MIN_SLICE_BYTES, self._piece_bytes // size))
-        self._call_bytes = max(1, size - 1) * self._slice_bytes
+
+    def _slice_bytes(self, piece_bytes: int) -> int:
+        """Return the size of the slices for pieces of about this size."""
+        return min(self._chunk_bytes, max(MIN_SLICE_BYTES, piece_bytes // (len(self._clique.places) + 1)))
+
+    def _next_piece_bytes(self, number: int) -> int:
+        """Return the size of a piece, given its number within its vector; all members get the same answer."""
+        return self._piece_bytes
 
     @abstractmethod
     def _start(self, sent: Slices, received: Slices) -> Callable[[], object]:
@@ -124,7 +133,7 @@ class CliqueTransport(Transport):
             return 0
         pending: deque[Call] = deque()
         calls = 0
-        for piece, is_gather in call_order(self._cut(x, out), 2 + self._lead_bytes // self._call_bytes):
+        for piece, is_gather in call_order(self._cut(x, out), self._lead_bytes):
             # The gathers at the end are those that can travel while the caller computes.
             has_limit = not (starts_all and is_gather)
             while any(call.piece is piece for call in pending) or (has_limit and len(pending) >= self._in_flight()):
@@ -148,10 +157,16 @@ class CliqueTransport(Transport):
             check_buffer(buffer)
             # Results are never returned in a narrower dtype than that of the slices.
             width = average.dtypes(buffer.dtype)[1].itemsize
-            length = len(average.members) * max(1, self._slice_bytes // width)
-            for number, (own, written) in enumerate(zip(split(buffer, length), split(result, length), strict=True), 1):
-                end = number * length // (2 if buffer.is_complex() else 1)
-                yield Piece(average, places, own, written, (index, end))
+            own = as_real(buffer)
+            written = as_real(result)
+            begin = number = 0
+            while begin < own.numel():
+                slice_length = max(1, self._slice_bytes(self._next_piece_bytes(number)) // width)
+                end = begin + len(average.members) * slice_length
+                ready = end // 2 if buffer.is_complex() else end
+                yield Piece(average, places, own[begin:end], written[begin:end], (index, ready))
+                begin = end
+                number += 1
 
     def _complete(self, call: Call) -> tuple[int, int] | None:
         """Wait for a call; after a gather, write its piece and return the end of the piece."""
@@ -166,6 +181,10 @@ class CliqueTransport(Transport):
 class MessageCliqueTransport(CliqueTransport):
     """Two neighborhood collectives for each piece, on the graph communicator of the cliques.
 
+    Over TCP no size of pieces fits all links. The slices of a piece leave at once, so large pieces wait in the queues
+    of a slow link, while small pieces keep a fast link waiting for Python. Each member therefore proposes what its link
+    has lately carried in some milliseconds, and the median proposal holds for the rest of the vector.
+
     Args:
         graphs: communicators with all neighbors.
         average: has the size of chunks, the compression, and whether MPI is given the memory of a device.
@@ -174,7 +193,8 @@ class MessageCliqueTransport(CliqueTransport):
     """
 
     def __init__(self, graphs: DistGraphs, average: NeighborAverage) -> None:
-        piece_bytes = TCP_PIECE_BYTES if average.chunk_bytes <= EAGER_BYTES else PIECE_BYTES
+        self._is_tcp = average.chunk_bytes <= EAGER_BYTES
+        piece_bytes = TCP_PIECE_BYTES if self._is_tcp else PIECE_BYTES
         super().__init__(graphs.world.rank, average.compression, piece_bytes, average.chunk_bytes, MAX_IN_FLIGHT_BYTES)
         self._graphs = graphs
         self._is_direct = average.is_direct
@@ -183,6 +203,9 @@ class MessageCliqueTransport(CliqueTransport):
         self._waited = 0.0
         self._graph: Neighbors
         self._arrivals: Arrivals
+        self._agreed_bytes = piece_bytes
+        self._proposals: Tensor
+        self._have_arrived: Callable[[], bool] | None = None
 
     @property
     def waited(self) -> float:
@@ -212,8 +235,11 @@ class MessageCliqueTransport(CliqueTransport):
         return messages
 
     def _average_vector(self, x: Tensor, out: Tensor, on_progress: Callable[[int], None] | None) -> int:
-        calls = 2 * x.nbytes // (self._call_bytes + self._slice_bytes)
-        self._arrivals = Arrivals(self._window, self._call_bytes, calls)
+        self._agreed_bytes = self._piece_bytes
+        self._have_arrived = None
+        self._arrivals = Arrivals(self._window, self._call_bytes(), 2 * x.nbytes // self._piece_bytes)
+        if self._is_tcp and self._clique.places and self._has_many_pieces(x):
+            self._propose()
         steps = self._steps([x], [out])
         try:
             while True:
@@ -224,22 +250,45 @@ class MessageCliqueTransport(CliqueTransport):
         except StopIteration as end:
             return end.value
 
+    def _has_many_pieces(self, x: Tensor) -> bool:
+        """Return whether a vector has more than the first pieces, even if it is sent in 16 bits."""
+        piece_bytes = len(self._clique.average.members) * self._slice_bytes(self._piece_bytes)
+        return 2 * as_real(x).numel() > FIRST_PIECES * piece_bytes
+
+    def _propose(self) -> None:
+        """Start to exchange the size of pieces that each member would like."""
+        count = len(self._clique.places)
+        self._proposals = torch.tensor([self._window.queue_bytes() or self._piece_bytes] * (1 + count), device="cpu")
+        sent = Slices(self._proposals[:1], [0] * count, [1] * count)
+        received = Slices(self._proposals[1:], range(count), [1] * count)
+        self._have_arrived = self._exchange(sent, received)
+
+    def _next_piece_bytes(self, number: int) -> int:
+        if number == FIRST_PIECES and self._have_arrived:
+            self._waited += stall.wait(self._have_arrived, nap=self._window.nap(self._call_bytes()))
+            self._agreed_bytes = median_high(self._proposals.tolist())
+        return self._agreed_bytes
+
+    def _call_bytes(self) -> int:
+        return max(1, len(self._clique.places)) * self._slice_bytes(self._agreed_bytes)
+
     def _in_flight(self) -> int:
-        return self._window.size(self._call_bytes)
+        return self._window.size(self._call_bytes())
 
     def _start(self, sent: Slices, received: Slices) -> Callable[[], None]:
-        graph = self._graph
         # MPI knows no streams.
         accelerator.wait(sent.vector)
-        if isinstance(graph, Edges):
-            done = graph.start(list(map(memory_of, sent.views())), list(map(memory_of, received.views())))
-        else:
-            done = graph.Ineighbor_alltoallv(mpi_slices(sent), mpi_slices(received)).Test
-        return partial(self._wait, done)
+        return partial(self._wait, self._exchange(sent, received), sum(received.lengths) * received.vector.itemsize)
 
-    def _wait(self, done: Callable[[], bool]) -> None:
-        self._waited += stall.wait(done, nap=self._window.nap(self._in_flight() * self._call_bytes))
-        self._arrivals.count()
+    def _exchange(self, sent: Slices, received: Slices) -> Callable[[], bool]:
+        """Start a message to and from each neighbor, and return a function that tells whether all are complete."""
+        if isinstance(self._graph, Edges):
+            return self._graph.start(list(map(memory_of, sent.views())), list(map(memory_of, received.views())))
+        return self._graph.Ineighbor_alltoallv(mpi_slices(sent), mpi_slices(received)).Test
+
+    def _wait(self, done: Callable[[], bool], nbytes: int) -> None:
+        self._waited += stall.wait(done, nap=self._window.nap(self._in_flight() * self._call_bytes()))
+        self._arrivals.count(nbytes)
 
 
 def mpi_slices(slices: Slices) -> list[Any]:
@@ -267,7 +316,7 @@ class BatchCliqueTransport(CliqueTransport):
 
     def __init__(self, group: TorchGroup, compression: torch.dtype | None) -> None:
         is_tcp = group.blocks_host and group.spans_nodes
-        piece_bytes = batches.TCP_CHUNK_BYTES if is_tcp else batches.CHUNK_BYTES
+        piece_bytes = TCP_PIECE_BYTES if is_tcp else batches.CHUNK_BYTES
         lead_bytes = batches.CHUNK_BYTES if group.blocks_host else 0
         super().__init__(group.rank, compression, piece_bytes, piece_bytes, lead_bytes)
         self._group = group

@@ -53,6 +53,7 @@ class Piece:
         self, average: CliqueAverage, places: Sequence[int], own: Tensor, out: Tensor, end: tuple[int, int]
     ) -> None:
         self.end = end
+        self.nbytes = own.nbytes
         self._average = average
         self._places = places
         self._own = own
@@ -92,16 +93,19 @@ class Piece:
         return Slices(matrix.view(-1), begins, [self._owned_length] * len(begins))
 
 
-def call_order(pieces: Iterable[Piece], lead: int) -> Iterator[tuple[Piece, bool]]:
-    """Yield each piece for its scatter (False) and for its gather (True); scatters run `lead` pieces ahead.
+def call_order(pieces: Iterable[Piece], lead_bytes: int) -> Iterator[tuple[Piece, bool]]:
+    """Yield each piece for its scatter (False) and its gather (True); scatters lead by so many bytes, or two pieces.
 
     The order depends on no timing, because all members must start their collectives in the same order.
     """
     scattered: deque[Piece] = deque()
+    nbytes = 0
     for piece in pieces:
-        if len(scattered) == lead:
+        while len(scattered) >= 2 and nbytes >= lead_bytes:
+            nbytes -= scattered[0].nbytes
             yield scattered.popleft(), True
         scattered.append(piece)
+        nbytes += piece.nbytes
         yield piece, False
     while scattered:
         yield scattered.popleft(), True

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from hvd_gossip.graphs import Topology
 from hvd_gossip.graphs.topologies.derived import Partition
 from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
+from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
 from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage, WeightedMean, rounded, weighted_average
 
 __all__ = ["CliqueAverage", "returned_dtype"]
@@ -50,7 +52,7 @@ class CliqueAverage:
         self._mean = None
         if isinstance(topology, Partition):
             self._mean = WeightedMean(topology.weights[self.members].tolist())
-        self._rows: dict[torch.dtype, list[WeightedAverage]] = {}
+        self._rows: dict[Hashable, CompiledMeans | list[WeightedAverage]] = {}
 
     def dtypes(self, dtype: torch.dtype) -> tuple[torch.dtype, torch.dtype]:
         """Return the dtypes in which values of `dtype` are sent to the owner of a slice, and returned by it."""
@@ -98,15 +100,35 @@ class CliqueAverage:
             self.apply(out, vectors[place], results[place % len(results)])
 
     def _compute_rows(self, parts: Tensor, dtype: torch.dtype) -> Tensor:
-        if parts.dtype not in self._rows:
-            rows = map(self._topology.row, self.members)
-            self._rows[parts.dtype] = [weighted_average(row, parts.dtype) for row in rows]
         results = torch.empty_like(parts, dtype=dtype)
+        if (key := (parts.dtype, dtype, parts.device)) not in self._rows:
+            averages = [weighted_average(self._topology.row(member), parts.dtype) for member in self.members]
+            is_compiled = all(average.is_compiled(results) for average in averages)
+            compression = None if parts.dtype == dtype else parts.dtype
+            self._rows[key] = compiled_rows(averages, compression) if is_compiled else averages
+        rows = self._rows[key]
+        if isinstance(rows, CompiledMeans):
+            rows.compute_rows(results, parts)
+            return results
         terms = parts.unbind()
-        for place, (average, result) in enumerate(zip(self._rows[parts.dtype], results, strict=True)):
+        for place, (average, result) in enumerate(zip(rows, results, strict=True)):
             others = terms[:place] + terms[place + 1 :]
             if parts.dtype == dtype:
                 average.compute(result, terms[place], others)
             else:
                 average.compute_correction(result, terms[place], others)
         return results
+
+
+def compiled_rows(averages: Sequence[WeightedAverage], compression: torch.dtype | None) -> CompiledMeans:
+    """Return the rows of all members for one call of a compiled function; each takes its own term first."""
+    numbers: list[float] = []
+    terms: list[int] = []
+    starts = [0]
+    for place, average in enumerate(averages):
+        assert average.mean
+        order = [place, *range(place), *range(place + 1, len(averages))]
+        numbers += average.weights if compression else average.mean.fractions
+        terms += order if compression else average.mean.select(order)
+        starts.append(len(terms))
+    return CompiledMeans(numbers, np.array(starts), np.array(terms), compression)

@@ -101,9 +101,9 @@ class CompiledMeans:
         return partial(getattr(library(), name), addresses(outs), places, *self._rows, length, space)
 
     def compute_rows(self, out: Tensor, x: Tensor) -> None:
-        """Do `compute` without a compression for the rows of two matrices, of which there may be many thousands."""
+        """Do `compute` for the rows of two matrices, which may be many thousands; x is rounded by the compression."""
         outs, vectors = (t.data_ptr() + np.arange(len(t), dtype=np.intp) * t.stride(0) * t.itemsize for t in (out, x))
-        function = getattr(library(), f"means_{NAMES[x.dtype]}")
+        function = getattr(library(), f"{'corrections_as' if self._compression else 'means'}_{NAMES[x.dtype]}")
         function(outs.tobytes(), vectors[self._terms].tobytes(), *self._rows, ctypes.c_size_t(x.shape[1]), None)
 
 

@@ -9,9 +9,11 @@ from test_neighbor import CHUNK, DTYPES, SIZES, stacked
 
 from hvd_gossip.comm.mixers.hierarchical import check_group_size, ranks_of_node
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
+from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.transport import groups as group_transport
 from hvd_gossip.graphs import Topology, schedule
 from hvd_gossip.mixing.base import mean_scalar
+from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.matrix import GroupedMixer
 
 
@@ -93,6 +95,31 @@ def test_groups_of_one_are_plain_gossip_bit_for_bit(here):
         mixer.mix([buffer])
     assert torch.equal(*buffers)
     assert mixers[0].traffic.bytes == mixers[1].traffic.bytes
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize("graph", ["complete", "one_peer_exponential"])
+def test_overlap_changes_no_bit(here, monkeypatch, graph, in_place):
+    monkeypatch.setattr(group_transport, "PIECE_BYTES", CHUNK)
+    for sizes in divisions(here.size):
+        made = schedule(graph, len(sizes))
+        plain = NeighborMixer(here, made, groups=sizes)
+        inner = NeighborMixer(here, made, groups=sizes)
+        expected = stacked(here.size, 512, torch.float32)[here.rank].clone()
+        parameters = FlatParameters([expected.clone()])
+        mixer = OverlapMixer(inner)
+        mixer.bind(parameters)
+        for round in range(3):
+            plain.set_round(round, 0)
+            plain.mix([expected])
+            mixer.set_round(round, 0)
+            mixer.start_mix(parameters.buffers, in_place)
+            if in_place and mixer.wait_ready(0, 100):
+                assert torch.equal(parameters.buffers[0][:100], expected[:100])
+            mixer.mix(parameters.buffers)
+            assert torch.equal(parameters.buffers[0], expected)
+        plain.free()
+        inner.free()
 
 
 def test_bytes_that_leave_each_rank(here):

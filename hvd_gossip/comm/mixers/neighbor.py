@@ -137,7 +137,8 @@ class NeighborMixer(RankMixer):
             BatchTransport(group, self._compression) if group else MessageTransport(self.graphs, self._new_average())
         )
         self._routes = self._bound_routes = Routes(self.graphs, self._new_average(), group)
-        self._carrier = self._bound_carrier = self._messages
+        self._carrier: Transport = self._messages
+        self._bound_carrier: Transport = self._messages
 
     def bind(self, parameters: FlatParameters, overlap: bool = False) -> None:
         """Move parameters to where they are mixed at the least cost, with `overlap` in the background."""

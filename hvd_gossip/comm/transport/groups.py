@@ -99,11 +99,15 @@ class GroupTransport(Transport):
         for index, (buffer, result) in enumerate(zip(x, out, strict=True)):
             check_buffer(buffer)
             with self._staged(result if result is buffer else result.copy_(buffer)) as values:
-                for piece in split(values, max(1, PIECE_BYTES // values.dtype.to_real().itemsize)):
+                length = max(1, PIECE_BYTES // values.dtype.to_real().itemsize)
+                for number, piece in enumerate(split(values, length), 1):
                     if self._ring:
                         self._mix_around(self._ring, piece)
                     else:
                         self._mix_piece(piece)
+                    # Values that are staged reach their device all at once.
+                    if progress and values is result:
+                        progress.report(index, number * length // (2 if buffer.is_complex() else 1))
             if progress:
                 progress.report(index, len(buffer))
         return self._messages

@@ -51,7 +51,7 @@ def per_tensor(values):
 
 
 def reference(name, nodes, steps, tolerance):
-    """Return the parameters of all replicas after fewer than 256 steps, and the group size of each step."""
+    """Return the parameters of all replicas and the group sizes of at most 48 steps, which are all measured."""
     n, cycle = len(nodes), GroupCycle(nodes)
     top = len(cycle.sizes) - 1
     x = flat(build_model()).repeat(n, 1)
@@ -91,10 +91,12 @@ def reference(name, nodes, steps, tolerance):
         scale = max(scale, abs(progress))
         limit = tolerance * min(1, scale)
         window += [excess] * (then == level)
-        if then == level and (len(window) == 4 or abs(sum(window)) > 4 * limit):
-            ratio, window = abs(sum(window)) / len(window) / limit, []
+        total = max(sum(window), -4 * sum(window))
+        if then == level and (len(window) == 4 or total > 4 * limit):
+            ratio, window = total / len(window) / limit, []
             if ratio > 1:
-                level = min(top, level + 1 + int(math.log2(ratio)))
+                needed = 1 + ratio * (cycle.sizes[level] - 1)
+                level = next((up for up, size in enumerate(cycle.sizes) if size >= needed), top)
             elif ratio < 0.5:
                 level = max(0, level - 1)
     return x, sizes

@@ -44,10 +44,12 @@ class BackwardPasses:
         stage: of the gradients; each backward pass makes them this rank's own again.
         skips_synchronize: whether the script is inside `skip_synchronize`.
         is_strict: whether too many passes and lost gradients are refused.
+        after_pass: called at the end of each backward pass.
     """
 
     def __init__(self, allowed: int) -> None:
         self.allowed = allowed
+        self.after_pass: Callable[[], None] = lambda: None
         self.stage, self.skips_synchronize, self.is_strict = Stage.OWN, False, True
         self._counts: Counter[int] = Counter()
         self._in_this_pass: dict[int, Tensor] = {}
@@ -94,6 +96,7 @@ class BackwardPasses:
         self._counts.update(self._in_this_pass.keys())
         self._in_this_pass.clear()
         self._samples = [(p, id(g), g._version) for p in parameters[:1] + parameters[-1:] if (g := p.grad) is not None]
+        self.after_pass()
 
     def warn_if_changed(self) -> None:
         """Warn once if gradients were written to since the last pass; clipping writes to all, so two are looked at."""

@@ -16,7 +16,7 @@ from hvd_gossip.algorithms.base import State
 from hvd_gossip.algorithms.runner import is_finite
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["FiniteCheck", "ScalerState", "SharedOverflow", "unscale"]
+__all__ = ["FiniteCheck", "ScalerState", "SharedOverflow", "gradients_of", "loss_scale", "unscale"]
 
 NUMBERS: dict[torch.dtype, type[ctypes.c_float | ctypes.c_double]] = {
     torch.float32: ctypes.c_float,
@@ -167,17 +167,29 @@ def has_overflow(gradients: Sequence[Tensor]) -> bool:
     return not all(bool((g._values() if g.is_sparse else g).isfinite().all()) for g in gradients)
 
 
-def correct_scaler(optimizer: torch.optim.Optimizer, overflow: bool) -> None:
-    """Replace what the scaler that has called `step` has found, from which its `update` takes the next scale."""
-    # A scaler hands over a copy of its finding, and itself only by an argument that is deprecated.
+def calling_scaler(optimizer: torch.optim.Optimizer) -> torch.amp.GradScaler | None:
+    """Return the scaler that has called the optimizer's `step`; it hands itself over only by a deprecated argument."""
     frame = inspect.currentframe()
     while frame := frame and frame.f_back:
         scaler = frame.f_locals.get("self") if frame.f_code.co_name == "step" else None
         if isinstance(scaler, torch.amp.GradScaler) and id(optimizer) in scaler._per_optimizer_states:
-            findings: dict[Any, Tensor] = scaler._found_inf_per_device(optimizer)
-            findings.clear()
-            findings[torch.device("cpu")] = torch.tensor(float(overflow))
-            return
+            return scaler
+    return None
+
+
+def loss_scale(optimizer: torch.optim.Optimizer) -> Tensor | None:
+    """Return the scale of the scaler that has called `step`, on its device; None if there is no such scaler."""
+    scaler = calling_scaler(optimizer)
+    return scaler._get_scale_async() if scaler else None
+
+
+def correct_scaler(optimizer: torch.optim.Optimizer, overflow: bool) -> None:
+    """Replace what the scaler that has called `step` has found, from which its `update` takes the next scale."""
+    if scaler := calling_scaler(optimizer):
+        findings: dict[Any, Tensor] = scaler._found_inf_per_device(optimizer)
+        findings.clear()
+        findings[torch.device("cpu")] = torch.tensor(float(overflow))
+        return
     warn_user(
         "gradients overflowed on some ranks only, whose loss scales now differ from the others: call "
         "optimizer.synchronize() right after backward(), and step inside optimizer.skip_synchronize()"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import chain
 from operator import attrgetter, itemgetter
 from typing import Any
@@ -39,6 +40,13 @@ from hvd_gossip.torch.write_follower import WriteFollower
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["OptimizerRunner"]
+
+
+def after_backward(reference: weakref.ref[OptimizerRunner]) -> None:
+    """Show the gradients of a backward pass to the feedback loop of a runner, unless its optimizer is gone."""
+    runner = reference()
+    if runner and runner.feedback and (optimizer := runner._optimizer_reference()):
+        runner.feedback.after_backward(optimizer)
 
 
 class OptimizerRunner(Runner):
@@ -107,6 +115,8 @@ class OptimizerRunner(Runner):
         self._flatten()
         self._rank_feedback = self.feedback = self._build_feedback()
         self.names_method = self.feedback is not None
+        if self.feedback:
+            self.backward_passes.after_pass = partial(after_backward, weakref.ref(self))
 
     def _build_feedback(self) -> RankFeedback | None:
         if self._world.size == 1 or not needs_feedback_loop(self.algorithm):
@@ -122,6 +132,8 @@ class OptimizerRunner(Runner):
     def step(self, update: Callable[[], None]) -> None:
         """Take one whole step, `x <- W (x + u(x, g))` for D-PSGD; `update` is the optimizer's own, and adds u."""
         scaler = unscale(self._optimizer)
+        if scaler.present and self.feedback:
+            self.feedback.unscale_norm(self._optimizer)
         with torch.no_grad():
             self.begin_step()
             if self.feedback and self.feedback.agree() and self.feedback.controller:

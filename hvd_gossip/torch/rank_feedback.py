@@ -4,18 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import asdict
 from functools import partial
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms.feedback import optimizer_kinds
+from hvd_gossip.algorithms.feedback.clipping import ClippingDetector
 from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.background_means import Guard, RankMeans
 from hvd_gossip.comm.transport.votes import Votes
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.torch.non_finite import gradients_of, loss_scale
+from hvd_gossip.utils import accelerator
 
 __all__ = ["RankFeedback"]
 
@@ -40,6 +46,9 @@ class RankFeedback(Feedback):
         self._world = world
         super().__init__(world.size, self._connect(guard), algorithm, controller)
         self._loaded: Mapping[str, Any] | None = None
+        self._detector = ClippingDetector()
+        self._norm_before: Tensor | None = None
+        self._norms: Tensor | None = None
 
     def _connect(self, guard: Guard) -> RankMeans:
         """Create the communicators, and ask for a meeting in the next step."""
@@ -73,22 +82,54 @@ class RankFeedback(Feedback):
             steps = [position[0] for position, _ in found]
             # The sums that were under way need the part of each rank.
             state = self._votes.ranks.bcast({**state, "pending": []}, root=steps.index(max(steps)))
-        super().load_state_dict(state)
+        self._restore(state)
         return True
+
+    def _restore(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
+        self._detector = ClippingDetector(**state["detector"])
 
     def state_dict(self) -> dict[str, Any]:
         if self._loaded is not None:
             return dict(self._loaded)
-        return {**super().state_dict(), "rank": self._world.rank}
+        state = super().state_dict()
+        return {**state, "rank": self._world.rank, "detector": asdict(self._detector)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken, or anew after an empty state; a rank may call it alone."""
-        state = {"rank": self._world.rank, **(state or self.initial_state())}
+        state = {"rank": self._world.rank, "detector": {}, **(state or self.initial_state())}
         if self.is_asynchronous:
-            super().load_state_dict({**state, "partial": None})
+            self._restore({**state, "partial": None})
         else:
             self._loaded = state
             self._wants_meeting = True
+
+    def after_backward(self, optimizer: torch.optim.Optimizer) -> None:
+        """Take the norm of the gradient before the script can clip it, if that matters to the optimizer."""
+        # A state that was loaded decides only in the step whether that is measured.
+        if (self.is_measured or self._loaded is not None) and optimizer_kinds.is_linear(optimizer):
+            self._norm_before = gradient_norm(optimizer)
+
+    def unscale_norm(self, optimizer: torch.optim.Optimizer) -> None:
+        """Take the factor of a GradScaler out of that norm."""
+        if self._norm_before is not None:
+            scale = loss_scale(optimizer)
+            self._norm_before = None if scale is None else self._norm_before / scale.to(self._norm_before.device)
+
+    def before_update(
+        self, optimizer: torch.optim.Optimizer, block: int = 0, rows: int = 1, skips: bool = False
+    ) -> None:
+        before, self._norm_before = self._norm_before, None
+        if self.is_measured and before is not None and (after := gradient_norm(optimizer)) is not None:
+            self._norms = torch.stack([before.to(after), after])
+        super().before_update(optimizer, block, rows, skips)
+
+    def _measure_clipping(self) -> Callable[[], float]:
+        if self._norms is None:
+            return super()._measure_clipping()
+        norms, detector = accelerator.HostCopy(self._norms), self._detector
+        self._norms = None
+        return lambda: detector.shrinkage(*norms.values().tolist())
 
     def skip_update(self, optimizer: torch.optim.Optimizer) -> None:
         """Take part in the measurement of a step in which this rank's gradients have overflowed."""
@@ -121,6 +162,15 @@ class RankFeedback(Feedback):
         return result
 
 
+@torch.no_grad()
+def gradient_norm(optimizer: torch.optim.Optimizer) -> Tensor | None:
+    """Return the norm of an optimizer's gradients on their device, or None if it has none or sparse ones."""
+    gradients = gradients_of(optimizer)
+    if not gradients or any(gradient.is_sparse for gradient in gradients):
+        return None
+    return torch.nn.utils.get_total_norm(gradients)
+
+
 @contextmanager
 def inner_hooks(
     optimizer: torch.optim.Optimizer, begin: Callable[..., None] | None, end: Callable[..., None]
@@ -134,7 +184,8 @@ def inner_hooks(
     if optimizer._optimizer_step_post_hooks:
         handles.append(optimizer.register_step_post_hook(end))
         # PyTorch has no argument that puts a step hook first.
-        optimizer._optimizer_step_post_hooks.move_to_end(handles[-1].id, last=False)
+        hooks: Any = optimizer._optimizer_step_post_hooks
+        hooks.move_to_end(handles[-1].id, last=False)
     try:
         yield
     finally:

@@ -61,6 +61,7 @@ def test_survivors_without_a_common_clock_go_on_averaging(survive, graph, group_
 DEATHS = SCRIPTS / "deaths.py"
 STAGES = "notice,adopt,agree,build,shrink,bind,confirm,resume,rejoin"
 PATHS = {
+    "default": {"overlap": True},
     "overlap": {"graph": "one_peer_exponential", "overlap": True},
     "slices": {"graph": "ring", "width": 150_000},
     "messages": {"graph": "one_peer_exponential", "overlap": True, "algorithm": "dpsgd:order=awc", "width": 10_000},

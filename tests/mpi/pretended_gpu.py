@@ -110,8 +110,8 @@ class Streams(TorchDispatchMode):
         if is_asynchronous_copy or (function._schema.is_mutable and all(map(self.is_on_device, tensors))):
             stream.enqueue(run)
             return (kwargs or {}).get("out", args[0]) if function._schema.returns else None
-        if all(map(self.is_on_device, tensors)) and isinstance(result := run(), torch.Tensor):
-            stream.enqueue(lambda: result.copy_(run()))
+        if all(map(self.is_on_device, tensors)) and isinstance(result := run(), torch.Tensor | list):
+            stream.enqueue(lambda: list(map(torch.Tensor.copy_, tree_leaves(result), tree_leaves(run()))))
             return result
         # The host reads or writes, and waits for that.
         stream.synchronize()

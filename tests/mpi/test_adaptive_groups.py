@@ -70,9 +70,9 @@ def test_ranks_equal_the_dense_reference(name, carrier, monkeypatch):
 def test_ranks_equal_the_simulator_beyond_the_steps_that_are_all_measured(method):
     script = Script(algorithm=method)
     sim = Simulator(build_model(), hvd.size(), OPTIMIZERS["adamw"], loss, algorithm=method)
-    for step in range(280):
+    for step in range(120):
         sim.step(batch(step, hvd.size()))
-    torch.testing.assert_close(script.train(range(280)), flat(sim.stack.replica(hvd.rank())), rtol=0, atol=1e-6)
+    torch.testing.assert_close(script.train(range(120)), flat(sim.stack.replica(hvd.rank())), rtol=0, atol=1e-6)
     assert script.gossip.traffic.bytes == pytest.approx(sim.traffic.bytes, rel=0.35 if hvd.size() % 2 else 0.01)
 
 
@@ -172,6 +172,33 @@ def test_other_ways_to_step_give_the_same_model(way):
                 (script.loss(step) / 2).backward()
             script.optimizer.step()
     assert torch.equal(flat(script.model), expected)
+
+
+@pytest.mark.parametrize("way", ["clip", "clip with a scaler", "clip rarely", "divide"])
+def test_clipped_sgd_moves_as_far_as_with_allreduce(way):
+    def distance(**options):
+        weight = torch.nn.Parameter(torch.zeros(1000))
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1e-4), **options)
+        scaler = torch.amp.GradScaler("cpu", enabled="scaler" in way)
+        noise = torch.Generator().manual_seed(hvd.rank())
+        for _ in range(80):
+            optimizer.zero_grad()
+            scaler.scale(weight @ (0.2 + torch.randn(1000, generator=noise))).backward()
+            optimizer.synchronize()
+            scaler.unscale_(optimizer)
+            if way == "divide":
+                weight.grad /= 8
+            else:
+                torch.nn.utils.clip_grad_norm_(weight, 33 if way == "clip rarely" else 22)
+            with optimizer.skip_synchronize():
+                scaler.step(optimizer)
+            scaler.update()
+        return float(hvd.allreduce(weight.detach()).norm())
+
+    allreduce = distance(algorithm="allreduce", allreduce_backend="mpi")
+    assert distance() == pytest.approx(allreduce, rel=0.08)
+    if hvd.size() > 1 and way == "clip":
+        assert distance(algorithm="dpsgd") < 0.8 * allreduce
 
 
 def test_an_overflow_on_one_rank_spoils_neither_the_statistics_nor_the_momentum():

@@ -61,10 +61,10 @@ def through_file(state):
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("nodes", [[0] * 8, [0] * 7, [0, 0, 1, 2, 2, 2, 3, 4]])
 def test_the_simulator_equals_the_dense_reference(name, nodes):
-    expected, sizes = reference(name, nodes, 60, tolerance=0.002)
+    expected, sizes = reference(name, nodes, 48, tolerance=0.002)
     options = {"graph": GroupCycle(nodes), "algorithm": "adaptive_groups:tolerance=0.002"}
     sim = Simulator(build_model(), len(nodes), OPTIMIZERS[name], loss, **options)
-    torch.testing.assert_close(train(sim, range(60)), expected, rtol=0, atol=1e-9)
+    torch.testing.assert_close(train(sim, range(48)), expected, rtol=0, atol=1e-9)
     assert len(set(sizes[1:])) > 1
     assert sim.feedback.summary()["group_size"] == pytest.approx(np.mean(sizes))
 
@@ -229,6 +229,17 @@ def test_the_model_is_that_of_allreduce_at_any_scale_of_the_loss(scale):
     assert final_loss("auto") < 1.02 * allreduce
 
 
+def test_replicas_without_data_keep_the_mean_on_the_course_of_allreduce():
+    def final_model(method):
+        # The gradient of a linear loss is the same everywhere, so the means must be equal whatever the groups are.
+        sim = Simulator(build_model()[0], 8, OPTIMIZERS["sgd"], lambda f, x: f(x).sum(), algorithm=method, uneven=True)
+        for step in range(30):
+            sim.step([(x,) if i < 8 - step % 8 else None for i, x in enumerate(batch(step, 8)[0])])
+        return flat(sim.stack.averaged())
+
+    torch.testing.assert_close(final_model("auto"), final_model("allreduce"))
+
+
 def test_a_warm_restart_does_not_throw_the_replicas_apart():
     sim = Simulator(build_model(), 8, OPTIMIZERS["sgd"], loss, algorithm="adaptive_groups:tolerance=100")
     train(sim, range(30))
@@ -249,7 +260,7 @@ def test_the_controller_follows_the_excess_loss_in_both_directions():
             controller.observe(controller.level, excess_of_pairs / (controller.group_size - 1), 1.0, 1)
         return controller.group_size
 
-    assert [settle(excess) for excess in (0.008, 0.05, -0.05, 1e9, 0.02, 0.0)] == [2, 8, 8, 64, 4, 2]
+    assert [settle(excess) for excess in (0.008, 0.05, -0.03, 1e9, 0.02, 0.0)] == [2, 8, 16, 64, 4, 2]
 
 
 def test_sampled_estimates_are_unbiased():

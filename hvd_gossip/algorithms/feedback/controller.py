@@ -12,6 +12,9 @@ WINDOW = 4
 """Measurements that a decision is based on."""
 ALARM = 4.0
 """A single measurement of this many times the limit enlarges the groups without waiting for the others."""
+DRIFT_WEIGHT = 4.0
+"""With non-IID data each replica fits its own shard, which subtracts from the estimate of the excess loss. A negative
+estimate is what remains after that drift has hidden all of the excess, so its magnitude counts this many times."""
 PROGRESS_DECAY = 0.995
 """Per step. The decrease of the loss is summed over about 200 steps, so that gradient noise cannot add up forever."""
 
@@ -78,7 +81,14 @@ class Controller:
     @property
     def period(self) -> int:
         """The number of steps from one average to the next."""
-        return min(self._max_period, 2 ** max(0, -self.level))
+        return self._period_of(self.level)
+
+    def _period_of(self, level: int) -> int:
+        return min(self._max_period, 1 << max(0, -level))
+
+    def _spread(self, level: int) -> float:
+        """Return a number that the excess loss of a level is roughly proportional to."""
+        return self._period_of(level) / max(1, self.sizes[max(0, level)] - 1)
 
     @property
     def averages(self) -> bool:
@@ -109,13 +119,14 @@ class Controller:
             return
         state.window.append(excess)
         limit = self._tolerance * min(1.0, state.loss_scale)
-        # With non-IID data each replica fits its own shard, and the estimate can be negative.
-        total = abs(sum(state.window))
+        total = max(sum(state.window), -DRIFT_WEIGHT * sum(state.window))
         if len(state.window) < WINDOW * math.ceil(self.period / WINDOW) and total <= ALARM * limit:
             return
         ratio = total / len(state.window) / limit if limit else 0.0
         state.window = []
         if ratio > 1:
-            state.level = min(len(self.sizes) - 1, level + 1 + int(math.log2(min(ratio, 2.0**32))))
+            highest = len(self.sizes) - 1
+            enough = (up for up in range(level + 1, highest) if ratio * self._spread(up) <= self._spread(level))
+            state.level = next(enough, highest)
         elif ratio < 0.5:
             state.level = max(self._lowest, level - 1)

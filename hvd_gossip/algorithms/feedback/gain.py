@@ -23,7 +23,7 @@ from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["Gains", "describe_method", "warn_of_short_steps"]
+__all__ = ["TOLERANCE", "Gains", "describe_method", "warn_of_short_steps"]
 
 DECAY = 0.99
 """Per step, of the running means."""
@@ -96,8 +96,8 @@ def describe_gain(optimizer: torch.optim.Optimizer) -> str:
     name = type(optimizer).__name__
     if optimizer_kinds.normalizes(optimizer):
         return f"updates of {name} are scaled to the length that allreduce would give"
-    if optimizer_kinds.is_known(optimizer):
-        return f"updates of {name} need no scaling"
+    if optimizer_kinds.is_linear(optimizer):
+        return f"updates of {name} are scaled only if gradients are clipped"
     return (
         f"updates of {name} are not scaled (if it normalizes gradients as Adam does, set "
         "optimizer.normalizes_gradients = True)"

@@ -11,7 +11,7 @@ from torch import Tensor
 from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.utils import accelerator
 
-__all__ = ["LocalUpdate", "Trained", "trained_parameters"]
+__all__ = ["LocalUpdate", "Trained", "fill_missing_gradients", "trained_parameters"]
 
 
 class Trained(NamedTuple):
@@ -36,6 +36,20 @@ def trained_parameters(optimizer: torch.optim.Optimizer) -> list[Trained]:
         if parameter.requires_grad and parameter.numel():
             found.setdefault(parameter.data_ptr(), Trained(position, parameter, index))
     return list(found.values())
+
+
+def fill_missing_gradients(optimizer: torch.optim.Optimizer, trained: Sequence[Trained]) -> list[Tensor]:
+    """Give a replica that has run out of data gradients of zero, as Horovod does; return their parameters.
+
+    Its momentum holds a part of the mean momentum, which would be lost to the others if it took no steps.
+    """
+    has_gradient = any(t.parameter.grad is not None for t in trained)
+    if has_gradient or not isinstance(optimizer, optimizer_kinds.WITH_MOMENTUM):
+        return []
+    filled = [t.parameter for t in trained if optimizer.state.get(t.parameter)]
+    for parameter in filled:
+        parameter.grad = torch.zeros_like(parameter)
+    return filled
 
 
 class Correction(NamedTuple):

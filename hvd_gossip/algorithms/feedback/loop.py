@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import copy
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
@@ -19,9 +19,10 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.feedback import optimizer_kinds, statistics
+from hvd_gossip.algorithms.feedback.clipping import Clipping
 from hvd_gossip.algorithms.feedback.controller import Controller, ControllerState
 from hvd_gossip.algorithms.feedback.gain import Gains
-from hvd_gossip.algorithms.feedback.local_update import LocalUpdate, Trained, trained_parameters
+from hvd_gossip.algorithms.feedback.local_update import LocalUpdate, Trained, fill_missing_gradients, trained_parameters
 from hvd_gossip.graphs.seeds import hash64
 from hvd_gossip.mixing.background_means import BackgroundMeans, PendingMean
 from hvd_gossip.mixing.traffic import Traffic
@@ -31,8 +32,9 @@ __all__ = ["Feedback"]
 
 LAG = 2
 """Steps from a measurement to its use."""
-DENSE_STEPS, MAX_GAP = 256, 7
-"""The first steps are all measured. Later the gaps are random up to this length, so that no period can alias them."""
+MAX_GAP, STEPS_PER_GAP = 7, 48
+"""The gaps between measurements are random, so that no period can alias them. Their limit starts at one step, since
+training changes fastest in the beginning, and grows by one after so many steps."""
 MIN_RATE_PART = 0.1
 """Corrections are divided by at least this part of the highest learning rate so far. Otherwise a rate near zero would
 inflate the momentum, and a warm restart would throw the replicas apart."""
@@ -124,11 +126,13 @@ class Feedback:
         self.controller = controller
         self.state = FeedbackState()
         self.gains = Gains()
+        self.clipping = Clipping()
         self.traffic = Traffic()
         self.is_asynchronous = algorithm.asynchronous
         self._uses_gain = bool(algorithm.uses_gain)
         self._updates: dict[int, LocalUpdate] = {}
         self._stepping: list[Trained] = []
+        self._filled: list[Tensor] = []
         self._samples: dict[int, Tensor] = {}
         self._sampling: Sampling | None = None
         self._measurement: Measurement | None = None
@@ -138,7 +142,7 @@ class Feedback:
     @property
     def gain(self) -> float:
         """The factor by which updates are lengthened, as the mean over the trained tensors."""
-        return self.gains.mean
+        return self.gains.mean * self.clipping.gain
 
     @property
     def excess_loss(self) -> float:
@@ -155,6 +159,11 @@ class Feedback:
         """The number of steps from one average to the next."""
         return self.controller.period if self.controller else 1
 
+    @property
+    def is_measured(self) -> bool:
+        """Whether this step is measured."""
+        return self.state.step >= self.state.due and not (self.is_asynchronous and self._pending)
+
     def before_update(
         self, optimizer: torch.optim.Optimizer, block: int = 0, rows: int = 1, skips: bool = False
     ) -> None:
@@ -167,15 +176,21 @@ class Feedback:
             skips: whether it takes no step, because its gradients have overflowed.
         """
         trained = trained_parameters(optimizer)
+        if self.controller and not skips:
+            self._filled = fill_missing_gradients(optimizer, trained)
         self._stepping = [] if skips else [t for t in trained if t.parameter.grad is not None]
         if trained:
             self.gains.extend(trained[-1].position + 1)
-        if trained and self.state.step >= self.state.due and not (self.is_asynchronous and self._pending):
+        if trained and self.is_measured:
             self._begin_sample(optimizer, trained, rows, skips)
         if block not in self._updates:
             self._updates[block] = LocalUpdate()
         if self._needs_gain(optimizer):
             self._updates[block].begin(optimizer, self._stepping, self.gains.values)
+        elif self._uses_gain and self._stepping and self.clipping.gain > 1:
+            # Scaling the update instead would scale the weight decay too.
+            gradients: list[Any] = [t.parameter.grad for t in self._stepping]
+            torch._foreach_mul_(gradients, self.clipping.gain)
 
     def _needs_gain(self, optimizer: torch.optim.Optimizer) -> bool:
         return self._uses_gain and optimizer_kinds.normalizes(optimizer)
@@ -208,7 +223,10 @@ class Feedback:
             self._sampling = None
         if self.controller:
             update.prepare_correction(optimizer, self._stepping, self.gains.values, self._correction_factors(optimizer))
+        for parameter in self._filled:
+            parameter.grad = None
         self._stepping = []
+        self._filled = []
 
     def _correction_factors(self, optimizer: torch.optim.Optimizer) -> list[float]:
         """Return for each parameter group the share of the average that is fed back, over the learning rate."""
@@ -252,18 +270,27 @@ class Feedback:
 
     def _start_mean(self, measurement: Measurement) -> None:
         stacked = torch.cat([self._samples[block] for block in sorted(self._samples)], dim=1)
+        shrinkage = self._measure_clipping()
         samples = accelerator.HostCopy(stacked)
         sampler = statistics.sampler(measurement.lengths)
         self.traffic.bytes += 2 * (self.size - 1) * sampler.length * stacked.element_size() // self.size
         self.traffic.messages += (self.size - 1).bit_length()
-        pending = self.means.start(lambda: sampler.contribution(*samples.values().numpy()), samples.has_arrived)
-        self._pending.append((measurement, pending))
+
+        def contribution() -> np.ndarray:
+            g, x, updated = samples.values().numpy()
+            return sampler.contribution(g, x, updated, shrinkage())
+
+        self._pending.append((measurement, self.means.start(contribution, samples.has_arrived)))
         self._samples = {}
         self._measurement = None
         self._started += 1
         step = self.state.step
-        gap = 1 if step < DENSE_STEPS else 1 + int(hash64(np.array([step], np.uint64))[0]) % MAX_GAP
-        self.state.due = step + gap
+        limit = min(MAX_GAP, 1 + step // STEPS_PER_GAP)
+        self.state.due = step + 1 + int(hash64(np.array([step], np.uint64))[0]) % limit
+
+    def _measure_clipping(self) -> Callable[[], float]:
+        """Return a function that gives the factor by which this step's gradients were clipped; only scripts clip."""
+        return lambda: 1.0
 
     def _count_step(self) -> None:
         state = self.state
@@ -280,6 +307,7 @@ class Feedback:
         steps = max(1, measurement.step - state.last_used)
         state.last_used = measurement.step
         state.excess = estimates.excess
+        self.clipping.update(estimates.shrinkage, measurement.lengths @ estimates.gradients, steps, self.size)
         if measurement.epsilons:
             by_update = np.array(measurement.by_update)
             squares = np.where(by_update[:, None], estimates.updates, estimates.gradients)
@@ -314,7 +342,7 @@ class Feedback:
 
     def initial_state(self) -> dict[str, Any]:
         """Return the state before the first step."""
-        empty = {"controller": None, "pending": [], "partial": None}
+        empty: dict[str, Any] = {"clipping": {}, "controller": None, "pending": [], "partial": None}
         return {"size": self.size, "loop": asdict(FeedbackState()), "gains": asdict(Gains()), **empty}
 
     def state_dict(self) -> dict[str, Any]:
@@ -325,6 +353,7 @@ class Feedback:
             "size": self.size,
             "loop": asdict(self.state),
             "gains": asdict(self.gains),
+            "clipping": asdict(self.clipping),
             "controller": asdict(self.controller.state) if self.controller else None,
             "pending": [{**taken._asdict(), "values": torch.tensor(mean.contribution())} for taken, mean in pending],
             "partial": {"number": self._started, "measurement": measurement, "samples": dict(self._samples)},
@@ -334,6 +363,7 @@ class Feedback:
         """Continue where `state_dict` was taken; unless they are asynchronous, all ranks call it in the same step."""
         self.state = FeedbackState(**copy.deepcopy(state["loop"]))
         self.gains = Gains(**copy.deepcopy(state["gains"]))
+        self.clipping = Clipping(**state["clipping"])
         if self.controller:
             self.controller.state = ControllerState(**copy.deepcopy(state["controller"] or {}))
         if partial := state["partial"]:

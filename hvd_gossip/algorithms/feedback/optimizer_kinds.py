@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor, optim
 
-__all__ = ["WITH_MOMENTUM", "decay_factor", "epsilon", "is_known", "normalizes", "orthogonalizes", "step_per_momentum"]
+__all__ = ["WITH_MOMENTUM", "decay_factor", "epsilon", "is_linear", "normalizes", "orthogonalizes", "step_per_momentum"]
 
 
 def classes(*names: str) -> tuple[type, ...]:
@@ -31,9 +31,9 @@ def normalizes(optimizer: optim.Optimizer) -> bool:
     return bool(getattr(optimizer, "normalizes_gradients", isinstance(optimizer, NORMALIZING)))
 
 
-def is_known(optimizer: optim.Optimizer) -> bool:
-    """Return whether it is known how long the steps of an optimizer are, compared with those of allreduce."""
-    return isinstance(optimizer, (*NORMALIZING, *LINEAR)) or hasattr(optimizer, "normalizes_gradients")
+def is_linear(optimizer: optim.Optimizer) -> bool:
+    """Return whether the update of an optimizer is proportional to the gradient."""
+    return not normalizes(optimizer) and (isinstance(optimizer, LINEAR) or hasattr(optimizer, "normalizes_gradients"))
 
 
 def orthogonalizes(optimizer: optim.Optimizer, parameter: Tensor) -> bool:

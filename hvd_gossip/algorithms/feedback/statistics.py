@@ -20,6 +20,8 @@ __all__ = ["Estimates", "Sampler", "real_length", "sampler", "take"]
 
 MIN_SAMPLES = 32
 """Coordinates of a tensor, unless it has fewer."""
+MIN_SHRINKAGE = 1e-6
+"""Smaller factors of clipping are lost to rounding."""
 SAMPLED_PART, MAX_SAMPLES = 1 / 512, 16_384
 """A larger tensor gives this part of its coordinates, or less if the model would give more than so many."""
 
@@ -32,12 +34,14 @@ class Estimates(NamedTuple):
         updates: the same for u.
         excess: `mean_i <g_i, x_i - mean x> / 2`, which is `mean_i f(x_i) - f(mean x)` for a quadratic loss f.
         decrease: `-<mean g, mean u>`, the decrease of the loss of the mean model to first order.
+        shrinkage: the mean factor by which the gradients were clipped.
     """
 
     gradients: np.ndarray
     updates: np.ndarray
     excess: float
     decrease: float
+    shrinkage: float
 
 
 @lru_cache(maxsize=16)
@@ -66,7 +70,7 @@ class Sampler:
         self._firsts = np.cumsum(self._counts) - self._counts
         # Each sampled coordinate stands for this many of its tensor.
         self._weights = np.repeat(np.array(lengths) / self._counts, self._counts)
-        self.length = 3 * len(self._weights) + 2 * len(lengths) + 1
+        self.length = 3 * len(self._weights) + 2 * len(lengths) + 3
 
     def coordinates(self, seed: int) -> list[slice]:
         """Return the coordinates of each tensor in the measurement of this number."""
@@ -74,19 +78,22 @@ class Sampler:
         starts = (hash64(keys) % self._choices).astype(np.int64)
         return list(map(slice, starts.tolist(), (starts + self._spans).tolist(), self._strides))
 
-    def contribution(self, g: np.ndarray, x: np.ndarray, updated: np.ndarray) -> np.ndarray:
+    def contribution(self, g: np.ndarray, x: np.ndarray, updated: np.ndarray, shrinkage: float = 1.0) -> np.ndarray:
         """Return the sum of the vectors that some replicas contribute.
 
         Args:
             g: the sampled gradients, `[replicas, samples]`.
             x: the parameters at which they were computed.
             updated: the parameters after the local update.
+            shrinkage: the factor by which the gradients were clipped.
         """
         with np.errstate(all="ignore"):
             u = updated - x
             squares = [np.add.reduceat(np.square(values), self._firsts, axis=1) for values in (g, u)]
             product = (g * x @ self._weights)[:, None]
-            rows = np.concatenate([g, u, x, *squares, product], axis=1, dtype=x.dtype)
+            has_data = g.any(axis=1, keepdims=True)
+            clipped = np.full_like(product, 1 - shrinkage)
+            rows = np.concatenate([g, u, x, *squares, product, has_data, clipped], axis=1, dtype=x.dtype)
             return rows.sum(axis=0, dtype=np.float64).astype(x.dtype)
 
     def estimates(self, mean: np.ndarray) -> Estimates | None:
@@ -96,12 +103,17 @@ class Sampler:
         length = 3 * len(self._weights)
         mean = mean.astype(np.float64)
         g, u, x = mean[:length].reshape(3, -1)
-        g_squares, u_squares = mean[length:-1].reshape(2, -1)
+        g_squares, u_squares = mean[length:-3].reshape(2, -1)
+        product, has_data, clipped = mean[-3:].tolist()
+        shrinkage = max(1 - clipped, MIN_SHRINKAGE)
+        # Clipped gradients, and replicas without a batch, would make changes of the loss look smaller than they are.
+        unit = shrinkage * (has_data or 1.0)
         return Estimates(
             gradients=self._mean_squares(g_squares, g),
             updates=self._mean_squares(u_squares, u),
-            excess=float(mean[-1] - g * x @ self._weights) / 2,
-            decrease=-float(g * u @ self._weights),
+            excess=float(product - g * x @ self._weights) / 2 / unit,
+            decrease=-float(g * u @ self._weights) / unit,
+            shrinkage=shrinkage,
         )
 
     def _mean_squares(self, local: np.ndarray, mean: np.ndarray) -> np.ndarray:

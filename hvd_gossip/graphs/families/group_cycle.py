@@ -55,9 +55,9 @@ class GroupCycle:
         self._orders = draw_orders(count)
         self._graphs: dict[tuple[int, int], Topology] = {}
 
-    def __call__(self, round: int, level: int = 0) -> Topology:
-        """Return the partition of a round; levels beyond the last one mean the last one."""
-        level = min(level, len(self.sizes) - 1)
+    def __call__(self, round: int, epoch: int = 0) -> Topology:
+        """Return the partition of a round at the level `epoch`; levels beyond the last one mean the last one."""
+        level = min(epoch, len(self.sizes) - 1)
         index = round % CYCLE_LENGTHS[level] if self._group_counts[level] > 1 else 0
         if (index, level) not in self._graphs:
             self._graphs[index, level] = self._build(index, level)

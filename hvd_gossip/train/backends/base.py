@@ -29,7 +29,10 @@ class Stepper(Protocol):
     """What runs the algorithm: the gossip of a rank's optimizer, or the simulator."""
 
     step_count: int
-    feedback: Feedback | None
+
+    @property
+    def feedback(self) -> Feedback | None:
+        """Measures the replicas, if the algorithm needs that."""
 
     @property
     def traffic(self) -> Traffic:

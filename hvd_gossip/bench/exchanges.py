@@ -23,7 +23,7 @@ from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
 from hvd_gossip.graphs import Row, ring, schedule
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.graphs.families.group_cycle import CYCLE_LENGTHS, GroupCycle
 from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.mixing.flat_buffers import FlatParameters
@@ -97,6 +97,10 @@ def group_average(world: World, shapes: Sequence[torch.Size], cycle: GroupCycle,
     choice = TransportChoice(world, backend)
     choice.follow([buffer])
     mixer = NeighborMixer(world, cycle, choice=choice)
+    # A training run builds the communicators and connections of a cycle once, so they are not timed.
+    for index in range(max(CYCLE_LENGTHS)):
+        mixer.set_round(index, level)
+        mixer.mix([torch.ones(world.size)])
     first = cycle(0, level)
     nodes = getattr(first, "between", first).degree + 1
     rounds = 0

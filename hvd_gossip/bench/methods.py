@@ -6,6 +6,7 @@ import fcntl
 import importlib.util
 import os
 import socket
+import warnings
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -105,6 +106,7 @@ def settings_of_gossip(graphs: Sequence[str], periods: Sequence[int]) -> dict[st
     one_peer = partial(gossip, graph="one_peer_exponential", compression=hvd.Compression.bf16)
     return {
         "gossip, default": gossip,
+        "gossip, dpsgd": partial(gossip, algorithm="dpsgd"),
         **{f"gossip {graph}": partial(gossip, graph=graph) for graph in graphs},
         "gossip one peer, bf16, overlap": partial(one_peer, algorithm="dpsgd:order=awc", overlap=True),
         **{
@@ -137,8 +139,12 @@ def alone(model: nn.Module, local: MakeOptimizer) -> Training:
 
 def gossip(model: nn.Module, local: MakeOptimizer, overlap: bool = False, **options: Any) -> Training:
     """Train by this package."""
-    optimizer = hvd.DistributedOptimizer(local(model.parameters()), overlap=model if overlap else None, **options)
+    with warnings.catch_warnings():
+        # The named methods are measured as their papers define them.
+        warnings.filterwarnings("ignore", "steps of .* shorter")
+        optimizer = hvd.DistributedOptimizer(local(model.parameters()), overlap=model if overlap else None, **options)
     runner = optimizer.gossip
+    runner.names_method = False
     if not isinstance(runner, AsynchronousRunner):
         return Training(model, optimizer, runner.cancel_pending)
     return Training(model, optimizer, runner.cancel_pending, is_asynchronous=True, free=runner.mixer.free)

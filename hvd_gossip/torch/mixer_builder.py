@@ -48,9 +48,11 @@ class AutomaticGraph:
     """
 
     def __init__(self, ranks: World, method: Algorithm, has_groups: bool, is_default: bool) -> None:
-        self._ranks, self._size, self._name = ranks, ranks.size, automatic_graph(method, ranks.nodes(), has_groups)
+        self._ranks = ranks
+        self._size = ranks.size
         self._is_default = is_default
         self._is_adaptive = isinstance(method, AdaptiveGroups)
+        self._name = automatic_graph(DPSGD() if self._is_adaptive else method, ranks.nodes(), has_groups)
         # Exchanges that are fitted to the link count their own rounds, and keep nothing in a state.
         self._is_fixed = method.capabilities.streams or method.asynchronous or method.centralized
         self._is_fixed |= self._is_adaptive and not is_default

@@ -152,7 +152,7 @@ def DistributedOptimizer(
         if method.asynchronous:
             check_closure(optimizer)
         names = parameter_names(optimizer, named_parameters)
-        check_overlap(method, overlap, parts, names, group_size)
+        check_overlap(method, overlap, parts, names)
         if ranks.recovery:
             check_can_continue(method, allreduce_backend)
         return method, names
@@ -257,9 +257,7 @@ def check_exchange(method: Algorithm, compression: torch.dtype | None, op: Reduc
         raise ValueError(f"got op = {op!r}: gossip averages parameters, use op=Average or algorithm='allreduce'")
 
 
-def check_overlap(
-    method: Algorithm, model: Any, parts: Any, names: Mapping[int, str], group_size: int | str | None
-) -> None:
+def check_overlap(method: Algorithm, model: Any, parts: Any, names: Mapping[int, str]) -> None:
     """Check the model whose passes overlap exchanges, and its parts.
 
     Raises:
@@ -282,7 +280,7 @@ def check_overlap(
             f"got as overlap a model without {foreign[0]!r} ({len(foreign)} of {len(names)} trained parameters): "
             "expected the model that the optimizer trains"
         )
-    check_can_overlap(method, bool(parts), group_size)
+    check_can_overlap(method, bool(parts))
 
 
 def check_can_continue(method: Algorithm, allreduce_backend: str) -> None:
@@ -298,14 +296,12 @@ def check_can_continue(method: Algorithm, allreduce_backend: str) -> None:
         )
 
 
-def check_can_overlap(method: Algorithm, parts: bool, group_size: int | str | None) -> None:
+def check_can_overlap(method: Algorithm, parts: bool) -> None:
     """Check that exchanges can overlap the passes of a model.
 
     Raises:
-        ValueError: those of the method, or of groups, take place inside `step`.
+        ValueError: those of the method take place inside `step`.
     """
-    if group_size is not None:
-        raise ValueError("ranks in groups exchange inside step: leave overlap or group_size out")
     can = method.capabilities
     if not (can.overlaps_backward or can.overlaps_forward or can.averages_later):
         raise ValueError(

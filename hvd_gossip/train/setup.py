@@ -215,7 +215,7 @@ def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
     if config.failures and config.clock != ClockConfig():
         raise ValueError("got failures with clock, where replicas cannot go on without others: leave one out")
     if config.overlap:
-        check_can_overlap(method, False, config.group_size)
+        check_can_overlap(method, False)
     if not method.centralized:
         method.prepare(graph)
     return method, graph

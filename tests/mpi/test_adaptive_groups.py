@@ -1,6 +1,7 @@
 """The default algorithm on ranks: the dense reference, with every option, and every way to resume."""
 
 import copy
+import gc
 
 import pytest
 import torch
@@ -64,6 +65,21 @@ def test_ranks_equal_the_dense_reference(name, carrier, monkeypatch):
     script = Script(name, algorithm=TIGHT, transport="gloo" if carrier == "gloo" else "mpi")
     torch.testing.assert_close(script.train(range(40)), expected[hvd.rank()], rtol=0, atol=1e-9)
     script.check_agreement()
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_ranks_on_unequal_nodes_equal_the_dense_reference(monkeypatch, overlap):
+    nodes = [0, 1, 2, 0, 3, 3, 3][: hvd.size()]
+    monkeypatch.setattr(world.World, "nodes", lambda _: nodes)
+    expected, _ = reference("adamw", nodes, 40, tolerance=0.002)
+    script = Script(algorithm=TIGHT, overlap=overlap)
+    torch.testing.assert_close(script.train(range(40)), expected[hvd.rank()], rtol=0, atol=1e-9)
+
+
+@pytest.mark.parametrize("transport", ["mpi", "gloo"])
+def test_overlap_changes_no_bit_with_a_group_size(transport):
+    options = {"group_size": 2 - hvd.size() % 2, "transport": transport}
+    assert torch.equal(Script("sgd", True, **options).train(range(6)), Script("sgd", **options).train(range(6)))
 
 
 @pytest.mark.parametrize("method", ["auto", "adaptive_groups:tolerance=1,max_period=4", "dpsgd:order=awc,gain=true"])
@@ -252,6 +268,26 @@ def test_adpsgd_has_the_gain_at_any_pace():
         hvd.barrier()
     script.train(range(5 * hvd.rank()))
     assert hvd.size() == 1 or 1.1 < script.gossip.feedback.gain <= hvd.size() ** 0.5
+
+
+def test_the_default_keeps_one_copy_of_the_model():
+    def live_bytes():
+        gc.collect()
+        tensors = (value for value in gc.get_objects() if type(value) is torch.Tensor)
+        return sum({t.data_ptr(): t.nbytes for t in tensors if t.layout == torch.strided and t.is_cpu}.values())
+
+    def needed(algorithm):
+        before, weight = live_bytes(), torch.nn.Parameter(torch.zeros(1 << 18))
+        optimizer = hvd.DistributedOptimizer(torch.optim.AdamW([weight]), algorithm=algorithm)
+        noise = torch.Generator().manual_seed(hvd.rank())
+        for _ in range(6):
+            weight.grad = torch.randn(len(weight), generator=noise)
+            optimizer.step()
+        kept.append(optimizer)
+        return (live_bytes() - before) / weight.nbytes
+
+    kept = []
+    assert needed("auto") - needed("dpsgd") == pytest.approx(hvd.size() > 1, abs=0.05)
 
 
 def test_a_step_leaves_its_work_on_the_gpu_without_waiting_for_it(monkeypatch):

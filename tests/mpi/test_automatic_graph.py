@@ -19,7 +19,9 @@ def on_nodes(here, monkeypatch):
 
 def trained(here, steps=1, state=None, **options):
     module = model()
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(module.parameters(), lr=0.1), **options)
+    optimizer = hvd.DistributedOptimizer(
+        torch.optim.SGD(module.parameters(), lr=0.1), **{"algorithm": "dpsgd"} | options
+    )
     if state is not None:
         optimizer.load_state_dict(state)
     for number in range(steps):
@@ -56,15 +58,23 @@ def test_a_state_keeps_its_graph_on_other_nodes(here, on_nodes, before, after):
     parameters_equal(module, twin, exact=True)
 
 
+@pytest.mark.parametrize("algorithm", ["dpsgd", "auto"])
 @pytest.mark.parametrize("loading", ["all", "rank 0"])
-def test_a_state_without_a_graph_has_had_the_exponential_one(here, on_nodes, loading):
+def test_a_state_without_a_graph_has_had_the_exponential_one(here, on_nodes, loading, algorithm):
     state = trained(here, graph="exponential")[1].state_dict() if loading == "all" else trained(here)[1].state_dict()
     state["hvd_gossip"].pop("graph", None)
     state = state if loading == "all" or here.rank == 0 else None
     on_nodes(1)
-    module, optimizer = trained(here, 3, state)
+    module, optimizer = trained(here, 3, state, algorithm=algorithm)
     parameters_equal(module, trained(here, 3, state, graph="exponential")[0], exact=True)
     assert optimizer.state_dict()["hvd_gossip"]["graph"]["name"] == "exponential"
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_the_default_continues_a_state_of_dpsgd_on_its_graph(here, on_nodes, size):
+    on_nodes(size)
+    state = trained(here)[1].state_dict()
+    parameters_equal(trained(here, 3, state, algorithm="auto")[0], trained(here, 3, state)[0], exact=True)
 
 
 def test_ranks_that_count_differently_get_a_graph_that_never_changes(here, on_nodes):

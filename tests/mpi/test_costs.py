@@ -30,6 +30,7 @@ OPTIONS = {
 }
 """Spec strings whose periods divide the number of steps."""
 SYNCHRONOUS = [name for name, build in ALGORITHMS.items() if not getattr(build, "asynchronous", False)]
+SYNCHRONOUS.remove("adaptive_groups")
 """The algorithms of the table; others have a page of their own."""
 KEPT_BY_BASE = 0
 """What the default base, dpsgd, keeps from one step to the next."""

@@ -195,7 +195,6 @@ def test_a_part_is_used_while_the_average_of_a_later_one_goes_on(here, monkeypat
         ({"overlap": MODEL, "algorithm": "local_sgd"}, "'periodic_global_average' cannot overlap its exchange"),
         ({"overlap": MODEL, "algorithm": "allreduce"}, "'allreduce' cannot overlap its exchange"),
         ({"overlap": MODEL, "algorithm": "d2", "graph": "ring:weights=lazy"}, "'d2' cannot overlap its exchange"),
-        ({"overlap": MODEL, "group_size": 1}, "leave overlap or group_size out"),
         ({"group_size": 1, "algorithm": "allreduce"}, "averages over all ranks, got group_size = 1"),
     ],
 )

@@ -144,10 +144,6 @@ def test_what_cannot_be_trained_is_refused(config: TrainConfig, text: str) -> No
         (TrainConfig(group_size="2", algorithm="allreduce"), "'allreduce' averages over all ranks, got group_size = 2"),
         (TrainConfig(group_size="2", algorithm="choco", graph="ring"), "'choco' works between single ranks"),
         (
-            TrainConfig(group_size="2", overlap=True),
-            "ranks in groups exchange inside step: leave overlap or group_size",
-        ),
-        (
             TrainConfig(graph="ring", algorithm="local_sgd", overlap=True),
             "cannot overlap its exchange with the passes",
         ),

@@ -71,9 +71,9 @@ def test_exchanges_preserve_the_sum(machine, algorithm):
     x = events.sim.stack.buffers[0]
     expected, update = x.sum(dim=0), events.sim.optimizers.update_block
 
-    def counted_update(rank):
+    def counted_update(rank, feedback):
         before = x[rank].clone()
-        update(rank)
+        update(rank, feedback)
         expected.add_(x[rank] - before)
 
     events.sim.optimizers.update_block = counted_update
@@ -89,7 +89,7 @@ def test_the_momentum_keeps_the_mean_of_both_copies_and_mixes_faster():
     distances = {}
     for algorithm in ("adpsgd", "a2cid2"):
         events, _ = build(32, algorithm, machine=Machine(1, FREE, FREE), times="exponential:mean=0.1")
-        events.sim.optimizers.update_block = lambda rank: None
+        events.sim.optimizers.update_block = lambda rank, feedback: None
         x = events.sim.stack.buffers[0]
         x.copy_(torch.cos(torch.arange(32) * 2 * torch.pi / 32)[:, None].expand_as(x))  # the slowest mode
         before = 2 * x.sum(dim=0)

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Create the environment, train 4 replicas on the digits by Horovod's allreduce, by gossip on a ring and by gossip on a
-# static exponential graph, and compare the three runs. Where Horovod does not work, MPI's allreduce takes its place.
+# Create the environment, train 4 replicas on the digits by Horovod's allreduce, by the default algorithm and by gossip
+# on a ring, and compare the three runs. Where Horovod does not work, MPI's allreduce takes its place.
 #
 #   bash mpi_scripts/quickstart.sh [options of hvd-gossip train, for all three runs]
 #
@@ -17,7 +17,7 @@ bash "$here/setup.sh"
 HVD_GOSSIP_ONE_MACHINE=1 . "$here/env.sh"
 
 # Remove the run folders of an earlier quick start, and nothing else.
-for name in allreduce ring exponential; do rm -rf -- "${runs:?}/$name"; done
+for name in allreduce default ring; do rm -rf -- "${runs:?}/$name"; done
 job() {
   local name=$1; shift
   printf '\n== %s ==\n' "$name: mpirun -n $ranks hvd-gossip train --run $runs/$name $*"
@@ -32,12 +32,12 @@ if [ "$status" != 0 ] && [ "$status" != 2 ]; then
   grep -m 1 '^reason: ' <<<"$trial" || echo "reason: mpi_scripts/try_horovod.py ends with status $status"
 fi
 job allreduce --algorithm allreduce --allreduce_backend "$backend" "$@"
+job default "$@"
 job ring --graph ring "$@"
-job exponential --graph exponential "$@"
 echo
-hvd-gossip report --plot="$runs/curves.png" -- "$runs/allreduce" "$runs/ring" "$runs/exponential"
+hvd-gossip report --plot="$runs/curves.png" -- "$runs/allreduce" "$runs/default" "$runs/ring"
 cat <<END
-run folders: $runs/allreduce $runs/ring $runs/exponential
+run folders: $runs/allreduce $runs/default $runs/ring
 
 Try next:
   . mpi_scripts/env.sh    (activates the environment in this shell)

@@ -35,12 +35,11 @@ discriminator = nn.Sequential(
 for model in (generator, discriminator):
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 generator_optimizer = hvd.DistributedOptimizer(
-    torch.optim.Adam(generator.parameters(), lr=3e-3, betas=(0.5, 0.99)), generator.named_parameters(), graph="ring"
+    torch.optim.Adam(generator.parameters(), lr=3e-3, betas=(0.5, 0.99)), generator.named_parameters()
 )
 discriminator_optimizer = hvd.DistributedOptimizer(
     torch.optim.Adam(discriminator.parameters(), lr=3e-3, betas=(0.5, 0.99)),
     discriminator.named_parameters(),
-    graph="ring",
 )
 
 

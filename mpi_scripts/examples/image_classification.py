@@ -3,7 +3,7 @@
     mpirun -n 4 python mpi_scripts/examples/image_classification.py
 
 This is an ordinary PyTorch script. The lines with ``hvd`` make it decentralized: each rank trains its own replica on
-its own part of the data, and averages the parameters with its two neighbors on a ring after each step.
+its own part of the data, and averages the parameters with a few other ranks after each step.
 """
 
 from pathlib import Path
@@ -40,7 +40,7 @@ model = nn.Sequential(
 )
 hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), graph="ring")
+optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
 
 for epoch in range(EPOCHS):
     sampler.set_epoch(epoch)

@@ -60,7 +60,7 @@ vectors = [parameter for parameter in model.parameters() if parameter.ndim < 2] 
 optimizer = torch.optim.AdamW(
     [{"params": matrices, "weight_decay": 0.1}, {"params": vectors, "weight_decay": 0.0}], 1e-2
 )
-optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), graph="exponential")
+optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
 warmup = LinearLR(optimizer, start_factor=1 / WARMUP_STEPS, total_iters=WARMUP_STEPS)
 cosine = CosineAnnealingLR(optimizer, T_max=STEPS - WARMUP_STEPS)
 scheduler = SequentialLR(optimizer, [warmup, cosine], milestones=[WARMUP_STEPS])

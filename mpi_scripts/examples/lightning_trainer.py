@@ -46,7 +46,7 @@ train, test = random_split(data, [0.8, 0.2], torch.Generator().manual_seed(1))  
 
 checkpoint = ModelCheckpoint("runs/lightning_trainer", monitor="accuracy", mode="max")
 trainer = lightning.Trainer(
-    strategy=GossipStrategy(graph="ring"),
+    strategy=GossipStrategy(),
     max_epochs=10,
     callbacks=[checkpoint],
     logger=False,

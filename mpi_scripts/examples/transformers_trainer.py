@@ -31,7 +31,7 @@ config = GPT2Config(vocab_size=256, n_positions=CONTEXT, n_embd=64, n_layer=1, n
 model = GPT2LMHeadModel(config).to("cuda" if torch.cuda.is_available() else "cpu")
 hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), graph="ring")
+optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
 
 arguments = TrainingArguments(
     output_dir=f"runs/transformers_trainer/{hvd.rank()}",

@@ -89,7 +89,7 @@ def reference(name, nodes, steps, tolerance):
             gain = (((local / weight).sqrt() + 1e-8) / ((mean / weight).sqrt() + 1e-8)).clamp(1, n**0.5)
         progress = 0.995 * progress + decrease
         scale = max(scale, abs(progress))
-        limit = tolerance * min(1, scale)
+        limit = tolerance * min(1, scale / 3)
         window += [excess] * (then == level)
         total = max(sum(window), -4 * sum(window))
         if then == level and (len(window) == 4 or total > 4 * limit):

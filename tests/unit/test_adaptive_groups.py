@@ -257,7 +257,7 @@ def test_the_controller_follows_the_excess_loss_in_both_directions():
 
     def settle(excess_of_pairs):
         for _ in range(40):
-            controller.observe(controller.level, excess_of_pairs / (controller.group_size - 1), 1.0, 1)
+            controller.observe(controller.level, excess_of_pairs / (controller.group_size - 1), 5.0, 1)
         return controller.group_size
 
     assert [settle(excess) for excess in (0.008, 0.05, -0.03, 1e9, 0.02, 0.0)] == [2, 8, 16, 64, 4, 2]

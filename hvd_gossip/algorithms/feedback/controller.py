@@ -15,6 +15,8 @@ ALARM = 4.0
 DRIFT_WEIGHT = 4.0
 """With non-IID data each replica fits its own shard, which subtracts from the estimate of the excess loss. A negative
 estimate is what remains after that drift has hidden all of the excess, so its magnitude counts this many times."""
+USUAL_PROGRESS = 3.0
+"""The decrease that the samples show, to first order, of a cross-entropy that is trained from scratch."""
 PROGRESS_DECAY = 0.995
 """Per step. The decrease of the loss is summed over about 200 steps, so that gradient noise cannot add up forever."""
 
@@ -43,8 +45,8 @@ class ControllerState:
 class Controller:
     """Keeps the excess loss between half of a limit and the limit.
 
-    The limit is the tolerance, which is meant for a loss of the order of 1. As long as the loss has never fallen by
-    that much, the limit is smaller in proportion. This protects losses of a small scale.
+    The limit is the tolerance, which is meant for a cross-entropy. As long as the loss has never fallen by as much as
+    that usually does, the limit is smaller in proportion. This protects losses of a small scale.
 
     Args:
         sizes: the group size of each level from 0 on.
@@ -54,7 +56,7 @@ class Controller:
     Example:
         >>> controller = Controller([2, 4, 8], tolerance=0.01)
         >>> for _ in range(4):
-        ...     controller.observe(level=0, excess=0.015, decrease=1.0, steps=1)
+        ...     controller.observe(level=0, excess=0.015, decrease=5.0, steps=1)
         >>> controller.state.level
         1
     """
@@ -118,7 +120,7 @@ class Controller:
         if level != self.level:
             return
         state.window.append(excess)
-        limit = self._tolerance * min(1.0, state.loss_scale)
+        limit = self._tolerance * min(1.0, state.loss_scale / USUAL_PROGRESS)
         total = max(sum(state.window), -DRIFT_WEIGHT * sum(state.window))
         if len(state.window) < WINDOW * math.ceil(self.period / WINDOW) and total <= ALARM * limit:
             return

@@ -13,6 +13,9 @@ from hvd_gossip.utils import accelerator
 
 __all__ = ["LocalUpdate", "Trained", "fill_missing_gradients", "trained_parameters"]
 
+MIN_SINGLE_LENGTH = 1 << 14
+"""Smaller tensors are corrected together, since a call would take longer than their arithmetic."""
+
 
 class Trained(NamedTuple):
     """A parameter that an optimizer trains.
@@ -88,10 +91,7 @@ class LocalUpdate:
             if not members:
                 continue
             copies = list(map(self._copy_for, members))
-            torch._foreach_copy_(copies, [t.parameter for t in members])
-            factor: Any = optimizer_kinds.decay_factor(optimizer, group)
-            if factor is not None:
-                torch._foreach_mul_(copies, factor)
+            copy_scaled(copies, [t.parameter for t in members], optimizer_kinds.decay_factor(optimizer, group))
             self._scaled += [(t.parameter, copy, gains[t.position]) for t, copy in zip(members, copies, strict=True)]
 
     def apply_gain(self) -> None:
@@ -133,11 +133,26 @@ class LocalUpdate:
         """Feed the average back into the momentum: of the parameters with these ids, or of all that are left."""
         due = [c for c in self._corrections if arrived is None or id(c.parameter) in arrived]
         self._corrections = [c for c in self._corrections if arrived is not None and id(c.parameter) not in arrived]
-        # A GPU wants few kernels. On a CPU, one tensor at a time stays in the cache and needs the least memory.
-        on_device = [c for c in due if accelerator.is_on_device(c.parameter)]
-        on_host = [[c] for c in due if not accelerator.is_on_device(c.parameter)]
-        for batch in filter(None, [on_device, *on_host]):
-            apply_corrections(batch)
+        together = []
+        for correction in due:
+            # A GPU wants few kernels. On a CPU, one large tensor at a time stays in the cache and needs less memory.
+            if correction.before.numel() < MIN_SINGLE_LENGTH or accelerator.is_on_device(correction.before):
+                together.append(correction)
+            else:
+                apply_corrections([correction])
+        if together:
+            apply_corrections(together)
+
+
+def copy_scaled(copies: list[Tensor], parameters: list[Tensor], factor: Any) -> None:
+    """Set `copy <- factor parameter`, in few kernels on a GPU and in one pass on a CPU; None stands for 1."""
+    if factor is None or accelerator.is_on_device(parameters[0]):
+        torch._foreach_copy_(copies, parameters)
+        if factor is not None:
+            torch._foreach_mul_(copies, factor)
+        return
+    for copy, parameter in zip(copies, parameters, strict=True):
+        torch.mul(parameter, factor, out=copy)
 
 
 def apply_corrections(batch: Sequence[Correction]) -> None:

@@ -29,7 +29,12 @@ def write_run(
 ) -> Path:
     """A run folder as training leaves it: `values` of the metric by epoch, norms of each tensor by replica."""
     folder.mkdir(parents=True)
-    options = {**nested(TrainConfig()), "n": 4, "graph": "ring", "epochs": epochs or len(values), **config}
+    options = {
+        **nested(TrainConfig(graph="ring", algorithm="dpsgd")),
+        "n": 4,
+        "epochs": epochs or len(values),
+        **config,
+    }
     (folder / "config.yaml").write_text(yaml.safe_dump(options))
     kind = {"name": metric, "higher_is_better": metric == "accuracy", "unit": "%" if metric == "accuracy" else ""}
     task = {"name": options["task"], "metric": kind, "target": target, "samples": 100, "source": "made up"}

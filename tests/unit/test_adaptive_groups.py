@@ -2,6 +2,7 @@
 
 import copy
 import io
+import re
 import warnings
 from functools import partial
 
@@ -9,17 +10,20 @@ import numpy as np
 import pytest
 import torch
 from adaptive_reference import OPTIMIZERS, batch, build_model, flat, loss, reference
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch import nn, optim
 
 from hvd_gossip.algorithms import algorithm
 from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.gain import describe_method
 from hvd_gossip.algorithms.feedback.statistics import Sampler
+from hvd_gossip.cli.main import main
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.sim import Simulator
 from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.sim.event_simulator import EventSimulator
 from hvd_gossip.train.optimizers import MuonWithAdamW
+from hvd_gossip.train.records import log
 
 
 class OwnAdam(optim.Adam):
@@ -293,3 +297,19 @@ def test_every_level_keeps_the_mean_and_the_nodes_together_and_reaches_consensus
                 np.testing.assert_allclose(matrix, matrix[[nodes.index(node) for node in nodes]])
             product = matrix @ product
         np.testing.assert_allclose(product, 1 / n, atol=1e-3)
+
+
+def test_a_run_shows_its_groups_in_its_lines_records_curves_and_report(tmp_path, capsys):
+    run, page = tmp_path / "run", tmp_path / "page"
+    main(["simulate", "-n=8", "--model=mlp", "--epochs=2", "--optimizer.name=adam", "--lr.base=0.001", f"--run={run}"])
+    lines = capsys.readouterr().out
+    assert "algorithm adaptive_groups (--algorithm dpsgd gives the previous default)" in lines
+    assert re.search(r"group size [\d.]+, gain [\d.]+, excess loss ", lines)
+    first, last = log.read(run / "metrics.jsonl")
+    assert sum(last["group_steps"].values()) == last["step"] - first["step"]
+    assert last["gain"] > 1
+    tags = EventAccumulator(str(run / "tensorboard")).Reload().Tags()["scalars"]
+    assert {"replicas/group size", "replicas/gain", "replicas/excess loss"} <= set(tags)
+    main(["report", str(run), f"--out={page}"])
+    assert "excess loss" in (page / "feedback.csv").read_text()
+    assert "no modelled time" not in (page / "report.html").read_text()

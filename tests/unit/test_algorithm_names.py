@@ -16,7 +16,7 @@ from hvd_gossip.sim import Simulator
         ("dpsg", "did you mean 'dpsgd'"),
         ("dpsgd:order=actc", "did you mean 'atc'"),
         ("dpsgd:ordr=atc", "did you mean 'order'"),
-        ("allreduce:x=1", "has no options"),
+        ("allreduce:x=1", "unknown option 'x' of algorithm 'allreduce'"),
         ("periodic_gossip:period=0", "'periodic_gossip': got period = 0, expected an integer of at least 1"),
         ("local_sgd:period=1.5", "got period = 1.5"),
         ("local_sgd:period=0", "^algorithm .local_sgd.: got period = 0, expected"),

@@ -68,7 +68,6 @@ def test_options_that_were_stored_without_a_value_mean_what_they_did():
         ("stored_0c97a42/dbench", [92.22, 94.17, 93.61, 90.28]),
         ("stored_502d5da", [97.5, 97.5, 96.11, 91.39]),
         ("stored_502d5da/dbench", [92.22, 94.17, 95.0, 91.11]),
-        ("stored_d3c5e6e", [15.32, 85.15, 98.33, 90.48, 90.48]),
     ],
 )
 def test_stored_runs_are_reported(folder, accuracies):
@@ -85,6 +84,12 @@ def test_a_finished_experiment_stays_finished(enter, capsys, folder, file):
     enter(folder)
     main(["dbench", file, "--dry-run"])
     assert capsys.readouterr().out == "# all runs are finished\n"
+
+
+def test_stored_runs_of_the_previous_default_are_reported_under_its_name():
+    found, left_out = runs.read_all([RELEASED / "stored_d3c5e6e"])
+    assert ([round(run.final_metric(), 2) for run in found], left_out) == ([15.32, 85.15, 98.33, 90.48, 90.48], [])
+    assert found[0].label == "dpsgd, exponential"
 
 
 def test_a_report_shows_the_learning_rate_that_an_experiment_chose():

@@ -28,6 +28,10 @@ def check(path: str, thing, released: list | None) -> None:
     parameters = [p for p in inspect.signature(thing).parameters.values() if p.name != "old_keywords"]
     today = inspect.Signature([p.replace(default=p.empty) if p.default is ... else p for p in parameters])
     old = [(names.get(name, name), kind, optional) for name, kind, optional in released if "VAR" not in kind]
+    if any(name == "old_keywords" for name, _, _ in released):
+        # Such a signature shows defaults for required arguments too, since they may be given under their old names.
+        required = {name for name, p in today.parameters.items() if p.default is p.empty}
+        old = [(name, kind, optional and name not in required) for name, kind, optional in old]
     leading = [None for _, kind, _ in old if kind == "POSITIONAL_ONLY"]
     named = {name: optional for name, kind, optional in old if kind != "POSITIONAL_ONLY"}
     try:

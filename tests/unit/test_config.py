@@ -190,7 +190,8 @@ def test_the_recipe_fills_in_what_the_user_left_out(name: str, value: Any, recip
     found = flat(nested(resolve(config, dataclasses.replace(TASK, recipe=RECIPE), 4)))
     # A value that is told stays, zero included; all others of the table are the recipe's; nothing else changes.
     expected = {other: value if other == name else filled for other, _, filled in FILLED}
-    assert found == flat(before) | {"n": 4} | expected
+    assert found == flat(before) | {"n": 4, "algorithm": found["algorithm"]} | expected
+    assert found["algorithm"] == ("adaptive_groups" if config.graph == "auto" else "dpsgd")
     assert nested(config) == before
 
 

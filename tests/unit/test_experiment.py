@@ -253,7 +253,7 @@ def epochs_of(tmp_path, implementations, n, epochs):
 
 
 def test_equal_bytes_are_epochs_by_what_a_step_sends(tmp_path):
-    """8 replicas: a ring sends 2 vectors, complete 7, one peer 1, allreduce 2 * 7/8, tracking twice as many."""
+    """8 replicas: a ring sends 2 vectors, one peer 1, complete and allreduce 2 * 7/8, tracking twice as many."""
     implementations = {
         "ring": {"graph": "ring"},
         "complete": {"graph": "complete"},
@@ -264,8 +264,12 @@ def test_equal_bytes_are_epochs_by_what_a_step_sends(tmp_path):
         "seldom": {"graph": "ring", "algorithm": "periodic_gossip:period=4"},
     }
     assert epochs_of(tmp_path, implementations, 8, 28) == {
-        "ring": 28, "complete": 8, "one_peer": 56, "allreduce": 32, "tracking": 14, "half": 56, "seldom": 112,
+        "ring": 28, "complete": 32, "one_peer": 56, "allreduce": 32, "tracking": 14, "half": 56, "seldom": 112,
     }  # fmt: skip
+
+
+def test_equal_bytes_count_the_default_as_the_most_that_it_can_send(tmp_path):
+    assert epochs_of(tmp_path, {"ring": {"graph": "ring"}, "default": {}}, 8, 28) == {"ring": 28, "default": 32}
 
 
 def test_equal_bytes_follow_a_graph_that_thins_out(tmp_path):

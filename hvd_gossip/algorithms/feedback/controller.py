@@ -55,6 +55,7 @@ class Controller:
 
     Example:
         >>> controller = Controller([2, 4, 8], tolerance=0.01)
+        >>> controller.count_step()
         >>> for _ in range(4):
         ...     controller.observe(level=0, excess=0.015, decrease=5.0, steps=1)
         >>> controller.state.level

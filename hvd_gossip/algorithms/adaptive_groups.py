@@ -43,7 +43,7 @@ class AdaptiveGroups(DPSGD):
         super().__init__()
         self.tolerance = check_number("tolerance", tolerance, lambda t: t > 0, "a number above 0", algorithm=self.name)
         self.max_period = check_integer("max_period", max_period, algorithm=self.name)
-        self.capabilities = Capabilities(overlaps_forward=True)
+        self.capabilities = Capabilities(overlaps_forward=True, supports_groups=False)
 
     def prepare(self, schedule: Schedule) -> Schedule:
         check_no_graph(self, schedule, None)

@@ -287,7 +287,7 @@ def test_the_default_keeps_one_copy_of_the_model():
         return (live_bytes() - before) / weight.nbytes
 
     kept = []
-    assert needed("auto") - needed("dpsgd") == pytest.approx(hvd.size() > 1, abs=0.05)
+    assert needed("auto") - needed("dpsgd") == pytest.approx(int(hvd.size() > 1), abs=0.05)
 
 
 def test_a_step_leaves_its_work_on_the_gpu_without_waiting_for_it(monkeypatch):

@@ -22,7 +22,7 @@ SPECS += ["dpsgd:order=awc", "push_sum:stale=true", "average_state:base=d2", "pe
 SPECS += ["noloco:period=3,delay=2,xi=0.5", "delayed:average=global", "gradient_tracking:order=atc"]
 UNLIKE_PLAIN = ("delayed", "dasgd", "diloco", "noloco", "quasi_global", "push_sum:stale")
 """Methods whose equal replicas take other steps than their optimizer would alone."""
-BY_GLOO = ("dpsgd", "dpsgd:order=awc", "gradient_tracking", "push_sum:stale=true", "dasgd:period=2")
+BY_GLOO = ("adaptive_groups", "dpsgd", "dpsgd:order=awc", "gradient_tracking", "push_sum:stale=true", "dasgd:period=2")
 SEEDS = range(int(os.environ.get("HVD_GOSSIP_TEST_SEEDS", "1")))
 
 
@@ -52,7 +52,7 @@ def case(request, here, monkeypatch):
         backward_passes_per_step=2,
         algorithm=spec,
         allreduce_backend="mpi",
-        graph=None if method.centralized else graph,
+        graph=None if method.centralized or spec == "adaptive_groups" else graph,
         transport="gloo" if "gloo" in path else "auto",
         fit_to_link=path == "fit_to_link",
         overlap=script.model if "overlap" in path else None,

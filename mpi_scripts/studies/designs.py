@@ -17,6 +17,12 @@ SPEECH = (
     "--clock.compute_time lognormal:mean=0.2,sigma=0.1 --clock.link inter_node:bandwidth=12.5e9,latency=5e-6"
 )
 SHORT_CNN = f"{FASHION} --model cnn --data.fraction 0.25 --epochs 4 --lr.warmup_epochs 1 --evaluate averaged"
+SKEWED = f"{FASHION} --data.dirichlet 0.1 --epochs 5 --lr.warmup_epochs 1 --evaluate averaged"
+CHARACTERS = "--task characters --evaluate averaged --evaluate_every 1000"
+CHARACTER_RUNS = {4: (3, -6), 32: (10, -4)}
+"""The epochs, and where the search for the rate begins, by the number of replicas."""
+CNN_LEVEL = -4
+"""The best rate of allreduce in the short trial over the five seeds; the search with a sixth one misses it."""
 SHORT_LEVELS = range(-6, 7, 2)
 SLOW_LEARNER = "slow:rank=0,factor=10"
 
@@ -31,7 +37,9 @@ GRAPHS = {
     "pairs": "--graph base_k:k=1",
     "node peers": "--graph node_peers:ranks_per_node=4",
 }
-"""The last two are the defaults on several nodes, with one rank on each and with four."""
+"""The last two are what `dpsgd` takes on several nodes, with one rank on each and with four."""
+DEFAULT, ADAPTIVE = "default", "--algorithm adaptive_groups"
+"""The name and the options of the default, which is never tuned: it takes the best rate of allreduce."""
 LEARNERS = {
     "allreduce": "--algorithm allreduce",
     "ring": "--graph ring",
@@ -80,7 +88,7 @@ class Run:
     @property
     def folder(self) -> str:
         """The run folder."""
-        task = "acoustic" if self.options.startswith(SPEECH) else "fashion"
+        task = "acoustic" if "acoustic" in self.options else "characters" if CHARACTERS in self.options else "fashion"
         return f"runs/{task}/{'_'.join(self.name.replace(',', '').split())}-n{self.n}-s{self.seed}-lr{self.rate:.3g}"
 
     @property
@@ -167,6 +175,14 @@ def at_rate_of(run: Run, name: str) -> Run:
     return replace(run, name=name, options=f"{FASHION} {GRAPHS[name]}")
 
 
+def as_default(allreduce: Run) -> Run:
+    """Return the default's run with the task, the scale and the rate of a run of allreduce."""
+    options = allreduce.options.replace(GRAPHS["allreduce"], ADAPTIVE)
+    # Nodes would make larger groups; the accuracy of allreduce does not depend on them.
+    options = options.replace(" --clock.ranks_per_node 4", "")
+    return replace(allreduce, name=allreduce.name.replace("allreduce", DEFAULT), options=options)
+
+
 def short_trial(name: str) -> list[Run]:
     """Return a short run of a CNN with BatchNorm on 96 replicas for each rate, up to rates that are far too high."""
     return [Run(f"{name}, short CNN", f"{SHORT_CNN} {GRAPHS[name]}", 96, level) for level in SHORT_LEVELS]
@@ -183,6 +199,8 @@ def scale(results: Results) -> Iterator[Run]:
             yield from found.runs()
             if common := searches["allreduce"].best:
                 yield from at_rate_of(common, name).seeds()
+        if common := searches["allreduce"].best:
+            yield from as_default(common).seeds()
 
 
 def of_equal_bytes(n: int) -> dict[str, str]:
@@ -237,6 +255,8 @@ def ada(results: Results) -> Iterator[Run]:
     for n in ADA_NEIGHBORS:
         for name, found in ada_searches(results, n).items():
             yield from found.runs()
+            if found.best and name == "allreduce":
+                yield from as_default(found.best).seeds()
             if found.best and name in LONGER:
                 yield from for_longer(found.best).seeds()
 
@@ -261,5 +281,38 @@ def gap(results: Results) -> Iterator[Run]:
                 yield from with_slow_learner(found.best).seeds()
 
 
-STUDIES = {"scale": ("fashion", scale), "ada": ("fashion", ada), "gap": ("acoustic", gap)}
-"""The file of each study's results, and its runs."""
+def baselines(results: Results) -> dict[str, Search]:
+    """Return by their titles the searches of allreduce that the default is compared with, on the task of a file."""
+    allreduce = GRAPHS["allreduce"]
+    if results.path.stem == "acoustic":
+        return {"synthetic speech": speech_search(results, "allreduce", 64)}
+    if results.path.stem == "characters":
+        firsts = (
+            Run("allreduce", f"{CHARACTERS} --epochs {epochs} {allreduce}", n, level)
+            for n, (epochs, level) in CHARACTER_RUNS.items()
+        )
+        return {f"characters, {first.n}": search(results, first, is_fine=False) for first in firsts}
+    cnn = next(run for run in short_trial("allreduce") if run.level == CNN_LEVEL)
+    skewed = Run("allreduce, non-IID", f"{SKEWED} {allreduce}", 96, 4)
+    return {
+        **{f"Fashion-MNIST, {n}": fashion_search(results, "allreduce", allreduce, n) for n in sorted(FASHION_LEVELS)},
+        "CNN with BatchNorm": Search([], cnn),
+        "Dirichlet 0.1": search(results, skewed, is_fine=False),
+    }
+
+
+def default(results: Results) -> Iterator[Run]:
+    """Yield allreduce at its best rate, and the default at the same one."""
+    for found in baselines(results).values():
+        yield from found.runs()
+        if found.best:
+            yield from as_default(found.best).seeds()
+
+
+STUDIES = {
+    "scale": (("fashion",), scale),
+    "ada": (("fashion",), ada),
+    "gap": (("acoustic",), gap),
+    "default": (("characters", "fashion", "acoustic"), default),
+}
+"""The files of each study's results, and its runs in each of them."""

@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 
 import ada_page
+import default_page
 import gap_page
 import scale_page
 import time_page
@@ -15,7 +16,7 @@ from results import PAGES
 
 from hvd_gossip.utils import plotting
 
-MODULES = {"scale": scale_page, "ada": ada_page, "gap": gap_page, "time": time_page}
+MODULES = {"default": default_page, "scale": scale_page, "ada": ada_page, "gap": gap_page, "time": time_page}
 """Each has `tables(folder)` by name, and `pictures(folder)` by the name of their file."""
 
 

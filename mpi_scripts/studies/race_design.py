@@ -45,7 +45,7 @@ METHODS = {
     "DDP, PowerSGD": Entry("PowerSGD", "low_ranks", 4),
     "local SGD": Entry("PeriodicModelAverager", "periods", 32),
     "DiLoCo": Entry("DiLoCo", "periods", 32),
-    "gossip, default": Entry("default"),
+    "gossip, D-PSGD": Entry("dpsgd"),
     "gossip, periodic": Entry("bf16, period", "periods", 32),
     "gossip, fit_to_link": Entry("fit_to_link"),
     "gossip, AD-PSGD": Entry("AD-PSGD, period", "periods", 32),

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from designs import FASHION_LEVELS, GRAPHS, at_rate_of, fashion_search, lowest_loss, short_trial
+from designs import DEFAULT, FASHION_LEVELS, GRAPHS, as_default, at_rate_of, fashion_search, lowest_loss, short_trial
 from layout import Cells, Table, accuracies, draw_intervals, emphasized, log_ticks, margin_text, paired
 from results import Results, number
 
@@ -16,6 +16,8 @@ from hvd_gossip.utils import plotting
 
 SCALES = sorted(FASHION_LEVELS)
 GOSSIP = [name for name in GRAPHS if name != "allreduce"]
+COMPARED = [*GOSSIP, DEFAULT]
+"""The default is more than a graph, so it does not count in the correlations."""
 MEASURES = {"neighbors": "neighbors", "gini": "Gini", "consensus_distance": "distance"}
 
 
@@ -23,12 +25,14 @@ def read(results: Results) -> tuple[Cells, Cells]:
     """Return the runs at tuned rates, and those at the rate of allreduce."""
     best = {(name, n): fashion_search(results, name, GRAPHS[name], n).result for name in GRAPHS for n in SCALES}
     tuned = {key: run.rows(results) for key, run in best.items()}
-    return tuned, {(name, n): at_rate_of(best["allreduce", n], name).rows(results) for name, n in best}
+    common = {(name, n): at_rate_of(best["allreduce", n], name).rows(results) for name, n in best}
+    untuned = {(DEFAULT, n): as_default(best["allreduce", n]).rows(results) for n in SCALES}
+    return tuned | untuned, common | untuned
 
 
 def from_allreduce(cells: Cells) -> dict[tuple[str, int], Difference]:
     """Return each graph's difference from allreduce at its scale."""
-    keys = [(name, n) for name in GOSSIP for n in SCALES]
+    keys = [(name, n) for name in COMPARED for n in SCALES]
     return paired({(name, n): (accuracies(cells[name, n]), accuracies(cells["allreduce", n])) for name, n in keys})
 
 
@@ -43,7 +47,7 @@ def accuracy_table(cells: Cells) -> Table:
     return [
         ["replicas", *(f"{n:,}" for n in SCALES)],
         ["allreduce", *(f"{np.mean(accuracies(cells['allreduce', n])):.1f} %" for n in SCALES)],
-        *([name, *(points(found[name, n]) for n in SCALES)] for name in GOSSIP),
+        *([name, *(points(found[name, n]) for n in SCALES)] for name in COMPARED),
     ]
 
 
@@ -68,7 +72,8 @@ def observations_table(tuned: Cells, common: Cells) -> Table:
 def loss_table(tuned: Cells) -> Table:
     """Return what each implementation loses from the smallest scale to the largest, and what it sends there."""
     least, most = SCALES[0], SCALES[-1]
-    found = paired({name: (accuracies(tuned[name, most]), accuracies(tuned[name, least])) for name in GRAPHS})
+    names = [*GRAPHS, DEFAULT]
+    found = paired({name: (accuracies(tuned[name, most]), accuracies(tuned[name, least])) for name in names})
 
     def mean(name: str, column: str) -> float:
         return float(np.mean([number(row, column) for row in tuned[name, most]]))
@@ -83,7 +88,7 @@ def loss_table(tuned: Cells) -> Table:
                 f"{mean(name, 'bytes') / mean('allreduce', 'bytes'):.1f}",
                 f"{mean(name, 'replicas_worst'):.1f} %",
             ]
-            for name in GRAPHS
+            for name in names
         ),
     ]
 
@@ -123,9 +128,9 @@ def pictures(folder: Path) -> dict[str, Any]:
     figure = plotting.blank_figure(10.5, 4.1)
     by_scale, *others = figure.subplots(1, 3, width_ratios=(3, 2, 2))
     found, most = from_allreduce(tuned), SCALES[-1]
-    for index, name in enumerate(GOSSIP):
+    for index, name in enumerate(COMPARED):
         # Side by side, or the bars would cover each other.
-        places = [n * 1.05 ** (index - 3.5) for n in SCALES]
+        places = [n * 1.05 ** (index - 4) for n in SCALES]
         draw_intervals(by_scale, index, name, places, [found[name, n].test.interval for n in SCALES])
         for axis, column in zip(others, ("neighbors", "gini"), strict=True):
             values = [number(row, column) for row in tuned[name, most]]
@@ -139,7 +144,7 @@ def pictures(folder: Path) -> dict[str, Any]:
         axis.axhline(np.mean(accuracies(tuned["allreduce", most])), color="0.5", linestyle="--")
         axis.set(xlabel=label, ylabel="accuracy (%)", title=f"{most:,} replicas, each seed")
         axis.grid(alpha=0.3)
-    log_ticks(others[0], [1, 2, 4, 10, 57])
+    log_ticks(others[0], [1, 2, 4, 10, 57, 400])
     others[1].locator_params(axis="x", nbins=4)
     plotting.legend(figure, 5)
     return {"scale.png": figure}

@@ -81,8 +81,9 @@ def main() -> None:
     os.environ["OMP_NUM_THREADS"] = "1"
     prepare_simulations()
     with exit_on_signals():
-        for name, design in (STUDIES[study] for study in arguments.studies):
-            fill(Results(name, out), design, max(1, arguments.jobs))
+        for files, design in (STUDIES[study] for study in arguments.studies):
+            for name in files:
+                fill(Results(name, out), design, max(1, arguments.jobs))
 
 
 if __name__ == "__main__":

@@ -125,7 +125,7 @@ def pictures(folder: Path) -> dict[str, Any]:
             axis.axvline(means[names.index(best_of_pytorch(methods))], color=color, linestyle=":", linewidth=1)
         axis.set(xscale="log", title=TARGETS[model].format(**MODELS[model]).replace("%", " %"))
         axis.set_xlim(right=1.25 * axis.get_xlim()[1])
-        axis.axhspan(names.index("gossip, default") - 0.5, len(names) - 0.5, color="0.93", zorder=0)
+        axis.axhspan(names.index("gossip, D-PSGD") - 0.5, len(names) - 0.5, color="0.93", zorder=0)
         ticks = [tick for tick in (2, 5, 10, 20, 50, 100, 200) if np.clip(tick, *axis.get_xlim()) == tick]
         axis.set_xticks(ticks, list(map(str, ticks)))
         axis.minorticks_off()

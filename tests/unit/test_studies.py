@@ -34,9 +34,9 @@ def test_the_tables_of_a_page_are_those_of_its_rows(name):
 @pytest.mark.parametrize("kept", [(), ("validation",)])
 @pytest.mark.parametrize("name", designs.STUDIES)
 def test_a_page_says_what_to_do_when_rows_are_missing(tmp_path, name, kept):
-    file = f"{designs.STUDIES[name][0]}.csv"
-    header, *rows = (PAGES / file).read_text().splitlines()
-    (tmp_path / file).write_text("\n".join([header, *(row for row in rows if any(word in row for word in kept))]))
+    for file in (f"{stem}.csv" for stem in designs.STUDIES[name][0]):
+        header, *rows = (PAGES / file).read_text().splitlines()
+        (tmp_path / file).write_text("\n".join([header, *(row for row in rows if any(word in row for word in kept))]))
     with pytest.raises(SystemExit, match=r"lacks runs of .* or run simulate\.py"):
         pages.MODULES[name].tables(tmp_path)
 
@@ -105,7 +105,7 @@ def test_every_method_races_with_the_setting_that_is_best_on_validation_samples(
 
 def test_of_settings_that_all_miss_the_target_the_closest_one_is_chosen(tmp_path):
     results = Results("planted", tmp_path)
-    while isinstance(found := race_design.search(results, "gossip, default", "gpt", 1), race_design.Heat):
+    while isinstance(found := race_design.search(results, "gossip, D-PSGD", "gpt", 1), race_design.Heat):
         [start] = found.starts
         values = [20.0, math.nan if start.rate > 0.01 else 8 + abs(math.log2(start.rate / 0.0025))]
         row = {"model": "gpt", "seconds_to_target": None, "seconds_by_turn": [1, 2], "metric_by_turn": values}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+
 import numpy as np
 import pytest
 import torch
@@ -13,6 +15,7 @@ from hvd_gossip.comm.transport import dist_graph
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.messages import NeighborAverage
 from hvd_gossip.graphs import MatrixTopology, Row, StaticSchedule, exponential, ring, schedule
+from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage
 from hvd_gossip.mixing.matrix import MatrixMixer
@@ -194,4 +197,20 @@ def test_a_random_round_gets_a_communicator_only_for_large_vectors(here, monkeyp
     torch.testing.assert_close(x, values[here.rank], rtol=0, atol=1e-14)
     mixer.join()
     assert (mixer.graphs.built > 0) == (builds and here.size > 1)
+    mixer.free()
+
+
+def test_unbinding_does_not_change_which_communicator_is_built_in_the_background(here):
+    """A dropped optimizer unbinds its mixer at once, which is before the thread's work on some ranks only."""
+    mixer = NeighborMixer(here, schedule("one_peer_exponential", here.size), shared_memory=False)
+    parameters = FlatParameters([torch.nn.Parameter(torch.ones(8))])
+    mixer.bind(parameters, overlap=True)
+    gate = threading.Event()
+    mixer.thread.submit(gate.wait)
+    mixer.set_round(0, 0)
+    mixer.mix(parameters.buffers)
+    mixer.unbind()
+    gate.set()
+    mixer.join()
+    assert mixer.graphs.built == 0
     mixer.free()

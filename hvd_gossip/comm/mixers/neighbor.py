@@ -237,8 +237,11 @@ class NeighborMixer(RankMixer):
             self._count(self._bound_bytes if is_bound else self._sent_bytes(buffers), messages)
         # With overlap, ranks may start the averages of a step at different times: only the last one has one place.
         if transport.has_connections and self.schedule.period != 1 and self.thread and (is_bound or not self._overlaps):
+            # These are chosen here, because `unbind` may replace them before the thread runs, on some ranks only.
+            routes = self._bound_routes if is_bound else self._routes
+            direct = self.transport if is_bound else self._messages
             # The next round's communicator is built while this rank computes; another epoch may make it useless.
-            self._next_graph = self.thread.submit(self._connect, is_bound, self._round + 1, self._epoch)
+            self._next_graph = self.thread.submit(self._connect, routes, direct, self._round + 1, self._epoch)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         """Replace x by `11^T/n x` in place, whatever the graph."""
@@ -298,14 +301,11 @@ class NeighborMixer(RankMixer):
             bound += self._bound_routes.waited
         return self._messages.waited + self._compressed.waited + self._routes.waited + bound
 
-    def _connect(self, is_bound: bool, round: int, epoch: int) -> None:
+    def _connect(self, routes: Routes, direct: Transport, round: int, epoch: int) -> None:
         # Errors are raised, and failures of ranks noticed, when that round comes.
         with contextlib.suppress(ValueError, RuntimeError):
             topology = self._of_ranks(round, epoch)
-            if is_bound:
-                self._bound_routes.find(topology, self.transport).connect(topology)
-            else:
-                self._routes.find(topology, self._messages).connect(topology)
+            routes.find(topology, direct).connect(topology)
 
     def join(self) -> None:
         """Wait for the communicator that is being built: MPI's calls on a communicator have one order on all ranks."""

@@ -83,18 +83,20 @@ def test_a_placement_changes_what_leaves_a_host_and_nothing_else(train, tmp_path
     assert sent[1] < 0.75 * sent[0]
 
 
-def test_by_default_one_model_leaves_a_host_in_a_step_and_a_run_keeps_its_graph(train, tmp_path):
-    options = ("--epochs", "2", "--data.batch_size", "4", "--progress", "lines")
+@pytest.mark.parametrize("algorithm", ["auto", "dpsgd"])
+def test_by_default_one_model_leaves_a_host_in_a_step_and_a_run_keeps_its_graph(train, tmp_path, algorithm):
+    options = ("--algorithm", algorithm, "--epochs", "2", "--data.batch_size", "4", "--progress", "lines")
     with nodes.hosts(2, 2) as (settings, _):
         job = train(4, *options, "--run", tmp_path / "auto", **settings).check()
         sent = bytes_between_hosts()
-    assert "graph auto is node_peers:ranks_per_node=2, for 2 nodes\n" in job.out
     model = 4 * json.loads((tmp_path / "auto/about.json").read_text())["parameters"]
     # Evaluations send some models too.
     assert 1 < sent / (model * 2 * 90) < 1.25
     assert [record["consensus_distance"] for record in records(tmp_path / "auto")] == pytest.approx([0, 0], abs=1e-5)
     again = train(4, *options, "--run", tmp_path / "auto").check()
-    assert f"graph auto is node_peers:ranks_per_node=2, as {tmp_path / 'auto'} has begun\n" in again.out
+    if algorithm == "dpsgd":
+        assert "graph auto is node_peers:ranks_per_node=2, for 2 nodes\n" in job.out
+        assert f"graph auto is node_peers:ranks_per_node=2, as {tmp_path / 'auto'} has begun\n" in again.out
 
 
 def test_unequal_hosts_average_behind_the_computation_and_end_with_averages_under_way(run):

@@ -71,7 +71,8 @@ def test_ada_has_the_neighbors_of_its_formula(train, tmp_path):
     uninterrupted = records(run)
     assert [record["neighbors_per_step"] for record in uninterrupted] == [3, 3, 2, 2]
     sent = [record["bytes_per_step"] for record in uninterrupted]
-    assert sent[0] == sent[1] == 1.5 * sent[2] == 1.5 * sent[3]
+    # The complete graph sends 2 (n - 1)/n models, and the ring 2.
+    assert sent[0] == sent[1] == 0.75 * sent[2] == 0.75 * sent[3]
     shutil.rmtree(newest_checkpoint(run))
     train(4, *options, HVD_GOSSIP_SHARED_MEMORY="0").check()
     assert records(run) == uninterrupted

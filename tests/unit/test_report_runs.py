@@ -21,7 +21,7 @@ def run(folder: Path, distances: list[float | None], **config: Any) -> run_folde
     """A run folder with one epoch for each consensus distance."""
     folder.mkdir(parents=True)
     (folder / "config.yaml").write_text(
-        yaml.safe_dump({**nested(TrainConfig()), "graph": "exponential", "n": 4, "epochs": 3, **config})
+        yaml.safe_dump({**nested(TrainConfig(algorithm="dpsgd", graph="exponential", epochs=3)), "n": 4, **config})
     )
     records = [
         {

@@ -99,6 +99,7 @@ class Simulator(Runner):
         check_no_graph(method, graph, group_size)
         self.stack = Stack(model, n)
         super().__init__(method, build_mixer(method, graph, compression, equal_groups(n, group_size)))
+        self.mixer.traffic.time_on(self.buffers)
         self.gradients = Gradients(self.stack, loss, chunk, randomness, seed)
         shared = method.capabilities.averages_state
         self.optimizers = LocalOptimizers(self.stack, self.gradients, optimizer, uneven, shared)

@@ -7,6 +7,7 @@ import time
 import warnings
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ from hvd_gossip.train.records.entries import EpochState, cost_entries, empty_ent
 from hvd_gossip.train.records.log import Recorder, copy_records, read
 from hvd_gossip.train.records.run_folder import CONFIG, read_config, save_about
 from hvd_gossip.train.setup import Setup
+from hvd_gossip.utils import accelerator
 
 __all__ = ["TrainState", "Trainer"]
 
@@ -184,7 +186,8 @@ class Trainer:
         backend, current, log = self.backend, self.state.current, self._recorder.log
         if log:
             log.begin(epoch + 1, current.step)
-        begin, before = time.perf_counter() - current.seconds, backend.stepper.traffic.since(current.traffic)
+        begin = self._now() - current.seconds
+        before = backend.stepper.traffic.since(current.traffic)
         backend.start_epoch(epoch, current.step)
         while backend.load_batches():
             step = epoch * self.steps + current.step
@@ -198,13 +201,24 @@ class Trainer:
                 log.step()
             request = self._request_after_step()
             if request and backend.has_common_steps:
-                current.seconds, current.traffic = time.perf_counter() - begin, backend.stepper.traffic.since(before)
+                self._count_costs(begin, before)
                 self._interrupt(epoch, request)
             elif request:
                 break
         request = backend.finish_epoch()
-        current.seconds, current.traffic = time.perf_counter() - begin, backend.stepper.traffic.since(before)
+        self._count_costs(begin, before)
         return request
+
+    def _now(self) -> float:
+        """Return the time at which a GPU has completed the steps so far."""
+        for parameter in islice(self.backend.model.parameters(), 1):
+            accelerator.wait(parameter)
+        return time.perf_counter()
+
+    def _count_costs(self, begin: float, before: Traffic) -> None:
+        """Note the time and the traffic of the epoch so far."""
+        self.state.current.seconds = self._now() - begin
+        self.state.current.traffic = self.backend.stepper.traffic.since(before)
 
     def _request_after_step(self) -> Request:
         """Return whether all processes shall save a checkpoint now, or end the run."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple, TypeVar
@@ -19,6 +20,7 @@ from torch import Tensor
 __all__ = [
     "HostCopy",
     "Mark",
+    "Stopwatch",
     "beside",
     "current_device",
     "follow",
@@ -29,6 +31,7 @@ __all__ = [
     "is_on_device",
     "lock_pages",
     "marks",
+    "to_device",
     "use",
     "wait",
 ]
@@ -128,11 +131,55 @@ def host_memory(like: Tensor) -> Tensor:
     return torch.empty(like.numel(), dtype=like.dtype, pin_memory=like.is_cuda)
 
 
+def to_device(tensor: Tensor, device: torch.device) -> Tensor:
+    """Return `tensor.to(device)` without waiting for a GPU, which an ordinary copy from main memory does."""
+    if device.type == "cuda" and tensor.is_cpu:
+        return tensor.pin_memory().to(device, non_blocking=True)
+    return tensor.to(device)
+
+
+class Stopwatch:
+    """Measures intervals in the work of a GPU with CUDA events.
+
+    The host's clock cannot do this. It misses work that has only been enqueued, and a call that waits for the GPU is
+    charged with all the work that was enqueued before it.
+
+    Args:
+        device: the GPU whose current stream is measured.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self.device = device
+        self._intervals: deque[tuple[Any, Any]] = deque()
+
+    def start(self) -> Any:
+        """Return the beginning of an interval."""
+        return self._record()
+
+    def stop(self, start: Any) -> None:
+        """End the interval that `start` has begun."""
+        self._intervals.append((start, self._record()))
+
+    def _record(self) -> Any:
+        event = cuda.Event(enable_timing=True)
+        event.record(cuda.current_stream(self.device))
+        return event
+
+    def take_seconds(self, waits: bool = False) -> float:
+        """Return the length of the intervals that the GPU has completed since the last call; with `waits`, of all."""
+        milliseconds = 0.0
+        while self._intervals and (waits or self._intervals[0][1].query()):
+            start, end = self._intervals.popleft()
+            end.synchronize()
+            milliseconds += start.elapsed_time(end)
+        return milliseconds / 1000
+
+
 class HostCopy:
     """A copy of a tensor on its way to main memory; the host does not wait for a GPU until it needs the values.
 
     Args:
-        tensor: is not written afterwards.
+        tensor: on a GPU, its current stream may write it afterwards; in main memory it must stay as it is.
     """
 
     def __init__(self, tensor: Tensor) -> None:

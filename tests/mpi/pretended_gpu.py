@@ -31,6 +31,26 @@ class Event(NamedTuple):
         self.stream.synchronize(self.place)
 
 
+class Timer:
+    """An event with a time, for streams whose work takes none."""
+
+    def __init__(self, enable_timing):
+        self.place = None
+
+    def record(self, stream):
+        self.place = stream.record_event()
+
+    def query(self):
+        return self.place.query()
+
+    def synchronize(self):
+        self.place.synchronize()
+
+    def elapsed_time(self, end):
+        assert self.query() and end.query(), "an event that has not been reached"
+        return 0.0
+
+
 class Stream:
     """Does its work at once, or if it is late only when somebody waits for it."""
 
@@ -59,6 +79,8 @@ class Stream:
 
 class Streams(TorchDispatchMode):
     """Stands for `torch.cuda`; all memory is that of a device, but what `host_memory` returns."""
+
+    Event = Timer
 
     def __init__(self, monkeypatch):
         super().__init__()
@@ -104,7 +126,8 @@ class Streams(TorchDispatchMode):
     def __torch_dispatch__(self, function, types, args=(), kwargs=None):
         run, stream = partial(function, *args, **kwargs or {}), self.current_stream()
         tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
-        if function.is_view or not tensors or "empty" in function.__name__:
+        is_without_work = function.is_view or function.__name__.startswith("set_.") or "empty" in function.__name__
+        if is_without_work or not tensors:
             return run()
         is_asynchronous_copy = function is torch.ops.aten.copy_.default and args[2:] == (True,)
         if is_asynchronous_copy or (function._schema.is_mutable and all(map(self.is_on_device, tensors))):

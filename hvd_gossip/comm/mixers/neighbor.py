@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -145,6 +144,7 @@ class NeighborMixer(RankMixer):
         if self.size == 1:
             return
         self.join()
+        self.traffic.time_on(parameters.buffers)
         if self.bound is not None:
             self._free_bound()
         if self._chosen != (self.choice.group, self.choice.is_direct):
@@ -184,7 +184,7 @@ class NeighborMixer(RankMixer):
 
     def set_round(self, round: int, epoch: int) -> None:
         """Make W(t) the mixing matrix of this round."""
-        start = time.perf_counter()
+        start = self.traffic.start()
         self.join()
         self._round, self._epoch, self._mixes = round, epoch, self._mixes + 1
         # Schedules return the same object for the same graph, so nothing is prepared twice.
@@ -192,7 +192,7 @@ class NeighborMixer(RankMixer):
         if topology is not self._topology:
             self._topology, self._row = topology, row
             self._prepare(topology)
-        self.traffic.seconds += time.perf_counter() - start
+        self.traffic.stop(start)
 
     def _prepare(self, topology: Topology) -> None:
         cliques = sliced_cliques(topology, self._compression is not None)
@@ -221,11 +221,12 @@ class NeighborMixer(RankMixer):
         if self.size == 1 or self._topology is None:
             return
         self.world.check_in_use()
-        start, transport = time.perf_counter(), self.transport_of(buffers)
+        start = self.traffic.start()
+        transport = self.transport_of(buffers)
         self.join()
         with self.waiting_for:
             messages = transport.average(buffers, buffers)
-        self.traffic.seconds += time.perf_counter() - start
+        self.traffic.stop(start)
         self.complete(buffers, transport, messages)
 
     def complete(self, buffers: Buffers, transport: Transport, messages: int) -> None:

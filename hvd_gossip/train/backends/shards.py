@@ -11,6 +11,7 @@ from torch import Tensor
 
 from hvd_gossip.train.backends.sampling import Batches
 from hvd_gossip.train.setup import Setup
+from hvd_gossip.utils import accelerator
 
 __all__ = ["Batch", "Shards"]
 
@@ -85,11 +86,14 @@ class Shards:
 
     def augment(self, batch: Batch | None, row: int) -> Batch | None:
         """Return a batch of a replica as its model sees it in training."""
-        return None if batch is None else (self._inputs(batch, self.generators[row]), batch[1].to(self._device))
+        if batch is None:
+            return None
+        return self._inputs(batch, self.generators[row]), accelerator.to_device(batch[1], self._device)
 
     def _inputs(self, batch: Batch, generator: torch.Generator) -> Tensor:
         augment = self._task.augment
-        return (batch[0] if augment is None else augment(batch[0], generator)).to(self._device)
+        inputs = batch[0] if augment is None else augment(batch[0], generator)
+        return accelerator.to_device(inputs, self._device)
 
     @property
     def living(self) -> int:

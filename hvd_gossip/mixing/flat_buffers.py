@@ -9,7 +9,8 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor
 
-from hvd_gossip.mixing.layout import Layout, Slot
+from hvd_gossip.mixing.layout import Layout, Slot, alias
+from hvd_gossip.utils import accelerator
 
 __all__ = ["FlatGradients", "FlatParameters"]
 
@@ -32,11 +33,21 @@ def unaliased(parameters: Sequence[Tensor]) -> list[bool]:
     return [count_tensors(s) <= users[id(s)] and not (s.device.type == "cpu" and s.is_shared()) for s in storages]
 
 
+def is_packed(parameter: Tensor) -> bool:
+    """Return whether a parameter is a part of a larger storage on a GPU.
+
+    cuDNN packs the weights of a recurrent layer in this way. If they moved, it would warn and pack them in every pass.
+    """
+    return accelerator.has_streams(parameter) and parameter.nbytes < parameter.untyped_storage().nbytes()
+
+
 class FlatParameters:
     """Parameters in flat buffers, each with a storage of its own there; values, shapes and strides stay.
 
     A parameter can also be *outside*: a script has replaced its `.data`, or has kept a tensor over its memory, which
-    would not follow it. Between `gather` and `scatter` the buffers hold those too.
+    would not follow it, or cuDNN has packed it. Between `gather` and `scatter` the buffers hold those too.
+
+    The storage of a parameter in a buffer cannot be resized: PyTorch resizes only storages that own their memory.
 
     Args:
         parameters: what the optimizer updates; tied ones once or several times.
@@ -101,15 +112,17 @@ class FlatParameters:
         for index in moving:
             if (slot := self._layout.slots[index]) not in made:
                 # A view would have the storage of the whole buffer, and savers take such tensors for tied ones.
-                values = self.buffers[slot.buffer][slot.offset : slot.end]
-                made[slot] = torch.from_dlpack(values).as_strided(slot.shape, slot.stride)
+                buffer = self.buffers[slot.buffer]
+                first = int(buffer.storage_offset())
+                values = alias(buffer, first + slot.offset, first + slot.end)
+                made[slot] = values.as_strided(slot.shape, slot.stride)
                 self._storages[slot] = made[slot].copy_(self.parameters[index].detach()).untyped_storage()
             self.parameters[index].data = made[slot]
         return sorted(set(indices) - set(moving))
 
     def _may_move(self, index: int) -> bool:
         parameter = self.parameters[index]
-        if _owners.get(id(parameter), self) is not self or self._is_taken(index):
+        if _owners.get(id(parameter), self) is not self or self._is_taken(index) or is_packed(parameter):
             return False
         return torch.empty_like(parameter, device="meta").stride() == self._views[index].stride()
 
@@ -206,16 +219,19 @@ class FlatGradients:
         self.buffers = self._layout.allocate()
         self._views = [slot.view(self.buffers) for slot in self._layout.slots]
         self.values = [b[:length] for b, length in zip(self.buffers, self._layout.lengths, strict=True)]
+        self._own_flags: list[list[tuple[bool, bool]]] = []
 
     def gather(self) -> list[Tensor]:
         """Copy every gradient into its slot, zeros where there is none; return the buffers."""
+        self._own_flags = []
         for buffer, members, length in zip(self.buffers, self._layout.members, self._layout.lengths, strict=True):
             gradients = [self.parameters[i].grad for i in members]
             for i, gradient in zip(members, gradients, strict=True):
                 self._put(self._views[i], gradient)
             # A replica that skips a parameter steps with the others' mean gradient, unless none has one.
             flags = [(g is not None, g is not None and g.is_sparse) for g in gradients]
-            buffer[length:] = torch.tensor(flags, dtype=buffer.dtype).flatten()
+            buffer[length:] = accelerator.to_device(torch.tensor(flags, dtype=buffer.dtype).flatten(), buffer.device)
+            self._own_flags.append(flags)
         return self.buffers
 
     @staticmethod
@@ -234,9 +250,8 @@ class FlatGradients:
             shared: whether the flags are those of all replicas; else a parameter without a gradient of its own gets one
                 where that is not zero.
         """
-        for buffer, members, length in zip(self.buffers, self._layout.members, self._layout.lengths, strict=True):
-            flags = buffer[length:].view(-1, 2).abs().gt(0).tolist()
-            for i, (present, sparse) in zip(members, flags, strict=True):
+        for index, members in enumerate(self._layout.members):
+            for i, (present, sparse) in zip(members, self._read_flags(index), strict=True):
                 # `module.to` replaces the data of the very tensor that a parameter has as its gradient.
                 view = self._views[i].detach()
                 if self.parameters[i].stride() != view.stride():
@@ -244,3 +259,11 @@ class FlatGradients:
                     view = torch.empty_like(self.parameters[i]).copy_(view)
                 present = present or (not shared and bool(view.any()))
                 self.parameters[i].grad = (view.to_sparse(1) if sparse else view) if present else None
+
+    def _read_flags(self, index: int) -> Sequence[Sequence[bool]]:
+        """Return for each parameter of a buffer whether any replica has a gradient, and whether any is sparse."""
+        buffer = self.buffers[index]
+        if accelerator.has_streams(buffer) and set(self._own_flags[index]) == {(True, False)}:
+            # Reading would wait for the GPU, and a replica that has all gradients needs no flags of the others.
+            return self._own_flags[index]
+        return buffer[self._layout.lengths[index] :].view(-1, 2).abs().gt(0).tolist()

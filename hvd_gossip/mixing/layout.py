@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn.parameter import UninitializedParameter
 
-__all__ = ["Layout", "Slot", "check_tensors"]
+__all__ = ["Layout", "Slot", "alias", "check_tensors"]
 
 ALIGNMENT = 64
 """Bytes to which every tensor is aligned, as torch aligns its own allocations: kernels take the same path."""
@@ -95,6 +95,25 @@ class Layout:
                 vector[slot.offset : slot.end] = value
             spread.append(vector)
         return spread
+
+
+def alias(tensor: Tensor, start: int, stop: int) -> Tensor:
+    """Return a vector with a storage of its own over a range of a tensor's storage, which it keeps alive.
+
+    Unlike `torch.from_dlpack`, this works on a GPU that is not the current one.
+
+    Args:
+        tensor: has the storage and the dtype.
+        start: the index of the first value in the storage.
+        stop: the index behind the last one.
+
+    Example:
+        >>> x = torch.zeros(4)
+        >>> alias(x, 1, 3).fill_(1).untyped_storage().nbytes(), x.tolist()
+        (8, [0.0, 1.0, 1.0, 0.0])
+    """
+    storage = tensor.untyped_storage()[start * tensor.itemsize : stop * tensor.itemsize]
+    return tensor.new_empty(0).set_(storage, 0, (stop - start,), (1,))
 
 
 def check_tensors(tensors: Sequence[Tensor]) -> None:

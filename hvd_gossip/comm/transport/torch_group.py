@@ -28,6 +28,7 @@ from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.chunks import Edges
+from hvd_gossip.mixing.layout import alias
 from hvd_gossip.utils import accelerator
 
 __all__ = ["BACKENDS", "Messages", "TorchGroup", "missing_support", "rendezvous"]
@@ -120,6 +121,17 @@ def create(backend: str, store: Any, world: World, device: torch.device) -> Any:
     return group
 
 
+def hidden_from_allocator(vector: Tensor) -> Tensor:
+    """Return the same memory as a tensor that PyTorch's caching allocator does not recognize as its own.
+
+    NCCL tells the allocator to hold back the memory of every message until the GPU has completed the transfer. A host
+    that runs ahead would then reserve new memory for each chunk, up to a whole model for each neighbor. The caller
+    must instead keep the vector until its stream has waited for the transfer; the next chunk then reuses the memory.
+    """
+    whole = alias(vector, 0, vector.untyped_storage().nbytes() // vector.itemsize)
+    return whole.as_strided(vector.shape, vector.stride(), vector.storage_offset())
+
+
 class TorchGroup:
     """Batches of messages, and sums; all ranks create it together, and make their calls in one order and thread.
 
@@ -203,6 +215,8 @@ class TorchGroup:
         """Start one batch; as bytes, for NCCL lacks some dtypes."""
         group = self._group
         if not self.blocks_host:
+            sent = [(rank, hidden_from_allocator(vector)) for rank, vector in sent]
+            received = [(rank, hidden_from_allocator(vector)) for rank, vector in received]
             group._start_coalescing(self.device)
         works = [group.recv([vector.view(torch.uint8)], rank, 0) for rank, vector in received]
         works += [group.send([vector.view(torch.uint8)], rank, 0) for rank, vector in sent]

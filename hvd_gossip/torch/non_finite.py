@@ -6,14 +6,16 @@ import cmath
 import ctypes
 import inspect
 import math
+from collections import deque
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.base import State
 from hvd_gossip.algorithms.runner import is_finite
+from hvd_gossip.utils.accelerator import HostCopy
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["FiniteCheck", "ScalerState", "SharedOverflow", "gradients_of", "loss_scale", "unscale"]
@@ -22,12 +24,28 @@ NUMBERS: dict[torch.dtype, type[ctypes.c_float | ctypes.c_double]] = {
     torch.float32: ctypes.c_float,
     torch.float64: ctypes.c_double,
 }
+Number: TypeAlias = complex | HostCopy
+"""A value of a tensor; that of a GPU may still be on its way to main memory."""
+
+
+class Look(NamedTuple):
+    """A few numbers of a step: of the parameters before it, and of its gradients."""
+
+    step: int
+    old_parameters: list[Number]
+    gradients: list[Number]
+
+    def has_arrived(self) -> bool:
+        """Return whether all numbers can be read without waiting for a GPU."""
+        numbers = (*self.old_parameters, *self.gradients)
+        return all(number.has_arrived() for number in numbers if isinstance(number, HostCopy))
 
 
 class FiniteCheck:
     """Looks in each step at a few numbers only: a loss that is not finite spoils the gradients of whole layers.
 
     Ranks that receive such parameters from others have no finite ones before their own step, and say nothing.
+    The numbers of a GPU are read in the first step that finds them in main memory, so the warning may come later.
 
     Args:
         rank: this process.
@@ -38,8 +56,10 @@ class FiniteCheck:
         self._rank, self._parameters = rank, parameters
         # Behind the loss and at the far end of the backward pass.
         self._ends = [parameter for parameter in (*parameters[-1:], *parameters[:-1][:1]) if parameter.numel()]
-        self._old_parameters: list[Tensor | complex] = []
-        self._gradients: list[Tensor | complex] | None = None
+        self._old_parameters: list[Number] = []
+        self._gradients: list[Number] | None = None
+        self._is_on_gpu = any(parameter.is_cuda for parameter in self._ends)
+        self._looks: deque[Look] = deque()
         self._is_done = not self._ends
 
     def begin(self, exchanges_gradients: bool, state: State) -> None:
@@ -61,17 +81,27 @@ class FiniteCheck:
         self._is_done = not all(bool(parameter.isfinite().all()) for parameter in self._parameters)
         return not self._is_done
 
-    def _look_at_gradients(self) -> list[Tensor | complex]:
+    def _look_at_gradients(self) -> list[Number]:
         gradients = [parameter.grad for parameter in self._ends]
         return [first_number(gradient) for gradient in gradients if gradient is not None and not gradient.is_sparse]
 
     def finish(self, step: int) -> None:
-        """Warn if this step has made the parameters of this rank non-finite."""
+        """Warn if this step, or on a GPU an earlier one, has made the parameters of this rank non-finite."""
         if self._is_done:
             return
-        # A closure computes gradients within the step. Values are read here, for until now a GPU had work left.
+        # A closure computes gradients within the step.
         gradients = self._look_at_gradients() if self._gradients is None else self._gradients
-        if not are_finite(self._old_parameters):
+        if not self._is_on_gpu:
+            self._judge(step, self._old_parameters, gradients)
+            return
+        self._looks.append(Look(step, self._old_parameters, gradients))
+        while self._looks and self._looks[0].has_arrived():
+            self._judge(*self._looks.popleft())
+            if self._is_done:
+                self._looks.clear()
+
+    def _judge(self, step: int, old_parameters: list[Number], gradients: list[Number]) -> None:
+        if not are_finite(old_parameters):
             self._is_done = True
             return
         if are_finite(gradients) or all(bool(parameter.isfinite().all()) for parameter in self._parameters):
@@ -84,18 +114,18 @@ class FiniteCheck:
         )
 
 
-def first_number(tensor: Tensor) -> Tensor | complex:
-    """Return a copy of the first number of a tensor, on a GPU as a tensor, for which nobody has to wait yet."""
+def first_number(tensor: Tensor) -> Number:
+    """Return a copy of the first number of a tensor, without waiting for a GPU."""
     if tensor.is_cpu and (kind := NUMBERS.get(tensor.dtype)) and (address := tensor.data_ptr()):
         # Indexing would be some percent of the step of a small model.
         return kind.from_address(address).value
     number = tensor[(0,) * tensor.dim()]
-    return number.detach().clone() if number.is_cuda else number.item()
+    return HostCopy(number.detach()) if number.is_cuda else number.item()
 
 
-def are_finite(numbers: Iterable[Tensor | complex]) -> bool:
+def are_finite(numbers: Iterable[Number]) -> bool:
     """Return whether all numbers are finite."""
-    return all(cmath.isfinite(number.item() if isinstance(number, Tensor) else number) for number in numbers)
+    return all(cmath.isfinite(n.values().item() if isinstance(n, HostCopy) else n) for n in numbers)
 
 
 class ScalerState(NamedTuple):

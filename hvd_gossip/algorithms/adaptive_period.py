@@ -72,7 +72,7 @@ class AdaptivePeriod(Algorithm):
             return state._replace(steps_since_average=state.steps_since_average + 1)
         before = copies(x)
         mixer.allreduce_mean(x)
-        squares = [squared_norm(b - old) for b, old in zip(x, before, strict=True)]
+        squares = [squared_norm(b - old).to(x[0].device) for b, old in zip(x, before, strict=True)]
         distance = mean_scalar(mixer, torch.stack(squares).sum(dim=0))
         rate = max_rate(local.learning_rates())
         return self._adapt(state._replace(steps_since_average=0), distance, rate, local.step_index)

@@ -29,6 +29,7 @@ from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.weights import column_stochastic_schedule
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, average_later, require_neighborhood
 from hvd_gossip.mixing.writes import Write
+from hvd_gossip.utils.accelerator import to_device
 from hvd_gossip.utils.option_checks import check_flag
 
 __all__ = ["PushSum", "State"]
@@ -76,7 +77,10 @@ class PushSum(Algorithm):
         return self.stale
 
     def follow(self, write: Write, state: State) -> None:
-        write.apply(state.in_flight[:-1], scale=state.in_flight[-1])
+        *pushed, weight = state.in_flight
+        # Only a single replica can be spread over devices, and its weight is one number.
+        is_spread = any(buffer.device != weight.device for buffer in pushed)
+        write.apply(pushed, scale=weight.item() if is_spread else weight)
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         before = copies(x)
@@ -84,11 +88,11 @@ class PushSum(Algorithm):
         weight = state.weight.clone()
         # x + u becomes z + u: the update is added to z = w x.
         for b, old in zip(x, before, strict=True):
-            b.add_(old.mul_((weight - 1).to(b.dtype)))
+            b.add_(old.mul_((weight - 1).to(b)))
         del before
         state = self._push_stale(x, weight, mixer, state) if self.stale else self._push(x, weight, mixer)
         for b in x:
-            b.div_(state.weight.to(b.dtype))
+            b.div_(state.weight.to(b))
         return state
 
     def _push(self, z: Buffers, weight: Tensor, mixer: Mixer) -> State:
@@ -100,7 +104,7 @@ class PushSum(Algorithm):
     def _push_stale(self, z: Buffers, weight: Tensor, mixer: Mixer, state: State) -> State:
         """Compute `z <- P_ii z + (what was pushed in the last step)`, and w alike."""
         share = require_neighborhood(mixer).self_weight()
-        kept = [b * torch.as_tensor(share, dtype=b.dtype, device=b.device) for b in (*z, weight)]
+        kept = [b * to_device(torch.as_tensor(share, dtype=b.dtype), b.device) for b in (*z, weight)]
         pushed = [-own for own in kept]
         average_later(mixer, Average(z), partial(add, pushed[:-1]))
         average_later(mixer, Average([weight]), partial(add, pushed[-1:]))

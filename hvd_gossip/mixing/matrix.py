@@ -97,10 +97,11 @@ class MatrixMixer:
         with self.traffic.timed():
             decoded, sizes = [], []
             for index, buffer in enumerate(buffers):
-                sent = torch.empty_like(buffer)
-                for x, out in zip(buffer, sent, strict=True):
+                # Compressors work in main memory.
+                sent = torch.empty_like(buffer, device="cpu")
+                for x, out in zip(buffer.cpu(), sent, strict=True):
                     compressor.decode(payload := compressor.encode(x, seed + index), out, seed + index)
-                decoded.append(sent)
+                decoded.append(sent.to(buffer.device))
                 sizes.append(len(payload))
             mixed = [self._product(sent.to(accumulation_dtype(sent.dtype))) for sent in decoded]
         self._count(sizes)
@@ -260,7 +261,8 @@ def coordinate_matrix(topology: Topology) -> Tensor:
     matrix = topology.matrix().tocoo()
     indices = torch.from_numpy(np.stack(matrix.coords).astype(np.int64))
     weights = torch.from_numpy(matrix.data)
-    return torch.sparse_coo_tensor(indices, weights, matrix.shape, check_invariants=True, is_coalesced=True)
+    # The columns of a row need not be sorted, as those of a transposed matrix are not.
+    return torch.sparse_coo_tensor(indices, weights, matrix.shape, check_invariants=True).coalesce()
 
 
 class GroupedMixer:

@@ -115,7 +115,8 @@ class TrainConfig:
     gradient_tracking, local_sgd, noloco, periodic_global_average, periodic_gossip, push_diging, push_sum, quasi_global,
     and solo (no communication). Add gain=true to make their steps with Adam as long as those of allreduce."""
     allreduce_backend: str = "horovod"
-    """Who carries the algorithm allreduce: horovod, mpi where Horovod is not installed, nccl or gloo."""
+    """Who carries the algorithm allreduce: horovod, mpi where Horovod is not installed, nccl or gloo. On GPUs, nccl
+    takes the place of a Horovod that is not built with NCCL."""
     compression: Literal["none", "bf16", "fp16"] = "none"
     """What numbers are rounded to while they travel: parameters, or with allreduce gradients (fp16 only)."""
     overlap: bool = False

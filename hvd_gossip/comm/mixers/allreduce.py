@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import importlib
+from collections.abc import Callable
+from functools import partial
+
 import torch
+from torch import Tensor
 
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.comm.transport.batches import mean_by
 from hvd_gossip.comm.transport.choice import TransportChoice
-from hvd_gossip.comm.transport.horovod import HorovodMean
+from hvd_gossip.comm.transport.horovod import HorovodMean, installation_problem
 from hvd_gossip.comm.transport.torch_group import BACKENDS
 from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import spec_string
 
@@ -20,17 +26,25 @@ __all__ = ["ALLREDUCE_BACKENDS", "AllreduceMixer"]
 ALLREDUCE_BACKENDS = ("horovod", "mpi", *BACKENDS)
 
 
+def horovod_sums_on_gpus() -> bool:
+    """Return whether Horovod is built with NCCL; other builds copy tensors of GPUs to main memory, or refuse them."""
+    return not installation_problem(on_gpu=True) and bool(importlib.import_module("horovod.torch").nccl_built())
+
+
 class AllreduceMixer(RankMixer):
     r"""`x <- 11^T/n x`: the exact mean over all ranks, whatever the round.
 
     Bytes and messages are those of a ring allreduce, the least that any allreduce can send: `2 (n - 1)/n` of the
     buffer and `2 (n - 1)` messages for each rank.
 
+    Gossip between GPUs goes by NCCL, and a baseline that sums in main memory would make it look faster than it is. So
+    with a `choice`, NCCL takes the place of a Horovod that cannot sum on the GPUs of the bound parameters.
+
     Args:
         world: the ranks.
         backend: "horovod", "mpi" for MPI's own allreduce, "nccl" or "gloo".
         compression: None, or torch.float16 for half-precision sums, which MPI does not have.
-        choice: has the group of the last two backends by the time of a `mix`.
+        choice: has the group of the last two backends by the time of `bind`, which then starts Horovod if needed.
 
     Raises:
         ValueError: unknown backend, or a compression that it does not have.
@@ -50,12 +64,28 @@ class AllreduceMixer(RankMixer):
                 f"got compression = {compression} with allreduce_backend='mpi': MPI sums no 16-bit floats; use "
                 "'horovod', 'nccl' or 'gloo'"
             )
-        self.size, self.traffic, self._world, self._reduce = world.size, Traffic(), world, None
+        self.size = world.size
+        self.traffic = Traffic()
+        self._world = world
+        self._backend = backend
+        self._horovod_mean: Callable[[Tensor, int], None] | None = None
         if backend in BACKENDS and choice is None:
             raise ValueError(f"got allreduce_backend = {backend!r} without the choice that starts it")
         self._choice, self._compression = choice or TransportChoice(world), compression
-        if backend == "horovod":
-            self._reduce = world.run_collectively(lambda: HorovodMean(world, compression), RuntimeError).mean_
+        if backend == "horovod" and choice is None:
+            self._start_horovod()
+        elif backend == "horovod" and not all(world.allgather(horovod_sums_on_gpus())):
+            self._choice.prefer_nccl()
+
+    def _start_horovod(self) -> None:
+        start = partial(HorovodMean, self._world, self._compression)
+        self._horovod_mean = self._world.run_collectively(start, RuntimeError).mean_
+
+    def bind(self, parameters: FlatParameters) -> None:
+        """Measure time on the device of the parameters, and start Horovod unless NCCL has taken its place."""
+        self.traffic.time_on(parameters.buffers)
+        if self._backend == "horovod" and self._choice.name != "nccl" and self._horovod_mean is None:
+            self._start_horovod()
 
     def set_round(self, round: int, epoch: int) -> None:
         """Do nothing: every round is alike."""
@@ -63,9 +93,8 @@ class AllreduceMixer(RankMixer):
     def mix(self, buffers: Buffers) -> None:
         """Replace buffers by their means over all ranks."""
         self._world.check_in_use()
-        allreduce.mean_buffers(
-            self._world, buffers, self.traffic, self._reduce or mean_by(self._choice.group, self._compression)
-        )
+        reduce = mean_by(self._choice.group, self._compression) or self._horovod_mean
+        allreduce.mean_buffers(self._world, buffers, self.traffic, reduce)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         """Replace buffers by their means over all ranks."""

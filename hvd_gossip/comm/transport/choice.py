@@ -84,6 +84,10 @@ class TransportChoice:
         self.is_direct, self.name, self.text = False, "mpi", "mpi"
         self._places: list[Place] = []
 
+    def prefer_nccl(self) -> None:
+        """Let an allreduce take NCCL from the next `follow` on, wherever "auto" would take it for gossip."""
+        self._requested = "auto"
+
     def follow(self, buffers: Buffers, tells: bool = True) -> None:
         """Choose for these parameters, on all ranks together; rank 0 tells what a user would not expect.
 
@@ -109,10 +113,18 @@ class TransportChoice:
             self.text += ", in the memory of GPUs" if self.is_direct else ", staged in main memory"
         self.text += f", since {reason}" if reason else ""
         if tells and world.rank == 0 and world.size > 1:
-            if reason:
-                warn_user(f"in place of {backend}, gossip goes by {self.text}", RuntimeWarning)
-            elif self._requested == "auto" and self.group:
-                sys.stderr.write(f"hvd_gossip: transport auto is {self.text}\n")
+            self._tell(backend, reason)
+
+    def _tell(self, backend: str, reason: str | None) -> None:
+        """Say why a backend is not used, or that NCCL is used although it was not named."""
+        if reason and self._is_for_allreduce:
+            warn_user(f"the allreduce sums in main memory and not by {backend}, since {reason}", RuntimeWarning)
+        elif reason:
+            warn_user(f"in place of {backend}, gossip goes by {self.text}", RuntimeWarning)
+        elif self._requested == "auto" and self.group and self._is_for_allreduce:
+            sys.stderr.write("hvd_gossip: the allreduce goes by nccl, since Horovod cannot sum on the GPUs\n")
+        elif self._requested == "auto" and self.group:
+            sys.stderr.write(f"hvd_gossip: transport auto is {self.text}\n")
 
     def _place(self, buffers: Buffers) -> Place:
         """Return where this rank's parameters lie, and make their GPU the current one before any message."""

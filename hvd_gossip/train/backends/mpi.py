@@ -59,11 +59,11 @@ class MPIBackend(Backend):
         state = self._share_initial_model()
         self.optimizer = self._distributed_optimizer(setup)
         self.stepper = self.optimizer.gossip
-        if ranks.size > 1:
-            by_gossip = f"; transport {self.optimizer.gossip.transport_details}"
-            self.device_text += (
-                f"; allreduce by {config.allreduce_backend}" if setup.algorithm.centralized else by_gossip
-            )
+        if ranks.size > 1 and setup.algorithm.centralized:
+            backend = "nccl" if self.optimizer.gossip.transport == "nccl" else config.allreduce_backend
+            self.device_text += f"; allreduce by {backend}"
+        elif ranks.size > 1:
+            self.device_text += f"; transport {self.optimizer.gossip.transport_details}"
         # The trainer itself names the method, and tells of a run that diverges.
         self.optimizer.gossip.names_method = False
         self.optimizer.gossip.warns_of_nan = False

@@ -16,10 +16,13 @@ import hvd_gossip.torch as hvd
 
 STEPS, CONTEXT = 60, 32
 
-hvd.init()
 # The Trainer takes all GPUs that it sees. Slurm shows a rank those of the node, or only its own.
-gpus = os.environ.get("CUDA_VISIBLE_DEVICES", str(hvd.local_rank())).split(",")
-os.environ["CUDA_VISIBLE_DEVICES"] = gpus[hvd.local_rank() % len(gpus)]
+# This comes before hvd.init(), in which a CUDA-aware MPI starts the driver: that reads the variable only once.
+variables = ("OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "SLURM_LOCALID")
+local_rank = next((int(os.environ[name]) for name in variables if name in os.environ), 0)
+gpus = os.environ.get("CUDA_VISIBLE_DEVICES", str(local_rank)).split(",")
+os.environ["CUDA_VISIBLE_DEVICES"] = gpus[local_rank % len(gpus)]
+hvd.init()
 
 text = torch.tensor(list("".join(topics[name] for name in sorted(topics)).encode()))
 sequences = [{"input_ids": tokens, "labels": tokens} for tokens in text.split(CONTEXT)[:-1]]

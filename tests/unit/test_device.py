@@ -57,7 +57,12 @@ def test_who_shares_a_device_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: "H200")
     assert describe(torch.device("cuda", 1), 1) == "cuda:1 (H200)"
     assert describe(torch.device("cuda", 1), 2) == "cuda:1 (H200), shared by 2 ranks"
-    assert describe(torch.device("cpu"), 3).endswith("cores, shared by 3 ranks")
+    monkeypatch.setattr(cores, "cgroups", list)
+    monkeypatch.setattr(os, "cpu_count", lambda: 2)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda process: {0, 1})
+    assert describe(torch.device("cpu"), 3).startswith("cpu with 2 cores, shared by 3 ranks")
+    monkeypatch.setattr(os, "sched_getaffinity", lambda process: {0})
+    assert describe(torch.device("cpu"), 2).startswith("cpu, with this rank bound to 1 core and 2 ranks on the node")
 
 
 @pytest.mark.parametrize("devices", [2], indirect=True)
@@ -85,12 +90,15 @@ def test_the_device_is_set_before_mpi_starts(devices, monkeypatch):
 
 
 @pytest.mark.parametrize(("visible", "expected"), [(None, "2"), ("4,5,6,7", "6"), ("GPU-5e3", "GPU-5e3"), ("", "")])
-def test_the_example_for_transformers_takes_one_of_the_devices_that_it_is_shown(visible, expected):
-    lines = (Path(__file__).parents[2] / "mpi_scripts/examples/transformers_trainer.py").read_text().splitlines()
-    environment = {} if visible is None else {"CUDA_VISIBLE_DEVICES": visible}
-    names = {"os": SimpleNamespace(environ=environment), "hvd": SimpleNamespace(local_rank=lambda: 2)}
-    exec("\n".join(line for line in lines if "CUDA_VISIBLE_DEVICES" in line), names)
-    assert environment == {"CUDA_VISIBLE_DEVICES": expected}
+@pytest.mark.parametrize("path", ["mpi_scripts/examples/transformers_trainer.py", "docs/transformers.rst"])
+def test_the_examples_for_transformers_take_one_of_their_devices_before_mpi_starts(path, visible, expected):
+    lines = [line.strip() for line in (Path(__file__).parents[2] / path).read_text().splitlines()]
+    first = next(index for index, line in enumerate(lines) if line.startswith("variables ="))
+    environment = {"SLURM_LOCALID": "0", "OMPI_COMM_WORLD_LOCAL_RANK": "2"}
+    if visible is not None:
+        environment["CUDA_VISIBLE_DEVICES"] = visible
+    exec("\n".join(lines[first : lines.index("hvd.init()")]), {"os": SimpleNamespace(environ=environment)})
+    assert environment["CUDA_VISIBLE_DEVICES"] == expected
 
 
 @pytest.mark.parametrize(("visible", "local_rank", "expected"), [(1, 0, 0), (1, 5, 0), (2, 1, 1), (8, 7, 7)])

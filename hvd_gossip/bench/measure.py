@@ -28,12 +28,14 @@ class Candidate(NamedTuple):
         run: performs the operation once; every rank calls it.
         sent: returns the bytes, the messages and the neighbors that this rank has sent to so far; None if unknown.
         free: frees what the operation holds.
+        wait: waits for what the runs have left to a GPU; it is called once at the end of a turn.
     """
 
     name: str
     run: Callable[[], Any]
     sent: Callable[[], tuple[int, int, int]] | None = None
     free: Callable[[], None] = lambda: None
+    wait: Callable[[], None] = lambda: None
 
 
 @dataclass
@@ -136,4 +138,5 @@ def run_turn(world: World, candidate: Candidate, count: int) -> float:
     begin = time.perf_counter()
     for _ in range(count):
         candidate.run()
+    candidate.wait()
     return max(world.allgather((time.perf_counter() - begin) / count))

@@ -6,6 +6,7 @@ import argparse
 import io
 import itertools
 import os
+import warnings
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -141,16 +142,37 @@ class Check:
         x = nn.Parameter(torch.zeros(self.length, device=self.device))
         optimizer = hvd.DistributedOptimizer(torch.optim.SGD([x], RATE), transport=self.transport, graph="ring")
         if self.device.type == "cuda":
-            before = torch.cuda.memory_allocated()
+            # Blocks that are freed but held back for NCCL count as reserved, not as allocated.
+            torch.cuda.empty_cache()
+            before = torch.cuda.memory_reserved()
             torch.cuda.reset_peak_memory_stats()
-            optimizer.step()
-            needed = torch.cuda.max_memory_allocated() - before
-            yield "memory of an average on a ring", needed <= 256 << 20, f"{needed / 1e6:.0f} MB"
+            for _ in range(STEPS):
+                optimizer.step()
+            needed = torch.cuda.max_memory_reserved() - before
+            yield "memory of averages on a ring", needed <= 256 << 20, f"{needed / 1e6:.0f} MB reserved"
+
+    def waits(self) -> Verdicts:
+        """Count the calls of default steps by NCCL that PyTorch reports as waiting for the GPU."""
+        if self.transport != "nccl":
+            return
+        model, optimizer = self.training(self.device, graph="auto")
+        self.train(model, optimizer)
+        inputs = torch.randn(32, 64, device=self.device)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            torch.cuda.set_sync_debug_mode("warn")
+            for _ in range(STEPS):
+                optimizer.zero_grad()
+                model(inputs).square().mean().backward()
+                optimizer.step()
+            torch.cuda.set_sync_debug_mode("default")
+        lines = [f"{w.filename}:{w.lineno}" for w in caught if "called a synchronizing" in str(w.message)]
+        yield "default steps do not wait for the GPU", not lines, ", ".join(sorted(set(lines))) or "no waits"
 
     def run(self) -> None:
         """Print the verdicts of all ranks; on a GPU in a stream of the script's own."""
         with accelerator.beside(accelerator.marks([torch.empty(1, device=self.device)])):
-            for check in (self.values, self.algorithms, self.overlap, self.resume, self.memory):
+            for check in (self.values, self.algorithms, self.overlap, self.resume, self.memory, self.waits):
                 for name, holds, seen in check():
                     ranks = self.world.allgather((holds, seen))
                     worst = next((rank for rank, (holds, _) in enumerate(ranks) if not holds), 0)
@@ -165,19 +187,17 @@ def say(line: str) -> None:
 
 def race(title: str, runs: dict[str, Callable[[], object]], like: Tensor) -> None:
     """Time candidates in turns, and print their ratios to the first."""
-    candidates = [Candidate(name, partial(finished, run, like)) for name, run in runs.items()]
-    timings = measure(worlds.current(), candidates, seconds=10 if like.is_cuda else 0)
+    # A wait after every run would hide the cost of a candidate that makes the host wait.
+    candidates = [Candidate(name, run, wait=partial(accelerator.wait, like)) for name, run in runs.items()]
+    if like.is_cuda:
+        timings = measure(worlds.current(), candidates, seconds=10, turn_seconds=0.2)
+    else:
+        timings = measure(worlds.current(), candidates, seconds=0)
     say(f"{title}: {timings[0].name} takes {1e3 * timings[0].median:.3g} ms")
     for timing in timings[1:]:
         ratio = timing.ratio(timings[0])
         verdict = "FASTER" if ratio < 0.95 else "SLOWER" if ratio > 1.05 else "EQUAL"
         say(f"{verdict} {title}, {timing.name}: {ratio:.2f} of {timings[0].name}")
-
-
-def finished(run: Callable[[], object], like: Tensor) -> None:
-    """Run a candidate, and wait for its GPU."""
-    run()
-    accelerator.wait(like)
 
 
 def exchange(x: Tensor, **options: Any) -> Callable[[], None]:

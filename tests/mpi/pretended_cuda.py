@@ -1,0 +1,369 @@
+"""A pretended CUDA device: tensors compute on the CPU, but report a GPU and are held to PyTorch's rules for devices.
+
+A storage carries the number of its GPU, so views follow it. Values and MPI are real, and Gloo stands in for NCCL. The
+device notes every call that would make the host wait, and has a clock that only `Cuda.work` and transfers advance.
+`pretended_gpu` tests the order of streams. Neither has kernels, an allocator or cuDNN. The gradients that a
+custom autograd function receives are on the CPU.
+"""
+
+import contextlib
+import sys
+import threading
+from collections import Counter
+from pathlib import Path
+from types import SimpleNamespace
+
+import torch
+from pretended_gpu import StrictGroup, check_batches
+from torch import Tensor
+from torch._C import _functorch
+from torch.overrides import TorchFunctionMode
+
+import hvd_gossip
+from hvd_gossip.comm.transport import torch_group
+from hvd_gossip.utils import accelerator
+
+PACKAGE = Path(hvd_gossip.__file__).parent
+GPUS = 16
+CPU = torch.device("cpu")
+READS = {"item", "tolist", "equal", "allclose", "nonzero", "masked_select", "unique", "to_sparse"}
+READS |= {"__bool__", "__float__", "__int__", "__index__", "__complex__", "__format__", "__repr__"}
+"""Functions whose result the host needs, or whose result has a shape that depends on values."""
+ACROSS_DEVICES = {"copy_", "_foreach_copy_", "__set__", "_has_compatible_shallow_copy_type", "is_set_to", "result_type"}
+ACROSS_DEVICES |= {"backward", "grad", "view_as", "expand_as"}
+"""Functions that take tensors of different devices."""
+UNTOUCHED = {"device", "_parse_to", "untyped_storage", "data_ptr", "numel", "dim", "size", "stride", "__len__"}
+"""Functions that neither compute nor return tensors."""
+
+
+def storage_of(tensor):
+    """Return the storage with the values of a tensor, or None for a tensor without memory."""
+    with torch._C.DisableTorchFunction():
+        while _functorch.is_functorch_wrapped_tensor(tensor):
+            tensor = _functorch.get_unwrapped(tensor)
+        if tensor.layout != torch.strided:
+            tensor = tensor._values() if tensor.is_sparse else tensor.values()
+        return None if tensor.is_meta else tensor.untyped_storage()
+
+
+def device_of(tensor):
+    storage = storage_of(tensor)
+    return torch.device("meta") if storage is None else getattr(storage, "pretended_device", CPU)
+
+
+def is_cuda(tensor):
+    return device_of(tensor).type == "cuda"
+
+
+def tensors_in(value):
+    if isinstance(value, Tensor):
+        return [value]
+    if isinstance(value, dict):
+        value = list(value.values())
+    return [tensor for item in value for tensor in tensors_in(item)] if isinstance(value, list | tuple) else []
+
+
+def place(result, device):
+    """Put the tensors of a result on a device, and return the result."""
+    if device.type == "cuda":
+        for storage in map(storage_of, tensors_in(result)):
+            if storage is not None:
+                storage.pretended_device = device
+    return result
+
+
+class Event:
+    """A place in the work of the device, which has all its streams in one queue."""
+
+    def __init__(self, cuda, enable_timing=False):
+        self._cuda = cuda
+        self._has_time = enable_timing
+
+    def record(self, stream=None):
+        self._cuda.enqueued += 1
+        self._number = self._cuda.enqueued
+        self._seconds = self._cuda.seconds
+        return self
+
+    def query(self):
+        return not self._cuda.is_behind or self._number <= self._cuda.completed
+
+    def synchronize(self):
+        if not self.query():
+            self._cuda.wait("event", self._number)
+
+    def elapsed_time(self, end):
+        assert self._has_time and end._has_time, "events without enable_timing"
+        assert self.query() and end.query(), "an event that the GPU has not reached"
+        return 1000 * (end._seconds - self._seconds)
+
+
+class Cuda:
+    """Stands for `torch.cuda`.
+
+    Attributes:
+        waits: how often the host has waited for the GPU, by the line of the package and the reason.
+        is_behind: whether events are reached only by a wait, or when a test sets `completed`.
+        enqueued: the number of events so far.
+        completed: the number of events that have been reached.
+        seconds: the clock of the GPU.
+        transfer_seconds: the time of each batch or sum of NCCL.
+        groups: the process groups that stand in for NCCL.
+    """
+
+    def __init__(self):
+        self.waits = Counter()
+        self.is_behind = False
+        self.enqueued = 0
+        self.completed = 0
+        self.seconds = 0.0
+        self.transfer_seconds = 0.0
+        self.groups = []
+        self._thread = threading.local()
+
+    def work(self, seconds):
+        """Give the GPU work that takes so long, and costs the host nothing."""
+        self.seconds += seconds
+
+    def wait(self, reason, until=None):
+        """Note that the host waits for the GPU: for all of its work, or up to an event."""
+        frame = sys._getframe()
+        while frame and not frame.f_code.co_filename.startswith(f"{PACKAGE}/"):
+            frame = frame.f_back
+        line = f"{Path(frame.f_code.co_filename).relative_to(PACKAGE)}:{frame.f_lineno}" if frame else "script"
+        self.waits[f"{line} {reason}"] += 1
+        self.completed = until or self.enqueued
+
+    def current_device(self):
+        return getattr(self._thread, "index", 0)
+
+    def set_device(self, device):
+        self._thread.index = self.resolve(device).index
+
+    def resolve(self, device):
+        """Return a device with its number."""
+        device = torch.device("cuda", device) if isinstance(device, int) else torch.device(device)
+        return torch.device("cuda", self.current_device()) if device == torch.device("cuda") else device
+
+    def functions(self):
+        """Return what replaces the functions of `torch.cuda`."""
+        stream = SimpleNamespace(
+            record_event=lambda: Event(self).record(),
+            wait_event=lambda event: None,
+            synchronize=lambda: self.wait("synchronize"),
+        )
+        return {
+            "is_available": lambda: True,
+            "device_count": lambda: GPUS,
+            "current_device": self.current_device,
+            "set_device": self.set_device,
+            "get_device_name": lambda device: "pretended",
+            "get_device_properties": lambda device: SimpleNamespace(uuid=str(self.resolve(device))),
+            "Event": lambda enable_timing=False: Event(self, enable_timing),
+            "Stream": lambda device, priority: stream,
+            "current_stream": lambda device=None: stream,
+            "stream": lambda stream: contextlib.nullcontext(),
+            "synchronize": lambda device=None: self.wait("synchronize"),
+            "is_current_stream_capturing": lambda: False,
+            "get_rng_state": lambda device="cuda": torch.get_rng_state(),
+            "set_rng_state": lambda state, device="cuda": torch.set_rng_state(state),
+            "manual_seed_all": lambda seed: None,
+        }
+
+
+class DeviceRules(TorchFunctionMode):
+    """Runs each function on the CPU, refuses what CUDA would, and puts results on the device of the arguments."""
+
+    def __init__(self, cuda):
+        super().__init__()
+        self._cuda = cuda
+
+    def __torch_function__(self, function, types, args=(), kwargs=None):
+        kwargs = dict(kwargs or {})
+        name = getattr(function, "__name__", "")
+        if name in UNTOUCHED:
+            return function(*args, **kwargs)
+        if name in ("to", "cuda", "cpu", "pin_memory"):
+            return self._move(name, *args, **kwargs)
+        kwargs.pop("pin_memory", None)
+        if kwargs.get("device") is not None:
+            return self._create(function, name, args, kwargs)
+        tensors = tensors_in((args, kwargs))
+        device = next((device for device in map(device_of, tensors) if device.type == "cuda"), None)
+        if device is None:
+            return function(*args, **kwargs)
+        self._check(name, device, args, kwargs, tensors)
+        result = function(*args, **kwargs)
+        is_in_place = name.endswith("_") and not name.endswith("__")
+        if is_in_place or name == "_group_tensors_by_device_and_dtype":
+            return result
+        return place(result, device_of(args[0]) if name in ("view_as", "expand_as") else device)
+
+    def _move(self, name, tensor, *args, copy=False, **kwargs):
+        source = device_of(tensor)
+        if name == "pin_memory":
+            assert source == CPU, "only tensors in main memory can be pinned"
+            return tensor.clone()
+        if name != "to":
+            args = args or (kwargs.pop("device", None) or name,)
+        if args and isinstance(args[0], Tensor):
+            args = (device_of(args[0]), args[0].dtype, *args[1:])
+        target, dtype, non_blocking, memory_format = torch._C._nn._parse_to(*args, **kwargs)
+        target = source if target is None else self._cuda.resolve(target)
+        if "meta" in (source.type, target.type):
+            return tensor.to(target, dtype)
+        if source.type != target.type and not non_blocking:
+            self._cuda.wait("copy")
+        options = {"memory_format": memory_format} if memory_format else {}
+        return place(tensor.to(dtype or tensor.dtype, copy=copy or source != target, **options), target)
+
+    def _create(self, function, name, args, kwargs):
+        """Call a function that is told the device of its result."""
+        device = self._cuda.resolve(kwargs["device"])
+        if name in ("tensor", "as_tensor"):
+            is_tensor = isinstance(args[0], Tensor)
+            data = args[0] if is_tensor and name == "as_tensor" else function(*args, **kwargs | {"device": CPU})
+            return self._move("to", data, device, kwargs.get("dtype") or data.dtype)
+        if device.type == "cuda":
+            check_generator(kwargs)
+            kwargs["device"] = CPU
+        return place(function(*args, **kwargs), device)
+
+    def _check(self, name, device, args, kwargs, tensors):
+        """Refuse what CUDA would, and note the waits of a call with a tensor of a GPU."""
+        check_generator(kwargs)
+        if name in ("numpy", "__array__"):
+            raise TypeError(f"can't convert {device} device type tensor to numpy")
+        if name == "__dlpack__" and device.index != self._cuda.current_device():
+            raise BufferError("Can't export tensors on a different CUDA device index")
+        if name in READS:
+            self._cuda.wait(name)
+        if name == "copy_" and is_cuda(args[0]) != is_cuda(args[1]) and not (kwargs.get("non_blocking") or args[2:]):
+            self._cuda.wait("copy")
+        if name in ("__getitem__", "__setitem__"):
+            self._check_indexing(*args)
+        elif name not in ACROSS_DEVICES and name != "_group_tensors_by_device_and_dtype":
+            check_same_device(name, args, tensors)
+
+    def _check_indexing(self, tensor, index, value=None):
+        indices = [part for part in tensors_in(index) if part.dim()]
+        if not is_cuda(tensor) and any(map(is_cuda, indices)):
+            raise RuntimeError("indices should be either on cpu or on the same device as the indexed tensor")
+        if any(part.dtype == torch.bool or not is_cuda(part) for part in indices):
+            self._cuda.wait("index")
+        if isinstance(value, Tensor) and indices:
+            check_same_device("index_put_", [tensor], [tensor, value])
+        elif isinstance(value, Tensor) and is_cuda(value) != is_cuda(tensor):
+            self._cuda.wait("copy")
+
+
+def check_generator(kwargs):
+    if kwargs.get("generator") is not None:
+        raise RuntimeError("Expected a 'cuda' device type for generator but found 'cpu'")
+
+
+def check_same_device(name, args, tensors):
+    """Refuse tensors of different devices; a scalar in main memory goes with any, unless it is written."""
+    if name.startswith("_foreach"):
+        for row in zip(*(values for values in args if isinstance(values, list | tuple)), strict=True):
+            check_same_device("for each", row, tensors_in(row))
+        return
+    devices = {device_of(tensor) for tensor in tensors if tensor.dim() or is_cuda(tensor) or name in ("cat", "stack")}
+    if name.endswith("_") and not name.endswith("__") and args and isinstance(args[0], Tensor):
+        devices.add(device_of(args[0]))
+    if len(devices) > 1:
+        raise RuntimeError(f"Expected all tensors to be on the same device, but {name} found {devices}")
+
+
+class Nccl(StrictGroup):
+    """Gloo under the rules of NCCL, for tensors of one GPU.
+
+    Attributes:
+        held_back: the bytes of messages whose memory the caching allocator would not reuse until the GPU has caught up.
+    """
+
+    def __init__(self, group, cuda, device):
+        super().__init__(group)
+        self._cuda = cuda
+        self._device = device
+        self.held_back = 0
+
+    def check(self, tensor):
+        super().check(tensor)
+        assert device_of(tensor) == self._device, f"NCCL on {self._device} got a tensor on {device_of(tensor)}"
+
+    def message(self, kind, tensors, peer, tag):
+        # The allocator ignores storages that do not own their memory, and only those cannot be resized.
+        self.held_back += tensors[0].nbytes * storage_of(tensors[0]).resizable()
+        self._works.append(super().message(kind, tensors, peer, tag))
+
+    def _start_coalescing(self, device):
+        super()._start_coalescing(device)
+        self._works = []
+
+    def _end_coalescing(self, device):
+        super()._end_coalescing(device)
+        return self._as_one(self._works)
+
+    def allreduce(self, tensors):
+        return self._as_one([super().allreduce(tensors)])
+
+    def _as_one(self, works):
+        def wait():
+            for work in works:
+                work.wait()
+            self._cuda.work(self._cuda.transfer_seconds)
+
+        return SimpleNamespace(wait=wait)
+
+
+@contextlib.contextmanager
+def pretended_cuda(monkeypatch):
+    """Give this process GPUs, and yield their `Cuda`."""
+    cuda = Cuda()
+    create = torch_group.create
+    run_thread = threading.Thread.run
+    run_backward = torch.autograd._engine_run_backward
+
+    def create_group(backend, store, world, device):
+        group = create("gloo", store, world, CPU)
+        if backend != "nccl":
+            return group
+        cuda.groups.append(Nccl(group, cuda, device))
+        return cuda.groups[-1]
+
+    def index_storage(storage, index):
+        part = torch._C.StorageBase.__getitem__(storage, index)
+        if isinstance(index, slice):
+            part.pretended_device = getattr(storage, "pretended_device", CPU)
+        return part
+
+    def with_rules(function):
+        def call(*args, **kwargs):
+            with DeviceRules(cuda):
+                return function(*args, **kwargs)
+
+        return call
+
+    with monkeypatch.context() as patch:
+        for name, function in cuda.functions().items():
+            patch.setattr(torch.cuda, name, function)
+        patch.setattr(Tensor, "device", property(device_of))
+        patch.setattr(Tensor, "is_cuda", property(is_cuda))
+        patch.setattr(Tensor, "is_cpu", property(lambda tensor: device_of(tensor) == CPU))
+        patch.setattr(torch.UntypedStorage, "__getitem__", index_storage)
+        patch.setattr(accelerator, "lock_pages", lambda *_: None)
+        patch.setattr(accelerator, "_own", threading.local())
+        patch.setattr(torch_group, "create", create_group)
+        patch.setattr(torch_group, "missing_support", lambda backend: None)
+        # A mode holds neither in other threads nor in the hooks of a backward pass.
+        patch.setattr(threading.Thread, "run", with_rules(run_thread))
+        patch.setattr(torch.autograd, "_engine_run_backward", with_rules(run_backward))
+        with DeviceRules(cuda):
+            yield cuda
+
+
+def check_groups(world, cuda):
+    """Check that NCCL would have completed the batches of all ranks."""
+    for of_ranks in zip(*world.allgather([group.batches for group in cuda.groups]), strict=True):
+        check_batches(of_ranks)

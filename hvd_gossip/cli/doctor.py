@@ -24,7 +24,7 @@ from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.train.backends import device
 from hvd_gossip.utils import accelerator, compiled
-from hvd_gossip.utils.cores import within_quota
+from hvd_gossip.utils.cores import count_cores, within_quota
 from hvd_gossip.utils.version import version
 
 __all__ = ["Facts", "advice", "collect", "report"]
@@ -215,7 +215,7 @@ def lines(facts: Facts) -> Iterator[tuple[str, str]]:
     yield "MPI processes", "none" if facts.mpi_problem else str(facts.size)
     launched = f"{facts.launched[1]} ({facts.launched[0]})" if facts.launched else "none: no launcher is known"
     yield "launched processes", launched + (f", by {facts.launching_mpi}" if facts.launching_mpi else "")
-    yield "ranks on this node", f"{facts.ranks}, on {facts.cores} cores"
+    yield "ranks on this node", f"{facts.ranks}, on {count_cores(facts.cores)}"
     yield "GPUs of this node", str(facts.gpus)
     yield "--device auto", f"cuda, {facts.ranks} ranks on {facts.gpus} GPUs" if facts.gpus else "cpu"
     yield "--transport auto", facts.transport
@@ -309,8 +309,8 @@ def check_node(facts: Facts) -> Iterator[str]:
     yields = "OMPI_MCA_mpi_yield_when_idle" in facts.variables or mpi_family(facts.library) != "Open MPI"
     if facts.ranks > facts.cores and not yields:
         yield (
-            f"{facts.ranks} ranks share {facts.cores} cores: start fewer, or set OMPI_MCA_mpi_yield_when_idle=1 so "
-            "that waiting ranks leave the cores to others"
+            f"{facts.ranks} ranks share {count_cores(facts.cores)}: start fewer, or set "
+            "OMPI_MCA_mpi_yield_when_idle=1 so that waiting ranks leave the cores to others"
         )
     if facts.has_gpu_driver and not facts.gpus:
         yield (

@@ -8,7 +8,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-__all__ = ["usable_cores", "within_quota"]
+__all__ = ["count_cores", "is_bound", "usable_cores", "within_quota"]
 
 MEMBERSHIP = Path("/proc/self/cgroup")
 CGROUPS = Path("/sys/fs/cgroup")
@@ -19,6 +19,21 @@ QUOTA_FILES = (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us"))
 def usable_cores() -> int:
     """Return the number of cores that this process can keep busy."""
     return within_quota(len(os.sched_getaffinity(0)))
+
+
+def is_bound() -> bool:
+    """Return whether this process may run on only some cores of its machine, as launchers arrange for each rank."""
+    return len(os.sched_getaffinity(0)) < (os.cpu_count() or 1)
+
+
+def count_cores(cores: int) -> str:
+    """Return a number of cores in words.
+
+    Example:
+        >>> count_cores(1), count_cores(8)
+        ('1 core', '8 cores')
+    """
+    return "1 core" if cores == 1 else f"{cores} cores"
 
 
 def within_quota(cores: int) -> int:

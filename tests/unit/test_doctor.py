@@ -160,7 +160,7 @@ def test_no_advice_where_everything_fits(changes: dict[str, object]) -> None:
             "DEBUG",
         ),
         ({"is_fault_tolerant": True}, "turns off UCX", "restart from checkpoints"),
-        ({"cores": 1}, "2 ranks share 1 cores", "OMPI_MCA_mpi_yield_when_idle=1"),
+        ({"cores": 1}, "2 ranks share 1 core:", "OMPI_MCA_mpi_yield_when_idle=1"),
         ({"gpus": 0}, "PyTorch sees none", "--nv"),
         ({"gpus": 1}, "2 ranks share 1 GPUs", "start one rank for each GPU"),
         ({"shared_memory": (64 * 10**6, 64 * 10**6)}, "/dev/shm has 64 MB free, but 2 ranks need 409 MB", "--shm-size"),

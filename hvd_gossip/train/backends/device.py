@@ -9,7 +9,7 @@ import torch
 
 from hvd_gossip.comm.runtime import launcher
 from hvd_gossip.utils import accelerator
-from hvd_gossip.utils.cores import usable_cores
+from hvd_gossip.utils.cores import count_cores, is_bound, usable_cores
 
 __all__ = ["check_not_shared", "choose", "describe", "share_cores", "use_launched"]
 
@@ -84,8 +84,11 @@ def describe(device: torch.device, ranks: int) -> str:
     if device.type == "cuda":
         return f"{device} ({torch.cuda.get_device_name(device)})" + f", shared by {ranks} ranks" * (ranks > 1)
     reason = ", since PyTorch sees no GPU: see hvd-gossip doctor" if GPU_DRIVER.exists() else ""
-    cores = usable_cores()
-    return f"cpu with {cores} cores" + f", shared by {ranks} ranks" * (ranks > 1) + reason
+    cores = count_cores(usable_cores())
+    if ranks > 1 and is_bound():
+        # The other ranks may be bound to other cores.
+        return f"cpu, with this rank bound to {cores} and {ranks} ranks on the node{reason}"
+    return f"cpu with {cores}" + f", shared by {ranks} ranks" * (ranks > 1) + reason
 
 
 def share_cores(local_size: int) -> None:

@@ -132,6 +132,8 @@ class _Normalize(torch.autograd.Function):
     ) -> Tensor:
         ctx.save_for_backward(x, weight, mean, variance)
         ctx.count, ctx.eps = count, eps
+        # batch_norm wants its parameters in the dtype of the statistics, which are float32 for 16-bit inputs.
+        weight, bias = (None if value is None else value.to(mean.dtype) for value in (weight, bias))
         return nn.functional.batch_norm(x, mean, variance, weight, bias, eps=eps)
 
     @staticmethod
@@ -151,4 +153,6 @@ class _Normalize(torch.autograd.Function):
             dx = (dy - means[0].view(shape) - normalized * means[1].view(shape)) * factor.view(shape)
             dx = dx.to(x.dtype)
         bias_gradient, weight_gradient = (None, None) if weight is None else sums.to(weight.dtype)
+        if not ctx.needs_input_grad[2]:
+            bias_gradient = None
         return dx, weight_gradient, bias_gradient, None, None, None, None

@@ -80,13 +80,17 @@ def test_options_are_those_of_torch(here, options):
     torch.testing.assert_close(layer(parts[here.rank]).detach(), outputs[here.rank])
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_short_floats_keep_their_dtype(here, dtype):
+@pytest.mark.parametrize("is_converted", [False, True])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+def test_short_floats_keep_their_dtype(here, dtype, is_converted):
     parts = batches(here, [8] * here.size, (2,), dtype)
     outputs, _ = reference([part.float() for part in parts], nn.BatchNorm1d(3), 1)
     own = parts[here.rank].clone().requires_grad_()
-    result = hvd.SyncBatchNorm(3)(own)
+    layer = hvd.SyncBatchNorm(3, dtype=dtype if is_converted else None)
+    result = layer(own)
     result.sum().backward()
+    assert layer.bias.grad.tolist() == [16] * 3
+    assert layer.eval()(own).dtype == dtype
     assert (result.dtype, own.grad.dtype) == (dtype, dtype)
     torch.testing.assert_close(result.detach().float(), outputs[here.rank], atol=0.02, rtol=0.02)
 

@@ -90,8 +90,15 @@ class LocalOptimizers:
         self._index = {id(p): index for index, p in enumerate(self.parameters[0])}
 
     def _parameters(self, rows: slice, squeeze: bool) -> list[nn.Parameter]:
-        views = (view[rows] for view in self.stack.parameters.values())
-        return [nn.Parameter(view[0] if squeeze else view) for view in views]
+        originals = dict(self.stack.model.named_parameters())
+        parameters = []
+        for name, view in self.stack.parameters.items():
+            parameter = nn.Parameter(view[rows][0] if squeeze else view[rows])
+            # Optimizers may read marks that were set on the model's parameters, as they could on a rank.
+            marks = {key: value for key, value in vars(originals[name]).items() if isinstance(value, bool)}
+            vars(parameter).update(marks)
+            parameters.append(parameter)
+        return parameters
 
     def keep(self, rows: Sequence[int], gradients: Gradients) -> None:
         """Go on with some of the replicas, which `stack` holds already; each must have an optimizer of its own."""

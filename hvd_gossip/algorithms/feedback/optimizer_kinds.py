@@ -37,8 +37,10 @@ def is_linear(optimizer: optim.Optimizer) -> bool:
 
 
 def orthogonalizes(optimizer: optim.Optimizer, parameter: Tensor) -> bool:
-    """Return whether the update of a parameter has a fixed length, as that of Muon has."""
-    return parameter.dim() == 2 and getattr(optimizer, "orthogonalizes_matrices", isinstance(optimizer, MUON))
+    """Return whether the update of a parameter has a fixed length, as with Muon; other optimizers can say so."""
+    if hasattr(optimizer, "orthogonalizes"):
+        return bool(optimizer.orthogonalizes(parameter))
+    return parameter.dim() == 2 and isinstance(optimizer, MUON)
 
 
 def epsilon(group: Mapping[str, Any]) -> float:

@@ -6,7 +6,6 @@ Lines are read one by one, so that the first mistake ends the reading and can be
 from __future__ import annotations
 
 import csv
-import importlib
 import os
 import re
 import tempfile
@@ -18,23 +17,25 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
-from hvd_gossip.utils.text_files import MAX_LINE, read_lines
+from hvd_gossip.utils.text_files import MAX_LINE, is_compressed, open_bytes, read_lines
 
 __all__ = ["Header", "Line", "read_table", "to_number"]
 
 MAX_BYTES = 256_000_000
 MAX_LINES = 20_000_000
 BLOCK = 2**20
-COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".lzma": "lzma"}
-"""The modules for the suffixes by which NumPy and networkx compress what they write."""
+MAX_TITLE_LINES = 30
 QUOTED = re.compile(r'"[^"]*"')
 FAILED_FORMULA = r"#(?:N/A|NV|NAME\?|(?:REF|VALUE|DIV/0|NUM|NULL|BEZUG|WERT)!)(?!\w)"
 """What spreadsheets write in place of a number; as a comment, it would take its line away unnoticed."""
 CONTENT = re.compile(rf'(?:[^"#{{]+|"[^"]*"?|{FAILED_FORMULA}){{0,1000}}')
 """A line up to its comment, or up to the attributes that networkx writes in braces."""
 NUMBERS = re.compile(r"[-+.\deE\s]+")
-NO_CONTENT = re.compile(rf'[\s,;"\x1a]*((?!{FAILED_FORMULA})#.*)?|"?sep=.?"?\s*')
-"""Empty rows, comments, and the line by which Excel is told the delimiter."""
+COMMENT_SIGN = rf"(?!{FAILED_FORMULA})#|%|//|--\s|!|/\*(?=.*\*/\s*$)"
+NO_CONTENT = re.compile(rf'[\s,;"\x1a]*(({COMMENT_SIGN}).*)?|\s*;+ [^\W\d][^;]*|"?sep=.?"?\s*')
+"""Empty rows, comments in the usual conventions, and the line by which Excel is told the delimiter."""
+OTHER_COMMENT = re.compile(r"([-+.,;|\deE\s]+)(?://|(?<=\s)%\s*[^\W\d])")
+"""Numbers and the start of a comment without #. A percent sign without a word behind it is a unit."""
 DECIMAL_COMMA = re.compile(r"(?![1-9]\d{0,2},\d{3}$)[-+]?\d+,\d+([eE][-+]?\d+)?")
 """1,250 is left out: it can also be more than a thousand."""
 NAME = re.compile(r"(?!(nan?|n/a|inf|infinity|null|none)$)[^\W\d](?![.,]\d)", re.IGNORECASE)
@@ -90,7 +91,7 @@ class Header(Line):
 
 
 def read_table(path: str, max_line: int = MAX_LINE) -> Iterator[Line]:
-    """Yield the lines of a file that have any content; the first one may be a `Header`.
+    """Yield the lines of a file that have any content; the first one may be a `Header`, whose title is skipped.
 
     Raises:
         ValueError: the file cannot be read, is no text, or is beyond a limit.
@@ -98,15 +99,38 @@ def read_table(path: str, max_line: int = MAX_LINE) -> Iterator[Line]:
     delimiter = None
     with _plain_file(path) as plain:
         lines = (line for line in read_lines(plain, max_line) if not NO_CONTENT.fullmatch(line[1]))
-        start = list(islice(lines, 2))
+        start = _without_title(list(islice(lines, MAX_TITLE_LINES + 2)))
         if start and _has_names(_split(*start[0])):
             number, text = start.pop(0)
-            is_single = not re.search("[,;|]", text) and all(len(below.split()) == 1 for _, below in start)
+            is_single = not re.search("[,;|]", text) and all(len(below.split()) == 1 for _, below in start[:1])
             # Only a header tells that two tabs have an empty cell between them, or that there is a single column.
             delimiter = "\t" if "\t" in text or is_single else None
             yield Header(*_split(number, text, delimiter))
         for number, text in chain(start, lines):
             yield _split(number, text, delimiter)
+
+
+def _without_title(start: list[tuple[int, str]]) -> list[tuple[int, str]]:
+    """Return the first lines from the header on. Without a header, a title could also be a mistyped row, and stays."""
+    first_row = next((index for index, line in enumerate(start) if _has_numbers(_split(*line))), 0)
+    if first_row > 1 and _has_names(_split(*start[first_row - 1])):
+        return start[first_row - 1 :]
+    return start
+
+
+def _has_numbers(line: Line) -> bool:
+    """Return whether a line looks like a row of data, and not like a title that mentions a number."""
+    cells = list(filter(None, line.cells))
+    count = sum(map(_is_number, cells))
+    return count >= max(min(2, len(cells)), len(cells) / 2, 1)
+
+
+def _is_number(cell: str) -> bool:
+    try:
+        to_number(cell)
+    except ValueError:
+        return False
+    return True
 
 
 def _has_names(line: Line) -> bool:
@@ -125,8 +149,9 @@ def to_number(cell: str) -> float:
 def _split(number: int, text: str, delimiter: str | None = None) -> Line:
     if delimiter is None and NUMBERS.fullmatch(text):
         return Line(number, text, text.split())
-    content = next(CONTENT.finditer(text))[0]
-    rest = text[len(content) :]
+    commented = OTHER_COMMENT.match(text)
+    content = commented[1] if commented else next(CONTENT.finditer(text))[0]
+    rest = "" if commented else text[len(content) :]
     try:
         cells = _cells(content, delimiter or _delimiter(content))
     except csv.Error as error:
@@ -159,9 +184,9 @@ def _cells(content: str, delimiter: str) -> list[str]:
 def _plain_file(name: str) -> Iterator[Path]:
     """Yield the file, or a decompressed copy of it, once it is known to be within the limits."""
     path = Path(os.path.expanduser(name))  # noqa: PTH111 (that of Path raises for a name such as ~old.csv)
-    if path.suffix not in COMPRESSIONS:
-        for _ in _blocks(path):
-            pass
+    for _ in _blocks(path):
+        pass
+    if not is_compressed(path):
         yield path
         return
     with tempfile.NamedTemporaryFile() as copy:
@@ -180,7 +205,7 @@ def _blocks(path: Path) -> Iterator[bytes]:
         if path.exists() and not path.is_file():
             # Only one rank would receive the lines from a pipe, and a device might never end.
             raise OSError(f"{path} is no regular file")
-        with importlib.import_module(COMPRESSIONS.get(path.suffix, "io")).open(path, "rb") as file:
+        with open_bytes(path) as file:
             for block in iter(partial(file.read, BLOCK), b""):
                 size, lines = size + len(block), lines + (block.count(b"\n") or block.count(b"\r"))
                 if size > MAX_BYTES or lines > MAX_LINES:

@@ -24,6 +24,7 @@ __all__ = ["file"]
 ONE_WAY = "a line counts both ways: give directed=true if it means SOURCE -> DESTINATION alone"
 MAX_LINE = 10_000
 EXPECTED = "expected SOURCE DESTINATION [WEIGHT]"
+EXPECTED_WEIGHT = "expected a weight that is a finite number of at least 0"
 SOURCE = ("source", "src", "from", "sender", "u")
 DESTINATION = ("destination", "target", "dst", "dest", "to", "receiver", "v")
 WEIGHT = ("weight", "weights", "w")
@@ -34,8 +35,9 @@ INDEX = "if the first column is the index of pandas, write the table with header
 def file(n: int, path: str, directed: bool = False, weights: str | None = None) -> Topology:
     r"""Return the graph of a text file with one edge per line: `SOURCE DESTINATION [WEIGHT]`, ranks from 0 to n - 1.
 
-    A line counts both ways, unless the graph is `directed`. WEIGHT is W[DESTINATION, SOURCE], and `#` starts a comment.
-    Edge lists are read as networkx, NumPy, pandas and spreadsheets write them, up to 256 MB and 20,000,000 lines.
+    A line counts both ways, unless the graph is `directed`. WEIGHT is W[DESTINATION, SOURCE]. A comment starts with
+    `#`, `%` or `//`. Edge lists are read as networkx, NumPy, pandas and spreadsheets write them, up to 256 MB and
+    20,000,000 lines.
 
     Args:
         n: the number of replicas.
@@ -146,19 +148,24 @@ def read_edges(path: str, n: int, directed: bool, needs_weights: bool) -> Edges:
     """
     _check_index(path, n, needs_weights)
     has_warned = False
+    first_empty = None
     rows, columns, weights, numbers = array("q"), array("q"), array("d"), array("q")
     for line, cells in _ordered_cells(path, directed):
         source, destination, weight = _numbers(line, cells)
         columns.append(_rank(line, source, n))
         rows.append(_rank(line, destination, n))
-        is_valid = len(cells) == 2 if weight is None else 0 <= weight < math.inf
-        if needs_weights and not is_valid:
-            raise line.error("expected a weight that is a finite number of at least 0")
+        if weight is None and len(cells) == 3:
+            first_empty = first_empty or line
+        if needs_weights and weight is not None and not 0 <= weight < math.inf:
+            raise line.error(EXPECTED_WEIGHT)
         weights.append(math.nan if weight is None else weight)
         numbers.append(line.number)
         if line.attributes and not has_warned and (others := _attributes(line.attributes)[1]):
             warnings.warn(f"{path}, line {line.number}: attributes that are not read: {others}", stacklevel=2)
             has_warned = True
+    # A column that is empty throughout is no column.
+    if needs_weights and first_empty and not np.isnan(weights).all():
+        raise first_empty.error(EXPECTED_WEIGHT)
     return Edges(np.asarray(rows), np.asarray(columns), np.asarray(weights), np.asarray(numbers))
 
 

@@ -167,6 +167,9 @@ class Task:
         plain: the training samples as the model sees them in an evaluation, where that is not as in `train`.
         min_batch_size: a last batch with fewer samples joins the one before it. Training raises it to 2 for a model
             whose BatchNorm has no statistics of a single sample.
+        validation: the validation set, if the data comes with one. `data.validation` then uses it, and holds out no
+            training samples.
+        digest: a checksum of the data, by which reports notice runs whose data differ; None if there is none.
     """
 
     name: str
@@ -183,6 +186,8 @@ class Task:
     groups: Tensor | None = None
     plain: Samples | None = None
     min_batch_size: int = 1
+    validation: Samples | None = None
+    digest: str | None = None
 
     @property
     def model(self) -> str:

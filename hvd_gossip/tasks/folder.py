@@ -2,22 +2,48 @@
 
 from __future__ import annotations
 
+import re
 import warnings
 from collections.abc import Sequence
 from pathlib import Path
 
-__all__ = ["check_unused", "find_folder", "find_place", "is_litter", "warn_of"]
+__all__ = ["check_unused", "find_folder", "find_place", "is_litter", "is_run_folder", "warn_of", "without_results"]
 
 LITTER = frozenset((
     "__macosx", "icon\r", "thumbs.db", "ehthumbs.db", "desktop.ini", "$recycle.bin", "system volume information",
     "@eadir", "#recycle", "lost+found", "__pycache__",
 ))  # fmt: skip
 ARCHIVES = (".zip", ".tar", ".tar.gz", ".tgz")
+RUN_FILES = (".lock", "about.json", "metrics.jsonl")
+"""A run folder has config.yaml and at least one of these from its first moment on."""
+EXPERIMENT_COPIES = ("experiment.yaml", "plan.yaml")
+EXPERIMENT_LOG = re.compile(r".+-n\d+-s\d+.*\.log")
+REPORT_TABLES = {"summary.csv", "significance.csv", "runs.csv"}
+REPORT_FILES = re.compile(r"report\.html|.+\.(csv|png|svg|pdf)")
 
 
 def is_litter(name: str) -> bool:
     """Return whether a file or folder is hidden, or one that systems and file managers leave behind."""
     return name.startswith(".") or name.lower() in LITTER
+
+
+def is_run_folder(path: Path) -> bool:
+    """Return whether a path is a folder that `train` or `simulate` has written."""
+    return (path / "config.yaml").is_file() and any((path / name).exists() for name in RUN_FILES)
+
+
+def without_results(folder: Path, paths: list[Path]) -> list[Path]:
+    """Return the entries of a folder without the run folders, and without the files of experiments and reports.
+
+    Results lie among the data when a command is started in the data folder. They would change the data of later runs.
+    """
+    logs = {path for path in paths if EXPERIMENT_LOG.fullmatch(path.name)}
+    kept = [path for path in paths if path not in logs and not is_run_folder(path)]
+    if logs or (folder / ".lock").exists():
+        kept = [path for path in kept if path.name not in EXPERIMENT_COPIES]
+    if REPORT_TABLES.issubset(path.name for path in paths):
+        kept = [path for path in kept if not REPORT_FILES.fullmatch(path.name)]
+    return kept
 
 
 def warn_of(folder: Path, what: str, names: Sequence[object]) -> None:

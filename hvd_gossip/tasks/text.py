@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -18,7 +19,17 @@ from torch.nn import functional as F
 from hvd_gossip.models import TEXT_MODELS
 from hvd_gossip.tasks.base import Metric, Task, take_rows
 
-__all__ = ["END", "PERPLEXITY", "UNKNOWN", "Tokens", "encode", "language_task", "split_sequences", "vocabulary"]
+__all__ = [
+    "END",
+    "PERPLEXITY",
+    "UNKNOWN",
+    "Tokens",
+    "checksum",
+    "encode",
+    "language_task",
+    "split_sequences",
+    "vocabulary",
+]
 
 UNKNOWN, END = "<unk>", "<eos>"
 """The tokens of a rare word and of the end of a line."""
@@ -59,6 +70,17 @@ def split_sequences(words: Iterable[int], length: int) -> Tokens:
     """
     text = torch.from_numpy(np.fromiter(words, np.int32))
     return Tokens(text.unfold(0, length + 1, length) if len(text) > length else text.new_empty(0, length + 1))
+
+
+def checksum(*sets: Tokens) -> str:
+    """Return a checksum of the words in some sets, for `Task.digest`."""
+    total = hashlib.sha256()
+    for tokens in sets:
+        total.update(len(tokens).to_bytes(8, "little"))
+        # Sequences overlap in memory, so a contiguous copy of all of them would double it.
+        for block in tokens.words.split(2**14):
+            total.update(block.numpy().tobytes())
+    return total.hexdigest()[:16]
 
 
 def vocabulary(words: Iterable[str], min_count: int) -> dict[str, int]:
@@ -130,4 +152,5 @@ def language_task(
     """
     models = {key: partial(model, words, width, 2, dropout) for key, model in TEXT_MODELS.items()}
     passages = torch.arange(len(train)) // PASSAGE_LENGTH
-    return Task(name, train, test, models, source, loss=cross_entropy, metric=PERPLEXITY, groups=passages, **more)
+    digest = checksum(train, test)
+    return Task(name, train, test, models, source, cross_entropy, PERPLEXITY, groups=passages, digest=digest, **more)

@@ -37,6 +37,8 @@ class SelectedSamples:
 def hold_out(task: Task, part: float, seed: int) -> Task:
     """Return the task with a part of its training samples in place of the test set, and trained on the others.
 
+    A task that has a validation set of its own is evaluated on that set, and keeps all training samples.
+
     Args:
         task: any task.
         part: of the training samples, between 0 and 1.
@@ -51,12 +53,19 @@ def hold_out(task: Task, part: float, seed: int) -> Task:
         >>> len(held_out.train), len(held_out.test)
         (1293, 144)
     """
+    if task.validation is not None:
+        return evaluated_on(task, task.validation)
     check_one_for_each(task, "groups")
     is_held_out = choose_validation(task, part, seed)
     training, validation = (torch.from_numpy(np.flatnonzero(mask)) for mask in (~is_held_out, is_held_out))
     test = SelectedSamples(task.train if task.plain is None else task.plain, validation)
+    return evaluated_on(trained_on(task, training), test)
+
+
+def evaluated_on(task: Task, test: Samples) -> Task:
+    """Return the task with other samples as its test set."""
     metric = task.metric if task.metric.adapt is None else task.metric.adapt(test)
-    return dataclasses.replace(trained_on(task, training), test=test, metric=metric)
+    return dataclasses.replace(task, test=test, metric=metric)
 
 
 def take_part(task: Task, fraction: float) -> Task:

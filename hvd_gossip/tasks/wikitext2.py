@@ -8,9 +8,10 @@ from itertools import chain
 from pathlib import Path
 
 from hvd_gossip.tasks.base import Recipe, Task
-from hvd_gossip.tasks.folder import find_folder, find_place
+from hvd_gossip.tasks.folder import find_folder, find_place, warn_of
 from hvd_gossip.tasks.text import END, Tokens, encode, language_task, split_sequences, vocabulary
-from hvd_gossip.utils.text_files import open_text
+from hvd_gossip.tasks.text_encodings import WINDOWS_NOTE, TextFile, examine
+from hvd_gossip.utils.text_files import COMPRESSED_SUFFIXES
 
 __all__ = ["wikitext2"]
 
@@ -21,16 +22,14 @@ PIECE_LENGTH = 2**20
 """Characters that are read at once, and the most of a word. Lines will not do: some corpora are a single one."""
 LINE_END = re.compile("[\n\v\f\x1c-\x1e\x85\u2028\u2029]")
 """Those of `str.splitlines`."""
-NO_TEXT = re.compile("[\0\udc80-\udcff]")
-"""What `open_text` makes of binary data and of other encodings."""
 
 
 def wikitext2(folder: str | None = None) -> Task:
     """Load two million words of Wikipedia for training, 33,278 of them different, and 245,569 words for testing.
 
     Args:
-        folder: the folder with wiki.train.tokens and wiki.test.tokens, which may also end in .raw, or with a folder
-            such as wikitext-2 that holds them.
+        folder: the folder with wiki.train.tokens and wiki.test.tokens, which may also end in .raw and be compressed, or
+            with a folder such as wikitext-2 that holds them.
 
     Raises:
         ValueError: the folder or a file is missing, or a file is no text.
@@ -40,10 +39,12 @@ def wikitext2(folder: str | None = None) -> Task:
     tied embeddings; the learning rate is our own.
     """
     path = find_place(find_folder("wikitext2", folder, FILES), PLACES, "wiki.t*")
-    suffix = next((end for end in ("tokens", "raw") if (path / f"wiki.train.{end}").exists()), "tokens")
-    train, test = path / f"wiki.train.{suffix}", path / f"wiki.test.{suffix}"
-    if missing := [file for file in (train, test) if not file.is_file()]:
+    suffix = next((end for end in ("tokens", "raw") if find_file(path / f"wiki.train.{end}").exists()), "tokens")
+    paths = [find_file(path / f"wiki.{split}.{suffix}") for split in ("train", "test")]
+    if missing := [file for file in paths if not file.is_file()]:
         raise ValueError(f"{missing[0]} is missing: expected {FILES} in the folder")
+    train, test = map(examine, paths)
+    warn_of(path, WINDOWS_NOTE, [file.path.name for file in (train, test) if file.has_windows_bytes])
     # The text is read twice, because a list of its words would take many times the size of the file.
     numbers = vocabulary(chain.from_iterable(read_words(train)), 1)
     return language_task(
@@ -59,41 +60,37 @@ def wikitext2(folder: str | None = None) -> Task:
     )
 
 
-def read_sequences(path: Path, numbers: dict[str, int]) -> Tokens:
+def find_file(path: Path) -> Path:
+    """Return a path, or that of its compressed file if only this exists."""
+    candidates = (path.with_name(path.name + suffix) for suffix in ("", *COMPRESSED_SUFFIXES))
+    return next((candidate for candidate in candidates if candidate.exists()), path)
+
+
+def read_sequences(file: TextFile, numbers: dict[str, int]) -> Tokens:
     """Read a file as sequences of the numbers of its words.
 
     Raises:
-        ValueError: the file is no text, or holds too few words.
+        ValueError: the file holds too few words.
     """
-    sequences = split_sequences(encode(chain.from_iterable(read_words(path)), numbers), SEQUENCE_LENGTH)
+    sequences = split_sequences(encode(chain.from_iterable(read_words(file)), numbers), SEQUENCE_LENGTH)
     if not len(sequences):
-        raise ValueError(f"{path} holds {sum(map(len, read_words(path)))} words, expected more than {SEQUENCE_LENGTH}")
+        count = sum(map(len, read_words(file)))
+        raise ValueError(f"{file.path} holds {count} words, expected more than {SEQUENCE_LENGTH}")
     return sequences
 
 
-def read_words(path: Path) -> Iterator[list[str]]:
+def read_words(file: TextFile) -> Iterator[list[str]]:
     """Yield the words of a file piece by piece, with a token for the end of each line."""
     rest, last = "", "\n"
-    for line, piece in read_pieces(path):
+    line = 1
+    for piece in file.pieces(PIECE_LENGTH):
         words, last = (rest + LINE_END.sub(f" {END} ", piece)).split(), piece[-1]
         if rest and len(words[0]) > PIECE_LENGTH:
-            raise ValueError(f"{path}, line {line} has a word of more than the limit of {PIECE_LENGTH:,} characters")
+            raise ValueError(
+                f"{file.path}, line {line} has a word of more than the limit of {PIECE_LENGTH:,} characters"
+            )
+        line += piece.count("\n")
         rest = "" if last.isspace() else words.pop()
         yield words
     if not LINE_END.match(last):
         yield [*rest.split(), END]
-
-
-def read_pieces(path: Path) -> Iterator[tuple[int, str]]:
-    """Yield the text of a file in pieces, each with the number of the line in which it begins."""
-    line = 1
-    try:
-        with open_text(path) as file:
-            while piece := file.read(PIECE_LENGTH):
-                if found := NO_TEXT.search(piece):
-                    line += piece.count("\n", 0, found.start())
-                    raise ValueError(f"{path}, line {line} is no text in UTF-8: save the file as UTF-8")
-                yield line, piece
-                line += piece.count("\n")
-    except UnicodeError as error:
-        raise ValueError(f"{path} is no text ({error}): save the file as UTF-8") from error

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import re
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
 from typing import NamedTuple
+
+from torch import nn
 
 from hvd_gossip import tasks
 from hvd_gossip.algorithms import Algorithm, algorithm
@@ -21,10 +26,12 @@ from hvd_gossip.graphs.registry import AUTO, DENSE
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.base import skew_labels
+from hvd_gossip.tasks.characters import characters
 from hvd_gossip.tasks.validation import take_part
 from hvd_gossip.torch.collective_ops.reduce_op import Average
 from hvd_gossip.torch.optimizer import check_can_overlap, check_exchange
 from hvd_gossip.train import adaptive_graph, config as configuration, recipe
+from hvd_gossip.train.optimizers import mark_hidden_layers
 from hvd_gossip.train.options import ClockConfig, DataConfig, TrainConfig
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.train.records.entries import check_metric
@@ -63,7 +70,7 @@ def build(config: TrainConfig, n: int) -> Setup:
     config = choose_graph(keep_algorithm(config, n), n)
     # Mistakes are told before data is loaded, and warnings once the length of the run is known.
     check(config, n)
-    task = tasks.load(config.task, config.data.folder)
+    task = load_task(config, n)
     check_metric(config.task, task.metric)
     if config.data.dirichlet is not None:
         skew_labels(task)
@@ -76,7 +83,36 @@ def build(config: TrainConfig, n: int) -> Setup:
     resolved = dataclasses.replace(resolved, graph=adaptive_graph.fit_to_length(resolved, method_of(config), steps))
     method, graph = build_method(resolved, n)
     adaptive_graph.warn_if_constant(resolved, method, graph, steps)
+    if resolved.optimizer.name == "muon":
+        models = {name: partial(build_for_muon, constructor) for name, constructor in task.models.items()}
+        task = dataclasses.replace(task, models=models)
     return Setup(resolved, task, method, graph)
+
+
+def build_for_muon(constructor: Callable[[], nn.Module]) -> nn.Module:
+    """Build a model whose hidden layers Muon can tell from the others."""
+    model = constructor()
+    # The backend explains it if a task file returns something else.
+    return mark_hidden_layers(model) if isinstance(model, nn.Module) else model
+
+
+def load_task(config: TrainConfig, n: int) -> Task:
+    """Load the task; a run of an earlier release keeps the text that it began with."""
+    folder = config.data.folder
+    if config.task == "characters" and folder and run_folder.predates_text_formats(first_part(config, n)):
+        return characters(folder, verbatim=True)
+    task = tasks.load(config.task, folder)
+    if task.validation is not None and config.data.validation is None:
+        warnings.warn(f"the validation set of task {task.name!r} is used only with --data.validation", stacklevel=2)
+    return task
+
+
+def first_part(config: TrainConfig, n: int) -> Path:
+    """Return the folder in which a run began; an elastic run has a further folder for each number of ranks."""
+    folder = configuration.run_path(config, n)
+    if config.elastic and config.keep_epochs:
+        return folder.parent / re.sub(r"-part\d+$", "", folder.name)
+    return folder
 
 
 def select_samples(task: Task, config: TrainConfig) -> Task:

@@ -32,9 +32,9 @@ def test_files_are_one_text_however_they_are_saved(tmp_path):
     (mixed / ".DS_Store").write_bytes(b"\0")
     (mixed / "circle").symlink_to(mixed.parent)
     (mixed / "image.png").write_bytes(b"\x89PNG\0")
-    (mixed / "latin.txt").write_text(TEXT, "latin-1")
+    (mixed / "russian.txt").write_text("привет, мир\n" * 100, "cp1251")
     os.mkfifo(mixed / "pipe")
-    with pytest.warns(UserWarning, match=r"no text in UTF-8 are left out: 3 \('inner/image.png', 'inner/latin.txt'"):
+    with pytest.warns(UserWarning, match=r"left out: .*image.png, line 1 is binary data.*without text: 2"):
         task = load("characters", str(mixed.parent))
     assert torch.equal(task.train.words, load("characters", str(tmp_path / "plain")).train.words)
 

@@ -7,9 +7,10 @@ import torch
 from torch import nn
 
 from hvd_gossip.cli.main import main
-from hvd_gossip.train.optimizers import UNFIT, check_optimizer, create_optimizer, kinds
+from hvd_gossip.models import LSTMLanguageModel, SmallGPT, resnet20
+from hvd_gossip.train.optimizers import UNFIT, check_optimizer, create_optimizer, kinds, mark_hidden_layers
 from hvd_gossip.train.options import OptimizerConfig
-from hvd_gossip.train.records import log
+from hvd_gossip.train.records import checkpoint, log
 
 
 def steps(model, *optimizers):
@@ -36,6 +37,56 @@ def test_muon_takes_the_matrices_and_adamw_the_rest_also_after_a_restart():
     muon = torch.optim.Muon([theirs.weight], 0.01, 0.1, adjust_lr_fn="match_rms_adamw")
     steps(theirs, muon, adamw := torch.optim.AdamW([theirs.bias], 0.01, weight_decay=0.1))
     assert all(map(torch.equal, steps(ours, second), steps(theirs, muon, adamw)))
+
+
+@pytest.mark.skipif("muon" not in kinds(), reason="this PyTorch has no Muon")
+@pytest.mark.parametrize(
+    ("build", "expected"),
+    [
+        (lambda: SmallGPT(10, 8), [(10, 8), (128, 8), (10, 8)]),
+        (lambda: LSTMLanguageModel(10, 8), [(10, 8)]),
+        (lambda: resnet20((3, 8, 8), 10), [(10, 64)]),
+    ],
+)
+def test_embeddings_and_the_output_layer_are_the_only_matrices_of_adamw(build, expected):
+    model = mark_hidden_layers(build())
+    optimizer = create_optimizer(OptimizerConfig(name="muon"), model.parameters(), 0.01)
+    assert [p.shape for p in model.parameters() if p.dim() > 1 and not optimizer.orthogonalizes(p)] == expected
+
+
+@pytest.mark.skipif("muon" not in kinds(), reason="this PyTorch has no Muon")
+@pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last])
+def test_a_kernel_is_updated_as_a_matrix(layout):
+    kernel = nn.Parameter(torch.randn(4, 3, 2, 2).contiguous(memory_format=layout))
+    matrix = nn.Parameter(kernel.detach().flatten(1).clone())
+    ours = create_optimizer(OptimizerConfig(name="muon", weight_decay=0.1), [kernel], 0.01)
+    theirs = torch.optim.Muon([matrix], 0.01, 0.1, adjust_lr_fn="match_rms_adamw")
+    for _ in range(3):
+        kernel.grad = torch.randn_like(kernel)
+        matrix.grad = kernel.grad.flatten(1)
+        ours.step()
+        theirs.step()
+    assert torch.equal(kernel.flatten(1), matrix)
+
+
+@pytest.mark.skipif("muon" not in kinds(), reason="this PyTorch has no Muon")
+def test_a_state_of_an_earlier_release_keeps_its_division():
+    model = mark_hidden_layers(nn.Sequential(nn.Conv1d(2, 2, 2), nn.Linear(3, 3)))
+    optimizer = create_optimizer(OptimizerConfig(name="muon"), model.parameters(), 0.01)
+    adamw = {"step": torch.tensor(1.0), "exp_avg": torch.ones(2, 2, 2), "exp_avg_sq": torch.ones(2, 2, 2)}
+    optimizer.load_state_dict(optimizer.state_dict() | {"state": {0: adamw, 2: {"momentum_buffer": torch.ones(3, 3)}}})
+    steps(model, optimizer)
+    assert [optimizer.orthogonalizes(p) for p in model.parameters()] == [False, False, True, False]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif("muon" not in kinds(), reason="this PyTorch has no Muon")
+def test_a_simulation_gives_muon_the_hidden_layers(tmp_path):
+    main(["simulate", "-n=2", "--optimizer.name=muon", "--data.fraction=0.1", "--epochs=1", f"--run={tmp_path}"])
+    (saved,) = checkpoint.read_files(tmp_path / "checkpoints/epoch_00001")
+    for optimizer in saved["replicas"]["simulator"]["optimizers"]:
+        shapes = [state["momentum_buffer"].shape for state in optimizer["state"].values() if len(state) == 1]
+        assert any(len(shape) == 4 for shape in shapes) and all(shape[0] != 10 for shape in shapes)
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ import itertools
 import json
 import os
 import platform
+import warnings
 from datetime import date
 from pathlib import Path
 from typing import IO, Any
@@ -27,7 +28,7 @@ from hvd_gossip.tasks import Task
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records.checkpoint import check_format, complete_checkpoints
-from hvd_gossip.utils.cores import usable_cores
+from hvd_gossip.utils.cores import count_cores, usable_cores
 from hvd_gossip.utils.files import write
 from hvd_gossip.utils.version import version as own_version
 from hvd_gossip.utils.yaml_files import read_mapping, values_of
@@ -39,6 +40,7 @@ __all__ = [
     "claim",
     "lock",
     "predates_adaptive_groups",
+    "predates_text_formats",
     "read_about",
     "read_config",
     "save_about",
@@ -144,6 +146,11 @@ def predates_adaptive_groups(folder: Path) -> bool:
     return (folder / ABOUT).exists() and "default_algorithm" not in read_about(folder)
 
 
+def predates_text_formats(folder: Path) -> bool:
+    """Return whether a folder holds a run of a release that read text files verbatim, without formats or splits."""
+    return (folder / ABOUT).exists() and "digest" not in read_about(folder)["task"]
+
+
 def choose_part(config: TrainConfig, n: int) -> TrainConfig:
     """Return the configuration of the newest part of a run, or of a new one if that has another number of ranks.
 
@@ -181,6 +188,7 @@ def choose_part(config: TrainConfig, n: int) -> TrainConfig:
 def save_about(folder: Path, task: Task, model: nn.Module, replicas: int, is_simulated: bool) -> None:
     """Write about.json, unless a run that is resumed has done so."""
     if (folder / ABOUT).exists():
+        warn_of_other_data(folder, task)
         return
     versions = {
         "python": platform.python_version(),
@@ -196,6 +204,7 @@ def save_about(folder: Path, task: Task, model: nn.Module, replicas: int, is_sim
             "target": task.target,
             "source": task.source,
             "samples": len(task.train),
+            "digest": task.digest,
         },
         "parameters": sum(parameter.numel() for parameter in model.parameters()),
         "replicas": replicas,
@@ -206,6 +215,15 @@ def save_about(folder: Path, task: Task, model: nn.Module, replicas: int, is_sim
         "started": date.today().isoformat(),
     }
     write(folder / ABOUT, (json.dumps(values, indent=1) + "\n").encode())
+
+
+def warn_of_other_data(folder: Path, task: Task) -> None:
+    """Warn if a run is resumed with as many samples as before, but other ones; checkpoints refuse another number."""
+    if task.digest is None:
+        return
+    stored = read_about(folder)["task"]
+    if stored.get("samples") == len(task.train) and stored.get("digest") not in (None, task.digest):
+        warnings.warn(f"{folder}: the data has changed since the run began", stacklevel=2)
 
 
 def installed_version(package: str) -> str | None:
@@ -223,7 +241,7 @@ def machine() -> str:
     except OSError:
         lines = []
     name = next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), platform.machine())
-    return f"{name}, {usable_cores()} cores, {platform.system()} {platform.release()}"
+    return f"{name}, {count_cores(usable_cores())}, {platform.system()} {platform.release()}"
 
 
 def read_about(folder: Path) -> dict[str, Any]:

@@ -6,7 +6,8 @@ import gc
 import os
 import shlex
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from hvd_gossip.comm.runtime import launcher
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.utils import allocator, plotting
 from hvd_gossip.utils.options import to_dataclass
+from hvd_gossip.utils.terminal import is_terminal
 
 __all__ = ["COMMANDS", "SINGLE_PROCESS_COMMANDS", "is_first_rank"]
 
@@ -146,16 +148,17 @@ def dbench(arguments: Any) -> None:
 
 def report(arguments: Any) -> None:
     """Print which implementation reaches the target soonest; plot curves and write the HTML report on request."""
-    from hvd_gossip.dbench import compare, modelled_time, runs
-    from hvd_gossip.dbench.report import groups, page, terminal
-    from hvd_gossip.utils.tables import print_table
-
     check_plot(arguments.plot)
     if arguments.format != "png" and not arguments.out:
         raise ValueError(f"got --format {arguments.format} without --out, whose plots it is for: name a folder")
-    found, missing = runs.read_all([Path(folder) for folder in arguments.runs])
-    clock = {name: value for name, value in vars(arguments.clock).items() if value is not None}
-    found, notes = modelled_time.on_machine(found, clock)
+    with status("reading the runs"):
+        from hvd_gossip.dbench import compare, modelled_time, runs
+        from hvd_gossip.dbench.report import groups, page, terminal
+        from hvd_gossip.utils.tables import print_table
+
+        found, missing = runs.read_all([Path(folder) for folder in arguments.runs])
+        clock = {name: value for name, value in vars(arguments.clock).items() if value is not None}
+        found, notes = modelled_time.on_machine(found, clock)
     # Runs of several tasks, or such as only try rates, have no answer, but a table.
     has_answer = len({run.config["task"] for run in found}) == 1 and not all(map(groups.is_tuning, found))
     is_asked = arguments.out or arguments.target is not None or arguments.margin
@@ -164,12 +167,33 @@ def report(arguments: Any) -> None:
         terminal.print_answer(data)
     if not data or all(len(group.runs) == 1 for group in data.groups):
         print_table(compare.table(found))
-    for text in data.missing if data else missing + notes:
+    for text in data.missing if data else missing + notes + runs.data_differences(found):
         print(f"hvd-gossip: {text}", file=sys.stderr)
     if data and arguments.out:
-        print(f"report: {page.write(data, Path(arguments.out), arguments.format)}")
+        with status("writing the page") as progress:
+            path = page.write(data, Path(arguments.out), arguments.format, progress)
+        print(f"report: {path}")
     if arguments.plot:
-        print(f"curves: {compare.draw(found, Path(arguments.plot))}")
+        with status("drawing the curves"):
+            path = compare.draw(found, Path(arguments.plot))
+        print(f"curves: {path}")
+
+
+@contextmanager
+def status(text: str) -> Iterator[Callable[[str], None]]:
+    """Show a spinner with a text on a terminal, and yield a function that reports further steps.
+
+    Without a terminal, each step is a line on standard error.
+    """
+    from rich.console import Console
+    from rich.text import Text
+
+    sys.stdout.flush()
+    if not is_terminal():
+        yield lambda step: print(step, file=sys.stderr, flush=True)
+        return
+    with Console().status(text) as spinner:
+        yield lambda step: spinner.update(Text(step))
 
 
 def bench(arguments: Any) -> None:

@@ -39,9 +39,11 @@ def table(runs: list[Run]) -> Table:
     has_allreduce = any(run.centralized for run in runs)
     heading = "implementation: " * any(map(experiment_name, runs)) + "algorithm, graph"
     metrics = dict(zip(metric_columns(runs), ("", "_mean", "_worst"), strict=True))
+    has_several_tasks = len({run.config["task"] for run in runs}) > 1
     rows = [
         {
             heading: name,
+            **({"task": run.config["task"], "metric": run.metric_title} if has_several_tasks else {}),
             "n": run.config["n"],
             "epochs": f"{len(run.records)}/{run.config['epochs']}{' diverged' * run.diverged}",
             **{
@@ -124,7 +126,10 @@ def draw(runs: list[Run], path: Path) -> Path:
     has_clock = any(np.isfinite(run.values("modelled_seconds")).any() for run in runs)
     figure = new_figure(path, 14, 8.2 if has_clock else 4.4)
     lines = figure.subplots(1 + has_clock, len(PANELS), squeeze=False)
-    names, axes = labels(runs), lines[0]
+    names = labels(runs)
+    if len({run.config["task"] for run in runs}) > 1:
+        names = [f"{name} ({run.config['task']}: {run.metric_title})" for name, run in zip(names, runs, strict=True)]
+    axes = lines[0]
     draw_panels(axes, runs, names, "epoch")
     for axis in axes:
         axis.set_xlim(0.5, max(len(run.records) for run in runs) + 0.5)

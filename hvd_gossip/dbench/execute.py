@@ -19,7 +19,7 @@ from hvd_gossip.dbench.launch import (
     prepare_simulations,
     simulation_arguments,
 )
-from hvd_gossip.dbench.runs import has_diverged, is_finished
+from hvd_gossip.dbench.runs import data_differences, has_diverged, is_finished, read_all
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.utils.cores import usable_cores
 from hvd_gossip.utils.terminal import duration
@@ -76,7 +76,19 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
         for (name, n), found in tuning.searches(experiment).items():
             if note := tuning.edge_note(name, n, found.scores):
                 progress(note)
+        for note in data_notes(folder):
+            progress(f"warning: {note}")
     return failed
+
+
+def data_notes(folder: Path) -> list[str]:
+    """Return sentences that name the runs of an experiment whose data differ."""
+    try:
+        found, _ = read_all([folder])
+    except ValueError:
+        # No run has a result, and each failure has been reported.
+        return []
+    return data_differences(found)
 
 
 def dry_run(experiment: Experiment) -> None:

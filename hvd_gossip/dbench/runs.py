@@ -21,6 +21,7 @@ from hvd_gossip.train.records import log, run_folder
 
 __all__ = [
     "Run",
+    "data_differences",
     "experiment_name",
     "has_diverged",
     "is_finished",
@@ -41,6 +42,7 @@ REQUIRED_OPTIONS = {
     "epochs": int,
 }
 """Options that a comparison needs, with their types."""
+MAX_NAMED = 4
 
 
 @dataclass(frozen=True)
@@ -264,6 +266,42 @@ def read_all(folders: Sequence[Path]) -> tuple[list[Run], list[str]]:
     if not runs:
         raise ValueError(f"no run can be read: {'; '.join(left_out) or 'expected run folders, got files'}")
     return runs, [f"left out: {reason}" for reason in left_out]
+
+
+def data_differences(runs: Sequence[Run]) -> list[str]:
+    """Return a sentence for each task whose runs should have had the same data, but did not."""
+    comparable: dict[tuple[object, ...], list[Run]] = {}
+    for run in runs:
+        data = run.config.get("data", {})
+        # The seed chooses the validation samples, and with them the number of the others.
+        seed = run.config["seed"] if run.is_validated else None
+        comparable.setdefault((run.config["task"], data.get("fraction"), data.get("validation"), seed), []).append(run)
+    found = (runs_by_data(members) for members in comparable.values())
+    return [describe_data(kinds) for kinds in found if len(kinds) > 1]
+
+
+def runs_by_data(runs: list[Run]) -> list[list[Run]]:
+    """Group runs by their number of samples, and by the checksum of their data if all runs have one."""
+    tasks = [run.info["task"] for run in runs]
+    has_digests = all(task.get("digest") for task in tasks)
+    kinds: dict[str, list[Run]] = {}
+    for run, task in zip(runs, tasks, strict=True):
+        if isinstance(task.get("samples"), int):
+            kinds.setdefault(f"{task['samples']} {task['digest'] if has_digests else ''}", []).append(run)
+    return list(kinds.values())
+
+
+def describe_data(kinds: list[list[Run]]) -> str:
+    """Return the sentence that names a run for each of several data sets."""
+    counts = [members[0].info["task"]["samples"] for members in kinds]
+    parts = []
+    for index, (first, *others) in enumerate(kinds[:MAX_NAMED]):
+        more = f" and {len(others)} more" if others else ""
+        other = " other" if counts[index] in counts[:index] else ""
+        parts.append(f"{counts[index]:,}{other} samples in {first.folder}{more}")
+    if len(kinds) > MAX_NAMED:
+        parts.append(f"{len(kinds) - MAX_NAMED} further data sets")
+    return f"the runs were trained on different data, so their results are not comparable: {'; '.join(parts)}"
 
 
 def check_config(path: Path, config: dict[str, Any]) -> None:

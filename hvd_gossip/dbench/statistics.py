@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -31,6 +31,19 @@ class Interval(NamedTuple):
     estimate: float
     low: float
     high: float
+
+    def text(self, format: Callable[[float], str]) -> str:
+        """Return the ends as text, with more digits if they would look equal; nothing if they are missing or equal.
+
+        Example:
+            >>> Interval(97.78, 97.778, 97.782).text("{:.2f}".format)
+            '97.778 to 97.782'
+        """
+        if math.isnan(self.low) or math.isclose(self.low, self.high, rel_tol=1e-7):
+            return ""
+        longer = (f"{{:.{digits}g}}".format for digits in range(4, 10))
+        chosen = next((each for each in (format, *longer) if each(self.low) != each(self.high)), format)
+        return f"{chosen(self.low)} to {chosen(self.high)}"
 
 
 def mean(values: Sequence[float], confidence: float = CONFIDENCE) -> Interval:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import html
 import math
+import re
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,8 @@ Rows = list[dict[str, Any]]
 """A table: one dictionary for each row, with the columns as keys."""
 FILE_WIDTH = 180
 """Characters per line where the output goes to a file; the widest table fits."""
+NUMBER = re.compile(r"(over |within )?[-+]?\.?\d[\d,.]*(e[-+]?\d+)?( |$)")
+"""The start of a cell with a number, an interval or an amount."""
 
 
 def lines(rows: Rows) -> list[list[Any]]:
@@ -114,14 +117,21 @@ def exchanged(table: Table, rows: Sequence[int]) -> Table:
 
 
 def html_table(rows: Rows) -> str:
-    """Return rows as a table in HTML, with all text escaped."""
+    """Return rows as a table in HTML, with all text escaped. Columns of numbers have the class "number"."""
+    headings, *body = lines(rows)
+    attributes = [' class="number"' * has_numbers([line[place] for line in body]) for place in range(len(headings))]
 
     def row(tag: str, cells: list[Any]) -> str:
-        return "<tr>" + "".join(f"<{tag}>{html.escape(str(value))}</{tag}>" for value in cells) + "</tr>"
+        pairs = zip(attributes, cells, strict=True)
+        return "<tr>" + "".join(f"<{tag}{kind}>{html.escape(str(value))}</{tag}>" for kind, value in pairs) + "</tr>"
 
-    headings, *body = lines(rows)
     head = f"<thead>{row('th', headings)}</thead>"
     return "\n".join(["<table>", head, "<tbody>", *(row("td", line) for line in body), "</tbody>", "</table>"])
+
+
+def has_numbers(cells: list[Any]) -> bool:
+    """Return whether a column holds numbers, among which words such as "never" may stand."""
+    return any(NUMBER.match(str(cell)) for cell in cells)
 
 
 def write_csv(path: Path, rows: Rows) -> None:

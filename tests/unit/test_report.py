@@ -37,7 +37,7 @@ class Balanced(HTMLParser):
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         values = dict(attrs)
-        assert "href" not in values
+        assert (values.get("href") or "#").startswith("#")
         if tag == "img":
             assert (values["src"] or "").startswith("data:image/png;base64,") and values["alt"]
             self.images += 1

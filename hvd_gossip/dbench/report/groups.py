@@ -14,7 +14,7 @@ import numpy as np
 
 from hvd_gossip.dbench import runs as run_folders
 from hvd_gossip.dbench.modelled_time import on_machine
-from hvd_gossip.dbench.runs import Run, experiment_name, position, score, validation_score
+from hvd_gossip.dbench.runs import Run, data_differences, experiment_name, position, score, validation_score
 from hvd_gossip.dbench.statistics import Interval, mean
 from hvd_gossip.dbench.tuning import best_rate, edge_note
 from hvd_gossip.train import config as configuration
@@ -68,9 +68,27 @@ class Group:
         return [run.final_metric(suffix) for run in self.runs]
 
     def final_interval(self) -> Interval:
-        """Return the mean of the final metric over seeds with its interval, which ends where percent do."""
-        found = mean(self.final_metrics())
-        return Interval(*np.clip(found, 0, 100).tolist()) if self.runs[0].in_percent else found
+        """Return the mean of the final metric over seeds with its interval, which is NaN where it would mislead.
+
+        Seeds with equal results give no estimate of the spread. Few seeds with very different results give an interval
+        that reaches beyond the possible values, such as a negative perplexity.
+        """
+        values = self.final_metrics()
+        run = self.runs[0]
+        found = mean(values)
+        unknown = Interval(found.estimate, math.nan, math.nan)
+        if self.has_equal_results:
+            return unknown
+        if run.in_percent:
+            return unknown if found.low < 0 and found.high > 100 else Interval(*np.clip(found, 0, 100).tolist())
+        lowest = 1 if run.metric == "perplexity" else 0
+        return unknown if not run.higher_is_better and found.low < lowest <= min(values) else found
+
+    @property
+    def has_equal_results(self) -> bool:
+        """Whether all runs end with the same finite metric."""
+        values = self.final_metrics()
+        return all(math.isfinite(value) and math.isclose(value, values[0], rel_tol=1e-7) for value in values)
 
     def metrics_by_seed(self) -> dict[int, float]:
         """Return the metric of the averaged model in the last evaluation of each run, by seed."""
@@ -153,7 +171,7 @@ def gather(
     results, untuned = split_tuning(runs)
     groups, duplicates = drop_duplicates(group_runs(results))
     edges = (edge_note(name, n, scores) for (_, name, n), scores in tuning_scores(runs).items())
-    notes = [*missing, *duplicates, *find_gaps(groups), *filter(None, edges)]
+    notes = [*missing, *data_differences(results), *duplicates, *find_gaps(groups), *filter(None, edges)]
     return ReportData(groups, untuned, notes, None if target is None else runs[0].scaled(target), margin)
 
 

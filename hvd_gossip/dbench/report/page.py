@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -48,13 +49,16 @@ PLOTS = (
 PAGE = "report.html"
 
 
-def write(data: ReportData, folder: Path, format: str = "png") -> Path:
+def write(
+    data: ReportData, folder: Path, format: str = "png", progress: Callable[[str], None] = lambda text: None
+) -> Path:
     """Write `report.html` with a PNG and a CSV file for each plot and table, and return the path of the page.
 
     Args:
         data: the runs.
         folder: the folder for all files, which is created if it is missing.
         format: "svg" or "pdf" for each plot in such a file too.
+        progress: called with a line for each plot before it is rendered.
 
     Raises:
         ValueError: the folder cannot be written.
@@ -64,17 +68,23 @@ def write(data: ReportData, folder: Path, format: str = "png") -> Path:
         "significance": significance.numbers(data),
         "runs": summary.run_rows(data),
     }
-    panels = [plot(data) for plot in PLOTS]
+    panels: list[Panel] = []
+    images: dict[str, bytes] = {}
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        for name, rows in {**tables, **{panel.name: panel.rows for panel in panels}}.items():
+        for name, rows in tables.items():
             write_csv(folder / f"{name}.csv", rows)
-        figures = {panel.name: panel.figure for panel in panels if panel.figure is not None}
-        images = {name: to_image(figure, dpi=110, margin=0.1) for name, figure in figures.items()}
-        for name, image in images.items():
-            (folder / f"{name}.png").write_bytes(image)
+        for number, plot in enumerate(PLOTS, start=1):
+            panel = plot(data)
+            panels.append(panel)
+            progress(f"plot {number}/{len(PLOTS)}: {panel.title}")
+            write_csv(folder / f"{panel.name}.csv", panel.rows)
+            if panel.figure is None:
+                continue
+            images[panel.name] = to_image(panel.figure, dpi=110, margin=0.1)
+            (folder / f"{panel.name}.png").write_bytes(images[panel.name])
             if format != "png":
-                (folder / f"{name}.{format}").write_bytes(to_image(figures[name], format, margin=0.1))
+                (folder / f"{panel.name}.{format}").write_bytes(to_image(panel.figure, format, margin=0.1))
         (folder / PAGE).write_text(render(data, panels, images), encoding="utf-8", errors="backslashreplace")
     except OSError as error:
         raise ValueError(f"the report cannot be written to {folder}: {error}") from error

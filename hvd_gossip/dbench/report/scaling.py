@@ -40,7 +40,8 @@ def plot_metric(data: ReportData) -> Panel:
     axis.set_xlim(-0.3, len(data.scales) - 0.7)
     legend(figure)
     caption = (
-        f"Final test {data.first_run.metric} of the averaged model: the mean over seeds with its 95 % interval. "
+        f"Final test {data.first_run.metric} of the averaged model: the mean over seeds with its 95 % interval, "
+        "where the seeds give one. "
         "Intervals may overlap where runs of the same seed differ clearly: see the differences from the baseline."
     )
     return Panel(

@@ -135,9 +135,7 @@ def number_row(comparison: Comparison) -> dict[str, object]:
 
 def format_interval(interval: Interval | None, digits: str) -> str:
     """Return the ends of an interval as text, where it has any."""
-    if interval is None or math.isnan(interval.low):
-        return ""
-    return f"{interval.low:{digits}} to {interval.high:{digits}}"
+    return "" if interval is None else interval.text(lambda end: f"{end:{digits}}")
 
 
 def explanation(data: ReportData, rows: Rows) -> str:

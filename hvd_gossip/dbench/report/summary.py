@@ -27,7 +27,7 @@ def ranking(data: ReportData) -> Rows:
         ranked = arrivals(data, n)
         for arrival in ranked:
             group, ratio = arrival.group, arrival.at_least / ranked[0].interval.estimate
-            over, (mean, low, high) = "" if arrival.is_complete else "over ", group.final_interval()
+            over = "" if arrival.is_complete else "over "
             rows.append({
                 "implementation": group.implementation,
                 "n": n,
@@ -35,10 +35,20 @@ def ranking(data: ReportData) -> Rows:
                 "epochs": max(len(run.records) for run in group.runs),
                 "s to target": "" if math.isnan(arrival.at_least) else over + format_seconds(arrival.at_least),
                 "/ soonest": "" if math.isnan(ratio) else f"{over}{ratio:.2f}",
-                f"final {data.first_run.metric_title}": data.first_run.format(mean),
-                "95 % interval": "" if math.isnan(low) else " to ".join(map(data.first_run.format, (low, high))),
+                f"final {data.first_run.metric_title}": data.first_run.format(group.final_interval().estimate),
+                "95 % interval": interval_text(group),
             })  # fmt: skip
     return rows
+
+
+def interval_text(group: Group) -> str:
+    """Return the interval of the final metric, or the reason why several seeds give none."""
+    interval = group.final_interval()
+    if len(group.runs) == 1 or not math.isfinite(interval.estimate):
+        return ""
+    if group.has_equal_results:
+        return "all seeds equal"
+    return interval.text(group.runs[0].format) or "too few seeds"
 
 
 def run_rows(data: ReportData) -> Rows:

@@ -13,7 +13,7 @@ from hvd_gossip.dbench.compare import format_seconds
 from hvd_gossip.dbench.differences import differences
 from hvd_gossip.dbench.modelled_time import describe_machine
 from hvd_gossip.dbench.report.groups import Group, ReportData
-from hvd_gossip.dbench.runs import Run, score
+from hvd_gossip.dbench.runs import Run, data_differences, score
 from hvd_gossip.metrics.targets import first_reached
 from hvd_gossip.utils.plotting import counted
 
@@ -21,6 +21,11 @@ __all__ = ["Arrival", "Target", "arrivals", "duration_of", "seconds_to", "senten
 
 SLACK = 2
 """Standard deviations over seeds by which a target that follows from the baseline is easier than its worst result."""
+MAX_NAMES_LENGTH = 70
+"""Characters of a list of implementations in a sentence; the table below it names all."""
+UNCLEAR = "No clear difference"
+UNTIMED = "Without a time"
+TOO_SHORT = "Ended too early to tell, which equal_time avoids"
 
 
 class Target(NamedTuple):
@@ -143,7 +148,7 @@ def leads(ranked: dict[int, list[Arrival]]) -> set[tuple[int, str, str]]:
 
 
 def sentences(data: ReportData) -> list[str]:
-    """Return one sentence for each scale, and one on the machine."""
+    """Return a short answer for each scale, and a sentence on the machine."""
     ranked = {n: arrivals(data, n) for n in data.scales}
     certain = leads(ranked)
     return [*(sentence(data, n, found, certain) for n, found in ranked.items()), describe_machine(data.runs)]
@@ -151,32 +156,71 @@ def sentences(data: ReportData) -> list[str]:
 
 def sentence(data: ReportData, n: int, ranked: list[Arrival], certain: set[tuple[int, str, str]]) -> str:
     """Return the answer at one scale."""
-    (first, *others), target = ranked, target_at(data, n)
-    name, start = first.group.implementation, f"With {counted(n)}"
+    first, *others = ranked
+    target = target_at(data, n)
+    start = f"With {counted(n)}"
     if math.isnan(target.value):
         return f"{start}, no implementation has a result with each seed."
     if not any(math.isfinite(arrival.at_least) for arrival in ranked):
         return f"{start}, no run has a time."
     if not first.is_complete:
-        return f"{start}, no implementation reaches {target.text} with each seed; {quoted(name)} ends best."
-    seconds, low, high = first.interval
-    text = f"{start}, {quoted(name)} reaches {target.text}{' soonest,' * bool(others)} in {format_seconds(seconds)} s"
-    text += f" (95 % interval: {format_seconds(low)} to {format_seconds(high)})" * (high > 1.001 * low)
+        return f"{start}, no implementation reaches {target.text} with each seed."
+    verdicts: dict[str, list[Arrival]] = {}
+    for other in others:
+        is_behind = (n, first.group.implementation, other.group.implementation) in certain
+        verdicts.setdefault(verdict(first, other, is_behind), []).append(other)
+    tied = verdicts.pop(UNCLEAR, [])
+    parts = describe_tie([first, *tied], target) if tied else describe_first(data, ranked, target)
+    parts[0] = f"{start}, {parts[0]}"
+    parts += [f"{text}: {names_of(members)}" for text, members in verdicts.items()]
+    return ". ".join([*parts, *caveats(ranked)]) + "."
+
+
+def describe_first(data: ReportData, ranked: list[Arrival], target: Target) -> list[str]:
+    """Return the sentences on an implementation that no other one is tied with."""
+    first, *others = ranked
+    seconds = first.interval.estimate
+    is_open = any(verdict(first, other, is_behind=True) in (UNTIMED, TOO_SHORT) for other in others)
+    soonest = " soonest," if others and not is_open else ""
+    text = f"{quoted(first.group.implementation)} reaches {target.text}{soonest} in {format_seconds(seconds)} s"
+    if interval := first.interval.text(format_seconds):
+        text += f" (95 % interval: {interval})"
     for other in others:
         if other.group.implementation == data.baseline and other.at_least > seconds:
             share = f"{'' if other.is_complete else 'less than '}{seconds / other.at_least:.2g}"
-            text += f", {share} of the time of {quoted(data.baseline)}"
-    clauses: dict[str, list[str]] = {}
-    for other in others:
-        is_behind = (n, name, other.group.implementation) in certain
-        clauses.setdefault(verdict(first, other, is_behind), []).append(other.group.implementation)
-    text += "".join(f"; {clause}: {', '.join(map(quoted, names))}" for clause, names in clauses.items())
-    if all(
-        s == run.elapsed[np.isfinite(run.metric_values())][0]
-        for run, s in zip(first.group.runs, first.seconds, strict=True)
-    ):
-        text += "; but the first evaluation has reached it already, so give a harder target"
-    return text + "; not all runs are finished" * any(arrival.group.unfinished for arrival in ranked) + "."
+            return [text, f"That is {share} of the time of {quoted(data.baseline)}"]
+    return [text]
+
+
+def describe_tie(tied: list[Arrival], target: Target) -> list[str]:
+    """Return the sentences on implementations whose order the seeds cannot tell."""
+    parts = [f"there is no clear difference in the time to {target.text}"]
+    seeds = min(len(arrival.seconds) for arrival in tied)
+    # In the order of the experiment, because the order of their times may be chance.
+    members = sorted(tied, key=lambda arrival: arrival.group.number)
+    parts.append(f"{counted(seeds, 'seed')} cannot separate {names_of(members)}")
+    return parts
+
+
+def caveats(ranked: list[Arrival]) -> list[str]:
+    """Return the sentences that limit the answer at one scale."""
+    first = ranked[0]
+    found = []
+    evaluated = [run.elapsed[np.isfinite(run.metric_values())][0] for run in first.group.runs]
+    if first.seconds == evaluated:
+        found.append("The first evaluation already reaches the target, so give a harder one")
+    if any(arrival.group.unfinished for arrival in ranked):
+        found.append("Not all runs are finished")
+    if data_differences([run for arrival in ranked for run in arrival.group.runs]):
+        found.append("The runs were trained on different data")
+    return found
+
+
+def names_of(members: list[Arrival]) -> str:
+    """Return the names of implementations, or their number if the list would be long."""
+    *leading, last = (quoted(arrival.group.implementation) for arrival in members)
+    names = f"{', '.join(leading)} and {last}" if leading else last
+    return names if len(names) <= MAX_NAMES_LENGTH else counted(len(members), "implementation")
 
 
 def quoted(name: str) -> str:
@@ -187,16 +231,23 @@ def quoted(name: str) -> str:
 def verdict(first: Arrival, other: Arrival, is_behind: bool) -> str:
     """Return what can be said of another implementation beside the soonest one."""
     if any(run.diverged for run in other.group.runs) and not other.is_complete:
-        return "diverged"
+        return "Diverged"
     if math.isnan(other.at_least):
-        return "without a time"
+        return UNTIMED
     if not other.is_complete and other.at_least < 0.9 * first.interval.estimate:
-        return "ended too early to tell, which equal_time avoids"
-    if not other.is_complete:
-        return ("missed it" if other.reached == 0 else "missed it with some seeds") + ", perhaps by chance" * (
-            not is_behind
-        )
-    seeds = min(len(first.seconds), len(other.seconds))
-    return (
-        "later by more than chance" if is_behind else f"later, though {counted(seeds, 'seed')} cannot rule out chance"
-    )
+        return TOO_SHORT
+    if other.is_complete:
+        return "Later by more than chance" if is_behind else UNCLEAR
+    # A run that misses the target counts with the time that it had, which hides a large gap between equally long runs.
+    if not is_behind and not ends_worse(first.group, other.group):
+        return UNCLEAR
+    return "Missed the target" if other.reached == 0 else "Missed the target with some seeds"
+
+
+def ends_worse(first: Group, other: Group) -> bool:
+    """Return whether the final metric of another group is worse than that of the first by more than chance."""
+    pair = (first.metrics_by_seed(), other.metrics_by_seed())
+    if any(len(values) < 2 or not np.isfinite(list(values.values())).all() for values in pair):
+        return False
+    (found,) = differences([pair])
+    return found.significant and (found.test.interval.estimate > 0) == first.runs[0].higher_is_better

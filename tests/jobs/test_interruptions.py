@@ -10,6 +10,7 @@ import time
 import pytest
 import torch
 from harness import (
+    SCRIPTS,
     assert_same_run,
     check_refusals,
     children_of,
@@ -187,3 +188,12 @@ def test_a_run_starts_from_the_mean_of_another(train, of_four_ranks, tmp_path):
             torch.testing.assert_close(value.double(), expected[name], rtol=1e-5, atol=1e-6)
     job = train(2, "--init_from", tmp_path / "nothing", "--run", tmp_path / "fourth")
     assert job.status == 2 and "expected a folder that hvd-gossip train has written" in job.err
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "length"),
+    [("diloco:period=5", 100_000), ("local_sgd:period=5", 100), ("allreduce", 100_000), ("auto", 100_000)],
+)
+def test_a_script_can_save_the_mean_after_ctrl_c_in_a_step(run, algorithm, length):
+    job = run(2, SCRIPTS / "interrupted_in_a_step.py", algorithm, length).check()
+    assert job.out.splitlines() == ["[1.0]"] * 2

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from hvd_gossip.comm.runtime import mpi as MPI, stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
+from hvd_gossip.comm.runtime.interrupts import DeferredInterrupt
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import base
 from hvd_gossip.comm.transport.ring import Ring
@@ -30,7 +31,9 @@ MAX_DIRECT_RANKS = 64
 """Ranks up to which each may connect to all others, so that 16-bit floats travel as they are."""
 STEP = "optimizer.step, an average"
 
-_sums: weakref.WeakKeyDictionary[World, Sums] = weakref.WeakKeyDictionary()
+_sums: weakref.WeakKeyDictionary[World, dict[bool, Sums]] = weakref.WeakKeyDictionary()
+_abandoned: list[Tensor] = []
+"""MPI may still write to the values of a sum that was interrupted."""
 
 
 def sum_(world: World, tensor: Tensor, chunk_bytes: int = CHUNK_BYTES) -> Tensor:
@@ -90,7 +93,7 @@ def reduced(
     may_be_narrow = divisor == world.size <= MAX_DIRECT_RANKS and world.latency and not world.may_lose_ranks
     if may_be_narrow and tensor.dtype in (torch.bfloat16, torch.float16) and tensor.nbytes > MAX_NONBLOCKING_BYTES:
         purpose = f"begin {operation} of {tensor.numel()} numbers over all ranks"
-        if (mean := (sums or sums_of(world, purpose)).mean_of_16_bits(tensor, purpose)) is not None:
+        if (mean := (sums or sums_of(world, operation, purpose)).mean_of_16_bits(tensor, purpose)) is not None:
             return mean
     # MPI has no 16-bit floats everywhere, and would round them in every step of the reduction.
     dtype = torch.int64 if tensor.dtype == torch.bool else accumulation_dtype(tensor.dtype)
@@ -102,29 +105,42 @@ def reduced(
     values = as_real(work.view(-1))
     # The shape is the same everywhere, so a tensor without elements is skipped by all ranks alike.
     for chunk in values.split(max(1, chunk_bytes // values.element_size())) if values.numel() else ():
-        sum_values(world, chunk, operation, sums)
-    if divisor != 1:
+        # In place, an interrupt must never leave a sum where the caller expects a mean.
+        sum_values(world, chunk, operation, sums, divisor if work is tensor else 1)
+    if divisor != 1 and work is not tensor:
         work = work.div_(divisor) if work.dtype.is_floating_point or work.is_complex() else work // divisor
     return work
 
 
-def sum_values(world: World, values: Tensor, operation: str, sums: Sums | None) -> None:
-    """Replace values by their sums over ranks, by the world's own `Sums` unless others are given."""
+def sum_values(world: World, values: Tensor, operation: str, sums: Sums | None, divisor: int) -> None:
+    """Replace values by `sum_i x_i / divisor`, by the world's own `Sums` unless others are given."""
     purpose = f"begin {operation} of {values.numel()} numbers over all ranks"
     if world.may_lose_ranks:
         # Nothing may be left behind that writes to these values later.
         with stall.limited():
             world.comm.Allreduce(MPI.IN_PLACE, values.numpy(), op=MPI.SUM)
+        divide(values, divisor)
         return
-    (sums or sums_of(world, purpose)).add_up(values, purpose)
+    (sums or sums_of(world, operation, purpose)).add_up(values, purpose, divisor)
 
 
-def sums_of(world: World, purpose: str) -> Sums:
-    """Return the world's own `Sums`, which all ranks create when they first need them."""
-    if world not in _sums:
+def divide(values: Tensor, divisor: int) -> None:
+    """Divide values in place; integers are only ever divided by 1."""
+    if divisor != 1:
+        values.div_(divisor)
+
+
+def sums_of(world: World, operation: str, purpose: str) -> Sums:
+    """Return the world's own `Sums`, which all ranks create when they first need them.
+
+    Steps have their own: a script that was interrupted in one may go on to save the mean of its models.
+    """
+    known = _sums.setdefault(world, {})
+    is_step = operation == STEP
+    if is_step not in known:
         world.barrier(purpose)
-        _sums[world] = Sums(world, "sums")
-    return _sums[world]
+        known[is_step] = Sums(world, "sums of steps" if is_step else "sums")
+    return known[is_step]
 
 
 class Sums:
@@ -153,20 +169,41 @@ class Sums:
         self._ranks.wait(self._ranks.comm.Ibarrier().Test, purpose)
         return self._ring.mean_of_16_bits(tensor.detach().flatten()).view(tensor.shape)
 
-    def add_up(self, values: Tensor, purpose: str) -> None:
-        """Replace values by their sums over ranks; a rank that waits for long says so, which it cannot inside MPI."""
-        ranks, ring = self._ranks, self._ring
+    def add_up(self, values: Tensor, purpose: str, divisor: int = 1) -> None:
+        """Replace values by `sum_i x_i / divisor`; Ctrl-C leaves them as they were, or with the whole result.
+
+        A rank that waits for long says so, and reacts to Ctrl-C. It can do neither inside a blocking call of MPI, so it
+        enters one only when all ranks have promised to.
+        """
+        ranks = self._ranks
         if values.nbytes <= MAX_NONBLOCKING_BYTES:
-            ranks.wait(ranks.comm.Iallreduce(MPI.IN_PLACE, values.numpy(), op=MPI.SUM).Test, purpose)
-        elif ring and values.is_floating_point() and values.nbytes >= ranks.size * MIN_SLICE_BYTES:
-            slices = ring.slices(values)
-            rest = values[slices.numel() :]
-            self.add_up(rest, purpose) if len(rest) else ranks.wait(ranks.comm.Ibarrier().Test, purpose)
-            ring.reduce_scatter(slices)
-            ring.allgather(slices)
-        else:
-            ranks.wait(ranks.comm.Ibarrier().Test, purpose)
-            ranks.comm.Allreduce(MPI.IN_PLACE, values.numpy(), op=MPI.SUM)
+            self._add_up_few(values, purpose, divisor)
+            return
+        ranks.wait(ranks.comm.Ibarrier().Test, purpose)
+        with DeferredInterrupt() as interrupt:
+            # A rank that was interrupted in the first barrier still counts as having entered it.
+            request = ranks.comm.Ibarrier()
+            ranks.wait(lambda: request.Test() or interrupt.raise_if_overdue(), purpose)
+            if self._ring and values.is_floating_point() and values.nbytes >= ranks.size * MIN_SLICE_BYTES:
+                slices = self._ring.slices(values)
+                if len(rest := values[slices.numel() :]):
+                    self._add_up_few(rest, purpose, 1)
+                self._ring.reduce_scatter(slices)
+                self._ring.allgather(slices)
+            else:
+                ranks.comm.Allreduce(MPI.IN_PLACE, values.numpy(), op=MPI.SUM)
+            divide(values, divisor)
+
+    def _add_up_few(self, values: Tensor, purpose: str, divisor: int) -> None:
+        total = values.clone()
+        request = self._ranks.comm.Iallreduce(MPI.IN_PLACE, total.numpy(), op=MPI.SUM)
+        try:
+            self._ranks.wait(request.Test, purpose)
+        except BaseException:
+            _abandoned.append(total)
+            raise
+        divide(total, divisor)
+        values.copy_(total)
 
 
 def mean_buffers(

@@ -6,6 +6,9 @@ that rank, and from then on tell it which step they take.
 A rank that takes part in a step may wait for a neighbor that has not been asked for this step yet. So ranks that have
 joined answer requests whatever else they wait for, and do not stop before all of them have taken the same number of
 steps.
+
+With several optimizers, a rank that has joined takes their steps in the order in which the script has taken them. In
+any other order it could wait for a neighbor in one optimizer while that neighbor waits for it in another.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 import threading
 import time
 import weakref
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
@@ -32,6 +36,10 @@ __all__ = ["Steps", "announce_step", "prepare_requests", "register_steps", "serv
 JOINED_TAG, STEP_TAG = 4, 5
 LOOK_SECONDS = 0.01
 """Time between two looks in steps; a look takes a tenth of the shortest steps."""
+REMEMBERED_STEPS = 256
+"""The order of so many steps is kept; a rank that is further ahead has not needed the others in the earlier ones."""
+STEP_BITS = 40
+"""`order_marks` puts the index of a step above this many bits."""
 
 
 class StepRequests:
@@ -45,7 +53,9 @@ class StepRequests:
         self._ranks, self._comm = ranks, ranks.comm
         self._phase = 0
         self._joined: list[tuple[int, int]] = []
-        self._steps: dict[int, int] = {}
+        self._steps: deque[tuple[int, int]] = deque(maxlen=REMEMBERED_STEPS)
+        self._newest: dict[int, int] = {}
+        self._count = 0
         self._sent: list[Request] = []
         self._next_look = 0.0
         # A thread that waits in an operation looks too.
@@ -63,11 +73,15 @@ class StepRequests:
             optimizer: its number, the same on all ranks.
             step: the steps that it has taken then.
         """
-        self._steps[optimizer] = step
+        if self._newest.get(optimizer) != step:
+            with self._lock:
+                self._newest[optimizer] = step
+                self._steps.append((optimizer, step))
+                self._count += 1
         if (now := time.monotonic()) > self._next_look:
             self._next_look = now + LOOK_SECONDS
             self.look()
-        self._send([rank for phase, rank in self._joined if phase == self._phase], STEP_TAG, (optimizer, step))
+        self._send([rank for phase, rank in self._joined if phase == self._phase], STEP_TAG, [(optimizer, step)])
 
     def look(self) -> None:
         """Find out who has joined since the last time, and tell them which steps this rank takes."""
@@ -78,16 +92,29 @@ class StepRequests:
             with self._lock:
                 # A fast rank may have joined again already.
                 self._joined.append((phase, rank))
+                steps = list(self._steps)
             # A rank whose notice is from the last join must not take a step of this phase without its data.
-            for step in list(self._steps.items()) if phase >= self._phase else ():
-                self._send([rank], STEP_TAG, step)
+            if steps and phase >= self._phase:
+                self._send([rank], STEP_TAG, steps)
 
     def requested_steps(self) -> list[tuple[int, int]]:
         """Return optimizers and their steps that other ranks have announced."""
         found = []
         while (message := self._comm.improbe(tag=STEP_TAG)) is not None:
-            found.append(message.recv())
+            found += message.recv()
         return found
+
+    def order_marks(self) -> list[int]:
+        """Return the last steps as numbers whose maxima over all ranks `steps_in_order` can read.
+
+        Each step has a place in a ring by its index, which is also its high bits, so that the latest step wins.
+        """
+        marks = [0] * (2 * REMEMBERED_STEPS)
+        for index, (optimizer, step) in enumerate(self._steps, start=self._count - len(self._steps) + 1):
+            place = 2 * (index % REMEMBERED_STEPS)
+            high = index % 2 ** (63 - STEP_BITS) << STEP_BITS
+            marks[place : place + 2] = high | optimizer, high | step
+        return marks
 
     def largest(self, numbers: Sequence[int], serve: Callable[[], None]) -> list[int]:
         """Return the largest numbers of all ranks, which call this together.
@@ -112,6 +139,9 @@ class StepRequests:
         """Begin anew after all ranks have joined."""
         with self._lock:
             self._phase += 1
+            self._steps.clear()
+            self._newest.clear()
+            self._count = 0
             self._joined = [entry for entry in self._joined if entry[0] >= self._phase]
 
     def _send(self, ranks: list[int], tag: int, value: object) -> None:
@@ -120,6 +150,12 @@ class StepRequests:
         with self._lock:
             self._sent = [request for request in self._sent if not request.Test()]
             self._sent += [self._comm.isend(value, rank, tag) for rank in ranks]
+
+
+def steps_in_order(marks: Sequence[int]) -> list[tuple[int, int]]:
+    """Return the optimizers and steps in the maxima of `order_marks`, the earliest first."""
+    pairs = sorted(pair for pair in zip(marks[::2], marks[1::2], strict=True) if pair[0])
+    return [(optimizer % 2**STEP_BITS, step % 2**STEP_BITS) for optimizer, step in pairs]
 
 
 class Steps(Protocol):
@@ -199,10 +235,13 @@ def take_missing_steps() -> None:
     found = [steps() for steps in _optimizers] if _world is world.current() else []
     # The garbage collector may have found an optimizer on some ranks only.
     facts = [number for steps in found for number in (steps is None, steps.step_count if steps else 0)]
-    largest = _requests.largest(facts, take_requested_steps)
-    for number, (is_gone, step_count) in enumerate(zip(largest[::2], largest[1::2], strict=True)):
-        if not is_gone:
-            take_steps(number, step_count)
+    largest = _requests.largest([*facts, *_requests.order_marks()], take_requested_steps)
+    facts, marks = largest[: len(facts)], largest[len(facts) :]
+    counts = {number: count for number, count in enumerate(facts[1::2]) if not facts[2 * number]}
+    for number, step_count in [*steps_in_order(marks), *counts.items()]:
+        if number in counts:
+            # A step may have been announced and never taken.
+            take_steps(number, min(step_count, counts[number]))
 
 
 def take_steps(number: int, step_count: int) -> None:

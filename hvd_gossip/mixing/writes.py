@@ -8,22 +8,21 @@ from __future__ import annotations
 
 import ctypes
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.mixing.base import Buffers, assign
+from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.mixing.layout import Slot
 from hvd_gossip.utils import accelerator
 
 __all__ = ["Write", "WriteDetector", "has_same_bits"]
 
-REGULAR_WRITES, REGULAR_STEPS, REGULAR_GROWTH = 8, 100, 10
-"""Writes are regular after so many, each at most so many steps after the last, and at most so many times as large."""
-REGULAR_PART = 0.25
-"""A write is never regular that is larger than this part of the norm of x."""
+REPLACING_PART = 0.1
+"""A write replaces a parameter, or all of them, if it moves them by more than this part of their norm."""
 
 _memcmp = ctypes.CDLL(None).memcmp
 _memcmp.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
@@ -44,21 +43,31 @@ class Write(NamedTuple):
         before: x as the last step has left it.
         after: x now.
         masks: which values were written.
-        replaces: whether they replace what was there, as loaded weights do. Regular writes, such as a clamp after each
-            step, are a part of the update instead: they must not undo what is under way again and again.
+        replaces: whether any of them replace what was there, as loaded weights do. Small writes, such as a clamp after
+            each step, are a part of the update instead: they must not undo what is under way.
+        replaced: masks of the values that do so, unless all written values do.
     """
 
     before: Buffers
     after: Buffers
     masks: Buffers
     replaces: bool
+    replaced: Buffers = ()
+
+    @property
+    def replaced_masks(self) -> Buffers:
+        """Which values are replaced, if `replaces` is True."""
+        return self.replaced or self.masks
 
     def apply(self, kept: Buffers, scale: float | Tensor = 1.0) -> None:
-        """Write the same into another version of `scale * x`; a regular write moves it as far as it has moved x."""
-        for values, before, after, mask in zip(kept, self.before, self.after, self.masks, strict=True):
+        """Write the same into another version of `scale * x`; a small write moves it as far as it has moved x."""
+        for index, values in enumerate(kept):
+            after = scale * self.after[index]
             old = values.to(after.device)
-            new = scale * after if self.replaces else scale * after + (old - scale * before)
-            values.copy_(torch.where(mask, new, old))
+            new = after + (old - scale * self.before[index])
+            if self.replaces:
+                new = torch.where(self.replaced_masks[index], after, new)
+            values.copy_(torch.where(self.masks[index], new, old))
 
     def shift(self, kept: Buffers) -> None:
         """Move another version of x as far as x has moved, so that their difference stays."""
@@ -70,6 +79,7 @@ class WriteDetector:
 
     Args:
         memory: where that is kept (default: in new vectors).
+        slots: of the parameters in x (default: each vector counts as one parameter).
 
     Example:
         >>> x, kept, detector = [torch.zeros(2)], [torch.ones(2)], WriteDetector()
@@ -80,10 +90,11 @@ class WriteDetector:
         [tensor([1., 7.])]
     """
 
-    def __init__(self, memory: Buffers = ()) -> None:
-        self.memory, self.is_watching = memory, False
+    def __init__(self, memory: Buffers = (), slots: Sequence[Slot] = ()) -> None:
+        self.memory = memory
+        self.slots = slots
+        self.is_watching = False
         self._declared: set[Slot] = set()
-        self._writes, self._quiet_steps, self._largest = 0, 0, 0.0
 
     def remember(self, x: Buffers) -> None:
         """Take x as it is for what a step has left."""
@@ -103,33 +114,45 @@ class WriteDetector:
     def find(self, x: Buffers) -> Write | None:
         """Return what has been written since `remember`; it holds until that is called again."""
         if not self.is_watching or (not self._declared and all(map(has_same_bits, x, self.memory))):
-            self._quiet_steps += 1
             return None
         masks = [after != before for after, before in zip(x, self.memory, strict=True)]
         for slot in self._declared:
             slot.view(masks).fill_(True)
-        return Write(self.memory, x, masks, bool(self._declared) or not self._is_regular(x))
+        changes = torch._foreach_sub(list(x), list(self.memory))
+        if is_large(math.hypot(*norms(changes)), math.hypot(*norms(self.memory))):
+            return Write(self.memory, x, masks, True)
+        slots = self._declared.union(self._large_changes(changes))
+        if not slots:
+            return Write(self.memory, x, masks, False)
+        replaced = [torch.zeros_like(mask) for mask in masks]
+        for slot in slots:
+            slot.view(replaced).copy_(slot.view(masks))
+        return Write(self.memory, x, masks, True, replaced)
 
-    def _is_regular(self, x: Buffers) -> bool:
-        """Count a write, and return whether it is one of many like it."""
-        size = math.hypot(*(float(torch.dist(after, before)) for after, before in zip(x, self.memory, strict=True)))
-        if self._quiet_steps >= REGULAR_STEPS:
-            self._writes, self._largest = 0, 0.0
-        limit = min(REGULAR_GROWTH * self._largest, REGULAR_PART * math.hypot(*(float(b.norm()) for b in x)))
-        is_regular = self._writes >= REGULAR_WRITES and size <= limit
-        # A large write is forgotten by and by, so that the next one stands out too.
-        self._largest = max(self._largest / 2, size) if math.isfinite(size) else 0.0
-        self._writes, self._quiet_steps = self._writes + 1, 0
-        return is_regular
+    def _large_changes(self, changes: Buffers) -> list[Slot]:
+        """Return the parameters that these changes replace."""
+        sizes = norms([slot.view(changes) for slot in self.slots])
+        old_sizes = norms([slot.view(self.memory) for slot in self.slots])
+        return [slot for slot, size, old in zip(self.slots, sizes, old_sizes, strict=True) if is_large(size, old)]
 
     def state_dict(self) -> dict[str, Any]:
         """Return what finds the same writes after a restart."""
-        left = [kept.clone() for kept in self.memory] if self.is_watching else []
-        return {"left": left, "history": [self._writes, self._quiet_steps, self._largest]}
+        return {"left": [kept.clone() for kept in self.memory] if self.is_watching else []}
 
     def load_state_dict(self, state: Mapping[str, Any], x: Buffers) -> None:
         """Continue where `state_dict` was taken, on the devices of x."""
-        self._writes, self._quiet_steps, self._largest = state["history"]
+        # Weights that are broadcast after loading belong to the state.
+        self._declared.clear()
         if state["left"]:
             self.memory = [left.to(buffer, copy=True) for left, buffer in zip(state["left"], x, strict=True)]
             self.is_watching = True
+
+
+def norms(tensors: Sequence[Tensor]) -> list[float]:
+    """Return the norm of each tensor; 16-bit floats are summed in float32, where they cannot overflow."""
+    return [float(torch.linalg.vector_norm(tensor, dtype=accumulation_dtype(tensor.dtype))) for tensor in tensors]
+
+
+def is_large(change: float, norm: float) -> bool:
+    """Return whether a change replaces values of this norm; a change from or to NaN does."""
+    return not (math.isfinite(change) and change <= REPLACING_PART * norm)

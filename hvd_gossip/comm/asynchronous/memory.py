@@ -266,7 +266,8 @@ class PairwiseParameters:
     def __init__(self, parameters: FlatParameters, learner: Learner, is_staged: bool | None = None) -> None:
         self._x, self._learner = parameters.buffers, learner
         self._is_staged = any(not buffer.is_cpu for buffer in self._x) if is_staged is None else is_staged
-        self.writes = WriteDetector(() if self._is_staged else [buffer.pair[0] for buffer in learner.buffers])
+        memory = () if self._is_staged else [buffer.pair[0] for buffer in learner.buffers]
+        self.writes = WriteDetector(memory, parameters.slots_of(parameters.parameters))
         for own, buffer in zip(self._x, learner.buffers, strict=True):
             for vector in buffer.pair:
                 accelerator.lock_pages(vector, own.device, self)
@@ -283,7 +284,7 @@ class PairwiseParameters:
             self.writes.remember(self._x)
             if write.replaces:
                 learner.mark_replaced(meets)
-                for buffer, mask in zip(learner.buffers, write.masks, strict=True):
+                for buffer, mask in zip(learner.buffers, write.replaced_masks, strict=True):
                     if buffer.momentum is not None:
                         buffer.momentum.masked_fill_(mask.cpu(), 0)
 

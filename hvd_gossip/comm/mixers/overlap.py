@@ -77,7 +77,8 @@ class OverlapMixer(MixerAround):
 
     def bind(self, parameters: FlatParameters) -> None:
         self.cancel()
-        self._writes, self._aside = WriteDetector(), ()
+        self._writes = WriteDetector(slots=parameters.slots_of(parameters.parameters))
+        self._aside = ()
         self._mixer.bind(parameters, overlap=True)
 
     def unbind(self) -> None:

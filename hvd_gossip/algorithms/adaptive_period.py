@@ -55,13 +55,16 @@ class AdaptivePeriod(Algorithm):
     """
 
     name = "adaptive_period"
-    capabilities = Capabilities(mixes_parameters=True)
+    capabilities = Capabilities(mixes_parameters=True, shares_state=True, has_state_per_parameter=True)
 
     def __init__(self, period: int = 4, initial: int = 100, low: float = 0.7, high: float = 1.3) -> None:
         self.period = check_integer("period", period, algorithm=self.name)
         self.initial = check_integer("initial", initial, algorithm=self.name)
         self.low = check_range("low", low, 0, 1, algorithm=self.name)
         self.high = check_range("high", high, 1, 1e6, algorithm=self.name)
+
+    def averaged_steps(self, step_count: int, state: State) -> int:
+        return step_count - state.steps_since_average
 
     def init(self, x: Buffers) -> State:
         return State(self.period, 0, 0.0, 0)

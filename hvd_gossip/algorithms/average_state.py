@@ -61,6 +61,9 @@ class AverageState(Algorithm):
     def round_of(self, step_index: int) -> int:
         return self.base.round_of(step_index)
 
+    def averaged_steps(self, step_count: int, state: State) -> int:
+        return self.base.averaged_steps(step_count, state)
+
     def init(self, x: Buffers) -> State:
         return self.base.init(x)
 

@@ -94,6 +94,10 @@ class Algorithm(ABC):
         """Return the round of the schedule that a step belongs to: how many steps before it have mixed."""
         return step_index
 
+    def averaged_steps(self, step_count: int, state: State) -> int:
+        """Return how many of the steps so far an average has followed; frozen parameters wait for that average."""
+        return step_count
+
     def init(self, x: Buffers) -> State:
         """Return the state before the first step."""
         return None

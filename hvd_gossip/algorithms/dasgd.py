@@ -48,7 +48,7 @@ class DaSGD(Algorithm):
     """
 
     name = "dasgd"
-    capabilities = Capabilities(averages_later=True)
+    capabilities = Capabilities(averages_later=True, shares_state=True, has_state_per_parameter=True)
 
     def __init__(self, period: int = 4, delay: int = 1, xi: float = 0.25) -> None:
         self.period = check_integer("period", period, algorithm=self.name)
@@ -58,6 +58,9 @@ class DaSGD(Algorithm):
             raise ValueError(
                 f"algorithm 'dasgd': got delay = {delay} with period = {period}, expected less: the next average begins"
             )
+
+    def averaged_steps(self, step_count: int, state: State) -> int:
+        return max(0, step_count - self.delay) // self.period * self.period
 
     def init(self, x: Buffers) -> State:
         return State([])

@@ -48,7 +48,7 @@ class Delayed(Algorithm):
     """
 
     name = "delayed"
-    capabilities = Capabilities(overlaps_backward=True, mixes_parameters=True, mixes_copy=True)
+    capabilities = Capabilities(overlaps_backward=True, mixes_parameters=True, mixes_copy=True, shares_state=True)
 
     def __init__(self, average: str = "neighbors") -> None:
         spec_string.check_choice("average", average, AVERAGES)

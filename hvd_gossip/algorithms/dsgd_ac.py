@@ -41,7 +41,7 @@ class DSGDAC(Algorithm):
     """
 
     name = "dsgd_ac"
-    capabilities = Capabilities(allows_local_steps=True)
+    capabilities = Capabilities(allows_local_steps=True, shares_state=True)
 
     def __init__(self, power: float = 1.0) -> None:
         self.power = check_range("power", power, 0, 100, algorithm=self.name)

@@ -68,11 +68,19 @@ class OuterOptimizer(Algorithm):
         self.xi = check_range("xi", xi, 0, 1, algorithm=name)
         if self.delay >= self.period:
             raise ValueError(f"algorithm {name!r}: got delay = {delay} with period = {period}, expected less")
-        self.capabilities = Capabilities(averages_later=self.delay > 0, allows_compression=not self.is_global)
+        self.capabilities = Capabilities(
+            averages_later=self.delay > 0,
+            allows_compression=not self.is_global,
+            shares_state=True,
+            has_state_per_parameter=True,
+        )
 
     def round_of(self, step_index: int) -> int:
         # A round lasts until its average has arrived.
         return max(0, step_index - self.delay) // self.period
+
+    def averaged_steps(self, step_count: int, state: State) -> int:
+        return self.round_of(step_count) * self.period
 
     def init(self, x: Buffers) -> State:
         return State(copies(x), [torch.zeros_like(b) for b in x], [])
@@ -83,10 +91,10 @@ class OuterOptimizer(Algorithm):
     def follow(self, write: Write, state: State) -> None:
         if state.pending_average:
             write.apply(state.pending_average)
-        # Regular writes are a part of the inner steps.
+        # Small writes are a part of the inner steps.
         if write.replaces:
-            write.apply(state.outer)
-            for m, mask in zip(state.momentum, write.masks, strict=True):
+            write._replace(masks=write.replaced_masks).apply(state.outer)
+            for m, mask in zip(state.momentum, write.replaced_masks, strict=True):
                 m.masked_fill_(mask, 0)
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:

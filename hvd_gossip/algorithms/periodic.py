@@ -47,6 +47,9 @@ class Periodic(Algorithm):
     def prepare(self, schedule: Schedule) -> Schedule:
         return self.base.prepare(schedule)
 
+    def averaged_steps(self, step_count: int, state: State) -> int:
+        return step_count // self.period * self.period
+
     def init(self, x: Buffers) -> State:
         return self.base.init(x)
 

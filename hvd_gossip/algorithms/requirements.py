@@ -45,6 +45,9 @@ class Capabilities:
         mixes_parameters: the method hands x itself to the mixer, so `average_state` can wrap it.
         mixes_copy: what the method mixes is not x but `newest` in its state.
         averages_state: the method averages the state of the local optimizers too.
+        shares_state: all replicas may go on with the state of one of them, so one checkpoint serves for all.
+        has_state_per_parameter: the state consists of numbers, and of buffers like x whose values are independent.
+            The parameters that stay then keep their state when others are frozen or added.
     """
 
     uses_gradient: bool = False
@@ -59,6 +62,8 @@ class Capabilities:
     averages_state: bool = False
     averages_later: bool = False
     streams: bool = False
+    shares_state: bool = False
+    has_state_per_parameter: bool = False
 
 
 class Pairing(NamedTuple):

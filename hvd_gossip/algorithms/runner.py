@@ -113,7 +113,8 @@ class Runner(ABC):
         """Make the algorithm's state, or restore it from what was saved."""
         self._state, self._has_state = self.algorithm.init(self.buffers), True
         if self._packed_state is not None:
-            self._state, self._packed_state = unpack_state(self._state, self._packed_state), None
+            self._state = unpack_state(self._state, self._packed_state, self.buffers)
+            self._packed_state = None
 
     def transform_gradient(self, g: Buffers) -> None:
         """Do the gradient half of the step: replace g by the direction that the local optimizer shall use."""
@@ -230,12 +231,13 @@ def pack_state(state: State) -> Any:
     return [pack_state(value) for value in state] if isinstance(state, list) else state
 
 
-def unpack_state(template: State, packed: Any) -> State:
+def unpack_state(template: State, packed: Any, x: Buffers = ()) -> State:
     """Return what `pack_state` was given, with the shapes and devices of `template`.
 
     Args:
         template: a fresh state of the same algorithm; its tensors are overwritten.
         packed: what `pack_state` returned.
+        x: has the devices of buffers that a fresh state lacks, such as those of a pending average.
 
     Raises:
         ValueError: `packed` is the state of another algorithm, or of other parameters.
@@ -253,10 +255,12 @@ def unpack_state(template: State, packed: Any) -> State:
             entries = sorted(packed) if isinstance(packed, dict) else packed
             raise ValueError(f"got an algorithm's state with {entries}, expected {sorted(template._fields)}")
         return type(template)(
-            **{name: unpack_state(getattr(template, name), packed[name]) for name in template._fields}
+            **{name: unpack_state(getattr(template, name), packed[name], x) for name in template._fields}
         )
     if isinstance(template, list) and template and len(template) == len(packed):
-        return [unpack_state(value, saved) for value, saved in zip(template, packed, strict=True)]
+        return [unpack_state(value, saved, x) for value, saved in zip(template, packed, strict=True)]
+    if isinstance(packed, list) and len(packed) == len(x) and all(isinstance(saved, Tensor) for saved in packed):
+        return [saved.to(buffer.device, copy=True) for saved, buffer in zip(packed, x, strict=True)]
     return packed
 
 

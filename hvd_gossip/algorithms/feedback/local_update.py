@@ -31,12 +31,13 @@ class Trained(NamedTuple):
     group_index: int
 
 
-def trained_parameters(optimizer: torch.optim.Optimizer) -> list[Trained]:
-    """Return the parameters that are neither frozen nor empty; those that share their memory count once."""
+def trained_parameters(optimizer: torch.optim.Optimizer, ids: Collection[int] | None = None) -> list[Trained]:
+    """Return the parameters with these ids, or those that are not frozen; tied ones count once, empty ones not."""
     pairs = [(p, index) for index, group in enumerate(optimizer.param_groups) for p in group["params"]]
     found: dict[int, Trained] = {}
     for position, (parameter, index) in enumerate(pairs):
-        if parameter.requires_grad and parameter.numel():
+        is_trained = parameter.requires_grad if ids is None else id(parameter) in ids
+        if is_trained and parameter.numel():
             found.setdefault(parameter.data_ptr(), Trained(position, parameter, index))
     return list(found.values())
 
@@ -49,7 +50,7 @@ def fill_missing_gradients(optimizer: torch.optim.Optimizer, trained: Sequence[T
     has_gradient = any(t.parameter.grad is not None for t in trained)
     if has_gradient or not isinstance(optimizer, optimizer_kinds.WITH_MOMENTUM):
         return []
-    filled = [t.parameter for t in trained if optimizer.state.get(t.parameter)]
+    filled = [t.parameter for t in trained if t.parameter.requires_grad and optimizer.state.get(t.parameter)]
     for parameter in filled:
         parameter.grad = torch.zeros_like(parameter)
     return filled

@@ -118,6 +118,7 @@ class Feedback:
 
     Attributes:
         traffic: what one rank has sent for the measurements.
+        trained_ids: of the parameters that are averaged, unless they are those that require a gradient.
     """
 
     def __init__(self, size: int, means: BackgroundMeans, algorithm: Algorithm, controller: Controller | None) -> None:
@@ -128,6 +129,7 @@ class Feedback:
         self.gains = Gains()
         self.clipping = Clipping()
         self.traffic = Traffic()
+        self.trained_ids: Collection[int] | None = None
         self.is_asynchronous = algorithm.asynchronous
         self._uses_gain = bool(algorithm.uses_gain)
         self._updates: dict[int, LocalUpdate] = {}
@@ -175,7 +177,7 @@ class Feedback:
             rows: the number of replicas that are stacked in its parameters.
             skips: whether it takes no step, because its gradients have overflowed.
         """
-        trained = trained_parameters(optimizer)
+        trained = trained_parameters(optimizer, self.trained_ids)
         if self.controller and not skips:
             self._filled = fill_missing_gradients(optimizer, trained)
         self._stepping = [] if skips else [t for t in trained if t.parameter.grad is not None]
@@ -271,6 +273,7 @@ class Feedback:
     def _start_mean(self, measurement: Measurement) -> None:
         stacked = torch.cat([self._samples[block] for block in sorted(self._samples)], dim=1)
         shrinkage = self._measure_clipping()
+        self.traffic.time_on([stacked])
         samples = accelerator.HostCopy(stacked)
         sampler = statistics.sampler(measurement.lengths)
         self.traffic.bytes += 2 * (self.size - 1) * sampler.length * stacked.element_size() // self.size

@@ -15,6 +15,7 @@ from torch import nn, optim
 
 from hvd_gossip.algorithms.base import LearningRates
 from hvd_gossip.algorithms.feedback.loop import Feedback
+from hvd_gossip.algorithms.kept_weights import KeptWeights
 from hvd_gossip.algorithms.optimizer_state import StateTensors, state_tensors
 from hvd_gossip.sim.gradients import Gradients
 from hvd_gossip.sim.stack import Stack
@@ -87,6 +88,7 @@ class LocalOptimizers:
         self._gradients = [[v[rows] if self.stacked else v[rows][0] for v in gradients.views] for rows in self.rows]
         self.all = [factory(parameters) for parameters in self.parameters]
         self.lead = self.all[0]
+        self._kept_weights = list(map(KeptWeights, self.all))
         self._index = {id(p): index for index, p in enumerate(self.parameters[0])}
 
     def _parameters(self, rows: slice, squeeze: bool) -> list[nn.Parameter]:
@@ -105,6 +107,7 @@ class LocalOptimizers:
         assert not self.stacked
         self._present, self.rows = gradients.present, [slice(i, i + 1) for i in range(len(rows))]
         self.all, self.parameters = [self.all[i] for i in rows], [self.parameters[i] for i in rows]
+        self._kept_weights = [self._kept_weights[i] for i in rows]
         self._gradients = [[view[i] for view in gradients.views] for i in range(len(rows))]
         for i, parameters in enumerate(self.parameters):
             for parameter, view in zip(parameters, self.stack.parameters.values(), strict=True):
@@ -122,9 +125,19 @@ class LocalOptimizers:
         optimizer, rows = self.all[index], self.rows[index]
         if feedback:
             feedback.before_update(optimizer, index, rows.stop - rows.start)
-        optimizer.step()
+        if self._kept_weights[index].is_needed:
+            self._kept_weights[index].update(optimizer, optimizer.step)
+        else:
+            optimizer.step()
         if feedback:
             feedback.after_update(optimizer, index)
+
+    def follow_averages(self) -> None:
+        """Let the weights that the optimizers keep follow the averages since their last updates."""
+        if self._kept_weights[0].is_custom:
+            for optimizer, kept in zip(self.all, self._kept_weights, strict=True):
+                kept.follow()
+                kept.begin(optimizer)
 
     def _assign_gradients(self, index: int) -> None:
         present = self._present[self.rows[index]]
@@ -154,14 +167,22 @@ class LocalOptimizers:
         # The first optimizer, where schedulers set learning rates, may be that of a replica that has gone.
         for optimizer in self.all:
             copy_options(self.lead, optimizer)
-        return [optimizer.state_dict() for optimizer in self.all]
+        self.follow_averages()
+        states = [optimizer.state_dict() for optimizer in self.all]
+        for state, kept in zip(states, self._kept_weights, strict=True):
+            if kept.is_custom:
+                state["kept_weights"] = kept.state_dict()
+        return states
 
     def load_state_dict(self, saved: list[dict[str, Any]]) -> None:
         """Continue where `state_dict` was taken."""
         if len(saved) != len(self.all):
             raise ValueError(f"got the state of {len(saved)} optimizers, expected that of {len(self.all)}")
-        for optimizer, state in zip(self.all, saved, strict=True):
+        for optimizer, kept, state in zip(self.all, self._kept_weights, saved, strict=True):
             optimizer.load_state_dict(state)
+            if "kept_weights" in state:
+                kept.load_state_dict(state["kept_weights"])
+            kept.begin(optimizer)
         copy_options(self.all[0], self.lead)
 
 

@@ -151,6 +151,7 @@ class Simulator(Runner):
             self.finish_step(partial(self.optimizers.update, self.feedback))
             if self.feedback:
                 self.feedback.correct_momentum()
+            self.optimizers.follow_averages()
         return losses
 
     def keep(self, rows: Sequence[int], mixer: Mixer) -> None:

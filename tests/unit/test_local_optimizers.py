@@ -1,6 +1,7 @@
 """`--optimizer.name` takes the optimizers of torch.optim."""
 
 import copy
+from functools import partial
 
 import pytest
 import torch
@@ -8,6 +9,7 @@ from torch import nn
 
 from hvd_gossip.cli.main import main
 from hvd_gossip.models import LSTMLanguageModel, SmallGPT, resnet20
+from hvd_gossip.sim import Simulator
 from hvd_gossip.train.optimizers import UNFIT, check_optimizer, create_optimizer, kinds, mark_hidden_layers
 from hvd_gossip.train.options import OptimizerConfig
 from hvd_gossip.train.records import checkpoint, log
@@ -110,3 +112,32 @@ def test_a_run_learns_and_another_begins_with_its_state(name, tmp_path):
 def test_what_cannot_train_is_refused(options, message):
     with pytest.raises(ValueError, match=message):
         check_optimizer(OptimizerConfig(**options))
+
+
+class MasterSGD(torch.optim.Optimizer):
+    """Plain SGD on master weights, which each step copies into the model."""
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for p in self.param_groups[0]["params"]:
+            p.copy_(self.state[p].setdefault("master", p.clone()).sub_(p.grad, alpha=self.defaults["lr"]))
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "dpsgd:order=awc"])
+def test_master_weights_follow_the_averages_also_after_resuming(algorithm):
+    results = []
+    for kind in (torch.optim.SGD, MasterSGD):
+        torch.manual_seed(0)
+        model, state = torch.nn.Linear(8, 2).double(), None
+        for _ in range(2):
+            sim = Simulator(model, 4, partial(kind, lr=0.05), lambda f, x: f(x).square().mean(), algorithm=algorithm)
+            if state:
+                sim.load_state_dict(state)
+            for _ in range(5):
+                sim.step((torch.randn(4, 3, 8, dtype=torch.float64),))
+            state = sim.state_dict()
+        results.append(sim.buffers)
+    torch.testing.assert_close(*results)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
 import torch
@@ -10,20 +10,56 @@ from torch import Tensor, nn
 
 from hvd_gossip.comm.collectives.matching import check_operation
 from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.torch import batch_norm
+from hvd_gossip.torch.checksums import are_equal_on_all_ranks, checksum
 from hvd_gossip.torch.collective_ops.submission import describe, unexpanded
-from hvd_gossip.torch.runners import cancel_exchanges, declare_replaced, parameters_restored
+from hvd_gossip.torch.runners import cancel_exchanges, following_average, parameters_restored, replacing
+from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["averageable", "averaged", "check_averageable", "consensus_distance", "copy_mean", "merge"]
+__all__ = ["averageable", "averaged", "check_averageable", "consensus_distance", "copy_mean", "merge", "temporary_mean"]
+
+
+def named_averageable(model: nn.Module) -> dict[str, Tensor]:
+    """Return the floating-point parameters and persistent buffers by name, each once.
+
+    Buffers that are not persistent are no part of a model's `state_dict`: they are caches, which each rank fills for
+    itself.
+    """
+    tensors = dict[str, Tensor](model.named_parameters())
+    for prefix, module in model.named_modules():
+        caches = getattr(module, "_non_persistent_buffers_set", ())
+        for name, buffer in module.named_buffers(prefix, recurse=False):
+            if name.rpartition(".")[2] not in caches:
+                tensors[name] = buffer
+    names = {id(tensor): name for name, tensor in reversed(tensors.items())}
+    return {name: t for name, t in tensors.items() if names[id(t)] == name and is_inexact(t)}
 
 
 def averageable(model: nn.Module) -> list[Tensor]:
-    """Return parameters and floating-point buffers, each once; counters and masks are not averaged."""
-    tensors = {id(t): unexpanded(t.detach()) for t in (*model.parameters(), *model.buffers())}
-    return [t for t in tensors.values() if is_inexact(t)]
+    """Return the values of floating-point parameters and persistent buffers, each once."""
+    return [unexpanded(tensor.detach()) for tensor in named_averageable(model).values()]
+
+
+def split_constants(ranks: World, model: nn.Module) -> tuple[list[Tensor], dict[str, tuple[Tensor, int]]]:
+    """Return the tensors that have to be averaged, and by name the others with their checksums.
+
+    The others are frozen parameters and buffers that are equal on all ranks. Their mean would cost as much as that of
+    trained ones, and could round them or overflow.
+    """
+    tensors = named_averageable(model)
+    checksums = [-1 - ranks.rank if tensor.requires_grad else checksum(tensor) for tensor in tensors.values()]
+    are_equal = are_equal_on_all_ranks(ranks, checksums)
+    different, constants = [], {}
+    for (name, tensor), number, is_equal in zip(tensors.items(), checksums, are_equal, strict=True):
+        if is_equal and not tensor.requires_grad:
+            constants[name] = (tensor, number)
+        else:
+            different.append(unexpanded(tensor.detach()))
+    return different, constants
 
 
 def check_averageable(model: nn.Module, operation: str) -> list[Tensor]:
@@ -45,9 +81,26 @@ def check_averageable(model: nn.Module, operation: str) -> list[Tensor]:
         tensors = [describe(tensor) for tensor in averageable(model)]
         return f"{operation} of a model with {len(tensors)} tensors: {', '.join(tensors)}"
 
-    check_operation(world.current(), prepare)
+    try:
+        check_operation(world.current(), prepare)
+    except ValueError as error:
+        if str(error).count(f"for {operation} of a model") == 2:
+            name_different_tensor(world.current(), model, operation, error)
+        raise
     cancel_exchanges()
     return averageable(model)
+
+
+def name_different_tensor(ranks: World, model: nn.Module, operation: str, cause: ValueError) -> None:
+    """Raise an error on every rank that names a buffer whose shape differs between ranks, if there is one."""
+    shapes = {name: tuple(t.shape) for name, t in named_averageable(model).items() if not isinstance(t, nn.Parameter)}
+    for rank, others in enumerate(found := ranks.allgather(shapes)):
+        for name, shape in found[0].items():
+            if others.get(name, shape) != shape:
+                raise collective_error(
+                    f"{operation} cannot average the buffer {name!r}, which has shape {shape} on rank 0 and "
+                    f"{others[name]} on rank {rank}: if it is a cache, register it with persistent=False"
+                ) from cause
 
 
 @contextmanager
@@ -56,8 +109,10 @@ def averaged(model: nn.Module, batches: Iterable[Tensor] | None = None) -> Itera
 
     `x <- (1/n) sum_i x_i` for parameters and floating-point buffers. BatchNorm's running statistics are averaged too,
     or, since the mean of statistics is not the statistics of the mean, taken anew from batches of training data.
+    Frozen parameters and buffers that are equal on all ranks are left alone, and so are buffers with
+    `persistent=False`.
 
-    Every rank has to enter. Memory: one copy of the model. What is trained inside is lost.
+    Every rank has to enter. Memory: one copy of the trained parameters and the buffers. What is trained inside is lost.
 
     Args:
         model: the same kind of model on every rank.
@@ -78,22 +133,51 @@ def averaged(model: nn.Module, batches: Iterable[Tensor] | None = None) -> Itera
     Izmailov et al., Averaging Weights Leads to Wider Optima and Better Generalization (2018), arXiv:1803.05407 (the
     statistics).
     """
+    with temporary_mean(model, batches):
+        yield model
+
+
+@contextmanager
+def temporary_mean(
+    model: nn.Module, batches: Iterable[Tensor] | None = None, keeps_writes: bool = False
+) -> Iterator[None]:
+    """Do what `averaged` does; with `keeps_writes`, a tensor that is written inside keeps its new values."""
     ranks = world.current()
-    tensors = check_averageable(model, "hvd.averaged")
-    # Recalibration changes the counters too, which have to come back.
+    check_averageable(model, "hvd.averaged")
+    tensors, constants = split_constants(ranks, model)
+    # Recalibration and forward passes change statistics and counters, which have to come back.
     counters = [norm.num_batches_tracked for norm in batch_norm.layers(model) if norm.num_batches_tracked is not None]
-    changed = [*tensors, *counters]
+    frozen = {name: entry for name, entry in constants.items() if isinstance(entry[0], nn.Parameter)}
+    buffers = [unexpanded(tensor) for name, (tensor, _) in constants.items() if name not in frozen]
+    changed = [*tensors, *buffers, *counters]
     local = [tensor.clone() for tensor in changed]
+    checksums: list[int] = []
     with parameters_restored():
         try:
             with torch.no_grad():
                 allreduce.means_(ranks, tensors)
             batch_norm.recalibrate(model, batches)
-            yield model
+            if keeps_writes:
+                checksums = list(map(checksum, changed))
+            yield
         finally:
             with torch.no_grad():
-                for tensor, value in zip(changed, local, strict=True):
-                    tensor.copy_(value)
+                for index, (tensor, value) in enumerate(zip(changed, local, strict=True)):
+                    if not checksums or checksum(tensor) == checksums[index]:
+                        tensor.copy_(value)
+    if not keeps_writes:
+        warn_of_changes(frozen)
+
+
+def warn_of_changes(frozen: Mapping[str, tuple[Tensor, int]]) -> None:
+    """Warn if one of these parameters no longer has its checksum."""
+    for name, (parameter, number) in frozen.items():
+        if checksum(parameter) != number:
+            warn_user(
+                f"the frozen parameter {name!r} was changed inside hvd.averaged, which keeps no copy of it and cannot "
+                "restore it: undo the change inside the block, or change a copy of the model"
+            )
+            return
 
 
 @torch.no_grad()
@@ -154,9 +238,10 @@ def merge(model: nn.Module, batches: Iterable[Tensor] | None = None) -> nn.Modul
     Better Generalization (2018), arXiv:1803.05407 (the statistics).
     """
     ranks = world.current()
-    tensors = check_averageable(model, "hvd.merge")
-    allreduce.means_(ranks, tensors)
-    declare_replaced(tensors)
+    check_averageable(model, "hvd.merge")
+    tensors, _ = split_constants(ranks, model)
+    with replacing(tensors), following_average():
+        allreduce.means_(ranks, tensors)
     batch_norm.recalibrate(model, batches)
     return model
 

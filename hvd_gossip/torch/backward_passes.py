@@ -73,7 +73,12 @@ class BackwardPasses:
             if (earlier := _watchers.get(key)) and key in earlier._hooks:
                 earlier._hooks[key].remove()
                 earlier._is_superseded = True
-            _watchers[key], self._hooks[key] = self, parameter.register_post_accumulate_grad_hook(count)
+            _watchers[key] = self
+            # PyTorch registers no hook on a frozen parameter, but keeps one while it is frozen.
+            requires_grad = parameter.requires_grad
+            parameter.requires_grad = True
+            self._hooks[key] = parameter.register_post_accumulate_grad_hook(count)
+            parameter.requires_grad = requires_grad
 
     def _count(self, parameter: Tensor) -> None:
         key, is_first = id(parameter), not self._in_this_pass
@@ -134,6 +139,16 @@ class BackwardPasses:
             # Optimizers may take turns on one model.
             for key in self._hooks:
                 _watchers.get(key, self)._counts.pop(key, None)
+
+    @contextmanager
+    def set_aside(self) -> Iterator[None]:
+        """Count from zero inside, and go on with the passes so far afterwards."""
+        counts = self._counts.copy()
+        self.reset()
+        try:
+            yield
+        finally:
+            self._counts = counts
 
     @contextmanager
     def step(self) -> Iterator[None]:

@@ -16,8 +16,9 @@ from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.torch.accelerate import synchronize_before_clipping
 from hvd_gossip.torch.backward_passes import Stage
 from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp, Sum
+from hvd_gossip.torch.distributed_checkpoint import attach_state, detach_state, is_initializing
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
-from hvd_gossip.torch.runners import set_graph
+from hvd_gossip.torch.runners import are_parameters_averaged, set_graph
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["GossipOptimizer", "check_closure", "check_optimizer", "make_distributed"]
@@ -59,6 +60,8 @@ class GossipOptimizer(torch.optim.Optimizer):
         Raises:
             ValueError: inside `skip_synchronize`, gradients have to be averaged and are not.
         """
+        if not self.state and is_initializing():
+            return super().step()
         self._opt_called = True
         passes = self.gossip.backward_passes
         if self._steps_with_mean and passes.stage is Stage.SYNCHRONIZED and not passes.skips_synchronize:
@@ -90,7 +93,9 @@ class GossipOptimizer(torch.optim.Optimizer):
 
         def update() -> None:
             nonlocal loss
-            step = super(GossipOptimizer, self).step
+            step: Callable[..., Any] = super(GossipOptimizer, self).step
+            if self.gossip.kept_weights.is_needed:
+                step = partial(self.gossip.kept_weights.update, self, step)
             if self.gossip.feedback:
                 result = self.gossip.feedback.update(self, step, closure)
             else:
@@ -186,12 +191,15 @@ class GossipOptimizer(torch.optim.Optimizer):
     def state_dict(self) -> dict[str, Any]:
         """Return the wrapped optimizer's state; plain optimizers ignore its key "hvd_gossip"."""
         self.gossip.finish()
-        return {**super().state_dict(), "hvd_gossip": self.gossip.state_dict()}
+        state_dict = {**super().state_dict(), "hvd_gossip": self.gossip.state_dict(are_parameters_averaged())}
+        attach_state(state_dict)
+        return state_dict
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load what `state_dict` returned, here or from a plain optimizer."""
         # The end of an average corrects the momentum, which must be the old one.
         self.gossip.finish()
+        state_dict = detach_state(state_dict)
         super().load_state_dict(state_dict)
         self.gossip.load_state_dict(state_dict.get("hvd_gossip", {}))
         # accelerate may have been imported late; it loads the state of an optimizer that it prepares.

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, check_no_graph, choose_algorithm
 from hvd_gossip.algorithms.feedback.gain import warn_of_short_steps
+from hvd_gossip.algorithms.kept_weights import has_custom_step
 from hvd_gossip.algorithms.runner import check_combination
 from hvd_gossip.algorithms.streaming import fitted_to_link
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
@@ -23,6 +24,7 @@ from hvd_gossip.comm.transport.choice import check_transport
 from hvd_gossip.comm.transport.torch_group import BACKENDS
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.registry import AUTO, is_auto
+from hvd_gossip.mixing.wide_parameters import is_narrow
 from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner, SuperLearnerRunner
 from hvd_gossip.torch.collective_ops.reduce_op import Average, ReduceOp, Sum, reduction
 from hvd_gossip.torch.compression import Compression, sent_as
@@ -33,6 +35,7 @@ from hvd_gossip.torch.overlap import overlap_exchanges
 from hvd_gossip.torch.replacements import FixedAttributes
 from hvd_gossip.torch.runners import make_way_for, register_runner
 from hvd_gossip.torch.surviving_runner import SurvivingRunner
+from hvd_gossip.torch.trained_parameters import parameters_of
 from hvd_gossip.utils.option_checks import check_flag, check_integer
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -148,6 +151,7 @@ def DistributedOptimizer(
             method = fitted_to_link(method, dtype, overlap is not None, group_size, ranks.recovery is not None)
         check_no_graph(method, graph, group_size)
         check_exchange(method, dtype, op)
+        check_not_sharded(optimizer, method, ranks.size)
         check_combination(method, optimizer.param_groups, dtype, group_size)
         if method.asynchronous:
             check_closure(optimizer)
@@ -166,7 +170,7 @@ def DistributedOptimizer(
         warn_user(f"got allreduce_backend {allreduce_backend} with algorithm {method.name!r}: its option is transport")
     if ranks.rank == 0:
         warn_of_short_steps(method, optimizer, ranks.size)
-    dtype = sent_as(compression)
+    dtype = sent_as(compression) or implied_compression(optimizer, method)
     is_default = is_unnamed and isinstance(method, AdaptiveGroups)
     ranks.check_all_same(
         {
@@ -205,6 +209,36 @@ def DistributedOptimizer(
     distributed.gradient_predivide_factor, distributed.sparse_as_dense = gradient_predivide_factor, sparse_as_dense
     runner.before_step = FixedAttributes(distributed)
     return distributed
+
+
+def implied_compression(optimizer: torch.optim.Optimizer, method: Algorithm) -> torch.dtype | None:
+    """Return the dtype of a 16-bit model that is averaged in float32, so that it sends no more bytes than it has."""
+    parameters = [parameter for parameter in parameters_of(optimizer) if parameter.requires_grad]
+    is_narrow_model = len({parameter.dtype for parameter in parameters}) == 1 and is_narrow(parameters[0])
+    can_compress = method.capabilities.allows_compression and not method.centralized
+    return parameters[0].dtype if is_narrow_model and can_compress and has_custom_step(optimizer) else None
+
+
+def check_not_sharded(optimizer: torch.optim.Optimizer, method: Algorithm, size: int) -> None:
+    """Check that each rank has a whole model, and updates all of it.
+
+    Raises:
+        ValueError: the parameters or the optimizer are sharded.
+    """
+    # Classes are recognized by name, since importing them takes long.
+    for parameter in parameters_of(optimizer):
+        is_dtensor = any(kind.__name__ == "DTensor" for kind in type(parameter).__mro__)
+        if is_dtensor or (size > 1 and getattr(parameter, "_fsdp_flattened", False)):
+            raise ValueError(
+                "the parameters are sharded by FSDP or tensor parallelism, but each rank needs a whole model: give "
+                "DistributedOptimizer an unsharded model"
+            )
+    is_zero = any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
+    if is_zero and size > 1 and not method.centralized:
+        raise ValueError(
+            "ZeroRedundancyOptimizer updates each shard on one rank only, which needs the mean gradient: use a plain "
+            "optimizer, or algorithm='allreduce'"
+        )
 
 
 def check_hints(passes: int, op: ReduceOp, predivide: float) -> None:

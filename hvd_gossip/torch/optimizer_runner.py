@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
-from itertools import chain
-from operator import attrgetter, itemgetter
 from typing import Any
 
 import torch
@@ -15,12 +13,12 @@ from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
-from hvd_gossip.algorithms.base import LearningRates
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.feedback.gain import describe_method, warn_of_short_steps
-from hvd_gossip.algorithms.optimizer_state import StateTensors, state_tensors
-from hvd_gossip.algorithms.runner import Runner, build_controller, needs_feedback_loop, unpack_state
+from hvd_gossip.algorithms.kept_weights import KeptWeights
+from hvd_gossip.algorithms.runner import build_controller, needs_feedback_loop
 from hvd_gossip.comm.collectives.joined_steps import announce_step, register_steps
+from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.comm.transport.background_means import Guard
@@ -28,15 +26,16 @@ from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.graphs.schedules import fingerprint
-from hvd_gossip.mixing.base import Buffers, finish_later
-from hvd_gossip.mixing.flat_buffers import FlatGradients, FlatParameters
-from hvd_gossip.mixing.layout import check_tensors
+from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.flat_buffers import FlatGradients
+from hvd_gossip.mixing.wide_parameters import WideParameters
 from hvd_gossip.torch.backward_passes import BackwardPasses, Stage
+from hvd_gossip.torch.flat_runner import FlatRunner
 from hvd_gossip.torch.mixer_builder import MixerBuilder
 from hvd_gossip.torch.non_finite import FiniteCheck, ScalerState, SharedOverflow, unscale
 from hvd_gossip.torch.overlap import DeferredAverage
 from hvd_gossip.torch.rank_feedback import RankFeedback
-from hvd_gossip.torch.write_follower import WriteFollower
+from hvd_gossip.torch.trained_parameters import parameters_of
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["OptimizerRunner"]
@@ -49,7 +48,15 @@ def after_backward(reference: weakref.ref[OptimizerRunner]) -> None:
         runner.feedback.after_backward(optimizer)
 
 
-class OptimizerRunner(Runner):
+def after_average(feedback: RankFeedback | None, kept_weights: KeptWeights, arrived: Collection[int] | None) -> None:
+    """Let the optimizer's state follow the average of the parameters with these ids, or of all that are left."""
+    if feedback:
+        feedback.correct_momentum(arrived)
+    if kept_weights.names:
+        kept_weights.follow(arrived)
+
+
+class OptimizerRunner(FlatRunner):
     """Runs an algorithm over the flat parameters of a torch optimizer.
 
     Args:
@@ -64,7 +71,6 @@ class OptimizerRunner(Runner):
         mixers: has built the mixer.
 
     Attributes:
-        flat: the trained parameters in flat buffers.
         backward_passes: counts those since the last step, where there are other ranks.
         before_step: given the optimizer when a step begins, once ranks that have joined know of the step.
         warns_of_nan: whether a rank whose gradient is not finite says so.
@@ -75,7 +81,6 @@ class OptimizerRunner(Runner):
         ValueError: on every rank, when the parameters differ between ranks in shape, dtype or order.
     """
 
-    mixer: RankMixer
     feedback: RankFeedback | None
     rejoin_step = 0
     waits_for_neighbors = True
@@ -93,36 +98,39 @@ class OptimizerRunner(Runner):
         passes: int = 1,
         mixers: MixerBuilder | None = None,
     ) -> None:
-        super().__init__(algorithm, mixer)
+        super().__init__(optimizer, algorithm, mixer, resources, names)
         # A single replica takes plain steps, but its user is held to the same rules.
         self.capabilities = algorithm.capabilities
-        # Without a cycle, an optimizer that is dropped gives its memory back at once.
-        self._optimizer_reference, world = weakref.ref(optimizer), resources.world
-        self.resources, self._world, self.names, self._scale = resources, world, names, scale
+        self._scale = scale
         self._overlap, self._mixers = overlap, mixers
         self.before_step: Callable[[Any], None] = lambda optimizer: None
         self._deferred: DeferredAverage | None = None
-        self._writes = WriteFollower(self.algorithm, resources)
-        self._has_foreign_state = self._may_not_fit = False
         weakref.finalize(self, mixer.unbind).atexit = False
         self._flat_gradients: FlatGradients | None = None
-        self._flat_state: FlatParameters | None = None
-        # Ranks that average gradients need no model of one that has no data, and others do not wait for it.
-        waits = world.size > 1 and self.waits_for_neighbors and not self.algorithm.centralized
-        self._number = register_steps(self, world) if waits else None
         self.backward_passes, self.warns_of_nan = BackwardPasses(passes), True
         self._shared_overflow = SharedOverflow()
-        self._flatten()
+        self._flatten(self._trained_parameters.initial(optimizer))
+        self._needs_meeting = self._needs_all_ranks()
+        self._number = register_steps(self, self._world) if self._needs_meeting else None
         self._rank_feedback = self.feedback = self._build_feedback()
         self.names_method = self.feedback is not None
         if self.feedback:
             self.backward_passes.after_pass = partial(after_backward, weakref.ref(self))
 
+    def _needs_all_ranks(self) -> bool:
+        """Return whether ranks without data have to take the steps of the others; Horovod sends zeros for them."""
+        if self.algorithm.centralized:
+            return isinstance(self.mixer, AllreduceMixer) and not self.mixer.uses_horovod
+        return self._world.size > 1 and self.waits_for_neighbors
+
     def _build_feedback(self) -> RankFeedback | None:
         if self._world.size == 1 or not needs_feedback_loop(self.algorithm):
             return None
+        controller = build_controller(self.algorithm, self.mixer)
         with self.resources.collect():
-            return RankFeedback(self._world, self._guard, self.algorithm, build_controller(self.algorithm, self.mixer))
+            feedback = RankFeedback(self._world, self._guard, self.algorithm, controller)
+        feedback.trained_ids = self.trained_ids
+        return feedback
 
     @property
     def _guard(self) -> Guard:
@@ -141,10 +149,18 @@ class OptimizerRunner(Runner):
                 super().begin_step()
             if self.names_method:
                 self._name_method()
+            self._trained_parameters.begin_step(self._optimizer)
             has_gradient = self._synchronize_gradients(scaler)
             self._update_and_mix(update if has_gradient else self._skip_update)
+            self._trained_parameters.end_step(self.step_count, self._averaged_steps())
             if self.warns_of_nan:
                 self._finite_check.finish(self.step_count)
+
+    def _averaged_steps(self) -> int:
+        """Return how many of the steps so far an average has followed."""
+        if self.feedback and (controller := self.feedback.controller):
+            return self.step_count - controller.state.local_steps
+        return self.algorithm.averaged_steps(self.step_count, self._state)
 
     def _name_method(self) -> None:
         self.names_method = False
@@ -165,11 +181,14 @@ class OptimizerRunner(Runner):
             announce_step(self._number, self.step_count + 1)
         self.before_step(self._optimizer)
         self.finish()
-        # `module.to(device)`, unfreezing layers, or `add_param_group` between two steps.
-        if not self.flat.has_room_for(self._trained()):
-            self._flatten_again()
         if self._mixers and self._mixers.automatic and self._mixers.automatic.is_open:
             self._mixers.settle(self.step_count, self.set_schedule)
+        if self._needs_meeting:
+            self._compare_loaded_states()
+            self._needs_meeting = False
+        # `module.to(device)`, unfreezing layers, or `add_param_group` between two steps.
+        if not self._is_flat():
+            self._flatten_again()
         super().begin_step()
 
     def _synchronize_gradients(self, scaler: ScalerState) -> bool:
@@ -213,17 +232,23 @@ class OptimizerRunner(Runner):
             # Closures and optimizers may replace `.data` too.
             self.flat.scatter()
             update()
-            self.flat.gather()
+            if isinstance(self.flat, WideParameters):
+                self.flat.gather_update()
+            else:
+                self.flat.gather()
 
+        if self.kept_weights.names:
+            self.kept_weights.begin(self._optimizer)
         with self.flat as x:
             self._writes.before_step(self.buffers, self._state, self.mixer)
             defers = not self.algorithm.keeps_parameters(self._state)
             self.finish_step(update_parameters, self._deferred if defers else None)
             self._writes.after_step(x, self._state)
-        if self.feedback and self._deferred:
-            self._deferred.when_done(self.feedback.correct_momentum)
-        elif self.feedback:
-            self.feedback.correct_momentum()
+        follow_average = partial(after_average, self.feedback, self.kept_weights)
+        if self._deferred:
+            self._deferred.when_done(follow_average)
+        else:
+            follow_average(None)
 
     def synchronize(self) -> None:
         """Average gradients now, where ranks step with their mean.
@@ -244,16 +269,6 @@ class OptimizerRunner(Runner):
         if self.backward_passes.stage is not Stage.SYNCHRONIZED:
             self.synchronize()
         self.backward_passes.stage = Stage.FINAL
-
-    @property
-    def _optimizer(self) -> torch.optim.Optimizer:
-        optimizer = self._optimizer_reference()
-        assert optimizer is not None
-        return optimizer
-
-    @property
-    def buffers(self) -> Buffers:
-        return self.flat.buffers
 
     @property
     def transport(self) -> str:
@@ -285,21 +300,9 @@ class OptimizerRunner(Runner):
         """Whether several ranks step with one and the same gradient."""
         return self.algorithm.centralized
 
-    def _trained(self) -> list[Tensor]:
-        """Return the parameters that are trained now, each once; frozen ones are neither moved nor averaged."""
-        parameters = chain.from_iterable(map(itemgetter("params"), self._optimizer.param_groups))
-        trained = list(filter(attrgetter("requires_grad"), parameters))
-        return list(dict(zip(map(id, trained), trained, strict=True)).values())
-
-    def _flatten(self) -> None:
-        """Move the parameters into flat buffers, and these to where the mixer averages them at the least cost."""
-        parameters = self._trained()
-        self._world.run_collectively(lambda: check_tensors(parameters))
-        name = "a parameter added later"
-        # A rank that lacks a parameter would average other values than its neighbors, and nobody would notice.
-        described = [(self.names.get(id(p), name), tuple(p.shape), str(p.dtype)) for p in parameters]
-        self._world.check_same("the list of trained parameters (name, shape, dtype)", described)
-        self.flat = self._mixed = FlatParameters(parameters, keeps_aliases=True)
+    def _flatten(self, parameters: list[Tensor]) -> None:
+        """Move parameters into flat buffers, and these to where the mixer averages them at the least cost."""
+        super()._flatten(parameters)
         with self.resources.collect():
             if self._mixers:
                 self._mixers.transport.follow(self.flat.buffers)
@@ -316,53 +319,6 @@ class OptimizerRunner(Runner):
             mixer.bind(self.flat)
             # Only an average at the end of a step can run on into the next forward pass.
             self._deferred = DeferredAverage(mixer, self.flat) if self._overlap and can.overlaps_forward else None
-
-    def _make_state(self) -> None:
-        if self._has_foreign_state:
-            warn_user(
-                f"got the state of another rank, with which algorithm {self.algorithm.name!r} may drift: let each rank "
-                "load its own, or call hvd.broadcast_optimizer_state(optimizer) after loading"
-            )
-        with self.flat:
-            if self._may_not_fit and not self._fits_saved_state(self.buffers):
-                self.reset_state()
-            self._may_not_fit = False
-            super()._make_state()
-            self._writes.start(self.flat, self._state)
-        if self.algorithm.capabilities.mixes_copy:
-            self._mixed = FlatParameters(self._state.newest)
-            with self.resources.collect():
-                self.mixer.bind(self._mixed)
-            self._state = self._state._replace(newest=self._mixed.buffers)
-
-    def _flatten_again(self) -> None:
-        """Go on with other parameters; the algorithm's state is made anew, unless one was loaded for these."""
-        self.cancel_pending()
-        old = self.flat
-        self._flatten()
-        old.move_out()
-        is_resized = list(map(len, old.buffers)) != list(map(len, self.buffers))
-        if self._has_state or (is_resized and self._packed_state is not None and self._fits_saved_state(old.buffers)):
-            self.reset_state()
-
-    def _fits_saved_state(self, x: Buffers) -> bool:
-        """Return whether the state that waits to be restored is one for such parameters."""
-        try:
-            unpack_state(self.algorithm.init(x), self._packed_state)
-        except ValueError:
-            return False
-        left = self._writes.saved["left"] if self._writes.saved else ()
-        return not left or list(map(len, left)) == list(map(len, x))
-
-    def _is_replaced(self) -> bool:
-        return self._writes.vote()
-
-    def _keep_result(self, values: Buffers) -> Buffers:
-        return self._writes.keep_result(values)
-
-    def declare_replaced(self, tensors: Sequence[Tensor]) -> None:
-        """Let the parameters among these tensors count as replaced, whatever their values."""
-        self._writes.detector.declare(self.flat.slots_of(tensors))
 
     def set_schedule(self, schedule: Schedule) -> None:
         """Follow another schedule from the next step on, on all ranks alike."""
@@ -384,22 +340,27 @@ class OptimizerRunner(Runner):
         if self._world.rank == 0:
             warn_of_short_steps(method, self._optimizer, self._world.size)
 
-    def reset_state(self, packed: Any = None) -> None:
-        super().reset_state(packed)
-        self._writes.reset()
-        self._has_foreign_state = self._may_not_fit = False
-
     def step_without_gradients(self) -> None:
         """Take a step for the sake of other ranks, whose replicas are averaged with this one."""
-        self._optimizer.zero_grad()
-        self._optimizer.step()
+        # Gradients that are left over from an incomplete accumulation stay as they would without this step.
+        parameters = parameters_of(self._optimizer)
+        gradients = [parameter.grad for parameter in parameters]
+        if self.exchanges_gradients:
+            # They may be views of the flat gradients, which the step overwrites.
+            gradients = [None if gradient is None else gradient.clone() for gradient in gradients]
+        with self.backward_passes.set_aside():
+            self._optimizer.zero_grad()
+            self._optimizer.step()
+        for parameter, gradient in zip(parameters, gradients, strict=True):
+            parameter.grad = gradient
 
     @torch.no_grad()
     def start(self) -> None:
         """Start the averages that the step begins with, unless parameters have changed their optimizer or kind."""
         if not self.algorithm.capabilities.overlaps_backward or self.flat.is_superseded:
             return
-        if self.flat.has_room_for(self._trained()):
+        # A forward pass must not wait for other ranks, as the first step does.
+        if self._is_flat() and not self._needs_meeting:
             self.begin_step()
             if not self.mixer.is_pending:
                 with self.flat:
@@ -411,6 +372,18 @@ class OptimizerRunner(Runner):
         if self._deferred:
             self._deferred.finish()
 
+    def stop_overlapping(self) -> None:
+        """Average within each step from now on, because the hooks of the model are not called."""
+        self.finish()
+        if self._overlap and self._world.rank == 0 and self._world.size > 1:
+            warn_user(
+                "averages cannot overlap a model that is inside a graph of torch.compile(fullgraph=True), so each "
+                "step waits for them: leave fullgraph out, or compile only the submodules with it",
+                RuntimeWarning,
+            )
+        self._overlap = False
+        self._deferred = None
+
     def wait_for(self, parameters: Iterable[Tensor]) -> None:
         """Wait for the average that the last step has left running, as far as these parameters need it."""
         if self._deferred:
@@ -419,24 +392,19 @@ class OptimizerRunner(Runner):
     def cancel_pending(self) -> None:
         """Finish what the last step left, and discard what was started for the next: the parameters will change."""
         self.finish()
-        self.mixer.cancel()
+        with self.following_average():
+            self.mixer.cancel()
 
-    def learning_rates(self) -> LearningRates:
-        rates = {id(p): float(group["lr"]) for group in self._optimizer.param_groups for p in group["params"]}
-        return self.flat.spread([rates[id(p)] for p in self.flat.parameters])
+    def state_dict(self, is_of_mean: bool = False) -> dict[str, Any]:
+        """Return what has to be saved besides the parameters and the optimizer's state.
 
-    def state_tensors(self) -> StateTensors:
-        """Return the optimizer's state, moved into flat buffers whenever the optimizer has made it anew."""
-        state = state_tensors(self._optimizer, self.flat.parameters)
-        if self._flat_state is None or not self._flat_state.is_intact(state.buffers):
-            self._flat_state = FlatParameters(state.buffers)
-        return state._replace(buffers=self._flat_state.buffers)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return what has to be saved besides the parameters and the optimizer's state."""
+        Args:
+            is_of_mean: whether the parameters that are saved with it are the mean of all replicas.
+        """
         self.finish()
-        finish_later(self.mixer)
-        state = super().state_dict()
+        state = self._algorithm_state()
+        if is_of_mean and "writes" in state:
+            state["writes"] = {**state["writes"], "is_of_mean": True}
         if self._mixers and self._mixers.is_default and self._mixers.automatic:
             # A state that was loaded since the last step has decided this.
             state["method"] = AdaptiveGroups.name if self._mixers.automatic.name == AUTO else DPSGD.name
@@ -444,14 +412,12 @@ class OptimizerRunner(Runner):
             state |= self._mixers.automatic.state_dict()
         if self._rank_feedback:
             state["feedback"] = self._rank_feedback.state_dict()
-        if writes := self._writes.state_dict():
-            state["writes"] = writes
-        if state["algorithm"] and (self.algorithm.requirements.doubly_stochastic or self.exchanges_gradients):
-            # Such methods rely on a sum over the states of all ranks.
-            state["rank"] = self._world.rank
-        if state["algorithm"] and (self._may_not_fit or not self.flat.has_room_for(self._trained())):
-            # The next step starts the state anew, unless the script takes its change back.
-            state["parameters_changed"] = True
+        if self._trained_parameters.unaveraged:
+            state["unaveraged"] = dict(self._trained_parameters.unaveraged)
+        if self.kept_weights.is_custom:
+            state["kept_weights"] = self.kept_weights.state_dict()
+        if isinstance(self.flat, WideParameters) and self._may_widen:
+            state["copies"] = self._saved_copies or self.flat.saved_copies()
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -459,11 +425,15 @@ class OptimizerRunner(Runner):
         if self.waits_for_neighbors:
             self.cancel_pending()
         self.backward_passes.reset(Stage.OWN)
-        super().load_state_dict(state)
+        self.load_algorithm_state(state)
         if self._mixers and self._mixers.automatic:
             self._mixers.automatic.load_state_dict(state)
         if self._rank_feedback:
             self._rank_feedback.load_state_dict(state.get("feedback", {}))
-        self._writes.saved = state.get("writes")
-        self._may_not_fit = state.get("parameters_changed", False)
-        self._has_foreign_state = state.get("rank", self._world.rank) != self._world.rank
+        self._trained_parameters.unaveraged = dict(state.get("unaveraged", {}))
+        if "kept_weights" in state and self.kept_weights.is_custom:
+            self.kept_weights.load_state_dict(state["kept_weights"])
+        self._saved_copies = state.get("copies", [])
+        if state.get("algorithm") and "copies" not in state and isinstance(self.flat, WideParameters):
+            # Earlier releases averaged 16-bit parameters as they are, and their states have that layout.
+            self._may_widen = False

@@ -15,8 +15,9 @@ __all__ = ["broadcast_optimizer_state"]
 def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int = 0, model: Any = None) -> None:
     """Give every rank the optimizer state of rank `root_rank`: options, momentum, step counts.
 
-    Ranks may have other options, or no state yet. The state of a distributed optimizer's algorithm is dropped on all
-    ranks. As after Horovod's function, the parameters of an optimizer that has no state have gradients, of zeros.
+    Ranks may have other options, or no state yet. The state of a distributed optimizer's algorithm is broadcast too,
+    such as the outer momentum of DiLoCo. A state that corrects for one rank's data, as in gradient tracking, starts
+    anew. As after Horovod's function, the parameters of an optimizer that has no state have gradients, of zeros.
 
     Args:
         optimizer: plain or distributed; any torch optimizer.
@@ -38,18 +39,20 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
     ranks.check_same(
         "the optimizer (class, parameters of each group)", ranks.run_collectively(lambda: shape(optimizer))
     )
+    runner = getattr(optimizer, "gossip", None)
+    if runner is not None:
+        runner.cancel_pending()
     if ranks.rank == root_rank:
         state_dict = optimizer.state_dict()
-        for name in ("algorithm", "writes"):
-            state_dict.get("hvd_gossip", {}).pop(name, None)
+        if runner is not None and not runner.algorithm.capabilities.shares_state:
+            for name in ("algorithm", "writes", "rank", "parameters_changed"):
+                state_dict["hvd_gossip"].pop(name, None)
     state_dict = broadcast_to(lambda: optimizer.param_groups[0]["params"][0].device, state_dict, root_rank)
     if ranks.rank != root_rank:
         optimizer.load_state_dict(state_dict)
-    runner = getattr(optimizer, "gossip", None)
-    if runner is not None:
-        # The algorithm's state belongs to each rank's earlier parameters.
-        runner.cancel_pending()
-        runner.reset_state()
+    elif runner is not None:
+        # The root forgets what it has noticed about its parameters since the last step, as the others do.
+        runner.load_algorithm_state(state_dict["hvd_gossip"])
     if not optimizer.state:
         add_gradients(optimizer)
 

@@ -6,6 +6,7 @@ The average at the end of a step is written into the parameters themselves. Mean
 
 from __future__ import annotations
 
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -18,6 +19,7 @@ from torch import Tensor, nn
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.mixing.base import Buffers, DelegatingMixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
+from hvd_gossip.mixing.wide_parameters import WideParameters
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["DeferredAverage", "exchanges_paused", "finish_averages", "overlap_exchanges"]
@@ -32,7 +34,24 @@ class Steps(Protocol):
     def is_shut_down(self) -> bool: ...
     def start(self) -> None: ...
     def finish(self) -> None: ...
+    def stop_overlapping(self) -> None: ...
     def wait_for(self, parameters: Iterable[Tensor]) -> None: ...
+
+
+_runners: weakref.WeakValueDictionary[int, Steps] = weakref.WeakValueDictionary()
+
+
+def yields_to_full_graph(key: int) -> bool:
+    """Return whether the code that is being compiled allows no graph break, and then end a runner's overlap."""
+    if not sys.modules["torch._dynamo.symbolic_convert"].InstructionTranslator.current_tx().one_graph:
+        return False
+    if runner := _runners.get(key):
+        runner.stop_overlapping()
+    return True
+
+
+# This is `torch.compiler.assume_constant_result` without its slow import: the function runs once, during compilation.
+vars(yields_to_full_graph)["_dynamo_marked_constant"] = True
 
 
 class Hook:
@@ -45,10 +64,16 @@ class Hook:
 
     def __init__(self, runner: Steps, action: Callable[[Steps, nn.Module], None]) -> None:
         self._runner, self._action = weakref.ref(runner), action
+        self._key = id(runner)
+        _runners[self._key] = runner
 
-    @torch._disable_dynamo
     def __call__(self, module: nn.Module, *arguments: Any) -> None:
         """Do the action, as long as the optimizer is in use."""
+        if not (torch.compiler.is_dynamo_compiling() and yields_to_full_graph(self._key)):
+            self._act(module)
+
+    @torch._disable_dynamo
+    def _act(self, module: nn.Module) -> None:
         if (runner := self._runner()) and not runner.is_shut_down:
             self._action(runner, module)
 
@@ -68,6 +93,10 @@ def overlap_exchanges(model: nn.Module, runner: Steps, parts: Sequence[nn.Module
         runner: of the optimizer that trains the model.
         parts: modules that wait only for their own parameters.
     """
+    # Every optimizer has imported this by now. A hook is then traced only as a part of the code that calls its model.
+    from torch._dynamo.eval_frame import skip_code
+
+    skip_code(Hook.__call__.__code__)
     within = {id(parameter) for part in parts for parameter in part.parameters()}
     rest = [parameter for parameter in model.parameters() if id(parameter) not in within] if parts else None
 
@@ -170,7 +199,9 @@ class DeferredAverage(DelegatingMixer):
         self._steps_without = 0 if self._are_plain and not self._flat.has_aliases else self._steps_without + 1
         if self._steps_without == MAX_STEPS_UNTOLD:
             cause = "other tensors have the memory of parameters, as those of a kept state_dict(): clone or delete them"
-            if not self._are_plain:
+            if isinstance(self._flat, WideParameters):
+                cause = "16-bit parameters are averaged in float32: use algorithm='dpsgd:order=awc'"
+            elif not self._are_plain:
                 cause = "parameters have another class than nn.Parameter: use algorithm='dpsgd:order=awc'"
             warn_user(f"averages do not overlap the passes of the model while {cause}", RuntimeWarning)
         return not self._steps_without

@@ -10,30 +10,34 @@ import gc
 import os
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 
 import torch
 from torch import Tensor
 
+from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.shutdown import takes_part
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner
+from hvd_gossip.torch.checksums import checksum
 from hvd_gossip.torch.mixer_builder import MixerBuilder
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
 from hvd_gossip.torch.overlap import finish_averages
 from hvd_gossip.torch.surviving_runner import SurvivingRunner
 
 __all__ = [
+    "are_parameters_averaged",
     "cancel_exchanges",
-    "declare_replaced",
     "finish_exchanges",
+    "following_average",
     "has_own_pace",
     "make_way_for",
     "meeting",
     "parameters_restored",
     "register_runner",
+    "replacing",
     "set_graph",
 ]
 
@@ -89,7 +93,7 @@ def make_way_for(optimizer: torch.optim.Optimizer, ranks: World) -> None:
     taken = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
     runners = [entry.runner() for entry in entries]
     facts = [entry.optimizer() is None for entry in entries]
-    facts += [runner is not None and not taken.isdisjoint(map(id, runner.flat.parameters)) for runner in runners]
+    facts += [runner is not None and not taken.isdisjoint(runner.trained_ids) for runner in runners]
     counts = ranks.allreduce_sum(facts, "create its optimizer")
     for entry, runner, dropped, shared in zip(entries.copy(), runners, counts, counts[len(runners) :], strict=False):
         is_unused = dropped == ranks.size and not entry.has_recovered
@@ -144,10 +148,30 @@ def cancel_exchanges() -> None:
         runner.cancel_pending()
 
 
-def declare_replaced(tensors: Sequence[Tensor]) -> None:
-    """Tell that all ranks have overwritten these tensors, even if the values of some ranks have stayed."""
-    for runner in [] if _is_restored else active_runners():
-        runner.declare_replaced(tensors)
+@contextmanager
+def replacing(tensors: Sequence[Tensor]) -> Iterator[None]:
+    """Let all ranks overwrite these tensors inside; those that change on any rank count as replaced on all."""
+    runners = [] if _is_restored else active_runners()
+    before = [checksum(tensor) if runners else None for tensor in tensors]
+    yield
+    flags = [old is None or checksum(tensor) != old for tensor, old in zip(tensors, before, strict=True)]
+    counts = world.current().allreduce_sum(flags, "tell which of its parameters have changed")
+    for runner in runners:
+        runner.declare_replaced([tensor for tensor, count in zip(tensors, counts, strict=True) if count])
+
+
+@contextmanager
+def following_average() -> Iterator[None]:
+    """Let the weights that optimizers keep follow a lasting average that takes place inside."""
+    with ExitStack() as stack:
+        for runner in [] if _is_restored else active_runners():
+            stack.enter_context(runner.following_average())
+        yield
+
+
+def are_parameters_averaged() -> bool:
+    """Return whether the script is inside `averaged`."""
+    return _is_restored
 
 
 @contextmanager

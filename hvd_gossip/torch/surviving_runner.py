@@ -62,7 +62,7 @@ class SurvivingRunner(OptimizerRunner):
         if self.shares_gradients:
             self._copy_replica(steps.index(max(steps)))
         self.replace_mixer(mixer)
-        self._flatten()
+        self._flatten(self._trained())
         if self._rank_feedback:
             with self.resources.collect():
                 self._rank_feedback.recover(self._guard)

@@ -41,12 +41,24 @@ class WriteFollower:
 
     def start(self, flat: FlatParameters, state: State) -> None:
         """Begin with a state that was made from the gathered parameters, or restored."""
+        self.detector.slots = flat.slots_of(flat.parameters)
         if self.saved is None:
             self.after_step(flat.buffers, state)
             return
         self.detector.load_state_dict(self.saved, flat.buffers)
         flat.fill_gaps(self.detector.memory or flat.buffers)
-        self.has_replaced, self.saved = self.has_replaced or self.saved["has_replaced"], None
+        self.has_replaced |= self.saved["has_replaced"]
+        if self.saved.get("is_of_mean"):
+            self._follow_mean(flat.buffers, state)
+        self.saved = None
+
+    def _follow_mean(self, x: Buffers, state: State) -> None:
+        """Let a saved state go on from the mean of all replicas, which was saved in place of its own replica."""
+        if write := self.detector.find(x):
+            # An average that is under way belongs to no replica in particular.
+            if not self._algorithm.capabilities.averages_later:
+                self._algorithm.follow(write._replace(replaces=False), state)
+            self.detector.remember(x)
 
     def before_step(self, x: Buffers, state: State, mixer: Mixer) -> None:
         """Let the state follow what has been written into x."""

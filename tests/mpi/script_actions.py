@@ -3,9 +3,11 @@
 import copy
 import io
 import random
+from functools import partial
 
 import torch
 from torch import nn
+from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict
 from torch.nn.utils import clip_grad_norm_, parameters_to_vector, vector_to_parameters
 
 from hvd_gossip import torch as hvd
@@ -19,6 +21,42 @@ class ReplacingSGD(torch.optim.SGD):
             for p in group["params"]:
                 if p.grad is not None:
                     p.data = p.data - group["lr"] * p.grad
+
+
+class MasterSGD(torch.optim.Optimizer):
+    """Plain SGD on master weights, which each step copies into the model."""
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for p in group["params"]:
+                if p.grad is not None:
+                    self.update(p, self.state[p], group["lr"])
+
+    def update(self, p, state, lr):
+        p.copy_(state.setdefault("master", p.clone()).sub_(p.grad, alpha=lr))
+
+
+class DualAveraging(MasterSGD):
+    """Plain SGD, computed from the starting point and the sum of all updates as in MADGRAD."""
+
+    def update(self, p, state, lr):
+        total = state.setdefault("s", torch.zeros_like(p)).add_(p.grad, alpha=lr)
+        p.copy_(state.setdefault("x0", p.clone()) - total)
+
+
+class ScheduleFree(MasterSGD):
+    """Takes gradients between the iterates z of SGD and their mean (Defazio et al., arXiv:2405.15682)."""
+
+    def update(self, p, state, lr):
+        z = state.setdefault("z", p.clone())
+        state["count"] = state.get("count", 0) + 1
+        weight = 1 / state["count"]
+        p.lerp_(z, weight).add_(p.grad, alpha=lr * (0.9 * (1 - weight) - 1))
+        z.sub_(p.grad, alpha=lr)
 
 
 def tied():
@@ -39,17 +77,19 @@ OPTIMIZERS = [
     lambda parameters: torch.optim.SGD(parameters, 0.05, foreach=True),
     lambda parameters: ReplacingSGD(parameters, 0.05),
 ]
+KEEPERS = [partial(kind, lr=0.05) for kind in (MasterSGD, ScheduleFree)]
+"""Optimizers that keep weights, with which they overwrite what a script writes."""
 
 
 class Script:
     """A model with its optimizer, and the tensors that the script has kept of it."""
 
-    def __init__(self, seed, allows_momentum):
+    def __init__(self, seed, allows_momentum, may_keep_weights=False):
         draw = random.Random(seed)
         torch.manual_seed(seed)
         self.model = draw.choice(MODELS)().double()
         self.parameters = list(self.model.parameters())
-        self.optimizer = draw.choice(OPTIMIZERS[not allows_momentum :])(self.parameters)
+        self.optimizer = draw.choice(OPTIMIZERS[not allows_momentum :] + may_keep_weights * KEEPERS)(self.parameters)
         self.kept = list(self.model.state_dict().values()) if draw.random() < 0.2 else []
 
     @property
@@ -81,6 +121,16 @@ def clipped_step(script):
     clip_grad_norm_(script.parameters, 0.1)
     with script.optimizer.skip_synchronize() if script.is_distributed else torch.no_grad():
         script.optimizer.step()
+
+
+def frozen_step(script):
+    """As in a GAN, the parameters are frozen again before the step."""
+    script.backward()
+    flags = [p.requires_grad for p in script.parameters]
+    script.model.requires_grad_(False)
+    script.optimizer.step()
+    for p, flag in zip(script.parameters, flags, strict=True):
+        p.requires_grad = flag
 
 
 def load(script):
@@ -180,11 +230,39 @@ def reload_optimizer(script):
     script.optimizer.load_state_dict(copy.deepcopy(script.optimizer.state_dict()))
 
 
+def resume_by_state_dicts(script):
+    options = StateDictOptions(strict=False)
+    weights, state = copy.deepcopy(get_state_dict(script.model, script.optimizer, options=options))
+    set_state_dict(script.model, script.optimizer, model_state_dict=weights, optim_state_dict=state, options=options)
+
+
+def resume_from_rank_0(script):
+    if script.is_distributed:
+        broadcast(script)
+        hvd.broadcast_optimizer_state(script.optimizer)
+
+
+def resume_from_mean(script):
+    if script.is_distributed:
+        with hvd.averaged(script.model):
+            weights, state = copy.deepcopy((script.model.state_dict(), script.optimizer.state_dict()))
+        script.model.load_state_dict(weights)
+        script.optimizer.load_state_dict(state)
+
+
+def swap_weights_for_validation(script):
+    own = copy.deepcopy(script.model.state_dict())
+    load(script)
+    evaluate_mean(script)
+    script.model.load_state_dict(own)
+
+
 def freeze_or_thaw(script):
     script.parameters[-1].requires_grad ^= True
 
 
-STEPS = [plain_step, accumulated_step, clipped_step]
+STEPS = [plain_step, accumulated_step, clipped_step, frozen_step]
 REPLACEMENTS = [load, initialize, write_through_data, write_through_numpy, replace_data, load_vector]
 OTHERS = [clamp, keep_state_dict, write_into_kept, read, evaluate_other_weights, evaluate_mean]
 OTHERS += [copy_model, save_model, reload_optimizer, load_by_swapping, differentiate_as_function]
+OTHERS += [resume_by_state_dicts, swap_weights_for_validation]

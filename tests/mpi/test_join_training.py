@@ -70,3 +70,12 @@ def test_horovod_takes_part_with_zeros(here):
         x, count, last = trained(here, batches, True, algorithm="allreduce")
         assert (count, batches[last]) == (batches[here.rank], max(batches))
         assert x.isfinite().all()
+
+
+@pytest.mark.parametrize("backend", ["mpi", "gloo"])
+def test_an_allreduce_without_horovod_takes_part_with_zeros(here, backend):
+    hvd.init()
+    batches = [5, 9, 7, 2][: here.size]
+    expected, steps, _ = trained(here, batches, False, algorithm="allreduce", allreduce_backend=backend)
+    x, count, _ = trained(here, batches, True, algorithm="allreduce", allreduce_backend=backend)
+    assert count == steps and torch.equal(x, expected)

@@ -208,9 +208,11 @@ def test_another_epoch_in_the_midst_of_an_exchange_is_refused(here):
     if here.size == 1:
         pytest.skip("one rank exchanges nothing")
     _, (module, optimizer) = pair("dpsgd:order=awc", "ring")
+    # The first step starts no exchange early.
+    optimizer.step()
     backward(module, here.rank)
     optimizer.set_epoch(1)
-    with pytest.raises(ValueError, match=r"round 0 in epoch 0 is under way, got round 0 in epoch 1"):
+    with pytest.raises(ValueError, match=r"round 1 in epoch 0 is under way, got round 1 in epoch 1"):
         optimizer.step()
     optimizer.set_epoch(0)
     optimizer.step()

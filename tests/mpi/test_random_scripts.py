@@ -4,6 +4,7 @@ import inspect
 import os
 import random
 import zlib
+from itertools import accumulate, pairwise
 
 import pytest
 import script_actions as actions
@@ -14,6 +15,7 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms import ALGORITHMS, LocalOptimizer, algorithm
 from hvd_gossip.comm.transport import binding
 from hvd_gossip.mixing.base import IdentityMixer
+from hvd_gossip.mixing.layout import Slot
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.writes import WriteDetector
 
@@ -24,6 +26,11 @@ UNLIKE_PLAIN = ("delayed", "dasgd", "diloco", "noloco", "quasi_global", "push_su
 """Methods whose equal replicas take other steps than their optimizer would alone."""
 BY_GLOO = ("adaptive_groups", "dpsgd", "dpsgd:order=awc", "gradient_tracking", "push_sum:stale=true", "dasgd:period=2")
 SEEDS = range(int(os.environ.get("HVD_GOSSIP_TEST_SEEDS", "1")))
+
+
+def is_like_plain(spec):
+    """Return whether equal replicas go where their optimizer would alone, even if it overwrites a script's writes."""
+    return not spec.startswith(UNLIKE_PLAIN) and not algorithm(spec).asynchronous
 
 
 def paths(spec):
@@ -45,7 +52,8 @@ def case(request, here, monkeypatch):
     if path == "slices":
         monkeypatch.setattr(binding, "MIN_SLICED_BYTES", {True: 0, False: 0})
     method, seed = algorithm(spec), zlib.crc32(f"{request.node.name} {here.size}".encode())
-    script = Script(seed, not method.capabilities.has_own_momentum)
+    may_keep_weights = "equal_data" in request.node.name and is_like_plain(spec)
+    script = Script(seed, not method.capabilities.has_own_momentum, may_keep_weights)
     graph = "node_peers:ranks_per_node=2" if "node_peers" in path else "ring:weights=lazy"
     hvd.DistributedOptimizer(
         script.optimizer,
@@ -67,9 +75,14 @@ class DenseReference:
     def __init__(self, script, method, self_weight):
         self.script, self.method, self.update = script, method, script.optimizer.step
         self.mixer, self.writes, self.steps = IdentityMixer(2, Traffic()), WriteDetector(), 0
+        ends = list(accumulate(p.numel() for p in script.parameters))
+        self.writes.slots = [Slot(0, begin, (end - begin,), (1,)) for begin, end in pairwise([0, *ends])]
         self.mixer.self_weight = lambda: self_weight
 
-    def step(self):
+    def step(self, **options):
+        if options:
+            # This is `get_state_dict`, which creates the optimizer's state.
+            return
         script = self.script
         x, g = [script.values()], [torch.cat([p.grad.flatten() for p in script.parameters])]
 
@@ -105,11 +118,12 @@ def addresses(script):
 def test_with_equal_data_a_script_gets_what_it_gets_alone(here, case):
     spec, seed, script = case
     method, draw = algorithm(spec), random.Random(seed)
-    twin, choices = Script(seed, not method.capabilities.has_own_momentum), actions.REPLACEMENTS + 2 * actions.OTHERS
+    twin = Script(seed, not method.capabilities.has_own_momentum, is_like_plain(spec))
+    choices = actions.REPLACEMENTS + 2 * actions.OTHERS
     if spec.startswith(UNLIKE_PLAIN) and here.size > 1:
         twin.optimizer.step = DenseReference(twin, method, 1 / min(3, here.size)).step
     else:
-        choices += [actions.freeze_or_thaw, actions.broadcast]
+        choices += [actions.freeze_or_thaw, actions.broadcast, actions.resume_from_rank_0, actions.resume_from_mean]
     if method.asynchronous:
         # With updates, their pace would decide the result.
         script.optimizer.param_groups[0]["lr"] = twin.optimizer.param_groups[0]["lr"] = 0.0
@@ -131,8 +145,12 @@ def test_parameters_stay_where_they_are_and_at_a_rate_of_zero_as_they_were_writt
         for _ in range(draw.randint(1, 3)):
             do(draw.choice(actions.STEPS), draw.randrange(1000) + here.rank, script)
         script.optimizer.param_groups[0]["lr"] = 0.0
+        before = script.values()
         do(write, draw.randrange(1000), script)
         written, places = script.values(), []
+        if all(here.allgather(torch.equal(written, before))):
+            # A write that changes nothing leaves what is under way.
+            continue
         for _ in range(3):
             do(actions.plain_step, here.rank, script)
             places.append(addresses(script))

@@ -84,8 +84,13 @@ class AllreduceMixer(RankMixer):
     def bind(self, parameters: FlatParameters) -> None:
         """Measure time on the device of the parameters, and start Horovod unless NCCL has taken its place."""
         self.traffic.time_on(parameters.buffers)
-        if self._backend == "horovod" and self._choice.name != "nccl" and self._horovod_mean is None:
+        if self.uses_horovod and self._horovod_mean is None:
             self._start_horovod()
+
+    @property
+    def uses_horovod(self) -> bool:
+        """Whether Horovod carries the averages of the bound parameters."""
+        return self._backend == "horovod" and self._choice.name != "nccl"
 
     def set_round(self, round: int, epoch: int) -> None:
         """Do nothing: every round is alike."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -23,7 +24,7 @@ from hvd_gossip.torch.collective_ops.submission import (
     start,
     unexpanded,
 )
-from hvd_gossip.torch.runners import cancel_exchanges, declare_replaced
+from hvd_gossip.torch.runners import cancel_exchanges, replacing
 
 __all__ = ["broadcast", "broadcast_", "broadcast_async", "broadcast_async_", "broadcast_parameters"]
 
@@ -123,7 +124,7 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
         >>> hvd.init()
         >>> hvd.broadcast_parameters(torch.nn.Linear(2, 3).state_dict(), root_rank=0)
     """
-    tensors: list[Tensor] = []
+    writes = ExitStack()
 
     def prepare() -> Plan:
         root = place_of("root_rank", root_rank, global_process_set)
@@ -133,7 +134,8 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
             pairs.sort(key=lambda pair: str(pair[0]))
         for _, tensor in pairs:
             check_dense(tensor)
-        tensors[:] = [tensor for _, tensor in pairs]
+        tensors = [tensor for _, tensor in pairs]
+        writes.enter_context(replacing(tensors))
         parameters = ", ".join(f"{name} ({describe(tensor)})" for name, tensor in pairs)
         text = f"a broadcast from root_rank = {root_rank} of the parameters {parameters}"
         plan = _plan_list(text, tensors, root, in_place=True)
@@ -145,8 +147,8 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
         return plan._replace(finish=finish)
 
     cancel_exchanges()
-    run(global_process_set, "broadcast_parameters", None, prepare)
-    declare_replaced(tensors)
+    with writes:
+        run(global_process_set, "broadcast_parameters", None, prepare)
 
 
 def named_tensors(params: Mapping[str, Any] | Iterable[Any]) -> list[tuple[str, Tensor]]:

@@ -1,0 +1,81 @@
+"""The state of a distributed optimizer in `get_state_dict` and `set_state_dict` of torch.distributed.checkpoint.
+
+These functions keep only the entries "state" and "param_groups" of an optimizer. A new entry there would make
+`dcp.load` refuse every checkpoint that lacks it, so our state travels as an attribute of a hyperparameter instead.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from types import FrameType
+from typing import Any
+
+import torch
+
+from hvd_gossip.utils.user_warning import warn_user
+
+__all__ = ["OptionWithState", "attach_state", "detach_state", "is_initializing"]
+
+MODULE = "torch.distributed.checkpoint.state_dict"
+MAX_DEPTH = 8
+"""Wrappers, such as those of PyTorch, accelerate and Lightning, lie between that module and the optimizer."""
+
+
+class OptionWithState(float):
+    """A hyperparameter with the entry "hvd_gossip" of a state dict; checkpoints store the name of this class."""
+
+    state: dict[str, Any]
+
+
+torch.serialization.add_safe_globals([OptionWithState])
+
+
+def calling_frame() -> FrameType | None:
+    """Return the frame of the function of torch.distributed.checkpoint that has called the optimizer, if one has."""
+    if MODULE not in sys.modules:
+        return None
+    frame: FrameType | None = sys._getframe(2)
+    for _ in range(MAX_DEPTH):
+        if frame is None or frame.f_globals.get("__name__") == MODULE:
+            return frame
+        frame = frame.f_back
+    return None
+
+
+def is_initializing() -> bool:
+    """Return whether this step is the one with a learning rate of 0, by which these functions create a state."""
+    frame = calling_frame()
+    return frame is not None and frame.f_code.co_name == "_init_optim_state"
+
+
+def attach_state(state_dict: dict[str, Any]) -> None:
+    """Let the entry "hvd_gossip" survive `get_state_dict`, if that is the caller."""
+    if (frame := calling_frame()) is None:
+        return
+    state = state_dict["hvd_gossip"]
+    if state["algorithm"] and getattr(frame.f_locals.get("info"), "flatten_optimizer_state_dict", False):
+        # A flat state dict repeats the hyperparameters for every parameter.
+        warn_user(
+            f"the state of algorithm {state['method']!r} is not saved with flatten_optimizer_state_dict=True: leave "
+            "that option out, or save optimizer.state_dict()"
+        )
+        return
+    group = state_dict["param_groups"][0]
+    if name := next((name for name, value in group.items() if isinstance(value, float)), None):
+        group[name] = OptionWithState(group[name])
+        group[name].state = state
+
+
+def detach_state(state_dict: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a state dict as the optimizer returned it, before `get_state_dict` dropped the entry "hvd_gossip"."""
+    restored = dict(state_dict)
+    restored["param_groups"] = [dict(group) for group in state_dict["param_groups"]]
+    for group in restored["param_groups"]:
+        for name, value in group.items():
+            if isinstance(value, OptionWithState):
+                group[name] = float(value)
+                restored.setdefault("hvd_gossip", value.state)
+    if "hvd_gossip" not in restored and calling_frame():
+        warn_user("this checkpoint lacks the state of the gossip algorithm and its step count, so both start anew")
+    return restored

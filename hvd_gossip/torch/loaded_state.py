@@ -1,0 +1,80 @@
+"""Before a loaded state is used: whether the ranks' states belong together, and how it fits other parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from hvd_gossip.algorithms.base import Algorithm
+from hvd_gossip.algorithms.runner import pack_state
+from hvd_gossip.comm.runtime.collective_checks import collective_error
+from hvd_gossip.mixing.base import Buffers, copies
+from hvd_gossip.mixing.layout import Slot
+
+__all__ = ["Loaded", "Places", "carry_over", "common_step_count", "move_values", "places_of"]
+
+Places = Mapping[int, Sequence[Any]]
+"""By the position of a parameter in its optimizer, the fields of its slot as plain values that can be saved."""
+
+
+class Loaded(NamedTuple):
+    """What a rank has loaded before its first step.
+
+    Attributes:
+        step_count: 0 if it has loaded nothing.
+        has_state: whether that includes a state of the algorithm.
+        is_foreign: whether this state is another rank's, and not valid on this one.
+    """
+
+    step_count: int
+    has_state: bool
+    is_foreign: bool
+
+
+def common_step_count(ranks: Sequence[Loaded], algorithm: Algorithm) -> int:
+    """Return the step at which all ranks go on. Ranks that have loaded nothing follow, if that is all they lack.
+
+    Raises:
+        ValueError: on every rank, when they have loaded states of different steps, or only some have a state that the
+            algorithm needs on all.
+    """
+    counts = [rank.step_count for rank in ranks]
+    last = max(counts)
+    can_follow = not any(rank.has_state for rank in ranks)
+    for rank, count in enumerate(counts):
+        if count != last and (count or not can_follow):
+            raise collective_error(
+                f"after loading, rank {counts.index(last)} is at step {last} and rank {rank} at step {count}, but "
+                f"algorithm {algorithm.name!r} needs all ranks at the same step: load the same checkpoint on every "
+                "rank, or call hvd.broadcast_optimizer_state(optimizer) after loading"
+            )
+    return last
+
+
+def places_of(positions: Sequence[int], slots: Sequence[Slot]) -> Places:
+    """Return the places of the parameters with these positions."""
+    pairs = zip(positions, slots, strict=True)
+    return {position: [slot.buffer, slot.offset, list(slot.shape), list(slot.stride)] for position, slot in pairs}
+
+
+def move_values(old: Buffers, old_places: Places, new: Buffers, new_places: Places) -> list[Tensor]:
+    """Copy the values of the parameters that both layouts have into the new buffers, and return these."""
+    for position in old_places.keys() & new_places.keys():
+        source = Slot(*old_places[position]).view(old)
+        target = Slot(*new_places[position]).view(new)
+        if source.shape == target.shape:
+            target.copy_(source)
+    return list(new)
+
+
+def carry_over(algorithm: Algorithm, packed: Any, old_places: Places, x: Buffers, places: Places) -> dict[str, Any]:
+    """Return a packed state for the parameters x, in which those that are new start as in a fresh state."""
+    fresh = pack_state(algorithm.init(x))
+    carried = dict(packed)
+    for name, values in packed.items():
+        if isinstance(values, list) and values:
+            # A fresh state has no pending average. That of a parameter which has not been trained is its value.
+            carried[name] = move_values(values, old_places, fresh[name] or copies(x), places)
+    return carried

@@ -10,17 +10,21 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.amp.grad_scaler import OptState
+from torch.optim.swa_utils import AveragedModel
 
 try:
     from lightning.fabric.plugins.environments import MPIEnvironment
-    from lightning.pytorch import Trainer
+    from lightning.pytorch import Callback, LightningModule, Trainer
     from lightning.pytorch.strategies import ParallelStrategy
     from lightning.pytorch.utilities import rank_zero_only
 except ImportError as error:
     raise ImportError("hvd_gossip.torch.lightning needs Lightning 2: pip install lightning") from error
 
 import hvd_gossip.torch as hvd
+from hvd_gossip.torch.averaging import temporary_mean
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
+from hvd_gossip.torch.runners import cancel_exchanges
+from hvd_gossip.torch.trained_parameters import parameters_of
 from hvd_gossip.utils import spec_string
 
 __all__ = ["GossipStrategy"]
@@ -33,6 +37,64 @@ REDUCTIONS = {
     "max": hvd.Max,
     "product": hvd.Product,
 }
+
+
+class GossipCallback(Callback):
+    """What the strategy has to do before the user's callbacks; Lightning calls its own hooks after them."""
+
+    def __init__(self) -> None:
+        self._has_to_join = False
+
+    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._has_to_join = True
+
+    def on_train_batch_end(
+        self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
+    ) -> None:
+        # Validation comes before the end of the epoch, and needs all ranks.
+        has_all_steps = 0 <= trainer.max_steps <= trainer.global_step
+        if trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches or has_all_steps:
+            self._join(trainer)
+
+    def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._join(trainer)
+
+    def _join(self, trainer: Trainer) -> None:
+        """Take part in the steps of ranks whose data last longer, once in each epoch."""
+        if not self._has_to_join:
+            return
+        self._has_to_join = False
+        hvd.join()
+        for optimizer in trainer.optimizers:
+            if isinstance(optimizer, GossipOptimizer) and optimizer.gossip.algorithm.centralized:
+                catch_up(optimizer)
+
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        # Exchanges must reach the trained weights, before a callback swaps others in.
+        cancel_exchanges()
+        merge_moving_averages(trainer)
+
+    on_test_start = on_predict_start = on_validation_start
+
+    def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        merge_moving_averages(trainer)
+
+
+def catch_up(optimizer: GossipOptimizer) -> None:
+    """Give all ranks the model of the one with the most steps: with Horovod, a rank that has joined takes none."""
+    counts = hvd.allgather_object(optimizer.gossip.step_count)
+    if len(set(counts)) > 1:
+        root = counts.index(max(counts))
+        hvd.broadcast_parameters(parameters_of(optimizer), root)
+        hvd.broadcast_optimizer_state(optimizer, root)
+
+
+def merge_moving_averages(trainer: Any) -> None:
+    """Replace the moving averages that callbacks keep by their means; the later means stay what they would be."""
+    for callback in trainer.callbacks:
+        for value in vars(callback).values():
+            if isinstance(value, AveragedModel):
+                hvd.merge(value)
 
 
 class GossipStrategy(ParallelStrategy):
@@ -96,6 +158,13 @@ class GossipStrategy(ParallelStrategy):
         """Move the model to the device of this rank."""
         assert self.model is not None
         self.model.to(self.root_device)
+
+    def setup(self, trainer: Trainer) -> None:
+        """Prepare the model and its optimizers, and put the strategy's callback in front of the others."""
+        callbacks: list[Callback] = vars(trainer)["callbacks"]
+        if not any(isinstance(callback, GossipCallback) for callback in callbacks):
+            callbacks.insert(0, GossipCallback())
+        super().setup(trainer)
 
     def setup_optimizers(self, trainer: Trainer) -> None:
         """Make the optimizers distributed, and all replicas equal."""
@@ -165,7 +234,8 @@ class GossipStrategy(ParallelStrategy):
     def _average(self) -> None:
         """Make the model the mean of all replicas, until `_restore`."""
         assert self.lightning_module is not None
-        self._averaged.enter_context(hvd.averaged(self.lightning_module))
+        # A callback that has swapped other weights in has swapped the trained ones back before `_restore` is called.
+        self._averaged.enter_context(temporary_mean(self.lightning_module, keeps_writes=True))
         self._is_averaged = True
 
     def _restore(self) -> None:
@@ -181,11 +251,11 @@ class GossipStrategy(ParallelStrategy):
         hvd.merge(self.lightning_module)
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
-        """Load the optimizers' states; that of the algorithm belongs to the replica of rank 0, and starts anew."""
+        """Load the optimizers' states; a checkpoint has those of rank 0, and the mean of all replicas."""
         super().load_optimizer_state_dict(checkpoint)
         for optimizer in self.optimizers:
             if isinstance(optimizer, hvd.GossipOptimizer):
-                optimizer.gossip.reset_state()
+                optimizer.gossip.continue_from_mean()
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return the state of the averaged model, which checkpoints save."""

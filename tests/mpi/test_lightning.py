@@ -135,3 +135,86 @@ def test_reductions_and_gathered_gradients_are_those_of_ddp(here):
     own = torch.ones((), requires_grad=True)
     (trainer.strategy.all_gather(own, sync_grads=True).sum() * (here.rank + 1)).backward()
     assert own.grad.item() == pytest.approx(n * (n + 1) / 2)
+
+
+def fit_slope(algorithm, callbacks, loader=None, checkpoint=None, **options):
+    """Fit a weight whose mean gradient is 1, in steps of 0.01; return the model."""
+    import lightning.pytorch as pl
+
+    from hvd_gossip.torch.lightning import GossipStrategy
+
+    class Slope(pl.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.weight = torch.nn.Parameter(torch.zeros(1, dtype=torch.float64))
+
+        def training_step(self, batch, index):
+            return self.weight.sum() * (1 + hvd.rank() - (hvd.size() - 1) / 2)
+
+        def validation_step(self, batch, index):
+            self.validated = self.weight.item()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=0.01)
+
+    has_saver = any(isinstance(callback, pl.callbacks.ModelCheckpoint) for callback in callbacks)
+    trainer = pl.Trainer(
+        strategy=GossipStrategy(algorithm=algorithm), callbacks=callbacks, enable_checkpointing=has_saver, logger=False,
+        enable_progress_bar=False, enable_model_summary=False, accelerator="cpu", **{"max_epochs": 2, **options},
+    )  # fmt: skip
+    ten = torch.utils.data.DataLoader(torch.zeros(10 * hvd.size()))
+    trainer.fit(model := Slope(), ten if loader is None else loader, ten, ckpt_path=checkpoint)
+    return model
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "adpsgd", "local_sgd:period=3"])
+def test_weights_that_a_callback_swaps_in_for_validation_do_not_replace_the_trained_ones(here, algorithm):
+    from lightning.pytorch import Callback
+
+    class Swap(Callback):
+        other = torch.tensor([7.0], dtype=torch.float64)
+
+        def on_validation_start(self, trainer, model):
+            trained = model.weight.detach().clone()
+            model.weight.data.copy_(self.other)
+            self.other = trained
+
+        on_validation_end = on_validation_start
+
+    model = fit_slope(algorithm, [Swap()])
+    assert (model.weight.item(), model.validated) == pytest.approx((-0.2, 7))
+
+
+def test_validation_and_checkpoints_have_the_mean_of_the_moving_averages(here, folder):
+    from lightning.pytorch import callbacks
+
+    if not hasattr(callbacks, "EMAWeightAveraging"):
+        pytest.skip("this Lightning has no EMA callback")
+    saver = callbacks.ModelCheckpoint(folder)
+    model = fit_slope("local_sgd:period=50", [callbacks.EMAWeightAveraging(decay=0.9), saver])
+    saved = torch.load(saver.best_model_path, weights_only=False)["state_dict"]["weight"].item()
+    assert (model.validated, saved) == pytest.approx((model.weight.item(),) * 2)
+
+
+def test_resuming_keeps_the_outer_momentum(here, folder):
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    saver = ModelCheckpoint(folder)
+    fit_slope("diloco:period=4", [saver], max_epochs=1)
+    resumed = fit_slope("diloco:period=4", [], checkpoint=saver.best_model_path)
+    assert resumed.weight.item() == pytest.approx(fit_slope("diloco:period=4", []).weight.item())
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "allreduce"])
+def test_streams_may_have_different_lengths(here, algorithm):
+    if algorithm == "allreduce":
+        pytest.importorskip("horovod.torch", reason="Horovod is not installed")
+
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return iter(range(3 + 4 * hvd.rank()))
+
+    model = fit_slope(algorithm, [], torch.utils.data.DataLoader(Stream()))
+    lengths = [3 + 4 * rank for rank in range(here.size)]
+    total = sum(length * (1 + rank - (here.size - 1) / 2) for rank, length in enumerate(lengths))
+    assert model.weight.item() == pytest.approx(-0.02 * total / here.size)

@@ -14,12 +14,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hvd_gossip.algorithms.overwrites import tracing
 from hvd_gossip.mixing.writes import norms
+from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["KeptWeights", "has_custom_step"]
+__all__ = ["STARTING_POINT", "KeptWeights", "has_custom_step"]
 
 EXAMINED_STEPS = 20
 """Weights are looked for in so many steps; some optimizers, such as Lookahead, first move them after several."""
+TRACED_STEP = 3
+"""If no weights have been found in so many steps, the next one is traced to see whether it needs any."""
 MAX_DISTANCE = 0.25
 """Weights are at most this part of the norm of the parameters away from them."""
 STARTING_POINT = "x0"
@@ -65,12 +69,17 @@ class KeptWeights:
         """Whether the optimizer keeps weights, or may still turn out to."""
         return bool(self.names or self._steps_left)
 
+    def find(self, optimizer: torch.optim.Optimizer) -> dict[str, Pairs]:
+        """Return the weights by name."""
+        found = find_tensors(optimizer) if self.names else {}
+        return {name: pairs for name, pairs in found.items() if name in self.names}
+
     @torch.no_grad()
     def begin(self, optimizer: torch.optim.Optimizer) -> None:
         """Remember the parameters before an average changes them."""
         if not self.names:
             return
-        self._pairs = [pair for name, pairs in find_tensors(optimizer).items() if name in self.names for pair in pairs]
+        self._pairs = [pair for pairs in self.find(optimizer).values() for pair in pairs]
         self._remember(parameter for parameter, _ in self._pairs)
 
     def _remember(self, parameters: Iterable[Tensor]) -> None:
@@ -106,10 +115,26 @@ class KeptWeights:
         if self._steps_left:
             with torch.no_grad():
                 self._remember(trainable(optimizer))
-        result = step(*arguments)
+        if self._steps_left == EXAMINED_STEPS - TRACED_STEP and not self.names:
+            result = self._trace(optimizer, step, arguments)
+        else:
+            result = step(*arguments)
         if self._steps_left:
             self._examine(optimizer)
         self.begin(optimizer)
+        return result
+
+    def _trace(self, optimizer: torch.optim.Optimizer, step: Callable[..., Any], arguments: Sequence[Any]) -> Any:
+        """Take a step, and warn if it overwrites the parameters from weights that have not been found."""
+        with tracing(trainable(optimizer)) as dependence:
+            result = step(*arguments)
+        if dependence.overwrites(trainable(optimizer)):
+            warn_user(
+                f"the step of {type(optimizer).__name__} overwrites the parameters with weights of its own, which "
+                "undoes every average, so each rank trains alone: use algorithm='allreduce', or keep these weights "
+                "as tensors in optimizer.state",
+                RuntimeWarning,
+            )
         return result
 
     @torch.no_grad()

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import torch
 from torch import Tensor, nn
 
+from hvd_gossip.algorithms.kept_weights import STARTING_POINT
 from hvd_gossip.comm.collectives.matching import check_operation
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.collective_checks import collective_error
@@ -17,7 +18,13 @@ from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.torch import batch_norm
 from hvd_gossip.torch.checksums import are_equal_on_all_ranks, checksum
 from hvd_gossip.torch.collective_ops.submission import describe, unexpanded
-from hvd_gossip.torch.runners import cancel_exchanges, following_average, parameters_restored, replacing
+from hvd_gossip.torch.runners import (
+    cancel_exchanges,
+    following_average,
+    kept_weights_of,
+    parameters_restored,
+    replacing,
+)
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["averageable", "averaged", "check_averageable", "consensus_distance", "copy_mean", "merge", "temporary_mean"]
@@ -60,6 +67,23 @@ def split_constants(ranks: World, model: nn.Module) -> tuple[list[Tensor], dict[
         else:
             different.append(unexpanded(tensor.detach()))
     return different, constants
+
+
+@torch.no_grad()
+def take_means(ranks: World, tensors: Sequence[Tensor], kept: Mapping[tuple[int, str, int], Tensor]) -> None:
+    """Replace a model's tensors by their means, and likewise the weights that its optimizers keep.
+
+    The iterates of a schedule-free optimizer drift apart on non-IID data even while the parameters agree, so those of
+    one rank do not belong to the mean model. A starting point only moves with its parameter: it makes up for a sum of
+    gradients that is not averaged.
+    """
+    with following_average():
+        allreduce.means_(ranks, tensors)
+    keys = {key for key in kept if key[1] != STARTING_POINT}
+    if ranks.allreduce_sum([len(keys)], "average the weights of its optimizer")[0]:
+        # A rank that has had no gradient yet has no such weights.
+        common = keys.intersection(*ranks.allgather(keys))
+        allreduce.means_(ranks, [kept[key] for key in sorted(common)])
 
 
 def check_averageable(model: nn.Module, operation: str) -> list[Tensor]:
@@ -149,22 +173,22 @@ def temporary_mean(
     counters = [norm.num_batches_tracked for norm in batch_norm.layers(model) if norm.num_batches_tracked is not None]
     frozen = {name: entry for name, entry in constants.items() if isinstance(entry[0], nn.Parameter)}
     buffers = [unexpanded(tensor) for name, (tensor, _) in constants.items() if name not in frozen]
-    changed = [*tensors, *buffers, *counters]
+    kept = kept_weights_of(model)
+    changed = [*tensors, *buffers, *counters, *kept.values()]
     local = [tensor.clone() for tensor in changed]
     checksums: list[int] = []
-    with parameters_restored():
-        try:
-            with torch.no_grad():
-                allreduce.means_(ranks, tensors)
+    try:
+        take_means(ranks, tensors, kept)
+        with parameters_restored():
             batch_norm.recalibrate(model, batches)
             if keeps_writes:
                 checksums = list(map(checksum, changed))
             yield
-        finally:
-            with torch.no_grad():
-                for index, (tensor, value) in enumerate(zip(changed, local, strict=True)):
-                    if not checksums or checksum(tensor) == checksums[index]:
-                        tensor.copy_(value)
+    finally:
+        with torch.no_grad():
+            for index, (tensor, value) in enumerate(zip(changed, local, strict=True)):
+                if not checksums or checksum(tensor) == checksums[index]:
+                    tensor.copy_(value)
     if not keeps_writes:
         warn_of_changes(frozen)
 
@@ -240,8 +264,8 @@ def merge(model: nn.Module, batches: Iterable[Tensor] | None = None) -> nn.Modul
     ranks = world.current()
     check_averageable(model, "hvd.merge")
     tensors, _ = split_constants(ranks, model)
-    with replacing(tensors), following_average():
-        allreduce.means_(ranks, tensors)
+    with replacing(tensors):
+        take_means(ranks, tensors, kept_weights_of(model))
     batch_norm.recalibrate(model, batches)
     return model
 

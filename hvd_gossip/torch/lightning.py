@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
@@ -23,7 +24,7 @@ except ImportError as error:
 import hvd_gossip.torch as hvd
 from hvd_gossip.torch.averaging import temporary_mean
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
-from hvd_gossip.torch.runners import cancel_exchanges
+from hvd_gossip.torch.runners import cancel_exchanges, kept_weights_of
 from hvd_gossip.torch.trained_parameters import parameters_of
 from hvd_gossip.utils import spec_string
 
@@ -256,6 +257,14 @@ class GossipStrategy(ParallelStrategy):
         for optimizer in self.optimizers:
             if isinstance(optimizer, hvd.GossipOptimizer):
                 optimizer.gossip.continue_from_mean()
+
+    def optimizer_state(self, optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+        """Return the state that checkpoints save; weights that the optimizer keeps are those of the averaged model."""
+        assert self.lightning_module is not None
+        if self._is_averaged or not any(hvd.allgather_object(bool(kept_weights_of(self.lightning_module)))):
+            return super().optimizer_state(optimizer)
+        with hvd.averaged(self.lightning_module):
+            return copy.deepcopy(super().optimizer_state(optimizer))
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return the state of the averaged model, which checkpoints save."""

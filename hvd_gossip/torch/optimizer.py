@@ -47,6 +47,8 @@ RUNNERS: dict[type, type[OptimizerRunner]] = {
     SurvivingMixer: SurvivingRunner,
 }
 """What runs an algorithm with a mixer of this type; all others are run by `OptimizerRunner`."""
+STEP_SIZE_OPTIONS = {"d0", "reps_rel"}
+"""Options of the optimizers that need no learning rate: Prodigy, D-Adaptation and DoG."""
 
 
 def DistributedOptimizer(
@@ -170,6 +172,11 @@ def DistributedOptimizer(
         warn_user(f"got allreduce_backend {allreduce_backend} with algorithm {method.name!r}: its option is transport")
     if ranks.rank == 0:
         warn_of_short_steps(method, optimizer, ranks.size)
+    if ranks.rank == 0 and ranks.size > 1 and not method.centralized and STEP_SIZE_OPTIONS & optimizer.defaults.keys():
+        warn_user(
+            f"{type(optimizer).__name__} estimates its step size from the gradients of one rank, which can diverge "
+            "with gossip, above all on non-IID data: use algorithm='allreduce'"
+        )
     dtype = sent_as(compression) or implied_compression(optimizer, method)
     is_default = is_unnamed and isinstance(method, AdaptiveGroups)
     ranks.check_all_same(

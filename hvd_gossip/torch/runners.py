@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.shutdown import takes_part
@@ -33,6 +33,7 @@ __all__ = [
     "finish_exchanges",
     "following_average",
     "has_own_pace",
+    "kept_weights_of",
     "make_way_for",
     "meeting",
     "parameters_restored",
@@ -167,6 +168,22 @@ def following_average() -> Iterator[None]:
         for runner in [] if _is_restored else active_runners():
             stack.enter_context(runner.following_average())
         yield
+
+
+def kept_weights_of(model: nn.Module) -> dict[tuple[int, str, int], Tensor]:
+    """Return the weights that optimizers keep for a model, by keys that mean the same on all ranks.
+
+    A key consists of the number of the optimizer, the name of the weights, and the index of their parameter.
+    """
+    indices = {id(parameter): index for index, parameter in enumerate(model.parameters())}
+    found = {}
+    for number, entry in enumerate(_entries.get(world.current(), ())):
+        optimizer, runner = entry.optimizer(), entry.runner()
+        if optimizer is None or runner is None:
+            continue
+        for name, pairs in runner.kept_weights.find(optimizer).items():
+            found |= {(number, name, indices[id(p)]): weights for p, weights in pairs if id(p) in indices}
+    return found
 
 
 def are_parameters_averaged() -> bool:

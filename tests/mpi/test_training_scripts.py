@@ -180,6 +180,29 @@ def test_a_schedule_free_optimizer_trains_the_model_of_allreduce(here):
     torch.testing.assert_close(fit(ScheduleFree, "local_sgd:period=1"), fit(ScheduleFree, "allreduce"))
 
 
+@pytest.mark.parametrize("kind", [ScheduleFree, MasterSGD, DualAveraging])
+@pytest.mark.parametrize("way", ["auto", "local_sgd:period=7"])
+def test_all_ranks_resume_from_the_mean_of_the_weights_that_an_optimizer_keeps(here, kind, way):
+    model, twin = line(10.0), line()
+    optimizer = distribute(kind(model.parameters(), lr=0.01), way)
+    train(model, optimizer, 20)
+    before = copy.deepcopy(optimizer.state_dict()["state"])
+    saved = save_mean(model, optimizer, None)
+    torch.testing.assert_close(optimizer.state_dict()["state"], before, rtol=0, atol=0)
+    resumed = distribute(kind(twin.parameters(), lr=0.01), way)
+    load_everywhere(twin, resumed, saved)
+    train(model, optimizer, 10)
+    train(twin, resumed, 10)
+    assert mean(twin) == pytest.approx(mean(model))
+
+
+def test_an_optimizer_that_estimates_its_step_size_gets_a_warning(here, recwarn):
+    optimizer = MasterSGD(line().parameters(), lr=1.0)
+    optimizer.defaults["d0"] = 1e-6
+    distribute(optimizer, "auto")
+    assert any("estimates its step size" in str(w.message) for w in recwarn) == (here.rank == 0 and here.size > 1)
+
+
 @pytest.mark.parametrize("way", ["adpsgd", "fit_to_link", "local_sgd:period=50"])
 def test_master_weights_follow_averages_between_steps(here, way):
     model = line(10.0)
@@ -188,6 +211,29 @@ def test_master_weights_follow_averages_between_steps(here, way):
     hvd.merge(model)
     torch.testing.assert_close(optimizer.state[model.weight]["master"], model.weight.detach())
     assert model.weight.mean().item() == pytest.approx(10 - 0.2 * (here.size + 1) / 2)
+
+
+@pytest.mark.parametrize("write", ["copy", "data", "foreach", "no master"])
+def test_master_weights_that_cannot_be_found_get_a_warning(here, write, recwarn):
+    model = line(10.0)
+    master = model.weight.detach().clone()
+
+    class Hidden(torch.optim.SGD):
+        @torch.no_grad()
+        def step(self, closure=None):
+            master.sub_(model.weight.grad, alpha=0.01)
+            if write == "copy":
+                model.weight.copy_(master.float())
+            elif write == "data":
+                model.weight.data = master.clone()
+            elif write == "foreach":
+                torch._foreach_copy_([model.weight], [master])
+            else:
+                model.weight.copy_(model.weight.float() - 0.01 * model.weight.grad)
+
+    train(model, distribute(Hidden(model.parameters()), "auto"), 10)
+    warned = [warning for warning in recwarn if "algorithm='allreduce'" in str(warning.message)]
+    assert len(warned) == (write != "no master" and here.size > 1)
 
 
 def test_the_anchor_of_a_regularizer_stays(here):

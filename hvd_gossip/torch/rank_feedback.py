@@ -22,10 +22,13 @@ from hvd_gossip.comm.transport.votes import Votes
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.torch.non_finite import gradients_of, loss_scale
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["RankFeedback"]
 
 Closure = Callable[[], Any]
+CHECKED_EVERY = 50
+"""Steps between two checks for gradients that cancel out; fewer measurements would be too noisy."""
 
 
 class RankFeedback(Feedback):
@@ -49,6 +52,7 @@ class RankFeedback(Feedback):
         self._detector = ClippingDetector()
         self._norm_before: Tensor | None = None
         self._norms: Tensor | None = None
+        self._has_warned = False
 
     def _connect(self, guard: Guard) -> RankMeans:
         """Create the communicators, and ask for a meeting in the next step."""
@@ -130,6 +134,18 @@ class RankFeedback(Feedback):
         norms, detector = accelerator.HostCopy(self._norms), self._detector
         self._norms = None
         return lambda: detector.shrinkage(*norms.values().tolist())
+
+    def end_step(self, blocks: int = 1) -> None:
+        super().end_step(blocks)
+        is_due = self.state.step % CHECKED_EVERY == 0 and self._world.rank == 0 and not self._has_warned
+        if is_due and self.gains.do_gradients_cancel(self.size):
+            self._has_warned = True
+            warn_user(
+                "the gradients of the ranks cancel out, as on strongly non-IID data. Optimizers such as Adam normalize "
+                "each rank's gradient by itself, and can then train a much worse model than with allreduce: shuffle "
+                "the data across ranks, or use SGD or algorithm='allreduce'",
+                RuntimeWarning,
+            )
 
     def skip_update(self, optimizer: torch.optim.Optimizer) -> None:
         """Take part in the measurement of a step in which this rank's gradients have overflowed."""

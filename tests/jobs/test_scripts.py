@@ -219,5 +219,5 @@ def test_the_commands_of_the_readme_run_and_learn(cli, tmp_path, monkeypatch):
         # Most of the time would go into evaluating every replica after every epoch, which changes no step.
         cli(int(n or 0), *words, *["--evaluate_every=10"] * (words[0] == "simulate")).check()
     accuracies = [records(run)[-1]["accuracy"] for run in (tmp_path / "runs").iterdir()]
-    assert len(accuracies) == 3 and min(accuracies) >= 0.9
+    assert len(accuracies) == 4 and min(accuracies) >= 0.9
     assert (tmp_path / "page/report.html").exists()

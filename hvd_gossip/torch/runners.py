@@ -176,7 +176,7 @@ def kept_weights_of(model: nn.Module) -> dict[tuple[int, str, int], Tensor]:
     A key consists of the number of the optimizer, the name of the weights, and the index of their parameter.
     """
     indices = {id(parameter): index for index, parameter in enumerate(model.parameters())}
-    found = {}
+    found: dict[tuple[int, str, int], Tensor] = {}
     for number, entry in enumerate(_entries.get(world.current(), ())):
         optimizer, runner = entry.optimizer(), entry.runner()
         if optimizer is None or runner is None:

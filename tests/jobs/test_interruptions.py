@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import shutil
 import signal
@@ -191,9 +192,17 @@ def test_a_run_starts_from_the_mean_of_another(train, of_four_ranks, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "length"),
-    [("diloco:period=5", 100_000), ("local_sgd:period=5", 100), ("allreduce", 100_000), ("auto", 100_000)],
+    ("algorithm", "length", "backend"),
+    [
+        ("diloco:period=5", 100_000, "mpi"),
+        ("local_sgd:period=5", 100, "mpi"),
+        ("allreduce", 100_000, "mpi"),
+        ("allreduce", 100_000, "horovod"),
+        ("auto", 100_000, "mpi"),
+    ],
 )
-def test_a_script_can_save_the_mean_after_ctrl_c_in_a_step(run, algorithm, length):
-    job = run(2, SCRIPTS / "interrupted_in_a_step.py", algorithm, length).check()
+def test_a_script_can_save_the_mean_after_ctrl_c_in_a_step(run, algorithm, length, backend):
+    if backend == "horovod" and not importlib.util.find_spec("horovod"):
+        pytest.skip("Horovod is not installed")
+    job = run(2, SCRIPTS / "interrupted_in_a_step.py", algorithm, length, backend).check()
     assert job.out.splitlines() == ["[1.0]"] * 2

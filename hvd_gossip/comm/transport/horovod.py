@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import os
 import sys
 import threading
 from collections.abc import Callable
@@ -81,7 +82,11 @@ class HorovodMean:
             self.mean_(real, index)
             return
         sent = buffer.to(dtype)
-        self._horovod.allreduce_(sent, op=self._horovod.Average, name=f"{self._name}.{index}")
+        handle = self._horovod.allreduce_async_(sent, op=self._horovod.Average, name=f"{self._name}.{index}")
+        # Horovod's own wait spins in the same way, but never reacts to Ctrl-C.
+        while not self._horovod.poll(handle):
+            os.sched_yield()
+        self._horovod.synchronize(handle)
         if sent is not buffer:
             buffer.copy_(sent)
 

@@ -15,7 +15,7 @@ hvd.init()
 model = torch.nn.Linear(int(sys.argv[2]), 1, bias=False)
 torch.nn.init.ones_(model.weight)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-hvd.DistributedOptimizer(optimizer, algorithm=sys.argv[1], allreduce_backend="mpi")
+hvd.DistributedOptimizer(optimizer, algorithm=sys.argv[1], allreduce_backend=sys.argv[3])
 try:
     for step in range(1, 10**9):
         optimizer.zero_grad()

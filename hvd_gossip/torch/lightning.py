@@ -24,7 +24,7 @@ except ImportError as error:
 import hvd_gossip.torch as hvd
 from hvd_gossip.torch.averaging import temporary_mean
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
-from hvd_gossip.torch.runners import cancel_exchanges, kept_weights_of
+from hvd_gossip.torch.runners import cancel_exchanges, kept_weights_of, parameters_restored
 from hvd_gossip.torch.trained_parameters import parameters_of
 from hvd_gossip.utils import spec_string
 
@@ -235,6 +235,8 @@ class GossipStrategy(ParallelStrategy):
     def _average(self) -> None:
         """Make the model the mean of all replicas, until `_restore`."""
         assert self.lightning_module is not None
+        # Asynchronous exchanges have ended in `GossipCallback`, and must not publish what later callbacks swap in.
+        self._averaged.enter_context(parameters_restored())
         # A callback that has swapped other weights in has swapped the trained ones back before `_restore` is called.
         self._averaged.enter_context(temporary_mean(self.lightning_module, keeps_writes=True))
         self._is_averaged = True

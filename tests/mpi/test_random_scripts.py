@@ -125,6 +125,8 @@ def test_with_equal_data_a_script_gets_what_it_gets_alone(here, case):
     else:
         choices += [actions.freeze_or_thaw, actions.broadcast, actions.resume_from_rank_0, actions.resume_from_mean]
     if method.asynchronous:
+        # `hvd.averaged` publishes the weights that are swapped in.
+        choices = [action for action in choices if action is not actions.swap_weights_for_validation]
         # With updates, their pace would decide the result.
         script.optimizer.param_groups[0]["lr"] = twin.optimizer.param_groups[0]["lr"] = 0.0
     done, seen = [], []

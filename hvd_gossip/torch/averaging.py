@@ -16,7 +16,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.torch import batch_norm
-from hvd_gossip.torch.checksums import are_equal_on_all_ranks, checksum
+from hvd_gossip.torch.checksums import checksum
 from hvd_gossip.torch.collective_ops.submission import describe, unexpanded
 from hvd_gossip.torch.runners import (
     cancel_exchanges,
@@ -59,7 +59,7 @@ def split_constants(ranks: World, model: nn.Module) -> tuple[list[Tensor], dict[
     """
     tensors = named_averageable(model)
     checksums = [-1 - ranks.rank if tensor.requires_grad else checksum(tensor) for tensor in tensors.values()]
-    are_equal = are_equal_on_all_ranks(ranks, checksums)
+    are_equal = ranks.are_same(checksums, "compare its frozen parameters and buffers")
     different, constants = [], {}
     for (name, tensor), number, is_equal in zip(tensors.items(), checksums, are_equal, strict=True):
         if is_equal and not tensor.requires_grad:

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.runtime.collective_checks import digest
-from hvd_gossip.comm.runtime.world import World
-
-__all__ = ["are_equal_on_all_ranks", "checksum"]
+__all__ = ["checksum"]
 
 ROW_LENGTH = 1021
 """A prime, so that the rows of a weight matrix do not line up with those of the checksum."""
@@ -32,13 +28,3 @@ def checksum(tensor: Tensor) -> int:
     rows = words[:whole].view(-1, ROW_LENGTH)
     sums = torch.cat([rows.sum(0, dtype=kind), rows.sum(1, dtype=kind), words[whole:]])
     return zlib.crc32(sums.cpu().numpy().tobytes())
-
-
-def are_equal_on_all_ranks(world: World, checksums: Sequence[int]) -> list[bool]:
-    """Return for each checksum whether all ranks have the same one."""
-    if not checksums:
-        return []
-    # Equal digests sum to n times one of them; other sums differ but for a chance of 2^-64.
-    digests = list(map(digest, checksums))
-    totals = world.allreduce_sum(digests, "compare its frozen parameters and buffers")
-    return [total == own * world.size % 2**64 for total, own in zip(totals, digests, strict=True)]

@@ -193,9 +193,16 @@ class CollectiveChecks:
 
     def is_same(self, value: Any, purpose: str) -> bool:
         """Return whether all ranks hold a value of the same `repr`."""
+        return self.are_same([value], purpose)[0]
+
+    def are_same(self, values: Sequence[Any], purpose: str) -> list[bool]:
+        """Return `is_same` for each of some values, equally many on all ranks, in one exchange."""
+        if not values:
+            return []
         # Equal digests sum to n times one of them; other sums differ but for a chance of 2^-64.
-        number = digest(value)
-        return self.allreduce_sum([number], purpose)[0] == number * self.size % 2**64
+        numbers = list(map(digest, values))
+        totals = self.allreduce_sum(numbers, purpose)
+        return [total == number * self.size % 2**64 for total, number in zip(totals, numbers, strict=True)]
 
     def check_same(self, what: str, value: Any) -> None:
         """Check that all ranks hold the same value.

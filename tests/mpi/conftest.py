@@ -117,6 +117,14 @@ def here():
 
 
 @pytest.fixture
+def initialized(here):
+    """The ranks after `hvd.init()`, which prepares what `hvd.join` needs."""
+    from hvd_gossip import torch as hvd
+
+    hvd.init()
+
+
+@pytest.fixture
 def folder(tmp_path: Path) -> Path:
     """Rank 0's temporary folder, the same on every rank."""
     return COMM.bcast(tmp_path, root=0)

@@ -139,9 +139,9 @@ def test_ranks_agree_however_a_state_is_loaded(route, steps_before):
     assert hvd.size() == 1 or script.gossip.feedback.state.step == (17 if is_unused else 32)
 
 
-def test_the_first_step_names_the_method_once(capsys):
+def test_the_first_step_names_the_method_once(caplog):
     Script().train(range(3))
-    lines = capsys.readouterr().err.splitlines()
+    lines = caplog.messages
     assert len(lines) == (hvd.rank() == 0 and hvd.size() > 1)
     assert all('adaptive_groups (algorithm="dpsgd" gives' in line and "AdamW are scaled" in line for line in lines)
 

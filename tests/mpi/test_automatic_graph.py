@@ -35,15 +35,15 @@ def graph_of(optimizer):
     return optimizer.gossip.mixer.schedule.name
 
 
-def test_one_node_trains_as_on_the_exponential_graph(here, capfd):
+def test_one_node_trains_as_on_the_exponential_graph(here, caplog):
     parameters_equal(trained(here, 3)[0], trained(here, 3, graph="exponential")[0], exact=True)
-    assert "graph auto" not in capfd.readouterr().err
+    assert "graph auto" not in caplog.text
 
 
-def test_several_nodes_have_one_peer_and_are_told_so(here, on_nodes, capfd):
+def test_several_nodes_have_one_peer_and_are_told_so(here, on_nodes, caplog):
     on_nodes(1)
     assert graph_of(trained(here)[1]) == ("base_k:k=1" if here.size > 1 else "exponential")
-    assert ("graph auto is base_k:k=1" in capfd.readouterr().err) == (here.size > 1 and here.rank == 0)
+    assert ("graph auto is base_k:k=1" in caplog.text) == (here.size > 1 and here.rank == 0)
 
 
 @pytest.mark.parametrize("before", [1, 2, 100])

@@ -148,7 +148,7 @@ def late(here, seconds: float) -> None:
         time.sleep(seconds)
 
 
-def test_a_rank_that_does_not_come_is_named(here, monkeypatch, capfd):
+def test_a_rank_that_does_not_come_is_named(here, monkeypatch, caplog):
     """Also where others wait too, in an operation, for a communicator, and between neighbors that send messages."""
     if here.size == 1:
         pytest.skip("one rank waits for nobody")
@@ -166,10 +166,10 @@ def test_a_rank_that_does_not_come_is_named(here, monkeypatch, capfd):
         mixer.mix([torch.ones(3)])
         mixer.set_round(7, 0)
         here.comm.Barrier()
-        capfd.readouterr()
+        caplog.clear()
         late(here, 1.2)
         act()
-        told = capfd.readouterr().err
+        told = caplog.text
         assert (f"for {missing} {text}" in told) == others, told
 
 

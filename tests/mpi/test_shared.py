@@ -286,7 +286,7 @@ def test_the_environment_turns_it_off_and_nonsense_is_refused(here, monkeypatch)
         bound(here, "ring", parameters(here.rank))
 
 
-def test_a_rank_that_waits_says_for_which_rank_round_and_graph(here, monkeypatch, capfd):
+def test_a_rank_that_waits_says_for_which_rank_round_and_graph(here, monkeypatch, caplog):
     monkeypatch.setattr(stall, "STALL_CHECK_TIME_SECONDS", 0.2)
     if here.size == 1:
         pytest.skip("one rank waits for nobody")
@@ -297,7 +297,7 @@ def test_a_rank_that_waits_says_for_which_rank_round_and_graph(here, monkeypatch
     mixer.set_round(3, 0)
     mixer.mix(flat.buffers)
     assert here.rank == late or mixer.traffic.waited > 0.5
-    told = capfd.readouterr().err
+    told = caplog.text
     assert (f"for rank {late} in round 3 of graph 'complete'" in told) == (here.rank != late)
 
 

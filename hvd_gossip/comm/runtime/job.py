@@ -17,6 +17,7 @@ import numpy as np
 
 from hvd_gossip.comm.runtime import launcher, mpi as MPI
 from hvd_gossip.comm.runtime.process import set_time_limit
+from hvd_gossip.utils.logs import get_logger
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intercomm, Intracomm
@@ -32,6 +33,8 @@ __all__ = [
     "share",
     "start_missing",
 ]
+
+logger = get_logger(__name__)
 
 REPLACES = "HVD_GOSSIP_REPLACES"
 """The variable that tells a process whose place it takes."""
@@ -81,8 +84,7 @@ def share() -> None:
     _places[:] = [(host, local_rank) for _, host, local_rank in facts]
     if replacement and comm().Get_rank() == 0:
         numbers = ", ".join(map(str, replacement.ranks))
-        sys.stderr.write(f"hvd_gossip: new ranks {numbers} have joined; {replacement.size} ranks go on\n")
-        sys.stderr.flush()
+        logger.info(f"new ranks {numbers} have joined; {replacement.size} ranks go on")
 
 
 def start_missing(left: Intracomm) -> Intercomm:

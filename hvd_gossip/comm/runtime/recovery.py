@@ -12,7 +12,6 @@ doi:10.1177/1094342013488238.
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
@@ -22,11 +21,14 @@ from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.failures import RankFailedError, agree, failed_ranks, is_failure_on, shrink
 from hvd_gossip.comm.runtime.progress_thread import are_others_resting
 from hvd_gossip.comm.runtime.stall import StallContext, rank_list
+from hvd_gossip.utils.logs import get_logger
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Request
 
 __all__ = ["ON_FAILURE", "Loss", "Recovery"]
+
+logger = get_logger(__name__)
 
 T = TypeVar("T")
 ON_FAILURE = ("abort", "continue", "replace")
@@ -203,5 +205,4 @@ class Recovery:
         self.losses.append(Loss(dead, world.size, time.monotonic() - start))
         if world.rank == 0:
             ranks = f"rank{'s' * (len(dead) > 1)} {rank_list(dead)}"
-            sys.stderr.write(f"hvd_gossip: {ranks} died; the other {world.size} go on\n")
-            sys.stderr.flush()
+            logger.warning(f"{ranks} died; the other {world.size} go on")

@@ -7,6 +7,7 @@ handlers, finalizers and open files, and only after that lets MPI abort the job.
 from __future__ import annotations
 
 import atexit
+import logging
 import math
 import os
 import signal
@@ -21,6 +22,7 @@ from typing import TYPE_CHECKING, NoReturn, Protocol
 
 from hvd_gossip.comm.runtime import job, mpi as MPI, process, progress_thread
 from hvd_gossip.comm.runtime.process import format_error
+from hvd_gossip.utils.logs import get_logger, with_prefix
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
@@ -45,10 +47,13 @@ __all__ = [
     "end_alone",
     "end_job_on_uncaught_error",
     "exit_comm",
+    "log_reason",
     "register_service",
     "remove_service",
     "takes_part",
 ]
+
+logger = get_logger(__name__)
 
 
 class RankEndsError(RuntimeError):
@@ -182,6 +187,21 @@ def _explain_failure() -> str:
         f"MPI.COMM_WORLD still contains dead ranks: {', '.join(map(str, sorted(ranks)))}. Operations of hvd_gossip, "
         "such as allreduce and broadcast_object, use the ranks that are left.\n"
     )
+
+
+def log_reason(text: str, prefix: str = "\n") -> None:
+    """Log as an error why this rank or the whole job ends.
+
+    Args:
+        text: the reason.
+        prefix: precedes the text on standard error. The default ends the line of a progress bar.
+    """
+    _flush_output()
+    if logger.isEnabledFor(logging.ERROR):
+        logger.error(text, extra=with_prefix(prefix))
+    else:
+        # `logging.config` disables existing loggers by default, and a job must not end without a reason.
+        _write(f"{prefix}{text}\n")
 
 
 def abort(status: int) -> NoReturn:
@@ -330,7 +350,7 @@ def _wait_at_exit() -> None:
         with suppress(RankEndsError):
             _wait_for_all(status, reason)
     elif status and not _fail_alone(status, EXIT_GRACE_SECONDS):
-        _write(f"\nA rank left by {reason}; the others go on.\n")
+        log_reason(f"A rank left by {reason}; the others go on.")
 
 
 def _wait_for_all(status: int, reason: str) -> None:
@@ -347,7 +367,7 @@ def _wait_for_all(status: int, reason: str) -> None:
         check_wait(0.0)
         if status and time.monotonic() - start > EXIT_GRACE_SECONDS:
             rank, size = job.comm().Get_rank(), job.comm().Get_size()
-            _write(f"\nRank {rank} of {size} left by {reason}, others go on; the job ends.\n")
+            log_reason(f"Rank {rank} of {size} left by {reason}, others go on; the job ends.")
             abort(status)
         if inspect_end is not None and not status and time.monotonic() > next_inspection:
             next_inspection = time.monotonic() + INSPECT_INTERVAL
@@ -424,10 +444,18 @@ def _is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
-def _write(text: str) -> None:
-    """Write to standard error in one piece, so that the texts of several ranks do not mix."""
+def _flush_output() -> None:
     with suppress(OSError, ValueError):
         sys.stdout.flush()
+
+
+def _write(text: str) -> None:
+    """Write to standard error in one piece, so that the texts of several ranks do not mix.
+
+    Tracebacks take this way and bypass `logging`, as Python's own do. A filter could drop them there, and the thread
+    that has failed could wait forever for a handler's lock.
+    """
+    _flush_output()
     with suppress(OSError, ValueError):
         sys.stderr.write(text)
         sys.stderr.flush()

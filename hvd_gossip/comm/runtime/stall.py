@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 import os
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -16,11 +15,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from hvd_gossip.comm.runtime import job, mpi as MPI, process, shutdown
 from hvd_gossip.compat.spellings import read_variable
+from hvd_gossip.utils.logs import get_logger, with_prefix
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
 
 __all__ = ["Monitor", "StallContext", "StallReporter", "Waiting", "describe", "limited", "monitor", "rank_list", "wait"]
+
+logger = get_logger(__name__)
 
 STALL_CHECK_TIME_SECONDS = float(read_variable("HVD_GOSSIP_STALL_CHECK_TIME_SECONDS", "60"))
 """Seconds after which a waiting rank reports which ranks are missing."""
@@ -157,18 +159,18 @@ def limited() -> Iterator[None]:
 
 
 def report(waited: float, missing: str) -> None:
-    """Write to standard error what this rank waits for, and end the job after `STALL_SHUTDOWN_TIME_SECONDS`."""
-    ends_job = waited > STALL_SHUTDOWN_TIME_SECONDS
-    sys.stderr.write(
+    """Log what this rank waits for, and end the job after `STALL_SHUTDOWN_TIME_SECONDS`."""
+    text = (
         f"rank {job.comm().Get_rank()} has waited {waited:.0f} s for {missing}: have all ranks the same number of "
         "steps and the same trained parameters, or has one ended without hvd.join()?"
-        f"{' The job ends.' if ends_job else ''}\n"
     )
-    sys.stderr.flush()
-    if ends_job:
-        # Other ranks wait too, and get a moment for their own reports.
-        time.sleep(1.0)
-        shutdown.abort(1)
+    if waited <= STALL_SHUTDOWN_TIME_SECONDS:
+        logger.warning(text, extra=with_prefix(""))
+        return
+    shutdown.log_reason(f"{text} The job ends.", prefix="")
+    # Other ranks wait too, and get a moment for their own reports.
+    time.sleep(1.0)
+    shutdown.abort(1)
 
 
 TAG = 32_767

@@ -14,7 +14,6 @@ process waits for all of several others).
 from __future__ import annotations
 
 import math
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
@@ -196,6 +195,5 @@ class StallInspector:
         now = time.monotonic()
         self._found = min(self._found, now)
         if now > self._found + DELAYS[self._rank > 0]:
-            sys.stderr.write(f"\n{explain(self._statements, *found)}\n")
-            sys.stderr.flush()
+            shutdown.log_reason(explain(self._statements, *found))
             shutdown.abort(1)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
@@ -18,9 +17,12 @@ from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.utils import accelerator, spec_string
+from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["TRANSPORTS", "TransportChoice", "check_transport"]
+
+logger = get_logger(__name__)
 
 TRANSPORTS = ("auto", "mpi", *BACKENDS)
 MAX_PEERS, SCANNED_ROUNDS = 64, 1024
@@ -122,9 +124,9 @@ class TransportChoice:
         elif reason:
             warn_user(f"in place of {backend}, gossip goes by {self.text}", RuntimeWarning)
         elif self._requested == "auto" and self.group and self._is_for_allreduce:
-            sys.stderr.write("hvd_gossip: the allreduce goes by nccl, since Horovod cannot sum on the GPUs\n")
+            logger.info("the allreduce goes by nccl, since Horovod cannot sum on the GPUs")
         elif self._requested == "auto" and self.group:
-            sys.stderr.write(f"hvd_gossip: transport auto is {self.text}\n")
+            logger.info(f"transport auto is {self.text}")
 
     def _place(self, buffers: Buffers) -> Place:
         """Return where this rank's parameters lie, and make their GPU the current one before any message."""

@@ -62,7 +62,10 @@ class QuasiGlobal(Algorithm):
     def transform_gradient(self, x: Buffers, g: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         for b, v in zip(g, state.velocity, strict=True):
             m = torch.add(b, v, alpha=self.momentum)
-            b.add_(m, alpha=self.momentum) if self.nesterov else b.copy_(m)
+            if self.nesterov:
+                b.add_(m, alpha=self.momentum)
+            else:
+                b.copy_(m)
         return state
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:

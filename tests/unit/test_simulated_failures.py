@@ -55,7 +55,10 @@ def test_a_run_in_which_replicas_die_goes_on_from_its_checkpoint(tmp_path: Path)
     simulate(TrainConfig(**options, run=str(run)))
     place = max((run / "checkpoints").iterdir())
     for path in (*place.iterdir(), place):
-        path.unlink() if path.is_file() else path.rmdir()
+        if path.is_file():
+            path.unlink()
+        else:
+            path.rmdir()
     simulate(TrainConfig(**options, run=str(run)))
     first, second = (log.read(folder / "metrics.jsonl") for folder in (tmp_path / "whole", run))
     assert [record["train_loss_replicas"] for record in first] == [record["train_loss_replicas"] for record in second]

@@ -82,7 +82,10 @@ class WeightedAverage:
         """
         dtype = accumulation_dtype(own.dtype)
         total = self._correction(own, parts, dtype)
-        torch.add(own, total, out=out) if dtype == own.dtype else out.copy_(own.to(dtype) + total)
+        if dtype == own.dtype:
+            torch.add(own, total, out=out)
+        else:
+            out.copy_(own.to(dtype) + total)
 
     def compute_correction(self, out: Tensor, own: Tensor, parts: Sequence[Tensor]) -> None:
         """Write what `compute` adds to the rank's own values, of which it is enough to know the rounded ones."""

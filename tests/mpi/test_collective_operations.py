@@ -203,7 +203,10 @@ def test_blocking_operations_with_different_names_fail_on_all_ranks(here):
     x = torch.ones(2)
     expected = r"rank 0 for allreduce .*, name 'a', rank 1 for broadcast from root_rank = 0 .*, name 'a'"
     with pytest.raises(hvd.HorovodInternalError, match=f"ranks ask for different operations: {expected}"):
-        hvd.broadcast(x, 0, name="a") if here.rank else hvd.allreduce(x, name="a")
+        if here.rank:
+            hvd.broadcast(x, 0, name="a")
+        else:
+            hvd.allreduce(x, name="a")
     assert hvd.allreduce(x, name="a").tolist() == [1, 1]
 
 

@@ -192,5 +192,8 @@ def test_who_waits_too_is_not_named(here):
 def test_checks_of_different_kinds_name_each_other(here):
     if here.size > 1:
         with pytest.raises(ValueError, match="rank 0 is about to compare the seed, rank 1 to reach a barrier"):
-            here.barrier() if here.rank else here.check_same("the seed", 0)
+            if here.rank:
+                here.barrier()
+            else:
+                here.check_same("the seed", 0)
     assert here.allreduce_sum(range(6), "add") == [number * here.size for number in range(6)]

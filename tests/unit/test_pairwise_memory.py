@@ -66,7 +66,10 @@ def test_a_lock_survives_the_death_of_its_owner(lock: str) -> None:
     own = Learner(memory, KINDS)
     own.initialize()
     if (child := os.fork()) == 0:
-        own.try_hold() if lock == "hold" else own.locked(is_owner=True).__enter__()
+        if lock == "hold":
+            own.try_hold()
+        else:
+            own.locked(is_owner=True).__enter__()
         os._exit(0)
     os.waitpid(child, 0)
     if lock == "hold":

@@ -177,7 +177,10 @@ class Learner:
 
     def release(self) -> None:
         """Let go of the learner; the thread that holds it does so."""
-        library().release(self.address) if library() else self._hold.release()
+        if library():
+            library().release(self.address)
+        else:
+            self._hold.release()
 
     @contextmanager
     def locked(self, is_owner: bool = False) -> Iterator[None]:

@@ -224,7 +224,10 @@ class Coordinator:
         results = self._ranks.attempt(self._do_matching)
         for name, value, error in results:
             if operation := self._pending.pop(name, None):
-                operation.succeed(value) if error is None else operation.fail(error)
+                if error is None:
+                    operation.succeed(value)
+                else:
+                    operation.fail(error)
         return bool(results)
 
     def _do_matching(self) -> list[tuple[str, Any, Exception | None]]:

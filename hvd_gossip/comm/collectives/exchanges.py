@@ -138,7 +138,10 @@ def postscale_(total: Tensor, factor: float, divisor: int) -> None:
     if factor == divisor:
         return
     if is_inexact(total):
-        total.div_(divisor) if factor == 1.0 else total.mul_(factor / divisor)
+        if factor == 1.0:
+            total.div_(divisor)
+        else:
+            total.mul_(factor / divisor)
     elif factor != 1.0:
         total.copy_(total.double().mul_(factor / divisor))
     elif total.dtype == torch.uint64:

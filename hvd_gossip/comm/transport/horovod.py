@@ -103,7 +103,10 @@ def start(world: World) -> Any:
     import horovod.torch as horovod
 
     if not horovod.is_initialized():
-        horovod.init() if world.covers_all else horovod.init(comm=world.comm)
+        if world.covers_all:
+            horovod.init()
+        else:
+            horovod.init(comm=world.comm)
     if (horovod.size(), horovod.rank()) != (world.size, world.rank):
         raise RuntimeError(
             f"Horovod runs as rank {horovod.rank()} of {horovod.size()}, but this communicator is rank {world.rank} "

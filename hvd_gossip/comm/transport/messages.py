@@ -46,7 +46,9 @@ class MessageTransport(Transport):
         memory: SharedBuffers | None = None,
         nodes: np.ndarray | None = None,
     ) -> None:
-        self._graphs, self._average, self._memory = graphs, average, memory
+        self._graphs = graphs
+        self._average = average
+        self._memory = memory
         self._nodes = nodes
         self._published = memory.own.vectors if memory else ()
         self._peers = Peers({}, (), ())
@@ -58,10 +60,12 @@ class MessageTransport(Transport):
         return self._average.waited + (self._memory.waited if self._memory else 0.0)
 
     def prepare(self, topology: Topology, row: Row) -> None:
-        self._topology, self._row = topology, row
+        self._topology = topology
+        self._row = row
         if memory := self._memory:
-            sides = row.sources.tolist(), row.destinations.tolist()
-            self._peers = memory.peers(*([rank for rank in side if rank in memory.segments] for side in sides))
+            sources = [rank for rank in row.sources.tolist() if rank in memory.segments]
+            destinations = [rank for rank in row.destinations.tolist() if rank in memory.segments]
+            self._peers = memory.peers(sources, destinations)
 
     def keeps_cliques(self, topology: Topology) -> bool:
         cliques = topology.cliques
@@ -80,11 +84,17 @@ class MessageTransport(Transport):
 
     def average(self, x: Buffers, out: Buffers, progress: BufferProgress | None = None) -> int:
         # Building a communicator is collective: it waits until a round that really mixes.
-        nbytes, memory, near = sum(vector.nbytes for vector in x), self._memory, self._peers
+        nbytes = sum(vector.nbytes for vector in x)
         graph = self._graphs.neighbors(self._topology, self._row, nbytes)
         self.has_connections = not isinstance(graph, Edges)
+        memory = self._memory
+        near = self._peers
         if memory:
-            self.publish(x) if near.destinations and out is x else memory.wait()
+            if near.destinations and out is x:
+                # Neighbors on this node read a copy, because x is about to be overwritten.
+                self.publish(x)
+            else:
+                memory.wait()
             memory.post_and_start(near, self._topology.short_fingerprint)
         chunks = 0
         for index, own in enumerate(x):

@@ -138,7 +138,10 @@ class SharedTransport(Transport):
         if aside not in graph.kernels:
             graph.kernels[aside] = graph.prepare_kernels(self, x, out)
         if not (aside or self._is_sliced):
-            self.publish(x) if graph.peers.destinations else memory.wait()
+            if graph.peers.destinations:
+                self.publish(x)
+            else:
+                memory.wait()
         memory.post_and_start(graph.peers, self._fingerprint)
         for kernel in graph.kernels[aside]:
             kernel.compute()

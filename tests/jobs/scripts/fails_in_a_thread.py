@@ -13,4 +13,6 @@ def work():
 
 if hvd.rank() == 1:
     threading.Thread(target=work).start()
-hvd.broadcast_object(1, 1 if hvd.rank() else 0) if hvd.rank() != 1 else threading.Event().wait()
+    threading.Event().wait()
+else:
+    hvd.broadcast_object(1, 1 if hvd.rank() else 0)

@@ -18,7 +18,7 @@ from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.stall import StallReporter, Waiting, rank_list
 
 if TYPE_CHECKING:
-    from mpi4py.MPI import Intracomm
+    from mpi4py.MPI import Intracomm, Request
 
 T = TypeVar("T")
 
@@ -29,7 +29,7 @@ HEADER_NUMBERS = 3
 MAX_PURPOSE = 300
 """Characters of an operation in a message."""
 
-_abandoned: list[tuple[np.ndarray, np.ndarray]] = []
+_abandoned: list[object] = []
 """Buffers of sums that nobody waits for any longer: MPI may still write to them, and mpi4py does not keep them."""
 
 
@@ -100,13 +100,16 @@ class CollectiveChecks:
 
     def _sum(self, numbers: Sequence[int], purpose: str) -> list[int]:
         values, totals = np.array(numbers, np.uint64), np.empty(len(numbers), np.uint64)
-        request = self.comm.Iallreduce(values, totals)
+        self.wait_for_sum(self.comm.Iallreduce(values, totals), (values, totals), purpose)
+        return totals.tolist()
+
+    def wait_for_sum(self, request: Request, buffers: object, purpose: str) -> None:
+        """Wait for a nonblocking allreduce, and keep its buffers alive if the wait is interrupted."""
         try:
             self.wait(request.Test, purpose)
         except BaseException:
-            _abandoned.append((values, totals))
+            _abandoned.append(buffers)
             raise
-        return totals.tolist()
 
     def attempt(self, operation: Callable[[], T]) -> T:
         """Return the result of an operation of all ranks."""

@@ -32,8 +32,6 @@ MAX_DIRECT_RANKS = 64
 STEP = "optimizer.step, an average"
 
 _sums: weakref.WeakKeyDictionary[World, dict[bool, Sums]] = weakref.WeakKeyDictionary()
-_abandoned: list[Tensor] = []
-"""MPI may still write to the values of a sum that was interrupted."""
 
 
 def sum_(world: World, tensor: Tensor, chunk_bytes: int = CHUNK_BYTES) -> Tensor:
@@ -197,11 +195,7 @@ class Sums:
     def _add_up_few(self, values: Tensor, purpose: str, divisor: int) -> None:
         total = values.clone()
         request = self._ranks.comm.Iallreduce(MPI.IN_PLACE, total.numpy(), op=MPI.SUM)
-        try:
-            self._ranks.wait(request.Test, purpose)
-        except BaseException:
-            _abandoned.append(total)
-            raise
+        self._ranks.wait_for_sum(request, total, purpose)
         divide(total, divisor)
         values.copy_(total)
 

@@ -7,6 +7,8 @@ import zlib
 import torch
 from torch import Tensor
 
+from hvd_gossip.torch.collective_ops.submission import contiguous_values
+
 __all__ = ["checksum"]
 
 ROW_LENGTH = 1021
@@ -18,7 +20,7 @@ def checksum(tensor: Tensor) -> int:
     if tensor.layout != torch.strided:
         sparse = tensor.detach().to_sparse_coo().coalesce()
         return checksum(sparse.indices()) << 32 | checksum(sparse.values())
-    values = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1)
+    values = contiguous_values(tensor).view(-1)
     if len(values) <= 1:
         # Such a vector counts as contiguous with any stride, and cannot be viewed as another dtype then.
         values = torch.empty(len(values), dtype=values.dtype, device=values.device).copy_(values)

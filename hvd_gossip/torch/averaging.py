@@ -11,7 +11,6 @@ from torch import Tensor, nn
 from hvd_gossip.algorithms.kept_weights import STARTING_POINT
 from hvd_gossip.comm.collectives.matching import check_operation
 from hvd_gossip.comm.runtime import world
-from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.mixing.dtypes import is_inexact
@@ -86,10 +85,8 @@ def take_means(ranks: World, tensors: Sequence[Tensor], kept: Mapping[tuple[int,
         allreduce.means_(ranks, [kept[key] for key in sorted(common)])
 
 
-def check_averageable(model: nn.Module, operation: str) -> list[Tensor]:
-    """Return what `averageable` returns, once all ranks ask for it with the same kind of model.
-
-    Exchanges in the background end first.
+def check_averageable(model: nn.Module, operation: str) -> None:
+    """Check that all ranks call this operation with the same kind of model, and end exchanges in the background.
 
     Args:
         model: of this rank.
@@ -105,26 +102,23 @@ def check_averageable(model: nn.Module, operation: str) -> list[Tensor]:
         tensors = [describe(tensor) for tensor in averageable(model)]
         return f"{operation} of a model with {len(tensors)} tensors: {', '.join(tensors)}"
 
-    try:
-        check_operation(world.current(), prepare)
-    except ValueError as error:
-        if str(error).count(f"for {operation} of a model") == 2:
-            name_different_tensor(world.current(), model, operation, error)
-        raise
+    ranks = world.current()
+    check_operation(ranks, prepare, kind=operation, explain=lambda: describe_different_buffer(ranks, model, operation))
     cancel_exchanges()
-    return averageable(model)
 
 
-def name_different_tensor(ranks: World, model: nn.Module, operation: str, cause: ValueError) -> None:
-    """Raise an error on every rank that names a buffer whose shape differs between ranks, if there is one."""
+def describe_different_buffer(ranks: World, model: nn.Module, operation: str) -> str | None:
+    """Return an error message that names a buffer whose shape differs between ranks, or None if there is none."""
     shapes = {name: tuple(t.shape) for name, t in named_averageable(model).items() if not isinstance(t, nn.Parameter)}
-    for rank, others in enumerate(found := ranks.allgather(shapes)):
-        for name, shape in found[0].items():
+    shapes_by_rank = ranks.allgather(shapes)
+    for rank, others in enumerate(shapes_by_rank):
+        for name, shape in shapes_by_rank[0].items():
             if others.get(name, shape) != shape:
-                raise collective_error(
+                return (
                     f"{operation} cannot average the buffer {name!r}, which has shape {shape} on rank 0 and "
                     f"{others[name]} on rank {rank}: if it is a cache, register it with persistent=False"
-                ) from cause
+                )
+    return None
 
 
 @contextmanager
@@ -281,7 +275,8 @@ def copy_mean(world: World, model: nn.Module, count: int) -> None:
         model: of this rank; it changes on ranks from number `count` on.
         count: the number of ranks whose models are averaged.
     """
-    for tensor in check_averageable(model, "the mean replica"):
+    check_averageable(model, "the mean replica")
+    for tensor in averageable(model):
         dtype = torch.promote_types(tensor.dtype, torch.float64)
         total = allreduce.sum_(world, tensor.to(dtype, copy=True) * (world.rank < count))
         if world.rank >= count:

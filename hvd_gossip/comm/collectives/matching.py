@@ -188,13 +188,17 @@ def last_joined(ranks: Sequence[Submitted]) -> int | None:
     return ages.index(min(ages)) if len(ages) == len(ranks) else None
 
 
-def compare_next(checks: CollectiveChecks, request: Request, row: Row | None = None) -> str | None:
+def compare_next(
+    checks: CollectiveChecks, request: Request, row: Row | None = None, explain: Callable[[], str | None] | None = None
+) -> str | None:
     """Return why the operation that each rank has come with cannot take place, or None.
 
     Args:
         checks: the ranks, which all call this.
         request: of this rank.
         row: edges that belong to this call alone.
+        explain: returns a more specific error, or None. It may communicate, because it is called only if all ranks
+            have valid requests of the same kind.
     """
     number = digest((request.text, request.fingerprint))
     balance = edge_balance(row, checks.rank) if row else 0
@@ -203,7 +207,10 @@ def compare_next(checks: CollectiveChecks, request: Request, row: Row | None = N
     errors, edges, total = checks.allreduce_sum([request.error is not None, balance, number], purpose)
     if not errors and not edges and total == number * checks.size % 2**64:
         return None
-    error = disagreement(checks.comm.allgather(request))
+    requests = checks.comm.allgather(request)
+    error = disagreement(requests)
+    if explain and not errors and all(other.kind == request.kind for other in requests):
+        error = explain() or error
     if error is None and row:
         try:
             raise_edge(checks.comm, row, "of this call", None)
@@ -225,17 +232,25 @@ def compare_pair(comm: Intracomm, other: int, request: Request) -> str | None:
     return f"two ranks ask for different operations: this one for {request.text}, rank {other} for {asked.text}"
 
 
-def check_operation(checks: CollectiveChecks, prepare: Callable[[], str], fingerprint: bytes = b"") -> None:
+def check_operation(
+    checks: CollectiveChecks,
+    prepare: Callable[[], str],
+    fingerprint: bytes = b"",
+    kind: str = "check",
+    explain: Callable[[], str | None] | None = None,
+) -> None:
     """Check that all ranks begin the same, where the caller does several exchanges by itself.
 
     Args:
         checks: the ranks.
         prepare: check the arguments, and return what is asked for in words.
         fingerprint: as in `Request`.
+        kind: as in `Request`; a caller that passes `explain` needs a kind of its own.
+        explain: as for `compare_next`.
 
     Raises:
         ValueError: on every rank alike, when one has a wrong argument, or they ask for different operations.
     """
     text, error, cause = collective_checks.run(prepare)
-    if error := compare_next(checks, Request("check", text or "", error, fingerprint)):
+    if error := compare_next(checks, Request(kind, text or "", error, fingerprint), explain=explain):
         raise collective_error(error) from cause

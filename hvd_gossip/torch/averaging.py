@@ -98,7 +98,7 @@ def check_averageable(model: nn.Module, operation: str) -> None:
 
     def prepare() -> str:
         if not isinstance(model, nn.Module):
-            raise ValueError(f"got a model of type {type(model).__name__}: expected a torch.nn.Module")
+            raise ValueError(f"model must be a torch.nn.Module, but got {type(model).__name__}.")
         tensors = [describe(tensor) for tensor in averageable(model)]
         return f"{operation} of a model with {len(tensors)} tensors: {', '.join(tensors)}"
 
@@ -116,7 +116,7 @@ def describe_different_buffer(ranks: World, model: nn.Module, operation: str) ->
             if others.get(name, shape) != shape:
                 return (
                     f"{operation} cannot average the buffer {name!r}, which has shape {shape} on rank 0 and "
-                    f"{others[name]} on rank {rank}: if it is a cache, register it with persistent=False"
+                    f"{others[name]} on rank {rank}. If it is a cache, register it with persistent=False."
                 )
     return None
 
@@ -192,8 +192,8 @@ def warn_of_changes(frozen: Mapping[str, tuple[Tensor, int]]) -> None:
     for name, (parameter, number) in frozen.items():
         if checksum(parameter) != number:
             warn_user(
-                f"the frozen parameter {name!r} was changed inside hvd.averaged, which keeps no copy of it and cannot "
-                "restore it: undo the change inside the block, or change a copy of the model"
+                f"The frozen parameter {name!r} was changed inside hvd.averaged, which keeps no copy of it and cannot "
+                "restore it. Undo the change inside the block, or change a copy of the model."
             )
             return
 

@@ -84,8 +84,8 @@ class BackwardPasses:
         key, is_first = id(parameter), not self._in_this_pass
         if self.is_strict and self._counts.get(key, 0) >= self.allowed:
             raise AssertionError(
-                f"gradients were computed more than backward_passes_per_step = {self.allowed} times before step(): "
-                "give DistributedOptimizer the number of backward passes that you add up"
+                f"gradients were computed more than backward_passes_per_step = {self.allowed} times before step(). To "
+                "accumulate gradients, pass the number of backward passes to DistributedOptimizer."
             )
         if is_first:
             self.stage = Stage.OWN
@@ -110,8 +110,9 @@ class BackwardPasses:
         if all(p.grad is not None and id(p.grad) == key and p.grad._version != old for p, key, old in self._samples):
             self._has_warned = True
             warn_user(
-                "gradients were changed before they were averaged: to clip their mean, call optimizer.synchronize() "
-                "first, and write `with optimizer.skip_synchronize(): optimizer.step()`"
+                "The gradients were changed before they were averaged. To clip the averaged gradients, call "
+                "optimizer.synchronize() first, and then step with `with optimizer.skip_synchronize(): "
+                "optimizer.step()`."
             )
 
     def discard(self) -> None:

@@ -64,9 +64,9 @@ def init(
             rank.
     """
     if on_failure == "replace":
-        raise ValueError("got on_failure = 'replace', which only hvd-gossip train can do: use 'continue'")
+        raise ValueError("on_failure='replace' is only supported by hvd-gossip train. Use 'continue' in a script.")
     if callable(comm):
-        raise ValueError("got a function as comm: expected a communicator; for a graph write init(topology_fn=...)")
+        raise ValueError("comm must be a communicator, but got a function. To set a graph, call init(topology_fn=...).")
     is_list = isinstance(comm, Iterable) and not hasattr(comm, "Dup")
     if is_list and (ranks := list(comm)):
         world.start_on(ranks, on_failure)

@@ -67,5 +67,7 @@ def recalibrate(model: nn.Module, batches: Iterable[Tensor] | None) -> None:
     ranks = world.current()
     count, sums = moments(model, norms, batches)
     total = sum(ranks.allgather(count))
-    ranks.raise_collectively("got no batch on any rank: expected some, or batches left out" if not total else None)
+    ranks.raise_collectively(
+        "batches is empty on every rank. Pass at least one batch, or omit the argument." if not total else None
+    )
     assign(norms, total, [allreduce.sum_(ranks, layer_sums) for layer_sums in sums])

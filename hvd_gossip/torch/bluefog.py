@@ -158,7 +158,8 @@ def DistributedWinPutOptimizer(
     """
     if num_steps_per_communication != 1:
         raise ValueError(
-            "got num_steps_per_communication: ranks average whenever they can; use algorithm='adpsgd:rate='"
+            "num_steps_per_communication must be 1, because the ranks average asynchronously. To average less often, "
+            "use algorithm='adpsgd:rate=...'."
         )
     context = operations()
     distributed = DistributedOptimizer(optimizer, named_parameters(model), graph=context.topology, algorithm="adpsgd")
@@ -169,7 +170,7 @@ def DistributedWinPutOptimizer(
         # There is no step in which all ranks could change over together.
         if fingerprint_of(context.topology) != fingerprint:
             raise ValueError(
-                "DistributedWinPutOptimizer does not follow set_topology: write optimizer.set_graph(graph) instead"
+                "DistributedWinPutOptimizer does not follow set_topology. Call optimizer.set_graph(graph) instead."
             )
 
     distributed.gossip.before_step = check
@@ -185,7 +186,7 @@ def named_parameters(model: Models) -> Iterator[tuple[str, Tensor]]:
     if isinstance(model, Sequence) and all(isinstance(part, nn.Module) for part in model):
         model = nn.ModuleList(model)
     if not isinstance(model, nn.Module):
-        raise ValueError(f"got model of type {type(model).__name__}: expected a torch.nn.Module, or a list of them")
+        raise ValueError(f"model must be a torch.nn.Module or a list of modules, but got {type(model).__name__}.")
     yield from model.named_parameters()
 
 
@@ -261,10 +262,10 @@ class GraphFollower:
             return self._no_edges
         if isinstance(kind, CommunicationType):
             raise ValueError(
-                f"an optimizer cannot change from {self._gossip} to {kind}: make a new one by "
-                f"DistributedAdaptThenCombineOptimizer(optimizer, model, {kind})"
+                f"An optimizer cannot change from {self._gossip} to {kind}. Create a new one with "
+                f"DistributedAdaptThenCombineOptimizer(optimizer, model, {kind})."
             )
-        raise ValueError(f"got communication_type = {kind!r}: expected one of CommunicationType")
+        raise ValueError(f"communication_type must be a member of CommunicationType, but got {kind!r}.")
 
     @cached_property
     def _no_edges(self) -> StaticSchedule:

@@ -78,11 +78,11 @@ def sent_as(compression: Any) -> torch.dtype | None:
     if isinstance(compression, type) and issubclass(compression, Compressor):
         if any(getattr_static(compression, name) is not vars(Compressor)[name] for name in ("compress", "decompress")):
             raise ValueError(
-                f"got compression = {compression.__name__}, whose methods the optimizer would not call: write "
-                "compression=Compression.fp16, or algorithm='choco' with a compressor of hvd_gossip.compression"
+                f"The optimizer does not call the methods of a custom compression such as {compression.__name__}. Use "
+                "compression=Compression.fp16, or algorithm='choco' with a compressor from hvd_gossip.compression."
             )
         return compression.dtype
-    raise ValueError(f"got compression = {compression!r}: expected Compression.none, fp16 or bf16")
+    raise ValueError(f"compression must be Compression.none, fp16 or bf16, but got {compression!r}.")
 
 
 def compress(compression: Any, tensor: Tensor) -> tuple[Tensor, Callable[[Tensor], Tensor]]:

@@ -57,8 +57,8 @@ def attach_state(state_dict: dict[str, Any]) -> None:
     if state["algorithm"] and getattr(frame.f_locals.get("info"), "flatten_optimizer_state_dict", False):
         # A flat state dict repeats the hyperparameters for every parameter.
         warn_user(
-            f"the state of algorithm {state['method']!r} is not saved with flatten_optimizer_state_dict=True: leave "
-            "that option out, or save optimizer.state_dict()"
+            f"The state of algorithm {state['method']!r} is not saved with flatten_optimizer_state_dict=True. Remove "
+            "that option, or save optimizer.state_dict()."
         )
         return
     group = state_dict["param_groups"][0]
@@ -77,5 +77,5 @@ def detach_state(state_dict: Mapping[str, Any]) -> dict[str, Any]:
                 group[name] = float(value)
                 restored.setdefault("hvd_gossip", value.state)
     if "hvd_gossip" not in restored and calling_frame():
-        warn_user("this checkpoint lacks the state of the gossip algorithm and its step count, so both start anew")
+        warn_user("This checkpoint lacks the state of the gossip algorithm and its step count, so both are reset.")
     return restored

@@ -14,8 +14,8 @@ def refuse(name: str) -> NoReturn:
         NotImplementedError: always.
     """
     raise NotImplementedError(
-        f"got hvd.elastic.{name}, which belongs to Horovod's own launcher: here ranks go on without those that die by "
-        'hvd.init(on_failure="continue"), or with new ones by hvd-gossip train --on_failure replace'
+        f"hvd.elastic.{name} requires Horovod's own launcher and is not supported. For fault tolerance, call "
+        'hvd.init(on_failure="continue"), or replace dead ranks with hvd-gossip train --on_failure replace.'
     )
 
 

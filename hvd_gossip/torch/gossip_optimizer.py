@@ -121,7 +121,7 @@ class GossipOptimizer(torch.optim.Optimizer):
         """Decide whether the step has to average gradients, and tell of what was done in the wrong order."""
         passes = self.gossip.backward_passes
         if passes.skips_synchronize and passes.stage is Stage.OWN:
-            raise ValueError("skip_synchronize() without synchronize(): call optimizer.synchronize() first")
+            raise ValueError("skip_synchronize() was used without synchronize(). Call optimizer.synchronize() first.")
         if passes.skips_synchronize or passes.stage is Stage.SYNCHRONIZED:
             passes.stage = Stage.FINAL
         passes.warn_if_changed()
@@ -186,7 +186,7 @@ class GossipOptimizer(torch.optim.Optimizer):
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """Refuse copies: communicators belong to this process and this object."""
-        raise ValueError("a distributed optimizer cannot be copied or pickled: copy or save its state_dict()")
+        raise ValueError("A distributed optimizer cannot be copied or pickled. Copy or save its state_dict() instead.")
 
     def state_dict(self) -> dict[str, Any]:
         """Return the wrapped optimizer's state; plain optimizers ignore its key "hvd_gossip"."""
@@ -221,8 +221,8 @@ def check_closure(optimizer: torch.optim.Optimizer) -> None:
     """
     if requires_closure(optimizer):
         raise ValueError(
-            f"{type(optimizer).__name__} evaluates its closure several times in a step: expected an algorithm that "
-            "updates first, use algorithm='dpsgd:order=atc'"
+            f"{type(optimizer).__name__} evaluates its closure several times per step, so it needs an algorithm that "
+            "updates before it averages. Use algorithm='dpsgd:order=atc'."
         )
 
 
@@ -248,6 +248,6 @@ def check_optimizer(optimizer: Any) -> None:
         ValueError: it is not.
     """
     if not isinstance(optimizer, torch.optim.Optimizer):
-        raise ValueError(f"got optimizer of type {type(optimizer).__name__}: expected a torch.optim.Optimizer")
+        raise ValueError(f"optimizer must be a torch.optim.Optimizer, but got {type(optimizer).__name__}.")
     if isinstance(optimizer, GossipOptimizer) and not optimizer.gossip.is_shut_down:
-        raise ValueError("this optimizer is distributed already: wrap it once")
+        raise ValueError("This optimizer is already distributed. Wrap it only once.")

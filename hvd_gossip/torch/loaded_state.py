@@ -46,9 +46,9 @@ def common_step_count(ranks: Sequence[Loaded], algorithm: Algorithm) -> int:
     for rank, count in enumerate(counts):
         if count != last and (count or not can_follow):
             raise collective_error(
-                f"after loading, rank {counts.index(last)} is at step {last} and rank {rank} at step {count}, but "
-                f"algorithm {algorithm.name!r} needs all ranks at the same step: load the same checkpoint on every "
-                "rank, or call hvd.broadcast_optimizer_state(optimizer) after loading"
+                f"After loading, rank {counts.index(last)} is at step {last} and rank {rank} at step {count}, but "
+                f"algorithm {algorithm.name!r} needs all ranks at the same step. Load the same checkpoint on every "
+                "rank, or call hvd.broadcast_optimizer_state(optimizer) after loading."
             )
     return last
 

@@ -66,8 +66,8 @@ class FiniteCheck:
         """Look at the parameters, and at this rank's gradients if they enter the algorithm's state now."""
         if self._is_rolled_back() and exchanges_gradients and not is_finite(state):
             warn_user(
-                "the parameters are finite again, but the state of the algorithm is not, and spoils them in this "
-                "step: load the state of the optimizer too, on all ranks",
+                "The parameters are finite again, but the algorithm's state is not, and will corrupt them in this "
+                "step. Load the optimizer state too, on all ranks.",
                 RuntimeWarning,
             )
         if not self._is_done:
@@ -108,8 +108,8 @@ class FiniteCheck:
             return
         self._is_done = True
         warn_user(
-            f"rank {self._rank}: the gradient of step {step} is not finite, nor are the parameters since then, which "
-            "the other ranks receive: lower the learning rate, or look at the data of this rank",
+            f"rank {self._rank}: the gradient of step {step} is not finite. It has corrupted the parameters, which the "
+            "other ranks receive. Lower the learning rate, or check this rank's data.",
             RuntimeWarning,
         )
 
@@ -221,6 +221,6 @@ def correct_scaler(optimizer: torch.optim.Optimizer, overflow: bool) -> None:
         findings[torch.device("cpu")] = torch.tensor(float(overflow))
         return
     warn_user(
-        "gradients overflowed on some ranks only, whose loss scales now differ from the others: call "
-        "optimizer.synchronize() right after backward(), and step inside optimizer.skip_synchronize()"
+        "The gradients overflowed on some ranks only, so the loss scales now differ between ranks. Call "
+        "optimizer.synchronize() right after backward(), and step inside optimizer.skip_synchronize()."
     )

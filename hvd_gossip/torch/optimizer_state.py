@@ -64,7 +64,7 @@ def shape(optimizer: Any) -> tuple[str, list[int]]:
         ValueError: it is something else.
     """
     if not isinstance(optimizer, torch.optim.Optimizer):
-        raise ValueError(f"got optimizer of type {type(optimizer).__name__}: expected a torch.optim.Optimizer")
+        raise ValueError(f"optimizer must be a torch.optim.Optimizer, but got {type(optimizer).__name__}.")
     return type(optimizer).__name__, [len(group["params"]) for group in optimizer.param_groups]
 
 

@@ -52,7 +52,7 @@ def probe(model: nn.Module, loss: Loss | None, lr: float) -> Probe:
     (2021), arXiv:2102.04828 (consensus distance).
     """
     check_averageable(model, "hvd.probe")
-    error = None if math.isfinite(lr) else f"got lr = {lr!r}, expected a finite number"
+    error = None if math.isfinite(lr) else f"lr must be a finite number, but got {lr!r}."
     world.current().raise_collectively(error)
     distance = consensus_distance(model)
     cancel_exchanges()

@@ -17,32 +17,32 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 NAMES = {
-    r"\w*associated_p|DistributedPushSumOptimizer": "write DistributedOptimizer(optimizer, algorithm='push_sum')",
+    r"\w*associated_p|DistributedPushSumOptimizer": "use DistributedOptimizer(optimizer, algorithm='push_sum')",
     r"win_\w+|get_win_version|get_current_created_window_names|unified_mpi_window_model_supported": (
-        "there are no windows; write DistributedOptimizer(optimizer, algorithm='adpsgd') for parameters, and "
+        "windows are not supported; use DistributedOptimizer(optimizer, algorithm='adpsgd') for parameters, and "
         "neighbor_allreduce_nonblocking(tensor, name=name) on every rank for other tensors"
     ),
-    "DistributedPullGetOptimizer": "write DistributedOptimizer(optimizer, algorithm='adpsgd')",
-    "hierarchical_neighbor_allreduce_nonblocking": "write hierarchical_neighbor_allreduce(tensor)",
-    "allreduce_parameters": "write merge(model)",
-    "Exponential(Two)?Graph": "write set_topology('exponential')",
-    "SymmetricExponentialGraph": "write set_topology('symmetric_exponential')",
-    "RingGraph": "write set_topology('ring')",
-    "StarGraph": "write set_topology('star')",
-    "FullyConnectedGraph": "write set_topology('complete')",
-    "MeshGrid2DGraph": "write set_topology(networkx.grid_2d_graph(rows, columns), is_weighted=True)",
-    r"Get\w*Dynamic\w*Ranks": "write optimizer.set_graph('one_peer_exponential') once, and set no weights",
-    "IsTopologyEquivalent": "write (first.matrix() != second.matrix()).nnz == 0",
-    "IsRegularGraph": "write networkx.is_regular(load_topology().to_networkx())",
-    r"timeline_\w+": "write `with torch.profiler.record_function(name):`",
-    "suspend|resume|[gs]et_skip_negotiate_stage|check_extension": "it is not needed, leave the call out",
-    "functions|mpi_lib_v2|topology_util": "take its functions from hvd_gossip.torch itself",
+    "DistributedPullGetOptimizer": "use DistributedOptimizer(optimizer, algorithm='adpsgd')",
+    "hierarchical_neighbor_allreduce_nonblocking": "use hierarchical_neighbor_allreduce(tensor)",
+    "allreduce_parameters": "use merge(model)",
+    "Exponential(Two)?Graph": "use set_topology('exponential')",
+    "SymmetricExponentialGraph": "use set_topology('symmetric_exponential')",
+    "RingGraph": "use set_topology('ring')",
+    "StarGraph": "use set_topology('star')",
+    "FullyConnectedGraph": "use set_topology('complete')",
+    "MeshGrid2DGraph": "use set_topology(networkx.grid_2d_graph(rows, columns), is_weighted=True)",
+    r"Get\w*Dynamic\w*Ranks": "use optimizer.set_graph('one_peer_exponential') once, and set no weights",
+    "IsTopologyEquivalent": "use (first.matrix() != second.matrix()).nnz == 0",
+    "IsRegularGraph": "use networkx.is_regular(load_topology().to_networkx())",
+    r"timeline_\w+": "use `with torch.profiler.record_function(name):`",
+    "suspend|resume|[gs]et_skip_negotiate_stage|check_extension": "it is not needed, so remove the call",
+    "functions|mpi_lib_v2|topology_util": "import its functions directly from hvd_gossip.torch",
 }
 """By patterns of names; the first that fits counts."""
 KEYWORDS = {
-    "is_hierarchical_local": "leave it out; for the ranks of one machine write process_set=add_process_set(ranks)",
-    "neighbor_weights": "write src_weights",
-    "send_neighbors": "write dst_weights",
+    "is_hierarchical_local": "remove it; for the ranks of one machine, pass process_set=add_process_set(ranks)",
+    "neighbor_weights": "use src_weights",
+    "send_neighbors": "use dst_weights",
 }
 VARIABLES = {
     "HOROVOD_TIMELINE": "call hvd.start_timeline(path)",
@@ -56,13 +56,13 @@ MACHINE_WEIGHTS = ("src_machine_weights", "neighbor_machine_weights"), ("dst_mac
 ATTRIBUTES = {
     **dict.fromkeys(
         chain(("self_weight", "communication_type"), *RANK_WEIGHTS, *MACHINE_WEIGHTS),
-        "call optimizer.set_graph(graph), or make it by DistributedAdaptThenCombineOptimizer(optimizer, model, "
-        "communication_type)",
+        "call optimizer.set_graph(graph), or create the optimizer with DistributedAdaptThenCombineOptimizer(optimizer, "
+        "model, communication_type)",
     ),
-    "op": "write DistributedOptimizer(optimizer, op=...)",
-    "process_set": "write DistributedOptimizer(optimizer, process_set=...)",
-    "_compression": "write DistributedOptimizer(optimizer, compression=...)",
-    "_num_steps_per_communication": "give num_steps_per_communication when it is made",
+    "op": "use DistributedOptimizer(optimizer, op=...)",
+    "process_set": "use DistributedOptimizer(optimizer, process_set=...)",
+    "_compression": "use DistributedOptimizer(optimizer, compression=...)",
+    "_num_steps_per_communication": "pass num_steps_per_communication when you create the optimizer",
 }
 """Those that the optimizers of BlueFog and Horovod read in each step."""
 
@@ -83,7 +83,7 @@ class FixedAttributes:
         for name, value in self._values.items():
             if attributes.get(name) is not value:
                 raise ValueError(
-                    f"optimizer.{name} has been set, which this optimizer does not read: {ATTRIBUTES[name]}"
+                    f"Setting optimizer.{name} has no effect on this optimizer. Instead, {ATTRIBUTES[name]}."
                 )
 
 
@@ -114,4 +114,4 @@ def warn_of_variables() -> None:
     """Warn of environment variables that have no effect here; they are no error, for Horovod may run beside."""
     for name, advice in VARIABLES.items():
         if os.environ.get(name, "") not in ("", "0"):
-            warn_user(f"{name} is set, which hvd_gossip does not read: {advice}")
+            warn_user(f"{name} is set, but hvd_gossip ignores it. Instead, {advice}.")

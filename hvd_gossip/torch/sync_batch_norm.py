@@ -57,7 +57,10 @@ class SyncBatchNorm(_BatchNorm):
 
     def _check_input_dim(self, input: Tensor) -> None:
         if input.dim() < 2:
-            raise ValueError(f"got an input of shape {tuple(input.shape)}: expected [N, C, ...], at least 2 dimensions")
+            raise ValueError(
+                "Expected an input of shape [N, C, ...] with at least 2 dimensions, but got shape "
+                f"{tuple(input.shape)}."
+            )
 
     def forward(self, input: Tensor) -> Tensor:
         """Return the normalized input."""
@@ -79,7 +82,9 @@ class SyncBatchNorm(_BatchNorm):
         """Check an input, and return what all ranks have in common."""
         self._check_input_dim(input)
         if has_own_pace():
-            raise ValueError("SyncBatchNorm needs ranks that take their steps together: use torch.nn.BatchNorm")
+            raise ValueError(
+                "SyncBatchNorm cannot be used with an asynchronous algorithm. Use torch.nn.BatchNorm instead."
+            )
         return f"SyncBatchNorm of {input.shape[1]} channels in {input.dtype}"
 
     @torch.no_grad()
@@ -107,7 +112,9 @@ def statistics(x: Tensor) -> tuple[Tensor, Tensor, int]:
     sums = torch.cat([count * mean, count * (variance + mean**2), mean.new_tensor([count])])
     *moments, total = allreduce.sum_(world.current(), sums).split([x.shape[1], x.shape[1], 1])
     if total <= 1:
-        raise ValueError(f"got {int(total)} values per channel on all ranks together: expected more than 1 in training")
+        raise ValueError(
+            f"Expected more than 1 value per channel across all ranks when training, but got {int(total)}."
+        )
     mean, second = (moment / total for moment in moments)
     return mean.to(work.dtype), (second - mean**2).clamp_(min=0).to(work.dtype), int(total)
 

@@ -43,7 +43,9 @@ def test_an_error_in_a_thread_ends_the_job(run):
 def test_a_rank_that_leaves_with_an_error_ends_the_job(run, status, expected):
     job = run(4, SCRIPTS / "fails_in_a_step.py", "dpsgd", json.dumps(status))
     assert job.status == expected
-    assert f"Rank 2 of 4 left by sys.exit({status!r}), others go on; the job ends." in job.err
+    assert (
+        f"Rank 2 of 4 exited with sys.exit({status!r}) while other ranks were still running; the job ends." in job.err
+    )
 
 
 def test_ranks_that_leave_one_after_the_other_are_no_failure(run):
@@ -58,7 +60,7 @@ def test_the_null_communicator_is_refused_and_the_job_ends(run):
 
 def test_a_rank_that_waits_long_names_the_missing_rank(run):
     job = run(2, SCRIPTS / "late_step.py", HVD_GOSSIP_STALL_CHECK_TIME_SECONDS="1").check()
-    warning = "rank 0 has waited 1 s for rank 1 in round 1 of graph 'ring' (optimizer.step): have all ranks the same"
+    warning = "rank 0 has waited 1 s for rank 1 in round 1 of graph 'ring' (optimizer.step). Check that all ranks"
     assert job.err.count(warning) == 1
 
 
@@ -90,7 +92,7 @@ def test_ranks_whose_mpi_sees_one_process_each_are_refused(run):
     launched = {"HOROVOD_SIZE": "4", "HOROVOD_RANK": "1"}
     job = run(0, "-c", "import hvd_gossip.torch as hvd; hvd.init()", **launched)
     assert job.status != 0
-    assert "the launcher started 4 processes (HOROVOD_SIZE=4), but MPI sees only 1" in job.err
+    assert "The launcher started 4 processes (HOROVOD_SIZE=4), but MPI sees only 1" in job.err
 
 
 CHECKPOINTS = ["--graph", "star", "--epochs", "2", "--checkpoint_every", "9"]

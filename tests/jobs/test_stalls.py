@@ -40,10 +40,10 @@ WHERE = {
 def test_a_rank_that_ends_while_others_need_it_ends_the_job(run, n, operation, rank, ending):
     job = run(n, SCRIPTS / "misses_an_operation.py", ending, rank, operation)
     assert job.status != 0
-    lines = [line for line in job.err.splitlines() if "has ended" in line]
+    lines = [line for line in job.err.splitlines() if "has exited" in line]
     assert len(lines) == 1, job.err
-    assert lines[0].startswith(f"Rank {rank} has ended, but rank ")
-    assert f"waits for rank {rank} {WHERE[operation]}" in lines[0]
+    assert lines[0].startswith(f"Rank {rank} has exited, but rank ")
+    assert f"is waiting for rank {rank} {WHERE[operation]}" in lines[0]
     assert "hvd.join()" in lines[0]
     assert "Traceback" not in job.err
 
@@ -62,13 +62,14 @@ def test_a_rank_that_ends_while_others_need_it_ends_the_job(run, n, operation, r
 def test_ranks_in_different_operations_end_the_job(run, n, pair):
     job = run(n, SCRIPTS / "misses_an_operation.py", "differ", 0, *pair)
     assert job.status != 0
-    lines = [line for line in job.err.splitlines() if "wait for each other" in line]
+    lines = [line for line in job.err.splitlines() if "Deadlock between different operations" in line]
     assert len(lines) == 1, job.err
     first, second = (WHERE.get(name, "to begin broadcast").partition(" 'ring'")[0] for name in pair)
     first, second = (text.replace("round 3", "round 2") for text in (first, second))
     # Of four ranks any that has called the second operation may be named.
     pattern = (
-        rf"rank 0 waits for rank (\d) {re.escape(first)}.*, rank \1 waits for rank 0 {re.escape(second)}.*; the job"
+        rf"rank 0 is waiting for rank (\d) {re.escape(first)}.*, "
+        rf"and rank \1 is waiting for rank 0 {re.escape(second)}.*; the job"
     )
     assert re.search(pattern, lines[0]), lines[0]
 

@@ -39,7 +39,8 @@ def test_survivors_reach_the_minimum_of_their_own_functions(survive, algorithm, 
     """Rank i minimizes |x - i|²/2. These methods reach the exact mean only if their sums hold among those left."""
     job = survive(SCRIPTS / "dies_twice.py", algorithm, graph, group_size, HVD_GOSSIP_SHARED_MEMORY=shared).check()
     check_values(job, 1e-4)
-    assert "rank 2 died; the other 3 go on" in job.err and "rank 0 died; the other 2 go on" in job.err
+    assert "rank 2 died; training continues with world size 3" in job.err
+    assert "rank 0 died; training continues with world size 2" in job.err
 
 
 @pytest.mark.parametrize(
@@ -55,7 +56,7 @@ def test_survivors_without_a_common_clock_go_on_averaging(survive, graph, group_
         SCRIPTS / "dies_twice.py", "adpsgd:staleness=5", graph, group_size, HVD_GOSSIP_SHARED_MEMORY=shared
     ).check()
     check_values(job, 0.8)
-    assert "ranks 0, 2 died; the other 2 go on" in job.err
+    assert "ranks 0, 2 died; training continues with world size 2" in job.err
 
 
 DEATHS = SCRIPTS / "deaths.py"
@@ -134,7 +135,7 @@ def test_a_rank_that_mpi_ends_counts_as_dead(survive):
         pytest.skip("the package was installed without a compiler")
     job = survive(SCRIPTS / "ended_by_mpi.py").check()
     assert job.out.split() == ["3"] * 3
-    assert "rank 2 died; the other 3 go on" in job.err
+    assert "rank 2 died; training continues with world size 3" in job.err
 
 
 def test_an_operation_that_fails_by_a_death_in_another_way_is_repeated(survive):
@@ -144,13 +145,13 @@ def test_an_operation_that_fails_by_a_death_in_another_way_is_repeated(survive):
 
 def test_an_error_on_one_rank_ends_that_rank_alone(survive):
     job = survive(SCRIPTS / "dies_twice.py", "gradient_tracking", "ring", "0", "raise")
-    assert "Rank 2 of 4 failed; the others go on." in job.err and "ArithmeticError: no more" in job.err
-    assert "rank 0 died; the other 2 go on" in job.err
+    assert "Rank 2 of 4 failed; the other ranks continue." in job.err and "ArithmeticError: no more" in job.err
+    assert "rank 0 died; training continues with world size 2" in job.err
 
 
 def test_the_readiness_to_go_on_cannot_be_asked_for_later(survive):
     job = survive("-c", "import hvd_gossip.torch as hvd; hvd.init(); hvd.init(on_failure='continue')")
-    assert job.status and "but hvd.init() was called without it: give it to the first call" in job.err
+    assert job.status and "but hvd.init() has already been called without it. Pass it to the first call" in job.err
 
 
 def test_an_operation_of_the_user_on_all_ranks_names_those_that_have_died(survive):
@@ -245,7 +246,7 @@ def test_another_rank_takes_the_place_of_each_that_dies(python, tmp_path):
 def test_a_launcher_that_ends_the_job_is_refused(train, tmp_path):
     job = train(2, "--on_failure", "continue", "--run", tmp_path / "run")
     assert job.status == 2
-    assert "got on_failure = 'continue': ranks can go on without others only with" in job.err
+    assert "on_failure='continue' is not available: fault tolerance requires" in job.err
 
 
 def test_the_limit_for_stalls_ends_ranks_inside_a_blocking_sum(python):

@@ -87,7 +87,7 @@ def test_broadcast_is_bit_for_bit_from_any_root(here, dtype, chunk):
 def test_an_unknown_backend_and_an_impossible_wire_are_refused(here):
     with pytest.raises(ValueError, match="did you mean 'horovod'"):
         AllreduceMixer(here, "horovd")
-    with pytest.raises(ValueError, match="MPI sums no 16-bit floats"):
+    with pytest.raises(ValueError, match="MPI cannot sum 16-bit floats"):
         AllreduceMixer(here, "mpi", torch.float16)
 
 
@@ -113,7 +113,7 @@ def test_gossip_and_horovod_interleave(here, shared_memory):
 @needs_horovod
 def test_a_lower_thread_level_is_refused(here, monkeypatch):
     monkeypatch.setattr(MPI, "Query_thread", lambda: MPI.THREAD_SERIALIZED)
-    with pytest.raises(RuntimeError, match="expected MPI_THREAD_MULTIPLE"):
+    with pytest.raises(RuntimeError, match="requires MPI_THREAD_MULTIPLE"):
         AllreduceMixer(here)
 
 

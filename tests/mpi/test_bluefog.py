@@ -27,9 +27,9 @@ def test_neighbor_allgather_on_edges_of_one_call(here):
 
 
 def test_edges_that_do_not_fit_are_told_on_every_rank(here):
-    with pytest.raises(ValueError, match="give both, or none"):
+    with pytest.raises(ValueError, match="src_ranks and dst_ranks must be passed together"):
         hvd.neighbor_allgather(torch.ones(1), src_ranks=[])
-    with pytest.raises(ValueError, match=f"got rank {here.size} as a neighbor"):
+    with pytest.raises(ValueError, match=f"neighbors of rank .* but got {here.size}"):
         hvd.neighbor_allgather(torch.ones(1), src_ranks=[], dst_ranks=[here.size])
     if here.size > 1:
         with pytest.raises(ValueError, match="edge 0 -> 1 is listed by rank 0 but not by rank 1"):
@@ -66,7 +66,7 @@ def test_machines_average_their_means(here, monkeypatch, machines):
     halves = {other: weight / 2 for other, weight in weights.items()}
     edges = {"src_machine_weights": halves, "dst_machine_weights": dict.fromkeys(weights, 2.0)}
     torch.testing.assert_close(hvd.hierarchical_neighbor_allreduce(x, self_weight=own, **edges), weighted)
-    with pytest.raises(ValueError, match="give both, or none"):
+    with pytest.raises(ValueError, match="require both self_weight and src_machine_weights"):
         hvd.hierarchical_neighbor_allreduce(x, 1.0)
 
 
@@ -161,7 +161,7 @@ def test_one_rank_may_ask_for_its_neighbors_alone(here):
 def test_what_is_missing_names_its_replacement(here):
     with pytest.raises(AttributeError, match="algorithm='adpsgd'"):
         hvd.win_create(torch.ones(1), "x")
-    with pytest.raises(TypeError, match="write process_set="):
+    with pytest.raises(TypeError, match="pass process_set"):
         hvd.allreduce(torch.ones(1), is_hierarchical_local=True)
 
 
@@ -194,7 +194,7 @@ def test_each_step_follows_what_the_script_has_set(here, wrap):
         optimizer.communication_type = hvd.CommunicationType[kind]
         check_step(W)
     optimizer.communication_type = hvd.CommunicationType.neighbor_allreduce
-    for wrong, message in ((2.0, "row 0 sums to 2.5.*push_sum"), ("a", "expected a finite number")):
+    for wrong, message in ((2.0, "row 0 sums to 2.5.*push_sum"), ("a", "must be a finite number")):
         optimizer.self_weight = 0.5 if rank else wrong
         with pytest.raises(ValueError, match=message):
             optimizer.step()
@@ -222,5 +222,5 @@ def test_machines_follow_their_graph_and_weights(here, monkeypatch):
 def test_other_optimizers_refuse_weights(here, wrap):
     optimizer, _ = without_updates(here, wrap)
     optimizer.dst_weights = {0: 1.0}
-    with pytest.raises(ValueError, match="optimizer.dst_weights has been set.*optimizer.set_graph"):
+    with pytest.raises(ValueError, match="Setting optimizer.dst_weights has no effect.*optimizer.set_graph"):
         optimizer.step()

@@ -111,19 +111,21 @@ def test_an_operation_before_init_is_an_error_of_both_kinds():
 def test_wrong_arguments_are_errors_of_both_kinds(here):
     calls = {
         "first dimension": lambda: hvd.alltoall(torch.tensor(1)),
-        "got root_rank = 99": lambda: hvd.broadcast(torch.ones(1), 99),
-        "do not get the same number": lambda: (
+        "root_rank must be .* but got 99": lambda: hvd.broadcast(torch.ones(1), 99),
+        "rows evenly among": lambda: (
             hvd.alltoall(torch.ones(here.size * 2 + 1)) if here.size > 1 else hvd.alltoall(torch.tensor(1))
         ),
-        "expected 32-bit integers": lambda: hvd.alltoall(torch.ones(here.size), torch.ones(here.size)),
-        "rows together": lambda: hvd.alltoall(torch.ones(1), torch.full((here.size,), 2, dtype=torch.int32)),
-        "expected Average or Sum": lambda: hvd.reducescatter(torch.ones(4), op=hvd.Max),
-        "got op = Adasum": lambda: hvd.allreduce(torch.ones(4), op=hvd.Adasum),
-        "expected a list": lambda: hvd.grouped_allreduce_(torch.ones(4)),
-        "got prescale_factor = 'x'": lambda: hvd.allreduce(torch.ones(4), prescale_factor="x"),
+        "must contain 32-bit integers": lambda: hvd.alltoall(torch.ones(here.size), torch.ones(here.size)),
+        "rows, but the tensor has only": lambda: hvd.alltoall(
+            torch.ones(1), torch.full((here.size,), 2, dtype=torch.int32)
+        ),
+        "must be Average or Sum": lambda: hvd.reducescatter(torch.ones(4), op=hvd.Max),
+        "op must be .* but got Adasum": lambda: hvd.allreduce(torch.ones(4), op=hvd.Adasum),
+        "must be a non-empty list": lambda: hvd.grouped_allreduce_(torch.ones(4)),
+        "prescale_factor must be a number, but got 'x'": lambda: hvd.allreduce(torch.ones(4), prescale_factor="x"),
     }
     for message, call in calls.items():
-        if message == "do not get the same number" and here.size == 1:
+        if message == "rows evenly among" and here.size == 1:
             continue
         with pytest.raises(ValueError, match=message) as caught:
             call()
@@ -135,10 +137,10 @@ def test_a_wrong_argument_of_one_rank_reaches_the_others(here):
         pytest.skip("one rank errs alone always")
     if here.rank:
         handle = hvd.allreduce_async(torch.ones(2), name="x")
-        with pytest.raises(hvd.HorovodInternalError, match=r"expected a tensor \(on rank 0\)"):
+        with pytest.raises(hvd.HorovodInternalError, match=r"Expected a tensor \(on rank 0\)"):
             hvd.synchronize(handle)
     else:
-        with pytest.raises(ValueError, match="expected a tensor"):
+        with pytest.raises(ValueError, match="Expected a tensor"):
             hvd.allreduce_async(None, name="x")
     assert hvd.allreduce(torch.ones(1), name="x").item() == 1
 
@@ -148,7 +150,7 @@ def test_a_name_that_is_under_way_is_refused(here):
         pytest.skip("nothing is under way for long")
     handle = hvd.allreduce_async(torch.ones(1), name="x") if here.rank == 0 else None
     if handle:
-        with pytest.raises(ValueError, match="got name = 'x', which another allreduce under way has"):
+        with pytest.raises(ValueError, match="Another allreduce named 'x' is still in progress"):
             hvd.allreduce_async(torch.ones(1), name="x")
     hvd.barrier()
     assert hvd.synchronize(handle or hvd.allreduce_async(torch.ones(1), name="x")).item() == 1
@@ -171,14 +173,14 @@ def test_process_sets(here):
     assert hvd.broadcast_object(here.rank, members[0], process_set=own) == members[0]
     with pytest.raises(ValueError, match=f"rank {here.rank} is not in the process set"):
         hvd.allreduce(x, process_set=other)
-    with pytest.raises(ValueError, match="there is a process set of ranks"):
+    with pytest.raises(ValueError, match="A process set of ranks .* already exists"):
         hvd.add_process_set(range(here.size))
-    with pytest.raises(ValueError, match="expected 0 to"):
+    with pytest.raises(ValueError, match="must be between 0 and"):
         hvd.add_process_set([99])
     removed = [hvd.remove_process_set(process_set) for process_set in (even, odd)]
     assert removed == [here.size > 1, True]
     if here.size > 1:
-        with pytest.raises(ValueError, match="is not usable"):
+        with pytest.raises(ValueError, match="is not registered"):
             hvd.allreduce(x, process_set=own)
 
 
@@ -201,8 +203,8 @@ def test_blocking_operations_with_different_names_fail_on_all_ranks(here):
     if here.size == 1:
         pytest.skip("one rank agrees with itself")
     x = torch.ones(2)
-    expected = r"rank 0 for allreduce .*, name 'a', rank 1 for broadcast from root_rank = 0 .*, name 'a'"
-    with pytest.raises(hvd.HorovodInternalError, match=f"ranks ask for different operations: {expected}"):
+    expected = r"rank 0 called allreduce .*, name 'a', but rank 1 called broadcast from root_rank = 0 .*, name 'a'"
+    with pytest.raises(hvd.HorovodInternalError, match=f"The ranks called different operations: {expected}"):
         if here.rank:
             hvd.broadcast(x, 0, name="a")
         else:
@@ -213,7 +215,7 @@ def test_blocking_operations_with_different_names_fail_on_all_ranks(here):
 def test_objects_that_pickle_does_not_take(here):
     last = here.size - 1
     for call in (lambda value: hvd.broadcast_object(value, last), hvd.allgather_object):
-        with pytest.raises(ValueError, match="use a function defined at module level"):
+        with pytest.raises(ValueError, match="with functions defined at module level"):
             call((lambda: 1) if here.rank == last else 2)
 
 

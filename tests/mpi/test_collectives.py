@@ -39,7 +39,7 @@ def test_gradients_flow_through_allreduce(here):
 
 @pytest.mark.parametrize("wrong", [{"op": hvd.Adasum}, {"op": hvd.Sum, "average": True}])
 def test_impossible_reductions_are_refused(here, wrong):
-    with pytest.raises(ValueError, match="expected Average or Sum|give op alone"):
+    with pytest.raises(ValueError, match="must be Average or Sum|Pass only `op`"):
         hvd.allreduce(torch.zeros(1), **wrong)
 
 
@@ -65,7 +65,7 @@ def test_parameters_that_do_not_match_are_refused_on_every_rank(here):
     if here.size == 1:
         hvd.broadcast_parameters(module.state_dict())
         return
-    with pytest.raises(ValueError, match="rank 0 for .* parameters bias .* weight .*rank 1 for"):
+    with pytest.raises(ValueError, match="rank 0 called .* parameters bias .* weight .*rank 1 called"):
         hvd.broadcast_parameters(module.state_dict(), root_rank=0)
 
 

@@ -47,7 +47,7 @@ CASES = [
 STEPS = 4
 
 on_two_ranks = pytest.mark.skipif(MPI.COMM_WORLD.size != 2, reason="two ranks show which devices are used")
-pytestmark = pytest.mark.filterwarnings("ignore:in place of nccl, gossip goes by mpi.* in a second thread")
+pytestmark = pytest.mark.filterwarnings("ignore:Instead of nccl, gossip uses mpi.* in a second thread")
 
 
 @pytest.fixture
@@ -249,7 +249,7 @@ def test_the_baseline_stays_with_horovod(here, gpu, monkeypatch, reason):
     device = torch.device("cuda", 0) if is_shared else gpu
     monkeypatch.setattr(allreduce, "HorovodMean", Mean)
     monkeypatch.setattr(allreduce, "horovod_sums_on_gpus", lambda: not is_shared)
-    told = pytest.warns(RuntimeWarning, match=f"sums in main memory.*{reason}")
+    told = pytest.warns(RuntimeWarning, match=f"runs in main memory.*{reason}")
     with told if is_shared and here.rank == 0 else nullcontext():
         Script(device, algorithm="allreduce").train([0])
     assert devices == [device]

@@ -49,7 +49,7 @@ def test_dtypes_and_shapes_that_differ(here, way, odd):
     if here.size == 1:
         pytest.skip("one rank agrees with itself")
     x = odd if last(here) else torch.ones(2, 3)
-    refused(here, lambda: WAYS[way](x), "ranks ask for different operations: rank 0 for .*float32.* rank")
+    refused(here, lambda: WAYS[way](x), "ranks called different operations: rank 0 called .*float32.* rank")
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -58,12 +58,12 @@ def test_a_rank_that_errs_alone(here, way, odd):
     if here.size == 1:
         pytest.skip("one rank errs alone always")
     x = odd if last(here) else torch.ones(2, 3)
-    refused(here, lambda: WAYS[way](x), rf"expected a .*\(on rank {here.size - 1}\)")
+    refused(here, lambda: WAYS[way](x), rf"Expected a .*\(on rank {here.size - 1}\)")
 
 
 @pytest.mark.parametrize("way", WAYS)
 def test_all_operations_fail_with_horovods_error(here, way):
-    with pytest.raises(hvd.HorovodInternalError, match="expected a tensor"):
+    with pytest.raises(hvd.HorovodInternalError, match="Expected a tensor"):
         WAYS[way](None)
 
 
@@ -74,12 +74,16 @@ def test_operations_and_graphs_that_differ_are_told_each_time(here):
     for graph in ("ring", "exponential", "complete"):
         hvd.neighbor_allreduce(x, graph=graph)  # all of them are known from here on
     graph = "exponential" if last(here) else "ring"
-    refused(here, lambda: hvd.neighbor_allreduce(x, graph=graph), "graph 'ring', rank . for .*graph 'exponential'")
-    refused(here, lambda: hvd.neighbor_allgather(x, graph=graph), "graph 'ring', rank . for .*graph 'exponential'")
+    refused(
+        here, lambda: hvd.neighbor_allreduce(x, graph=graph), "graph 'ring', but rank . called .*graph 'exponential'"
+    )
+    refused(
+        here, lambda: hvd.neighbor_allgather(x, graph=graph), "graph 'ring', but rank . called .*graph 'exponential'"
+    )
     one = hvd.neighbor_allgather if last(here) else hvd.neighbor_allreduce
-    refused(here, lambda: one(x, graph="ring"), "rank 0 for neighbor_allreduce .* for neighbor_allgather")
+    refused(here, lambda: one(x, graph="ring"), "rank 0 called neighbor_allreduce .* called neighbor_allgather")
     options = {"self_weight": 1.0, "src_weights": {}, "dst_weights": {}} if last(here) else {"graph": "ring"}
-    refused(here, lambda: hvd.neighbor_allreduce(x, **options), "graph 'ring', rank . for .*edges of its own")
+    refused(here, lambda: hvd.neighbor_allreduce(x, **options), "graph 'ring', but rank . called .*dynamic edges")
     weights = [
         [1 - (here.size - 1) * w if i == j else w for j in range(here.size)]
         for w in (0.1, 0.2)
@@ -96,9 +100,9 @@ def test_pairs_that_disagree(here):
     if other >= here.size:
         return
     x = torch.ones(3, dtype=torch.float64 if here.rank % 2 else torch.float32)
-    with pytest.raises(ValueError, match="two ranks ask for different operations: this one for"):
+    with pytest.raises(ValueError, match="two ranks called different operations: this rank called"):
         hvd.pair_gossip(x, other)
-    with pytest.raises(ValueError, match="expected a"):
+    with pytest.raises(ValueError, match="Expected a"):
         hvd.pair_gossip(None if here.rank % 2 else torch.ones(3), other)
     with pytest.raises(ValueError, match="got self_weight = nan"):
         hvd.synchronize(hvd.pair_gossip_nonblocking(torch.ones(3), other, float("nan") if here.rank % 2 else 0.5))
@@ -134,12 +138,14 @@ def test_models_roots_and_graphs_that_differ(here):
     if here.size == 1:
         pytest.skip("one rank agrees with itself")
     odd = torch.nn.Linear(2, 3 if last(here) else 4)
-    refused(here, lambda: hvd.consensus_distance(odd), "rank 0 for hvd.consensus_distance of a model")
-    refused(here, lambda: hvd.consensus_distance(None if last(here) else odd), "expected a torch.nn.Module")
-    refused(here, lambda: hvd.averaged("x" if last(here) else odd).__enter__(), "expected a torch.nn.Module")
-    refused(here, lambda: hvd.broadcast_object(1, here.size if last(here) else 0), "got root_rank = ")
-    refused(here, lambda: hvd.broadcast_object(1, int(last(here))), "hvd.broadcast_object from root_rank = 0, rank")
-    refused(here, lambda: hvd.broadcast_parameters(3 if last(here) else odd.state_dict()), "got params of type int")
+    refused(here, lambda: hvd.consensus_distance(odd), "rank 0 called hvd.consensus_distance of a model")
+    refused(here, lambda: hvd.consensus_distance(None if last(here) else odd), "must be a torch.nn.Module")
+    refused(here, lambda: hvd.averaged("x" if last(here) else odd).__enter__(), "must be a torch.nn.Module")
+    refused(here, lambda: hvd.broadcast_object(1, here.size if last(here) else 0), "root_rank must be between")
+    refused(here, lambda: hvd.broadcast_object(1, int(last(here))), "hvd.broadcast_object from root_rank = 0, but rank")
+    refused(
+        here, lambda: hvd.broadcast_parameters(3 if last(here) else odd.state_dict()), "params must be .* but got int"
+    )
     refused(here, lambda: hvd.set_topology("rng" if last(here) else "ring"), "did you mean 'ring'")
 
 
@@ -191,7 +197,9 @@ def test_who_waits_too_is_not_named(here):
 
 def test_checks_of_different_kinds_name_each_other(here):
     if here.size > 1:
-        with pytest.raises(ValueError, match="rank 0 is about to compare the seed, rank 1 to reach a barrier"):
+        with pytest.raises(
+            ValueError, match="rank 0 is about to compare the seed, but rank 1 is about to reach a barrier"
+        ):
             if here.rank:
                 here.barrier()
             else:

@@ -97,7 +97,7 @@ def one_sided(world):
 
 def test_an_edge_that_one_end_does_not_list_is_named_on_every_rank(here):
     if here.size == 1:
-        with pytest.raises(ValueError, match="neighbor 1 is no rank of 1"):
+        with pytest.raises(ValueError, match="neighbor 1 is not a rank between 0 and 0"):
             build(here, one_sided(here), "mine")
         return
     with pytest.raises(ValueError, match="edge 0 -> 1 is listed by rank 0 but not by rank 1"):
@@ -110,7 +110,7 @@ def test_ranks_with_different_graphs_are_told(here):
     if here.size < 4:
         build(here, row, "mixed").Free()  # up to 3 ranks both graphs have the same edges
         return
-    with pytest.raises(ValueError, match="every rank must be given the same graph"):
+    with pytest.raises(ValueError, match="Pass the same graph on every rank"):
         build(here, row, "mixed")
 
 

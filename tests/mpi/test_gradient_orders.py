@@ -154,7 +154,7 @@ def test_skip_synchronize_may_stand_around_the_whole_training(here):
     script = allreduce_script()
     with script.optimizer.skip_synchronize():
         outside = script.run("backward synchronize finish zero backward synchronize step")
-        with pytest.raises(ValueError, match=r"call optimizer\.synchronize\(\) first"):
+        with pytest.raises(ValueError, match=r"Call optimizer\.synchronize\(\) first"):
             script.run("backward step")
     torch.testing.assert_close(outside, allreduce_script().run("backward step zero backward step"))
 

@@ -151,7 +151,7 @@ def test_the_mean_over_groups_stays(here):
 def test_groups_that_do_not_come_out_even_are_refused(here, size):
     if size is True or (isinstance(size, int) and size > 0 and here.size % size == 0):
         size = here.size + 1
-    with pytest.raises(ValueError, match=f"expected a divisor of {here.size}"):
+    with pytest.raises(ValueError, match=rf"a divisor of the number of ranks \({here.size}\)"):
         check_group_size(here, size)
 
 

@@ -178,7 +178,7 @@ def test_ranks_and_nodes(here, theirs):
 
 def test_a_refused_init_leaves_no_process_set_behind(here):
     nobody = hvd.ProcessSet([])
-    with pytest.raises(ValueError, match="in a process set"):
+    with pytest.raises(ValueError, match="ranks of a process set must be"):
         hvd.init(process_sets=[hvd.ProcessSet([]), hvd.ProcessSet([here.size])])
     for _ in range(2):
         hvd.init(process_sets=[nobody])
@@ -190,9 +190,9 @@ def test_settings_without_an_effect_name_their_replacement(here):
         compress = staticmethod(lambda tensor: (tensor.sign(), None))
 
     optimizer = torch.optim.SGD([torch.ones(1, requires_grad=True)])
-    with pytest.raises(ValueError, match="write op=hvd.Average"):
+    with pytest.raises(ValueError, match="Use op=hvd.Average"):
         hvd.DistributedOptimizer(optimizer, op=hvd.mpi_ops.Adasum)
-    with pytest.raises(ValueError, match="would not call"):
+    with pytest.raises(ValueError, match="does not call the methods"):
         hvd.DistributedOptimizer(optimizer, compression=Signs)
-    with pytest.raises(ValueError, match="write op=Sum"):
+    with pytest.raises(ValueError, match="Did you mean op=Sum"):
         hvd.allreduce(torch.ones(1), hvd.Sum)

@@ -94,7 +94,7 @@ def test_equal_data_everywhere_is_what_one_process_finds(here):
 
 
 def test_a_merge_without_any_data_is_refused(here):
-    with pytest.raises(ValueError, match="got no batch on any rank"):
+    with pytest.raises(ValueError, match="batches is empty on every rank"):
         hvd.merge(replica(here.rank), [])
 
 
@@ -121,7 +121,7 @@ def test_the_mean_inside_averaged_has_the_statistics_of_a_merge_and_leaves_no_tr
 def test_no_batch_on_any_rank_is_refused_everywhere(here):
     model = replica(here.rank)
     local = copy.deepcopy(model.state_dict())
-    with pytest.raises(ValueError, match="no batch on any rank"), hvd.averaged(model, []):
+    with pytest.raises(ValueError, match="batches is empty on every rank"), hvd.averaged(model, []):
         pass
     for name, value in model.state_dict().items():
         assert torch.equal(value, local[name]), name

@@ -124,12 +124,12 @@ def test_replicas_that_are_equal_stay_so_to_the_last_bit(here, weights):
     "buffer", [torch.zeros(2, 2), torch.zeros(8)[::2], torch.zeros(3, dtype=torch.int64)], ids=["2d", "strided", "int"]
 )
 def test_what_cannot_be_averaged_is_refused_before_anything_is_sent(here, buffer):
-    with DistGraphs(here) as graphs, pytest.raises(ValueError, match="expected a contiguous vector of floats"):
+    with DistGraphs(here) as graphs, pytest.raises(ValueError, match="Expected a contiguous vector of floats"):
         NeighborAverage().average(graphs[ring(here.size)], ring(here.size).row(here.rank), buffer)
 
 
 def test_chunks_below_one_number_are_refused():
-    with pytest.raises(ValueError, match="expected at least 16"):
+    with pytest.raises(ValueError, match="must be at least 16"):
         NeighborAverage(4)
 
 

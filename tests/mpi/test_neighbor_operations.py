@@ -146,7 +146,7 @@ def test_pairs_need_nobody_else(here):
 
 def test_a_graph_cannot_change_under_an_operation(here):
     handle = hvd.neighbor_allreduce_nonblocking(torch.ones(3), graph="ring")
-    with pytest.raises(ValueError, match="1 operations are under way"):
+    with pytest.raises(ValueError, match="1 operations are still in progress"):
         hvd.set_topology("complete")
     hvd.synchronize(handle)
     hvd.set_topology("complete")
@@ -167,28 +167,28 @@ EDGES = {"self_weight": 1.0, "src_weights": {}}
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"self_weight": 1.0}, "give both"),
-        ({"src_weights": {}}, "give both"),
-        ({"dst_weights": {}}, "needs self_weight and src_weights too"),
-        ({"self_weight": 1.0, "src_weights": {99: 1.0}}, "src_weights names rank 99"),
-        ({**EDGES, "dst_weights": {99: 1.0}}, "dst_weights names rank 99"),
-        ({**EDGES, "dst_weights": 0}, "got dst_weights = 0: expected a dictionary, rank: weight, or a list of ranks"),
-        ({**EDGES, "dst_weights": "01"}, "expected a dictionary, rank: weight, or a list of ranks"),
-        ({**EDGES, "dst_weights": [99, 99]}, "dst_weights names rank 99 twice"),
-        ({**EDGES, "dst_weights": [0.5]}, "got dst_weights with 0.5: expected the number of a rank"),
-        ({**EDGES, "dst_weights": {"0": 1.0}}, "got dst_weights of rank '0': expected the number of a rank"),
-        ({**EDGES, "dst_weights": {True: 1.0}}, "expected the number of a rank"),
-        ({**EDGES, "dst_weights": {0: 1j}}, r"got dst_weights\[0\] = 1j: expected a finite number"),
-        ({**EDGES, "src_weights": [0.5]}, r"got src_weights = \[0.5\]: expected a dictionary"),
-        ({**EDGES, "src_weights": {1.0: 0.5}}, "got src_weights of rank 1.0: expected the number of a rank"),
-        ({**EDGES, "src_weights": {0: None}}, r"got src_weights\[0\] = None: expected a finite number"),
-        ({**EDGES, "self_weight": "a"}, "got self_weight = 'a': expected a finite number"),
-        ({**EDGES, "self_weight": float("nan")}, "got self_weight = nan: expected a finite number"),
-        ({**EDGES, "self_weight": float("inf")}, "got self_weight = inf: expected a finite number"),
+        ({"self_weight": 1.0}, "must be passed together"),
+        ({"src_weights": {}}, "must be passed together"),
+        ({"dst_weights": {}}, "also requires self_weight and src_weights"),
+        ({"self_weight": 1.0, "src_weights": {99: 1.0}}, "src_weights may only contain .* but got rank 99"),
+        ({**EDGES, "dst_weights": {99: 1.0}}, "dst_weights may only contain .* but got rank 99"),
+        ({**EDGES, "dst_weights": 0}, "dst_weights must be a dictionary .*, or a list of ranks, but got 0"),
+        ({**EDGES, "dst_weights": "01"}, "must be a dictionary that maps ranks to weights, or a list of ranks"),
+        ({**EDGES, "dst_weights": [99, 99]}, "dst_weights contains rank 99 twice"),
+        ({**EDGES, "dst_weights": [0.5]}, "rank in dst_weights must be an integer, but got 0.5"),
+        ({**EDGES, "dst_weights": {"0": 1.0}}, "rank in dst_weights must be an integer, but got '0'"),
+        ({**EDGES, "dst_weights": {True: 1.0}}, "must be an integer"),
+        ({**EDGES, "dst_weights": {0: 1j}}, r"dst_weights\[0\] must be a finite number, but got 1j"),
+        ({**EDGES, "src_weights": [0.5]}, r"src_weights must be a dictionary .* but got \[0.5\]"),
+        ({**EDGES, "src_weights": {1.0: 0.5}}, "rank in src_weights must be an integer, but got 1.0"),
+        ({**EDGES, "src_weights": {0: None}}, r"src_weights\[0\] must be a finite number, but got None"),
+        ({**EDGES, "self_weight": "a"}, "self_weight must be a finite number, but got 'a'"),
+        ({**EDGES, "self_weight": float("nan")}, "self_weight must be a finite number, but got nan"),
+        ({**EDGES, "self_weight": float("inf")}, "self_weight must be a finite number, but got inf"),
         ({"graph": "rng"}, "did you mean 'ring'"),
-        ({"graph": 3}, "got graph of type int: expected a name as 'ring'"),
-        ({"graph": np.eye(2)}, r"of a mixing matrix W, MatrixTopology\('name', W\) makes one"),
-        ({"graph": "random_ring"}, "changes with the round"),
+        ({"graph": 3}, "graph must be a name such as 'ring'.* but got int"),
+        ({"graph": np.eye(2)}, r"For a mixing matrix W, pass MatrixTopology\('name', W\)"),
+        ({"graph": "random_ring"}, "changes from round to round"),
     ],
 )
 def test_mistakes_are_told(here, options, message):
@@ -198,7 +198,7 @@ def test_mistakes_are_told(here, options, message):
 
 
 def test_other_mistakes_are_told(here):
-    with pytest.raises(ValueError, match="expected a tensor of floating-point or complex numbers"):
+    with pytest.raises(ValueError, match="Expected a floating-point or complex tensor"):
         hvd.neighbor_allreduce(torch.ones(2, dtype=torch.int64), graph="ring")
     with pytest.raises(ValueError, match="whose elements share memory"):
         hvd.neighbor_allreduce_(torch.ones(1).expand(3), graph="ring")
@@ -206,17 +206,17 @@ def test_other_mistakes_are_told(here):
         hvd.neighbor_allreduce_(torch.ones(2), grph="ring")
     for handle in (None, torch.ones(1)):
         for function in (hvd.poll, hvd.synchronize):
-            with pytest.raises(ValueError, match="expected a handle returned by a"):
+            with pytest.raises(ValueError, match="Expected a handle returned by a"):
                 function(handle)
     for target in (here.rank, -1, here.size):
-        with pytest.raises(ValueError, match=f"got target_rank = {target} on rank {here.rank}"):
+        with pytest.raises(ValueError, match=f"target_rank must be .* but got {target} on rank {here.rank}"):
             hvd.pair_gossip(torch.ones(2), target)
     for target in (None, "0", 0.0, True):
-        with pytest.raises(ValueError, match=f"got target_rank {target!r}: expected the number of a rank"):
+        with pytest.raises(ValueError, match=f"target_rank must be an integer, but got {target!r}"):
             hvd.pair_gossip(torch.ones(2), target)
-    with pytest.raises(ValueError, match="got NoneType: expected a tensor"):
+    with pytest.raises(ValueError, match="Expected a tensor, but got NoneType"):
         hvd.neighbor_allgather(None)
-    with pytest.raises(ValueError, match="expected a dense one"):
+    with pytest.raises(ValueError, match="Expected a dense tensor"):
         hvd.neighbor_allgather(torch.ones(2, 2).to_sparse())
 
 
@@ -260,7 +260,7 @@ def test_a_handle_that_nobody_holds_keeps_nothing_from_changing(here):
     handle = hvd.neighbor_allreduce_nonblocking(x[here.rank])
     hvd.synchronize(handle)
     for graph in (3, "nope"):
-        with pytest.raises(ValueError, match=r"got graph of type int|unknown graph 'nope'"):
+        with pytest.raises(ValueError, match=r"graph must be .* but got int|unknown graph 'nope'"):
             hvd.set_topology(graph)
 
 

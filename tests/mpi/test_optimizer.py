@@ -218,7 +218,7 @@ def test_clipping_sees_the_norm_of_the_whole_gradient(here, algorithm, graph):
 def test_skipping_what_was_not_done_is_refused(here):
     module = model()
     optimizer = wrap(module, OPTIMIZERS["sgd"](module.parameters()), "allreduce")
-    with pytest.raises(ValueError, match=r"call optimizer\.synchronize\(\) first"), optimizer.skip_synchronize():
+    with pytest.raises(ValueError, match=r"Call optimizer\.synchronize\(\) first"), optimizer.skip_synchronize():
         optimizer.step()
 
 
@@ -313,7 +313,7 @@ def test_a_closure_is_evaluated_once_where_the_gradient_comes_first(here):
 def test_an_optimizer_that_needs_its_closure_is_refused_where_the_gradient_comes_first(here):
     module = model()
     optimizer = wrap(module, torch.optim.LBFGS(module.parameters()), "dpsgd:order=awc")
-    with pytest.raises(ValueError, match="use algorithm='dpsgd:order=atc'"):
+    with pytest.raises(ValueError, match="Use algorithm='dpsgd:order=atc'"):
         optimizer.step(lambda: backward(module, 0))
 
 
@@ -337,12 +337,12 @@ def test_a_compiled_module_trains(here):
         ({"graph": "rng"}, "did you mean 'ring'"),
         ({"algorithm": "dpsgd:order=x"}, "unknown order 'x'"),
         ({"backward_passes_per_step": 0}, "expected an integer of at least 1"),
-        ({"op": hvd.Adasum}, "expected Average or Sum"),
+        ({"op": hvd.Adasum}, "must be Average or Sum"),
         ({"op": hvd.Sum}, "gossip averages parameters"),
         ({"compression": torch.float64}, "parameters are sent as one of none, float16, bfloat16"),
         ({"compression": hvd.Compression.bf16, "algorithm": "allreduce"}, "sent as one of none, float16$"),
-        ({"group_size": 5}, "got groups of 5 for"),
-        ({"group_size": "nodes"}, "got groups of 'nodes' for"),
+        ({"group_size": 5}, "group_size must be .* but got 5"),
+        ({"group_size": "nodes"}, "group_size must be .* but got 'nodes'"),
         ({"overlap": "model"}, "expected the model whose passes overlap the exchange"),
         ({"process_set": 1}, "a communicator of the ranks"),
         ({"gradient_predivide_factor": 0.0}, "expected a positive number"),
@@ -362,9 +362,9 @@ def test_mistakes_are_told_before_anything_is_sent(here, change, message):
 def test_wrapping_twice_or_something_else_is_refused(here):
     module = model()
     optimizer = wrap(module, OPTIMIZERS["sgd"](module.parameters()))
-    with pytest.raises(ValueError, match="distributed already"):
+    with pytest.raises(ValueError, match="already distributed"):
         wrap(module, optimizer)
-    with pytest.raises(ValueError, match=r"expected a torch\.optim\.Optimizer"):
+    with pytest.raises(ValueError, match=r"must be a torch\.optim\.Optimizer"):
         hvd.DistributedOptimizer(module)
 
 
@@ -402,7 +402,7 @@ def test_copies_are_refused_and_say_what_to_copy(here):
     module = model()
     optimizer = wrap(module, OPTIMIZERS["sgd"](module.parameters()))
     for copier in (copy.deepcopy, copy.copy, pickle.dumps):
-        with pytest.raises(ValueError, match=r"copy or save its state_dict\(\)"):
+        with pytest.raises(ValueError, match=r"Copy or save its state_dict\(\)"):
             copier(optimizer)
     assert pickle.loads(pickle.dumps(optimizer.state_dict())) == optimizer.state_dict()
 

@@ -129,7 +129,7 @@ def test_all_ranks_are_told_the_same(here):
 def test_without_a_gradient_there_is_no_effective_rate(here):
     model = Quadratic(here.rank)
     assert math.isnan(hvd.probe(model, None, 0.1).effective_rate)
-    with pytest.raises(ValueError, match="got lr = inf, expected a finite number"):
+    with pytest.raises(ValueError, match="lr must be a finite number, but got inf"):
         hvd.probe(model, None, math.inf)
 
 

@@ -192,7 +192,7 @@ def test_too_little_memory_is_told_once_and_messages_go_instead(here, monkeypatc
         warnings.simplefilter("always")
         mixer, flat = bound(here, "complete", parameters(here.rank))
     told = [str(warning.message) for warning in caught]
-    told = [text for text in told if "ranks of a node send messages instead" in text]
+    told = [text for text in told if "Ranks on the same node will send messages instead" in text]
     assert len(told) == (1 if here.size > 1 and here.local_rank == 0 else 0)
     mixer.set_round(0, 0)
     mixer.mix(flat.buffers)
@@ -258,8 +258,8 @@ def test_ranks_with_different_graphs_are_told_by_those_who_read(here):
             told = str(error)
     neighbors = set(graphs[0].row(here.rank).sources.tolist())
     if here.rank == 0 or 0 in neighbors:
-        assert "has another graph in this round" in told
-        assert "every rank must be given the same graph" in told
+        assert "uses different edges or weights in this round" in told
+        assert "Pass the same graph on every rank" in told
 
 
 def test_5000_rounds_on_new_graphs_hold_no_more_memory(here):
@@ -282,7 +282,7 @@ def test_the_environment_turns_it_off_and_nonsense_is_refused(here, monkeypatch)
     mixer.mix(flat.buffers)
     assert flat.parameters[0].data_ptr() == address
     monkeypatch.setenv("HVD_GOSSIP_SHARED_MEMORY", "maybe")
-    with pytest.raises(ValueError, match="got HVD_GOSSIP_SHARED_MEMORY = 'maybe': expected 1, or 0"):
+    with pytest.raises(ValueError, match="HVD_GOSSIP_SHARED_MEMORY must be 1, or 0 .* but got 'maybe'"):
         bound(here, "ring", parameters(here.rank))
 
 

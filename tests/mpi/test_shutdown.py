@@ -34,12 +34,12 @@ def test_an_optimizer_has_to_be_wrapped_again(here, options):
         options = {**options, "overlap": model}
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), **options)
     train(model, optimizer)
-    with pytest.raises(ValueError, match="distributed already"):
+    with pytest.raises(ValueError, match="already distributed"):
         hvd.DistributedOptimizer(optimizer, **options)
     hvd.shutdown()
     value = model(torch.ones(1, 3))  # the model itself goes on
     model(torch.ones(2, 3)).sum().backward()
-    with pytest.raises(ValueError, match=r"call hvd\.init\(\), and then DistributedOptimizer again"):
+    with pytest.raises(ValueError, match=r"Call hvd\.init\(\) and then DistributedOptimizer again"):
         optimizer.step()
     hvd.init()
     with pytest.raises(ValueError, match="DistributedOptimizer again"):
@@ -70,12 +70,12 @@ def test_other_objects(here):
         with pytest.raises(ValueError, match=r"has been shut down: call hvd_gossip\.torch\.init\(\)"):
             call()
     if here.size > 1:
-        with pytest.raises(ValueError, match=r"hvd\.shutdown\(\) has been called since"):
+        with pytest.raises(ValueError, match=r"hvd\.shutdown\(\) was called after"):
             mixer.mix([x])
     hvd.init()
     assert layer(x + torch.arange(2)[:, None]).shape == x.shape
     if here.size > 1:
-        with pytest.raises(ValueError, match=r"call add_process_set on all ranks, again after hvd\.shutdown\(\)"):
+        with pytest.raises(ValueError, match=r"Call add_process_set on all ranks, and again after hvd\.shutdown\(\)"):
             hvd.barrier(others)
         assert hvd.add_process_set(others).ranks == [0]
 

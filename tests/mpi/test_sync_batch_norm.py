@@ -112,7 +112,9 @@ def test_ranks_that_differ_are_told(here):
     if here.size == 1:
         return
     width = 3 + (here.rank == 1)
-    with pytest.raises(ValueError, match="ranks ask for different operations: rank 0 for SyncBatchNorm of 3 channels"):
+    with pytest.raises(
+        ValueError, match="ranks called different operations: rank 0 called SyncBatchNorm of 3 channels"
+    ):
         hvd.SyncBatchNorm(width)(torch.ones(2, width))
 
 

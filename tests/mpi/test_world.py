@@ -80,9 +80,9 @@ def test_init_and_shutdown():
 
 
 def test_init_takes_a_communicator_or_ranks():
-    with pytest.raises(ValueError, match="expected an mpi4py communicator"):
+    with pytest.raises(ValueError, match="must be an mpi4py communicator"):
         hvd.init(1)
-    with pytest.raises(ValueError, match="expected ranks of the job, 0 to"):
+    with pytest.raises(ValueError, match="must contain ranks between 0 and"):
         hvd.init([0, MPI.COMM_WORLD.Get_size()])
     hvd.init([MPI.COMM_WORLD.Get_rank()])
     assert hvd.size() == 1

@@ -41,9 +41,7 @@ def test_the_environment_decides(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("text", ["15", "-1", "1e6", "many"])
 def test_nonsense_is_refused(text: str) -> None:
-    with pytest.raises(
-        ValueError, match=f"got HVD_GOSSIP_CHUNK_BYTES = '{text}': expected a number of bytes, at least 16"
-    ):
+    with pytest.raises(ValueError, match=f"HVD_GOSSIP_CHUNK_BYTES must be an integer of at least 16, but got '{text}'"):
         base.parse_bytes(text)
 
 

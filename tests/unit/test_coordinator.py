@@ -125,14 +125,14 @@ def test_different_requests_and_errors_are_told_to_all(on_ranks):
 
     texts = on_ranks(3, work)
     assert texts[0] == texts[1] == texts[2]
-    assert "rank 0 for product, rank 1 for sum" in texts[0][0]
+    assert "rank 0 called product, but rank 1 called sum" in texts[0][0]
     assert texts[0][1:] == ["got nothing (on ranks 1, 2)", 3]
 
 
 def test_a_name_under_way_is_refused_at_once(on_ranks):
     def work(rank: Rank) -> int:
         operation = rank.submit("sum", "x", lambda: rank.plan(1))
-        with pytest.raises(ValueError, match="got name = 'x', which another sum under way has"):
+        with pytest.raises(ValueError, match="Another sum named 'x' is still in progress"):
             rank.submit("sum", "x", lambda: rank.plan(1))
         return rank.wait(operation)
 
@@ -161,7 +161,7 @@ def test_matches_come_in_one_order():
 def test_a_rank_that_has_joined_is_missing_only_where_all_are_needed():
     request = Request("gather", "gather of x")
     error = match([Submitted({"x": request}), Submitted({}, joined=(1, 1.0))])[0].error
-    assert error == "gather needs all ranks, but rank 1 called join(): call it before, or use allreduce"
+    assert error == "gather needs all ranks, but rank 1 called join(). Call it before join(), or use allreduce."
     replaced = request._replace(substitute=print)
     assert match([Submitted({"x": replaced}), Submitted({}, joined=(1, 1.0))])[0].error is None
     # What only ranks have submitted that have joined waits for the others.

@@ -59,8 +59,8 @@ def test_processes_that_each_believe_to_be_alone_are_refused() -> None:
     with pytest.raises(RuntimeError) as caught:
         check_size(1, "MPICH Version 5.0.2", {"OMPI_COMM_WORLD_SIZE": "4"})
     text = str(caught.value)
-    assert "the launcher started 4 processes (OMPI_COMM_WORLD_SIZE=4), but MPI sees only 1" in text
-    assert "the MPI of this Python (MPICH Version 5.0.2) is not the one that launched it" in text
+    assert "The launcher started 4 processes (OMPI_COMM_WORLD_SIZE=4), but MPI sees only 1" in text
+    assert "this Python uses a different MPI (MPICH Version 5.0.2) than the launcher" in text
     for remedy in ("mpirun of the same MPI", "hvd-gossip doctor", "--mpi, not --gloo", "container"):
         assert remedy in text
 
@@ -77,14 +77,12 @@ def test_a_local_rank_that_agrees_gives_no_warning(local_rank: int, environment:
 def test_a_local_rank_that_differs_is_told_with_the_cause(found: int, launched: int) -> None:
     text = check_local_rank(found, {"OMPI_COMM_WORLD_LOCAL_RANK": str(launched)})
     assert text is not None
-    assert (
-        f"local rank {found} (processes that share memory) differs from OMPI_COMM_WORLD_LOCAL_RANK={launched}" in text
-    )
+    assert f"local rank {found} differs from OMPI_COMM_WORLD_LOCAL_RANK={launched}" in text
     assert "container" in text
     assert "CUDA devices" in text
 
 
 def test_processes_of_torchrun_are_refused_unless_there_is_only_one() -> None:
     check_size(1, "MPICH", {"TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "1"})
-    with pytest.raises(RuntimeError, match="start the script with `mpirun -n 4`"):
+    with pytest.raises(RuntimeError, match="Start the script with `mpirun -n 4`"):
         check_size(1, "MPICH", {"TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "4"})

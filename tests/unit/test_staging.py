@@ -69,7 +69,7 @@ def test_the_environment_says_whether_mpi_takes_cuda_memory(environment, told, e
 
 def test_other_words_in_the_environment_are_refused(environment):
     environment.setenv("HVD_GOSSIP_CUDA_AWARE", "yes")
-    with pytest.raises(ValueError, match="HVD_GOSSIP_CUDA_AWARE = 'yes': expected 1"):
+    with pytest.raises(ValueError, match="HVD_GOSSIP_CUDA_AWARE must be 1 .* but got 'yes'"):
         cuda_aware()
 
 

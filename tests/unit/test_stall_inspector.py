@@ -88,7 +88,7 @@ def test_ranks_that_stop_for_good_are_found(seed: int, change: str) -> None:
     assert (found is not None) == bool(stuck)
     if found:
         text = explain(statements, *found)
-        assert (f"Rank {odd} has ended" in text) if change == "ends" else ("wait for each other" in text)
+        assert (f"Rank {odd} has exited" in text) if change == "ends" else ("Deadlock between" in text)
 
 
 def test_a_rank_that_has_joined_takes_part_and_waits_for_all() -> None:

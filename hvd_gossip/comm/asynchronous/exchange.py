@@ -141,8 +141,8 @@ class PairwiseExchanger:
         if count < MAX_EXCHANGES_APART or time.monotonic() < since + MAX_SECONDS_APART:
             return False
         warnings.warn(
-            "parameters were written in a step that a slower rank has not reached, and are averaged with its old "
-            "ones: if all ranks write, call hvd.barrier() after that",
+            "The parameters were written in a step that a slower rank has not reached yet, so they are averaged with "
+            "that rank's old values. If all ranks write their parameters, call hvd.barrier() afterwards.",
             RuntimeWarning,
             stacklevel=1,
         )

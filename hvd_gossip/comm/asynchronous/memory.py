@@ -144,7 +144,7 @@ class Learner:
     def initialize(self) -> None:
         """Create the locks; the owner does it once, before others use them."""
         if (functions := library()) and functions.initialize(self.address):
-            raise OSError("this system has no mutexes between processes")
+            raise OSError("This system does not support process-shared mutexes.")
 
     @property
     def stamp(self) -> Stamp:

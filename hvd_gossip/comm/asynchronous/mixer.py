@@ -133,7 +133,7 @@ class PairwiseMixer(RankMixer):
     def _send_messages(self, reason: str) -> None:
         """Exchange by messages on a node too, for example where every container has a /dev/shm of its own."""
         if self._world.rank == 0:
-            warnings.warn(f"{reason}; ranks of a node send messages instead", RuntimeWarning, stacklevel=2)
+            warnings.warn(f"{reason}. Ranks on the same node will send messages instead.", RuntimeWarning, stacklevel=2)
         self._world.raise_collectively(check_allowed(True))
         self._shares_memory = False
         if self._comm is None:

@@ -118,10 +118,12 @@ class Coordinator:
             self._unnamed += 1
             return f"unnamed.{self._unnamed}"
         if isinstance(name, bool):
-            raise ValueError(f"got name = {name}: expected a text; for is_hierarchical_local write process_set=...")
+            raise ValueError(
+                f"name must be a string, but got {name}. Instead of is_hierarchical_local, pass process_set."
+            )
         earlier = self._pending.get(f"{kind}.{name}")
         if earlier and earlier.cause is None:
-            raise ValueError(f"got name = {name!r}, which another {kind} under way has: synchronize its handle first")
+            raise ValueError(f"Another {kind} named {name!r} is still in progress. Synchronize its handle first.")
         if earlier:
             # The other ranks have not been told yet that this one has failed, which its user knows already.
             with suppress(CollectiveError):
@@ -159,7 +161,7 @@ class Coordinator:
             serve: what else this rank does for the others meanwhile, called again and again.
         """
         if JOIN in self._pending:
-            raise ValueError("join() is under way in another thread: call it once")
+            raise ValueError("join() is already in progress in another thread. Call it only once.")
         self._rounds_joined = 0
         operation = self._pending[JOIN] = Operation(JOIN, lambda: Plan(JOIN, lambda comm: None))
         if isinstance(self._ranks, InterruptibleChecks):

@@ -132,7 +132,7 @@ class StepRequests:
             serve()
             return False
 
-        self._ranks.wait(done, "end the steps of ranks that have not joined yet")
+        self._ranks.wait(done, "finish the steps of ranks that have not joined yet")
         return result.tolist()
 
     def end_phase(self) -> None:

@@ -90,7 +90,7 @@ def different(ranks: Sequence[Submitted]) -> list[Match]:
         >>> x, y = Request("allreduce", "allreduce of x"), Request("broadcast", "broadcast of y")
         >>> ranks = [Submitted({"x": x}, awaited="x", waited=3), Submitted({"y": y}, awaited="y", waited=3)]
         >>> different(ranks)[0].error
-        'ranks ask for different operations: rank 0 for allreduce of x, rank 1 for broadcast of y'
+        'The ranks called different operations: rank 0 called allreduce of x, but rank 1 called broadcast of y'
     """
     waiting = {number: rank for number, rank in enumerate(ranks) if rank.joined is None}
     if not waiting or any(rank.waited < INSPECT_SECONDS for rank in waiting.values()):
@@ -143,14 +143,17 @@ def disagreement(requests: Sequence[Request | None]) -> str | None:
     if odd := [rank for rank, text in texts.items() if text != texts[first]]:
         return contrast(texts, first, odd[0])
     if len({request.fingerprint for request in requests if request is not None}) > 1:
-        return f"{texts[first]}: edges or weights of the graph differ between ranks; give every rank the same graph"
+        return (
+            f"{texts[first]}: the edges or weights of the graph differ between ranks. Pass the same graph on every "
+            "rank."
+        )
     return None
 
 
 def contrast(texts: Mapping[int, str], first: int, odd: int) -> str:
     """Return what two ranks ask for, side by side."""
     shown = excerpts(texts[first], texts[odd])
-    return f"ranks ask for different operations: rank {first} for {shown[0]}, rank {odd} for {shown[1]}"
+    return f"The ranks called different operations: rank {first} called {shown[0]}, but rank {odd} called {shown[1]}"
 
 
 def excerpts(*texts: str, limit: int = 400) -> list[str]:
@@ -173,7 +176,7 @@ def absence(first: Request, requests: Sequence[Request | None]) -> str | None:
     if not joined or first.substitute is not None:
         return None
     ranks = f"rank{'s' * (len(joined) > 1)} {rank_list(joined)}"
-    return f"{first.kind} needs all ranks, but {ranks} called join(): call it before, or use allreduce"
+    return f"{first.kind} needs all ranks, but {ranks} called join(). Call it before join(), or use allreduce."
 
 
 def last_joined(ranks: Sequence[Submitted]) -> int | None:
@@ -202,7 +205,7 @@ def compare_next(
     """
     number = digest((request.text, request.fingerprint))
     balance = edge_balance(row, checks.rank) if row else 0
-    purpose = "tell its error" if request.error else f"begin {request.text}"
+    purpose = "report its error" if request.error else f"begin {request.text}"
     # One small allreduce answers three questions; the texts travel only after a no.
     errors, edges, total = checks.allreduce_sum([request.error is not None, balance, number], purpose)
     if not errors and not edges and total == number * checks.size % 2**64:
@@ -229,7 +232,10 @@ def compare_pair(comm: Intracomm, other: int, request: Request) -> str | None:
     asked = comm.sendrecv(request, other, TEXT_TAG, source=other, recvtag=TEXT_TAG)
     if request.error or asked.error:
         return request.error or f"{asked.error} (on rank {other})"
-    return f"two ranks ask for different operations: this one for {request.text}, rank {other} for {asked.text}"
+    return (
+        f"The two ranks called different operations: this rank called {request.text}, but rank {other} called "
+        f"{asked.text}"
+    )
 
 
 def check_operation(

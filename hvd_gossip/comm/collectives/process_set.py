@@ -61,7 +61,9 @@ class ProcessSet:
             return
         ranks: list[Any] = list(ranks_or_comm) if isinstance(ranks_or_comm, Iterable) else [None]
         if not all(isinstance(rank, int) for rank in ranks):
-            raise ValueError(f"got {ranks_or_comm!r}: expected a list of ranks, or an mpi4py communicator")
+            raise ValueError(
+                f"ProcessSet expects a list of ranks or an mpi4py communicator, but got {ranks_or_comm!r}."
+            )
         self.ranks = sorted(ranks)
 
     def size(self) -> int | None:
@@ -124,7 +126,8 @@ def check_included(process_set: ProcessSet) -> None:
     """
     if (rank := world.current().rank) not in ranks_of(process_set):
         raise ValueError(
-            f"rank {rank} is not in the process set of ranks {list(ranks_of(process_set))}: do not call it"
+            f"rank {rank} is not in the process set of ranks {list(ranks_of(process_set))}. Only members of the set "
+            "may make this call."
         )
 
 
@@ -136,8 +139,8 @@ def place_of(name: str, rank: Any, process_set: ProcessSet) -> int:
     """
     numbers = ranks_of(process_set)
     if isinstance(rank, bool) or not isinstance(rank, Integral) or rank not in numbers:
-        expected = f"0 to {len(numbers) - 1}" if isinstance(numbers, range) else f"one of {numbers}"
-        raise ValueError(f"got {name} = {rank!r}, expected {expected}")
+        expected = f"between 0 and {len(numbers) - 1}" if isinstance(numbers, range) else f"one of {numbers}"
+        raise ValueError(f"{name} must be {expected}, but got {rank!r}.")
     return numbers.index(int(rank))
 
 
@@ -153,13 +156,15 @@ def coordinator_of(process_set: ProcessSet) -> Coordinator:
     except ValueError as error:
         raise CollectiveError(str(error)) from None
     if not isinstance(process_set, ProcessSet):
-        raise ValueError(f"got process_set of type {type(process_set).__name__}: expected what add_process_set returns")
+        raise ValueError(
+            f"process_set must be a ProcessSet returned by add_process_set, but got {type(process_set).__name__}."
+        )
     if process_set is global_process_set:
         return prepare_global_set()
     if process_set.process_set_id not in _sets:
         raise ValueError(
-            f"{process_set} is not usable: call add_process_set on all ranks, again after hvd.shutdown(), and not "
-            "remove_process_set"
+            f"{process_set} is not registered. Call add_process_set on all ranks, and again after hvd.shutdown() or "
+            "remove_process_set."
         )
     check_included(process_set)
     coordinator = _sets[process_set.process_set_id].coordinator
@@ -179,8 +184,8 @@ def world_of(process_set: ProcessSet) -> World:
         return world.current()
     if not isinstance(process_set, ProcessSet) or process_set.process_set_id not in _sets:
         raise ValueError(
-            f"got process_set = {process_set}: expected what add_process_set returns, or give init(comm) a "
-            "communicator of the ranks that shall train together"
+            f"process_set must be a ProcessSet returned by add_process_set, but got {process_set}. Alternatively, pass "
+            "init(comm) a communicator of the ranks that train together."
         )
     added = _sets[process_set.process_set_id]
     if added.world is None:
@@ -241,7 +246,7 @@ def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
     global _ids
     ranks = world.current()
     if ranks.recovery is not None:
-        raise ValueError("process sets do not go on without a dead rank: use them with on_failure='abort'")
+        raise ValueError("Process sets do not support fault tolerance. Use them with on_failure='abort'.")
     added = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
     comm = duplicate(added, ranks) if added.ranks is None else split(added, ranks)
     _ids += 1
@@ -259,7 +264,7 @@ def add_process_sets(process_sets: Iterable[ProcessSet | Iterable[int]]) -> None
         ValueError: as for `add_process_set`, or this is no list.
     """
     if isinstance(process_sets, str) or not isinstance(process_sets, Iterable):
-        raise ValueError(f"got process_sets = {process_sets}: expected a list of ProcessSet, or 'dynamic'")
+        raise ValueError(f"process_sets must be a list of ProcessSet objects or 'dynamic', but got {process_sets}.")
     with ExitStack() as undo:
         for process_set in [other for other in process_sets if getattr(other, "process_set_id", None) is None]:
             undo.callback(free, add_process_set(process_set))
@@ -293,12 +298,12 @@ def check_ranks(process_set: ProcessSet, ranks: World) -> None:
     """
     numbers = ranks_of(process_set)
     if odd := [rank for rank in numbers if not 0 <= rank < ranks.size]:
-        raise ValueError(f"got rank {odd[0]} in a process set: expected 0 to {ranks.size - 1}")
+        raise ValueError(f"The ranks of a process set must be between 0 and {ranks.size - 1}, but got {odd[0]}.")
     if len(set(numbers)) < len(numbers):
-        raise ValueError(f"got ranks {numbers} in a process set: name each rank once")
+        raise ValueError(f"A process set must list each rank only once, but got {numbers}.")
     others = [list(range(ranks.size)), *(other.process_set.ranks for other in _sets.values())]
     if process_set.process_set_id is not None or numbers in others:
-        raise ValueError(f"there is a process set of ranks {numbers} already: use it, or remove it first")
+        raise ValueError(f"A process set of ranks {numbers} already exists. Use it, or remove it first.")
 
 
 def remove_process_set(process_set: ProcessSet) -> bool:

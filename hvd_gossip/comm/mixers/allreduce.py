@@ -61,8 +61,8 @@ class AllreduceMixer(RankMixer):
         spec_string.check_choice("allreduce_backend", backend, ALLREDUCE_BACKENDS)
         if backend == "mpi" and compression is not None:
             raise ValueError(
-                f"got compression = {compression} with allreduce_backend='mpi': MPI sums no 16-bit floats; use "
-                "'horovod', 'nccl' or 'gloo'"
+                f"compression={compression} cannot be combined with allreduce_backend='mpi', because MPI cannot sum "
+                "16-bit floats. Use 'horovod', 'nccl' or 'gloo'."
             )
         self.size = world.size
         self.traffic = Traffic()
@@ -70,7 +70,7 @@ class AllreduceMixer(RankMixer):
         self._backend = backend
         self._horovod_mean: Callable[[Tensor, int], None] | None = None
         if backend in BACKENDS and choice is None:
-            raise ValueError(f"got allreduce_backend = {backend!r} without the choice that starts it")
+            raise ValueError(f"allreduce_backend={backend!r} requires a TransportChoice to start the backend.")
         self._choice, self._compression = choice or TransportChoice(world), compression
         if backend == "horovod" and choice is None:
             self._start_horovod()

@@ -16,9 +16,9 @@ def check_group_size(world: World, requested: int | str) -> int:
     """
     size = ranks_of_node(world) if requested == "node" else requested
     wrong = isinstance(size, bool) or not isinstance(size, int) or size < 1 or world.size % size
-    expected = f"a divisor of {world.size}, or 'node'"
-    world.raise_collectively(f"got groups of {size!r} for {world.size} ranks: expected {expected}" if wrong else None)
-    world.check_same("the size of groups", size)
+    expected = f"'node' or a divisor of the number of ranks ({world.size})"
+    world.raise_collectively(f"group_size must be {expected}, but got {size!r}." if wrong else None)
+    world.check_same("group_size", size)
     return int(size)
 
 
@@ -32,7 +32,7 @@ def ranks_of_node(world: World) -> int:
     size = nodes.count(0)
     if nodes != [rank // size * size for rank in range(world.size)] or world.size % size:
         raise collective_error(
-            "nodes hold different numbers of ranks, or ranks that do not follow each other: map by slot, or give the "
-            "size of groups"
+            "Grouping by node requires the same number of consecutive ranks on every node. Map ranks by slot, or pass "
+            "a number as group_size."
         )
     return size

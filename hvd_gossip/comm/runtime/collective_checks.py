@@ -93,8 +93,8 @@ class CollectiveChecks:
             asked = self.comm.allgather((key, purpose[:MAX_PURPOSE]))
             odd = next(rank for rank, (other, _) in enumerate(asked) if other != asked[0][0])
             raise collective_error(
-                f"ranks are in different operations: rank 0 is about to {asked[0][1]}, rank {odd} to {asked[odd][1]}; "
-                "all ranks have to call the same operations in the same order"
+                f"The ranks are in different operations: rank 0 is about to {asked[0][1]}, but rank {odd} is about to "
+                f"{asked[odd][1]}. All ranks must call the same operations in the same order."
             )
         return totals[: len(numbers)] if len(numbers) <= HEADER_NUMBERS else self._sum(numbers, purpose)
 
@@ -174,7 +174,7 @@ class CollectiveChecks:
         Raises:
             kind: some rank has an error; the message names the ranks, and its attribute `is_collective` is True.
         """
-        if self.attempt(lambda: self._meet("errors", [error is not None], "tell whether it has an error"))[0]:
+        if self.attempt(lambda: self._meet("errors", [error is not None], "report whether it has an error"))[0]:
             raise_collectively(self.comm, error, kind)
 
     def run_collectively(self, action: Callable[[], Any], kind: type[Exception] = ValueError) -> Any:
@@ -269,8 +269,8 @@ def merge_errors(errors: Sequence[str | None]) -> str | None:
     """Return the errors of all ranks as one message that names the ranks, or None if there are none.
 
     Example:
-        >>> merge_errors([None, "got None: expected a tensor"])
-        'got None: expected a tensor (on rank 1)'
+        >>> merge_errors([None, "Expected a tensor, but got None."])
+        'Expected a tensor, but got None. (on rank 1)'
     """
     first = next((message for message in errors if message is not None), None)
     if first is None:
@@ -278,5 +278,7 @@ def merge_errors(errors: Sequence[str | None]) -> str | None:
     ranks = [rank for rank, message in enumerate(errors) if message is not None]
     others = {message for message in errors if message not in (None, first)}
     where = "" if len(ranks) == len(errors) else f" (on rank{'s' * (len(ranks) > 1)} {rank_list(ranks)})"
-    more = "".join(f"; also: {message}" for message in sorted(map(str, others)))
-    return f"{first}{where}{more}"
+    text = f"{first}{where}"
+    for message in sorted(map(str, others)):
+        text = f"{text.removesuffix('.')}; also: {message}"
+    return text

@@ -48,7 +48,7 @@ def check_support() -> str | None:
     """Return why this job cannot go on without a rank, or None."""
     if launcher.is_fault_tolerant() and hasattr(MPI.Comm, "Shrink"):
         return None
-    return "ranks can go on without others only with Open MPI 5 or newer and mpirun --with-ft ulfm"
+    return "fault tolerance requires Open MPI 5 or newer and mpirun --with-ft ulfm"
 
 
 def is_rank_failure(error: BaseException) -> bool:
@@ -122,7 +122,7 @@ def side_calls_paused() -> Iterator[None]:
         time.sleep(MIN_NAP_SECONDS)
 
 
-TO_AGREE = StallContext(lambda rank: "the others to agree on who is left")
+TO_AGREE = StallContext(lambda rank: "the other ranks to agree on which ranks are alive")
 
 
 def agree(comm: Intracomm, value: bool) -> bool:

@@ -84,7 +84,7 @@ def share() -> None:
     _places[:] = [(host, local_rank) for _, host, local_rank in facts]
     if replacement and comm().Get_rank() == 0:
         numbers = ", ".join(map(str, replacement.ranks))
-        logger.info(f"new ranks {numbers} have joined; {replacement.size} ranks go on")
+        logger.info(f"replaced ranks {numbers}; training continues with world size {replacement.size}")
 
 
 def start_missing(left: Intracomm) -> Intercomm:
@@ -140,9 +140,9 @@ def check_communicator(comm: Any) -> None:
         ValueError: says which of the two.
     """
     if comm is not None and not hasattr(comm, "Dup"):
-        raise ValueError(f"got comm of type {type(comm).__name__}: expected an mpi4py communicator, or nothing")
+        raise ValueError(f"comm must be an mpi4py communicator or None, but got {type(comm).__name__}.")
     if comm is not None and not comm:
-        raise ValueError("got the null communicator: only its ranks call init, the others train nothing")
+        raise ValueError("comm is the null communicator. Call init() only on ranks that belong to the communicator.")
 
 
 def communicator_of(ranks: Sequence[int]) -> Intracomm:
@@ -153,7 +153,7 @@ def communicator_of(ranks: Sequence[int]) -> Intracomm:
     """
     everyone = comm()
     if not all(isinstance(rank, int) and 0 <= rank < everyone.Get_size() for rank in ranks):
-        raise ValueError(f"got comm = {list(ranks)}: expected ranks of the job, 0 to {everyone.Get_size() - 1}")
+        raise ValueError(f"comm must contain ranks between 0 and {everyone.Get_size() - 1}, but got {list(ranks)}.")
     if everyone.Get_rank() not in ranks:
         return cast("Intracomm", MPI.COMM_SELF.Dup())
     return create_group(everyone, ranks)

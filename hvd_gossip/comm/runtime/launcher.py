@@ -161,16 +161,16 @@ def check_size(size: int, library: str, environment: Mapping[str, str] = os.envi
     """
     if size == 1 and "TORCHELASTIC_RUN_ID" in environment and (size_of_torch := environment.get("WORLD_SIZE")) != "1":
         raise RuntimeError(
-            f"torchrun started {size_of_torch} processes without MPI, so that each would train alone: start the script "
-            f"with `mpirun -n {size_of_torch}`"
+            f"torchrun started {size_of_torch} processes without MPI, so each would train alone. Start the script with "
+            f"`mpirun -n {size_of_torch}` instead."
         )
     launched = read_variable(SIZE, environment)
     if size == 1 and launched is not None and launched[1] > 1:
         raise RuntimeError(
-            f"the launcher started {launched[1]} processes ({launched[0]}={launched[1]}), but MPI sees only 1: the MPI "
-            f"of this Python ({library}) is not the one that launched it. Launch with the mpirun of the same MPI "
-            "(`hvd-gossip doctor` prints both); with srun use --mpi=pmix for Open MPI, or --mpi=pmi2 for MPICH; with "
-            "horovodrun use --mpi, not --gloo; in a container, host and container must have compatible MPIs"
+            f"The launcher started {launched[1]} processes ({launched[0]}={launched[1]}), but MPI sees only 1: this "
+            f"Python uses a different MPI ({library}) than the launcher. Launch with the mpirun of the same MPI "
+            "(`hvd-gossip doctor` prints both). With srun, use --mpi=pmix for Open MPI or --mpi=pmi2 for MPICH. With "
+            "horovodrun, use --mpi, not --gloo. In a container, the MPI must be compatible with the host's."
         )
 
 
@@ -180,6 +180,7 @@ def check_local_rank(local_rank: int, environment: Mapping[str, str] = os.enviro
     if launched is None or launched[1] == local_rank:
         return None
     return (
-        f"local rank {local_rank} (processes that share memory) differs from {launched[0]}={launched[1]}: "
-        "is every rank in a container of its own? The first is used; set CUDA devices by the launcher if it is wrong"
+        f"MPI's local rank {local_rank} differs from {launched[0]}={launched[1]}, perhaps because every rank runs in "
+        "its own container. hvd_gossip uses MPI's value. If that is wrong, select CUDA devices by the launcher's "
+        "variable."
     )

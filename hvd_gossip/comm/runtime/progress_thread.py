@@ -43,9 +43,8 @@ def check_allowed(needed: bool, what: str = "algorithm 'adpsgd' answers other no
     if not needed or is_allowed():
         return None
     return (
-        f"{what} in a second thread, but this MPI was started without "
-        "MPI_THREAD_MULTIPLE: import hvd_gossip before anything else starts MPI, or use an MPI that allows it "
-        "(`hvd-gossip doctor` shows the level)"
+        f"{what} in a second thread, but MPI was initialized without MPI_THREAD_MULTIPLE. Import hvd_gossip before "
+        "anything else initializes MPI, or use an MPI that supports this thread level (`hvd-gossip doctor` shows it)."
     )
 
 

@@ -33,7 +33,7 @@ logger = get_logger(__name__)
 T = TypeVar("T")
 ON_FAILURE = ("abort", "continue", "replace")
 """What the other ranks do when one dies: end too, go on without it, or also start another one in its place later."""
-TO_REST = StallContext(lambda rank: "its exchanges in the background to end")
+TO_REST = StallContext(lambda rank: "its background exchanges to finish")
 EXIT_TAG = stall.TAG - 1
 """Of the messages by which ranks wait for each other at the end."""
 
@@ -205,4 +205,4 @@ class Recovery:
         self.losses.append(Loss(dead, world.size, time.monotonic() - start))
         if world.rank == 0:
             ranks = f"rank{'s' * (len(dead) > 1)} {rank_list(dead)}"
-            logger.warning(f"{ranks} died; the other {world.size} go on")
+            logger.warning(f"{ranks} died; training continues with world size {world.size}")

@@ -114,7 +114,7 @@ def check_takes_part() -> None:
     """
     MPI.check_not_forked()
     if _failure and not _is_meeting:
-        raise RankEndsError("a rank has failed, and this one ends")
+        raise RankEndsError("This rank is exiting because a rank has failed.")
 
 
 def check_wait(waited: float) -> None:
@@ -163,7 +163,7 @@ def _end_by_error(kind: type[BaseException], error: BaseException | None, trace:
     if is_common and _wait_until(_learn_of_failure, ERROR_GRACE_SECONDS):
         return
     _write(
-        f"\nRank {rank} of {size} failed; {'the others go on' if _wait_for_survivors else 'the job ends'}.\n"
+        f"\nRank {rank} of {size} failed; {'the other ranks continue' if _wait_for_survivors else 'the job ends'}.\n"
         f"{format_error(kind, error, trace)}"
         f"{_explain_failure() if _wait_for_survivors and isinstance(error, MPI.Exception) else ''}"
     )
@@ -184,8 +184,8 @@ def _explain_failure() -> str:
     if not ranks:
         return ""
     return (
-        f"MPI.COMM_WORLD still contains dead ranks: {', '.join(map(str, sorted(ranks)))}. Operations of hvd_gossip, "
-        "such as allreduce and broadcast_object, use the ranks that are left.\n"
+        f"MPI.COMM_WORLD still contains dead ranks: {', '.join(map(str, sorted(ranks)))}. hvd_gossip's operations, "
+        "such as allreduce and broadcast_object, use only the surviving ranks.\n"
     )
 
 
@@ -250,7 +250,7 @@ def _meets_survivors_within(seconds: float) -> bool:
     global _is_meeting
 
     def give_up(*_: object) -> None:
-        raise RankEndsError("the others go on")
+        raise RankEndsError("the other ranks continue")
 
     if not _is_main_thread():
         return False
@@ -350,7 +350,7 @@ def _wait_at_exit() -> None:
         with suppress(RankEndsError):
             _wait_for_all(status, reason)
     elif status and not _fail_alone(status, EXIT_GRACE_SECONDS):
-        log_reason(f"A rank left by {reason}; the others go on.")
+        log_reason(f"A rank exited with {reason}; the other ranks continue.")
 
 
 def _wait_for_all(status: int, reason: str) -> None:
@@ -367,7 +367,9 @@ def _wait_for_all(status: int, reason: str) -> None:
         check_wait(0.0)
         if status and time.monotonic() - start > EXIT_GRACE_SECONDS:
             rank, size = job.comm().Get_rank(), job.comm().Get_size()
-            log_reason(f"Rank {rank} of {size} left by {reason}, others go on; the job ends.")
+            log_reason(
+                f"Rank {rank} of {size} exited with {reason} while other ranks were still running; the job ends."
+            )
             abort(status)
         if inspect_end is not None and not status and time.monotonic() > next_inspection:
             next_inspection = time.monotonic() + INSPECT_INTERVAL

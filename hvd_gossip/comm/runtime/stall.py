@@ -161,8 +161,8 @@ def limited() -> Iterator[None]:
 def report(waited: float, missing: str) -> None:
     """Log what this rank waits for, and end the job after `STALL_SHUTDOWN_TIME_SECONDS`."""
     text = (
-        f"rank {job.comm().Get_rank()} has waited {waited:.0f} s for {missing}: have all ranks the same number of "
-        "steps and the same trained parameters, or has one ended without hvd.join()?"
+        f"rank {job.comm().Get_rank()} has waited {waited:.0f} s for {missing}. Check that all ranks take the same "
+        "number of steps and train the same parameters, and that none has exited without calling hvd.join()."
     )
     if waited <= STALL_SHUTDOWN_TIME_SECONDS:
         logger.warning(text, extra=with_prefix(""))
@@ -267,7 +267,7 @@ def missing_ranks(missing: Sequence[int], ranks: Sequence[int]) -> str:
     shown = missing or ranks
     if len(shown) == 1:
         return f"rank {shown[0]}"
-    return f"ranks {rank_list(shown)}" if missing else f"one of ranks {rank_list(shown)}, which wait too,"
+    return f"ranks {rank_list(shown)}" if missing else f"one of ranks {rank_list(shown)}, which are also waiting,"
 
 
 def rank_list(ranks: Sequence[int]) -> str:

@@ -89,15 +89,16 @@ def explain(statements: Mapping[int, Statement], rank: int, missing: int) -> str
     first, second = statements[rank], statements[missing]
     if second.operation is None:
         return (
-            f"Rank {missing} has ended, but rank {rank} waits for rank {missing} {shorten(first.where)}; the job ends. "
-            "All ranks have to call each operation equally often; ranks that run out of data call hvd.join()."
+            f"Rank {missing} has exited, but rank {rank} is waiting for rank {missing} {shorten(first.where)}; the job "
+            "ends. All ranks must call each operation the same number of times. A rank that runs out of data must "
+            "call hvd.join()."
         )
     others = [other for other in second.ranks if other != missing]
     awaited = rank if rank in others else others[0]
     return (
-        f"Ranks wait for each other in different operations: rank {rank} waits for rank {missing} "
-        f"{shorten(first.where)}, rank {missing} waits for rank {awaited} {shorten(second.where)}; the job ends. All "
-        "ranks have to call the same operations in the same order."
+        f"Deadlock between different operations: rank {rank} is waiting for rank {missing} {shorten(first.where)}, and "
+        f"rank {missing} is waiting for rank {awaited} {shorten(second.where)}; the job ends. All ranks must call the "
+        "same operations in the same order."
     )
 
 

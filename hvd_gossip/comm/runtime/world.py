@@ -120,8 +120,8 @@ class World(CollectiveChecks):
         shutdown.check_takes_part()
         if self.is_freed:
             raise ValueError(
-                "hvd.shutdown() has been called since this optimizer or mixer was made: call hvd.init(), and then "
-                "DistributedOptimizer again"
+                "hvd.shutdown() was called after this optimizer or mixer was created. Call hvd.init() and then "
+                "DistributedOptimizer again."
             )
 
     def attempt(self, operation: Callable[[], T]) -> T:
@@ -252,11 +252,11 @@ def start(comm: Intracomm | None = None, on_failure: str = "abort") -> World:
     check_communicator(comm)
     spec_string.check_choice("on_failure", on_failure, ON_FAILURE)
     if on_failure != "abort" and job.comm().Get_size() > 1 and (reason := check_support()):
-        raise collective_error(f"got on_failure = {on_failure!r}: {reason}")
+        raise collective_error(f"on_failure={on_failure!r} is not available: {reason}.")
     if on_failure != "abort" and _current and _current.size > 1 and _current.recovery is None:
         raise collective_error(
-            f"got on_failure = {on_failure!r}, but hvd.init() was called without it: give it to the first call, or "
-            "call hvd.shutdown() before"
+            f"on_failure={on_failure!r} was requested, but hvd.init() has already been called without it. Pass it to "
+            "the first call, or call hvd.shutdown() first."
         )
     if _current is None:
         if on_failure != "abort":

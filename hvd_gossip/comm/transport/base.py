@@ -60,9 +60,7 @@ def parse_bytes(text: str | None) -> int | None:
     if text is None or not text.strip():
         return None
     if not text.strip().isdigit() or int(text) < MIN_CHUNK_BYTES:
-        raise ValueError(
-            f"got HVD_GOSSIP_CHUNK_BYTES = {text!r}: expected a number of bytes, at least {MIN_CHUNK_BYTES}"
-        )
+        raise ValueError(f"HVD_GOSSIP_CHUNK_BYTES must be an integer of at least {MIN_CHUNK_BYTES}, but got {text!r}.")
     return int(text)
 
 

@@ -72,7 +72,7 @@ def share_memory(world: World, parameters: FlatParameters, node: Intracomm | Non
         return SharedBuffers(world, node, parameters.kinds)
     except OSError as error:
         if node.Get_rank() == 0:
-            warnings.warn(f"{error}; ranks of a node send messages instead", RuntimeWarning, stacklevel=2)
+            warnings.warn(f"{error}. Ranks on the same node will send messages instead.", RuntimeWarning, stacklevel=2)
         return None
 
 
@@ -86,5 +86,5 @@ def use_shared_memory(requested: bool | None) -> bool:
         return requested
     value = os.environ.get("HVD_GOSSIP_SHARED_MEMORY", "1")
     if value not in ("0", "1"):
-        raise ValueError(f"got HVD_GOSSIP_SHARED_MEMORY = {value!r}: expected 1, or 0 to send messages on a node too")
+        raise ValueError(f"HVD_GOSSIP_SHARED_MEMORY must be 1, or 0 to disable shared memory, but got {value!r}.")
     return value == "1"

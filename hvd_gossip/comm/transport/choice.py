@@ -37,7 +37,7 @@ def check_transport(option: str, name: str, choices: tuple[str, ...] = TRANSPORT
     """
     spec_string.check_choice(option, name, choices)
     if name in BACKENDS and (reason := torch_group.missing_support(name)):
-        raise ValueError(f"got {option} {name}, but {reason}: use {choices[0]}")
+        raise ValueError(f"{option} {name} is not available because {reason}. Use {choices[0]} instead.")
 
 
 class Place(NamedTuple):
@@ -107,7 +107,7 @@ class TransportChoice:
         backend = self._requested if self._requested != "auto" else "mpi" if is_on_host else "nccl"
         reason = None if backend == "mpi" else self._obstacle or self._start(backend, places, buffers)
         if reason and self._requested != "auto" and not self._obstacle:
-            raise collective_error(f"got {self._option} {backend}, but {reason}")
+            raise collective_error(f"{self._option} {backend} cannot be used: {reason}.")
         self._places, self.name = places, "mpi" if reason else backend
         self.text = self.name
         self.is_direct = self.name == "mpi" and not self._obstacle and all(place.is_direct for place in places)
@@ -120,11 +120,11 @@ class TransportChoice:
     def _tell(self, backend: str, reason: str | None) -> None:
         """Say why a backend is not used, or that NCCL is used although it was not named."""
         if reason and self._is_for_allreduce:
-            warn_user(f"the allreduce sums in main memory and not by {backend}, since {reason}", RuntimeWarning)
+            warn_user(f"The allreduce runs in main memory instead of on {backend}, since {reason}.", RuntimeWarning)
         elif reason:
-            warn_user(f"in place of {backend}, gossip goes by {self.text}", RuntimeWarning)
+            warn_user(f"Instead of {backend}, gossip uses {self.text}.", RuntimeWarning)
         elif self._requested == "auto" and self.group and self._is_for_allreduce:
-            logger.info("the allreduce goes by nccl, since Horovod cannot sum on the GPUs")
+            logger.info("the allreduce uses nccl, since Horovod cannot sum on the GPUs")
         elif self._requested == "auto" and self.group:
             logger.info(f"transport auto is {self.text}")
 
@@ -154,14 +154,18 @@ class TransportChoice:
         except RuntimeError as error:
             if not getattr(error, "is_collective", False):
                 raise
-            hint = "NCCL_DEBUG=WARN tells more" if backend == "nccl" else "GLOO_SOCKET_IFNAME names its network"
+            hint = (
+                "set NCCL_DEBUG=WARN for details"
+                if backend == "nccl"
+                else "set GLOO_SOCKET_IFNAME to select the network interface"
+            )
             return f"{backend} did not start ({error}); {hint}"
         return None
 
     def _unfit_for_gloo(self, places: list[Place]) -> str | None:
         if self._is_for_allreduce or all(place.is_on_host for place in places):
             return None
-        return "Gloo sends no parameters of GPUs: use nccl or mpi"
+        return "Gloo cannot send parameters that are on a GPU; use nccl or mpi"
 
     def _unfit_for_nccl(self, places: list[Place]) -> str | None:
         for rank, place in enumerate(places):
@@ -171,7 +175,7 @@ class TransportChoice:
                 return f"rank {rank} cannot use NCCL: {place.lacks_nccl}"
         users = Counter(zip(self._world.node_of, (place.devices for place in places), strict=True))
         if (most := max(users.values())) > 1:
-            return f"{most} ranks share a GPU, which NCCL refuses; start one rank for each GPU"
+            return f"{most} ranks share a GPU, which NCCL does not allow; start one rank per GPU"
         return None
 
     def pool(self, schedule: Schedule, replica: int) -> Callable[[int], int]:
@@ -196,7 +200,7 @@ class TransportChoice:
             return lambda round: round
         if self._world.rank == 0:
             warn_user(
-                f"{self.name} repeats the first {rounds} rounds of graph {schedule.name!r}, so that a rank connects to "
-                f"no more than {MAX_PEERS} others: use transport mpi for a new graph in each round"
+                f"{self.name} repeats the first {rounds} rounds of graph {schedule.name!r}, so that each rank connects "
+                f"to at most {MAX_PEERS} others. Use transport mpi to get a new graph in every round."
             )
         return lambda round: round % rounds

@@ -49,7 +49,7 @@ class DistGraphs:
 
     def __init__(self, world: World, limit: int = CACHED_GRAPHS, exclude: Collection[int] = ()) -> None:
         if limit < 1:
-            raise ValueError(f"got limit = {limit}, expected at least 1 communicator")
+            raise ValueError(f"limit must be at least 1 communicator, but got {limit}.")
         self.world = world
         self.limit = limit
         # Communicators are also built in the background, while the main thread uses the world's own.
@@ -147,7 +147,7 @@ def check_edges(checks: CollectiveChecks, row: Row, name: str) -> None:
     """
     size = checks.size
     outside = [rank for rank in (*row.sources, *row.destinations) if not 0 <= rank < size]
-    error = f"graph {name!r}: neighbor {outside[0]} is no rank of {size}" if outside else None
+    error = f"graph {name!r}: neighbor {outside[0]} is not a rank between 0 and {size - 1}" if outside else None
     balance = 0 if outside else edge_balance(row, checks.rank)
     # The second number keeps ranks from canceling each other out by their own errors.
     if any(checks.allreduce_sum([balance, error is not None], f"build the communicator of graph {name!r}")):
@@ -175,7 +175,7 @@ def raise_edge(comm: Intracomm, row: Row, name: str, error: str | None) -> None:
     for source, destination in sorted(sent ^ expected):
         lists, lacks = (source, destination) if (source, destination) in sent else (destination, source)
         raise collective_error(
-            f"graph {name!r}: edge {source} -> {destination} is listed by rank {lists} but not by rank {lacks}: "
-            "every rank must be given the same graph"
+            f"graph {name!r}: edge {source} -> {destination} is listed by rank {lists} but not by rank {lacks}. Pass "
+            "the same graph on every rank."
         )
     raise collective_error(f"graph {name!r}: a rank lists the same neighbor twice")

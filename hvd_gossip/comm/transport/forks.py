@@ -31,7 +31,9 @@ class Copy:
             access, kind = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
             self._address = _libc.mmap(None, self._size, access, kind, -1, 0)
         if self._address <= 0:
-            raise MemoryError(f"no {self._size:,} bytes for a forked child: it shares the parameters of its rank")
+            raise MemoryError(
+                f"Could not allocate {self._size:,} bytes for a forked child, so it shares the parameters of its rank."
+            )
         if _libc.memcmp(self._address, self._original, self._size):
             ctypes.memmove(self._address, self._original, self._size)
 

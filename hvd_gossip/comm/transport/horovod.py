@@ -21,8 +21,8 @@ __all__ = ["HorovodMean", "check_installed", "installation_problem", "installed"
 SUMMED_DTYPES = (torch.float32, torch.float64)
 """What Horovod can sum as it is: it sums 16-bit floats in 16 bits, and bfloat16 not at all on a CPU."""
 CURE = (
-    "average by MPI's own allreduce with --allreduce_backend mpi (allreduce_backend='mpi'), or build Horovod by "
-    "mpi_scripts/setup.sh"
+    "Use MPI's own allreduce with --allreduce_backend mpi (allreduce_backend='mpi'), or build Horovod with "
+    "mpi_scripts/setup.sh."
 )
 
 _mixers = 0
@@ -47,7 +47,7 @@ def installation_problem(on_gpu: bool = False) -> str | None:
     if not has_mpi:
         return "Horovod is built without MPI, with Gloo only"
     if on_gpu and not (horovod.cuda_built() or horovod.rocm_built()):
-        return "Horovod was built where no CUDA toolkit was found, and cannot take tensors of GPUs"
+        return "Horovod was built without a CUDA toolkit and does not accept GPU tensors"
     return None
 
 
@@ -74,7 +74,7 @@ class HorovodMean:
     def mean_(self, buffer: Tensor, index: int) -> None:
         """Replace a buffer by its mean over all ranks; `index` tells the buffers of one mixer apart."""
         if self._gpu_problem and buffer.is_cuda:
-            raise collective_error(f"{self._gpu_problem}: {CURE}", RuntimeError)
+            raise collective_error(f"{self._gpu_problem}. {CURE}", RuntimeError)
         # Sums of 16-bit floats are taken in float32 unless the user asks for compression.
         dtype = self._compression or (buffer.dtype if buffer.dtype in SUMMED_DTYPES else torch.float32)
         if buffer.is_complex():
@@ -96,9 +96,8 @@ def start(world: World) -> Any:
     check_installed()
     if MPI.Query_thread() < MPI.THREAD_MULTIPLE:
         raise RuntimeError(
-            f"Horovod talks to MPI from a thread of its own: MPI runs at thread level {MPI.Query_thread()}, expected "
-            f"MPI_THREAD_MULTIPLE ({MPI.THREAD_MULTIPLE}). Do not lower mpi4py.rc.thread_level, or train with "
-            "allreduce_backend='mpi'"
+            f"Horovod requires MPI_THREAD_MULTIPLE ({MPI.THREAD_MULTIPLE}), but MPI runs at thread level "
+            f"{MPI.Query_thread()}. Do not lower mpi4py.rc.thread_level, or train with allreduce_backend='mpi'."
         )
     import horovod.torch as horovod
 
@@ -109,8 +108,8 @@ def start(world: World) -> Any:
             horovod.init(comm=world.comm)
     if (horovod.size(), horovod.rank()) != (world.size, world.rank):
         raise RuntimeError(
-            f"Horovod runs as rank {horovod.rank()} of {horovod.size()}, but this communicator is rank {world.rank} "
-            f"of {world.size}: start it with horovodrun --mpi or mpirun, not --gloo"
+            f"Horovod runs as rank {horovod.rank()} of {horovod.size()}, but this process is rank {world.rank} of "
+            f"{world.size} in MPI. Start the job with mpirun or horovodrun --mpi, not --gloo."
         )
     return horovod
 
@@ -139,6 +138,6 @@ def check_installed() -> None:
         RuntimeError: it is not; says what to do instead.
     """
     if not installed():
-        raise RuntimeError(f"the centralized baseline needs Horovod, which is not installed: {CURE}")
+        raise RuntimeError(f"The centralized baseline needs Horovod, which is not installed. {CURE}")
     if problem := installation_problem():
-        raise RuntimeError(f"{problem}: {CURE}")
+        raise RuntimeError(f"{problem}. {CURE}")

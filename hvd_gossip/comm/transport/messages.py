@@ -132,7 +132,7 @@ class NeighborAverage:
     ) -> None:
         if chunk_bytes < MIN_CHUNK_BYTES:
             raise ValueError(
-                f"got chunk_bytes = {chunk_bytes}, expected at least {MIN_CHUNK_BYTES} (one complex number)"
+                f"chunk_bytes must be at least {MIN_CHUNK_BYTES} (one complex number), but got {chunk_bytes}."
             )
         self.chunk_bytes, self.compression, self.is_direct = chunk_bytes, compression, is_direct
         self._exchange, self._staging = NeighborExchange(latency), Staging()
@@ -201,7 +201,8 @@ def check_buffer(buffer: Tensor) -> None:
     """
     if buffer.dim() != 1 or not buffer.is_contiguous() or not (buffer.is_floating_point() or buffer.is_complex()):
         raise ValueError(
-            f"got a buffer of shape {tuple(buffer.shape)}, {buffer.dtype}: expected a contiguous vector of floats"
+            f"Expected a contiguous vector of floats, but got a buffer of shape {tuple(buffer.shape)} and dtype "
+            f"{buffer.dtype}."
         )
 
 

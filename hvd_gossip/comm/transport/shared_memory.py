@@ -142,8 +142,8 @@ class SharedBuffers:
         for source, other in zip(peers.sources, peers.source_flags, strict=True):
             if other.values[FINGERPRINT] != fingerprint:
                 raise ValueError(
-                    f"rank {source} has another graph in this round, or the same edges with other weights, than "
-                    f"{stall.describe(source)}: every rank must be given the same graph"
+                    f"rank {source} uses different edges or weights in this round than this rank, which waits for "
+                    f"{stall.describe(source)}. Pass the same graph on every rank."
                 )
 
     def complete(self) -> None:
@@ -203,7 +203,7 @@ def reserve(size: int) -> tuple[str, str]:
         finally:
             os.close(file)
     except OSError as error:
-        return path, f"{FOLDER} has no {size:,} bytes for each rank: {error}"
+        return path, f"{FOLDER} cannot provide {size:,} bytes per rank: {error}"
     return path, ""
 
 

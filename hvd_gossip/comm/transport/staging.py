@@ -37,7 +37,7 @@ def cuda_aware() -> bool:
     if value is None:
         return query_cuda_support()
     if value not in ("0", "1"):
-        raise ValueError(f"got {VARIABLE} = {value!r}: expected 1 for an MPI that takes CUDA memory, or 0")
+        raise ValueError(f"{VARIABLE} must be 1 (MPI is CUDA-aware) or 0, but got {value!r}.")
     return value == "1"
 
 

@@ -185,7 +185,7 @@ class TorchGroup:
         for work in self._post([(after, own)], [(before, received)]):
             work.wait()
         if (total.tolist(), received.tolist()) != ([self.size] * 1024, [before] * 1024):
-            raise RuntimeError("a first exchange gave wrong values")
+            raise RuntimeError("a test exchange returned wrong values")
 
     def batch(self, sent: Messages, received: Messages, key: int = 0) -> Callable[[], None]:
         """Start messages, and return a function that waits for them, to be called once.

@@ -48,7 +48,7 @@ class Votes:
         answer[0] = says_yes
         self._open.append(self.ranks.comm.Iallreduce(MPI.IN_PLACE, answer, op=MPI.MIN))
         limit = 1 if says_yes else MAX_OPEN
-        self.ranks.wait(lambda: self._count_open(limit) < limit, "tell whether its parameters were replaced")
+        self.ranks.wait(lambda: self._count_open(limit) < limit, "report whether its parameters were replaced")
         return says_yes and bool(answer[0])
 
     def _count_open(self, limit: int) -> int:

@@ -154,7 +154,7 @@ def sparse_allreduce_async(
         [[1.0, 0.0], [0.0, 1.0]]
     """
     if not isinstance(tensor, Tensor) or tensor.layout != torch.sparse_coo:
-        raise ValueError(f"got {getattr(tensor, 'layout', type(tensor).__name__)}: expected a sparse tensor (COO)")
+        raise ValueError(f"Expected a sparse tensor (COO), but got {getattr(tensor, 'layout', type(tensor).__name__)}.")
     divisor = (process_set.size() or 1) if reduction(op) is Average else 1
     # Rows are joined along the first dimension, which is the second one of the indices.
     entries = [tensor._indices().t().contiguous(), tensor._values()]

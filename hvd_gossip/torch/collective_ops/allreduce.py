@@ -55,7 +55,7 @@ def _plan(kind: str, tensors: Sequence[Tensor], options: tuple, in_place: bool =
         check_dense(tensor, in_place)
     reduction = parse_reduction(*options)
     if reduction.op in ("Min", "Max") and any(tensor.is_complex() for tensor in tensors):
-        raise ValueError(f"got complex numbers and op = {reduction.op}: expected Average or Sum, or Product")
+        raise ValueError(f"op={reduction.op} does not support complex numbers. Use Average, Sum or Product.")
     values = [capture(tensor) for tensor in tensors]
 
     return Plan(

@@ -103,13 +103,15 @@ def parse_splits(splits: Any, length: int, size: int) -> list[int]:
     """
     if splits is None or (isinstance(splits, Tensor) and splits.numel() == 0):
         if length % size:
-            raise ValueError(f"got {length} rows for {size} ranks, which do not get the same number: give splits")
+            raise ValueError(f"Cannot divide {length} rows evenly among {size} ranks. Pass splits.")
         return [length // size] * size
     if isinstance(splits, Tensor) and splits.dtype != torch.int32:
-        raise ValueError(f"got splits of {splits.dtype}: expected 32-bit integers, torch.int32")
+        raise ValueError(f"splits must contain 32-bit integers (torch.int32), but got {splits.dtype}.")
     rows = splits.tolist() if isinstance(splits, Tensor) else list(splits)
     if len(rows) != size or not all(isinstance(count, int) and count >= 0 for count in rows):
-        raise ValueError(f"got splits = {rows}: expected a number of rows for each of {size} ranks")
+        raise ValueError(
+            f"splits must contain a non-negative number of rows for each of the {size} ranks, but got {rows}."
+        )
     if sum(rows) > length:
-        raise ValueError(f"got splits = {rows}, which are {sum(rows)} rows together: the tensor has {length}")
+        raise ValueError(f"splits={rows} adds up to {sum(rows)} rows, but the tensor has only {length}.")
     return rows

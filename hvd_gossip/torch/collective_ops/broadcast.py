@@ -154,7 +154,9 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
 def named_tensors(params: Mapping[str, Any] | Iterable[Any]) -> list[tuple[str, Tensor]]:
     """Return names and tensors of a state dict, of named parameters, or of parameters without names."""
     if isinstance(params, Tensor) or not isinstance(params, Mapping | Iterable):
-        raise ValueError(f"got params of type {type(params).__name__}: expected model.state_dict() or the like")
+        raise ValueError(
+            f"params must be model.state_dict() or a similar collection of tensors, but got {type(params).__name__}."
+        )
     items = list(params.items()) if isinstance(params, Mapping) else list(params)
     pairs = [item if isinstance(item, tuple) else (str(index), item) for index, item in enumerate(items)]
     return [(name, value) for name, value in pairs if isinstance(value, Tensor)]

@@ -127,6 +127,6 @@ def dump(obj: Any) -> bytes:
         return pickle.dumps(obj)
     except (pickle.PicklingError, AttributeError, TypeError) as error:
         raise ValueError(
-            f"got an object that pickle cannot send ({error}): use a function defined at module level instead of a "
-            "lambda or a local function, and leave out open files and locks"
+            f"The object cannot be pickled ({error}). Replace lambdas and local functions with functions defined at "
+            "module level, and remove open files and locks."
         ) from error

@@ -35,19 +35,19 @@ def reduction(op: ReduceOp | None, average: bool | None = None) -> ReduceOp:
         ValueError: both are given, or an operation other than Average and Sum.
     """
     if op is not None and average is not None:
-        raise ValueError("got both op and average: give op alone")
+        raise ValueError("`op` cannot be combined with `average`. Pass only `op`.")
     if isinstance(average, ReduceOp | str):
         keyword = "name" if isinstance(average, str) else "op"
-        raise ValueError(f"got average = {average!r}: expected True or False; write {keyword}={average!r}")
+        raise ValueError(f"average must be True or False, but got {average!r}. Did you mean {keyword}={average!r}?")
     if op is None:
         return Average if average is None or average else Sum
     if op is Adasum:
         raise ValueError(
-            "got op = Adasum: expected Average or Sum; write op=hvd.Average, and in training multiply the learning "
-            "rate by hvd.size()"
+            "op must be Average or Sum, but got Adasum. Use op=hvd.Average, and in training multiply the learning "
+            "rate by hvd.size()."
         )
     if op not in (Average, Sum):
-        raise ValueError(f"got op = {op!r}: expected Average or Sum")
+        raise ValueError(f"op must be Average or Sum, but got {op!r}.")
     return op
 
 
@@ -76,5 +76,5 @@ def parse_factor(name: str, value: Any) -> float:
     except (TypeError, ValueError, RuntimeError):
         factor = math.nan
     if math.isnan(factor):
-        raise ValueError(f"got {name} = {value!r}: expected a number")
+        raise ValueError(f"{name} must be a number, but got {value!r}.")
     return factor

@@ -87,9 +87,7 @@ def check_handle(handle: Any) -> Handle:
         ValueError: it is something else.
     """
     if not isinstance(handle, Handle):
-        raise ValueError(
-            f"got {handle!r}: expected a handle returned by an operation whose name ends in _async or _nonblocking"
-        )
+        raise ValueError(f"Expected a handle returned by an _async or _nonblocking operation, but got {handle!r}.")
     return handle
 
 
@@ -114,7 +112,7 @@ def check_list(tensors: Any) -> Sequence[Any]:
         ValueError: it is something else.
     """
     if not isinstance(tensors, Sequence) or not tensors:
-        raise ValueError(f"got tensors of type {type(tensors).__name__}: expected a list with a tensor at least")
+        raise ValueError(f"tensors must be a non-empty list of tensors, but got {type(tensors).__name__}.")
     return tensors
 
 
@@ -125,14 +123,17 @@ def check_dense(tensor: Any, in_place: bool = False) -> None:
         ValueError: it is something else, or is to be written in place though some of its elements share memory.
     """
     if not isinstance(tensor, Tensor):
-        raise ValueError(f"got {type(tensor).__name__}: expected a tensor")
+        raise ValueError(f"Expected a tensor, but got {type(tensor).__name__}.")
     if tensor.is_nested:
-        raise ValueError("got a nested tensor: expected a dense one; use unbind() or to_padded_tensor()")
+        raise ValueError("Expected a dense tensor, but got a nested tensor. Use unbind() or to_padded_tensor().")
     if tensor.layout != torch.strided or tensor.is_quantized or tensor.device.type == "meta":
         kind = "quantized" if tensor.is_quantized else f"{tensor.layout} on {tensor.device.type}"
-        raise ValueError(f"got a tensor that is {kind}: expected a dense one; use to_dense() or dequantize()")
+        raise ValueError(f"Expected a dense tensor, but got one that is {kind}. Use to_dense() or dequantize().")
     if in_place and unexpanded(tensor).numel() < tensor.numel():
-        raise ValueError("got an expanded tensor, whose elements share memory: use clone(), or the form not in place")
+        raise ValueError(
+            "Cannot write in place to an expanded tensor, whose elements share memory. Use clone() or the "
+            "out-of-place operation."
+        )
 
 
 def check_rows(tensor: Any) -> None:
@@ -143,7 +144,7 @@ def check_rows(tensor: Any) -> None:
     """
     check_dense(tensor)
     if tensor.dim() == 0:
-        raise ValueError("got a tensor without a first dimension: use tensor.reshape(1)")
+        raise ValueError("Expected a tensor with a first dimension, but got a scalar. Use tensor.reshape(1).")
 
 
 def describe(tensor: Tensor) -> str:

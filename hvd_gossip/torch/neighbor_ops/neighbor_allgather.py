@@ -90,7 +90,7 @@ def _allgather(
                 with waiting_for, channel.graphs.of_row(row) as communicator:
                     return exchanges.neighbor_allgather(communicator, sent).to(tensor.device)
 
-            return Plan(f"{text}, on edges of its own", gather_once, row=row)
+            return Plan(f"{text}, on dynamic edges", gather_once, row=row)
         topology = context.topology if graph is None else static_topology(graph, context.world.size)
 
         def gather(channel: Channel) -> Tensor:
@@ -112,16 +112,19 @@ def build_row(context: NeighborContext, src_ranks: Any, dst_ranks: Any) -> Row:
         ValueError: only one of the two, or a rank that is no other one.
     """
     if src_ranks is None or dst_ranks is None:
-        raise ValueError("got one of src_ranks and dst_ranks: give both, or none for the graph's neighbors")
+        raise ValueError("src_ranks and dst_ranks must be passed together. Omit both to use the graph's neighbors.")
     world = context.world
     sides = [list(parse_scales(name, ranks)) for name, ranks in (("src_ranks", src_ranks), ("dst_ranks", dst_ranks))]
     for rank in (*sides[0], *sides[1]):
         if rank == world.rank or not 0 <= rank < world.size:
-            raise ValueError(f"got rank {rank} as a neighbor of rank {world.rank}: expected others of {world.size}")
+            raise ValueError(
+                f"The neighbors of rank {world.rank} must be other ranks between 0 and {world.size - 1}, but got "
+                f"{rank}."
+            )
     if sides[0] != sorted(sides[0]):
         context.warn_once(
-            "neighbor_allgather joins tensors in the order of their ranks, while BlueFog keeps that of src_ranks: "
-            "write src_ranks=sorted(src_ranks), and read the result in that order"
+            "neighbor_allgather concatenates tensors in rank order, whereas BlueFog keeps the order of src_ranks. "
+            "Pass src_ranks=sorted(src_ranks), and read the result in that order."
         )
     sources, destinations = (np.array(sorted(side), dtype=np.int64) for side in sides)
     return Row(0.0, sources, np.zeros(len(sources)), destinations)

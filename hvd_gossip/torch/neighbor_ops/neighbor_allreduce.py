@@ -148,7 +148,7 @@ def _allreduce(
                 with channel.waiting_for(sources, f"in neighbor_allreduce on graph {topology.name!r}"):
                     channel.average.average(channel.graphs[topology], row, vector)
 
-        where = "edges of its own" if is_dynamic else f"graph {topology.name!r}"
+        where = "dynamic edges" if is_dynamic else f"graph {topology.name!r}"
         text = f"neighbor_allreduce of {describe(tensor)} on {where}"
         # The values at the time of the call are averaged.
         result = tensor if in_place else tensor.detach().clone()
@@ -176,9 +176,9 @@ def build_row(
         ValueError: only one of self_weight and src_weights, or a rank that is no neighbor.
     """
     if (self_weight is None) != (src_weights is None):
-        raise ValueError("got one of self_weight and src_weights: give both, or none for the graph's weights")
+        raise ValueError("self_weight and src_weights must be passed together. Omit both to use the graph's weights.")
     if is_dynamic and src_weights is None:
-        raise ValueError("got dst_weights alone: with edges of its own a call needs self_weight and src_weights too")
+        raise ValueError("dst_weights also requires self_weight and src_weights.")
     row = topology.row(world.rank)
     if src_weights is None or self_weight is None:
         return row
@@ -186,9 +186,11 @@ def build_row(
     others = set(range(world.size)) - {world.rank}
     allowed = others if is_dynamic else set(row.sources.tolist())
     if unknown := sorted(set(by_source) - allowed):
-        raise ValueError(f"src_weights names rank {unknown[0]}: expected ranks of {sorted(allowed)}")
+        raise ValueError(f"src_weights may only contain the ranks {sorted(allowed)}, but got rank {unknown[0]}.")
     if unknown := sorted(set(scales) - others):
-        raise ValueError(f"dst_weights names rank {unknown[0]}: expected other ranks of 0 to {world.size - 1}")
+        raise ValueError(
+            f"dst_weights may only contain other ranks between 0 and {world.size - 1}, but got rank {unknown[0]}."
+        )
     sources = np.array(sorted(by_source) if is_dynamic else row.sources.tolist(), dtype=np.int64)
     weights = np.array([by_source.get(source, 0.0) for source in sources.tolist()])
     destinations = np.array(sorted(scales), dtype=np.int64) if is_dynamic else row.destinations
@@ -243,7 +245,9 @@ def _gossip(
     context = operations()
     world, peer = context.world, parse_rank("target_rank", target_rank)
     if peer == world.rank or not 0 <= peer < world.size:
-        raise ValueError(f"got target_rank = {peer} on rank {world.rank} of {world.size}: expected another")
+        raise ValueError(
+            f"target_rank must be another rank between 0 and {world.size - 1}, but got {peer} on rank {world.rank}."
+        )
 
     def prepare() -> Plan:
         check_averageable(tensor, in_place)
@@ -267,7 +271,9 @@ def check_averageable(tensor: Any, in_place: bool = False) -> None:
     """
     check_dense(tensor, in_place)
     if not is_inexact(tensor):
-        raise ValueError(f"got {tensor.dtype}: expected a tensor of floating-point or complex numbers; use float()")
+        raise ValueError(
+            f"Expected a floating-point or complex tensor, but got {tensor.dtype}. Convert it with float()."
+        )
 
 
 def describe_name(name: str | None) -> str:

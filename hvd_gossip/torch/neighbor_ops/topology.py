@@ -93,14 +93,14 @@ def static_topology(graph: Any, n: int) -> Topology:
 
         if not isinstance(graph, nx.Graph):
             raise ValueError(
-                f"got graph of type {type(graph).__name__}: expected a name as 'ring', a Topology, or a graph of "
-                "networkx; of a mixing matrix W, MatrixTopology('name', W) makes one"
+                f"graph must be a name such as 'ring', a Topology or a networkx graph, but got {type(graph).__name__}. "
+                "For a mixing matrix W, pass MatrixTopology('name', W)."
             )
         graph = ranks.warn_on_rank_0(lambda: from_networkx(graph))
     graph_schedule = ranks.warn_on_rank_0(lambda: schedule(graph, n))
     if graph_schedule.period != 1:
         raise ValueError(
-            f"graph {graph_schedule.name!r} changes with the round: give the graph of one round, "
+            f"graph {graph_schedule.name!r} changes from round to round. Pass the graph of a single round: "
             f"hvd_gossip.graphs.schedule({graph_schedule.name!r}, {n})(round, epoch)"
         )
     return graph_schedule(0, 0)
@@ -149,7 +149,9 @@ def common_topology(graph: Any, is_weighted: bool | None, n: int) -> Topology:
 
     def check() -> Topology:
         if pending := context.queue.pending:
-            raise ValueError(f"{pending} operations are under way: synchronize their handles before the graph changes")
+            raise ValueError(
+                f"{pending} operations are still in progress. Synchronize their handles before changing the graph."
+            )
         if is_weighted is None or is_weighted:
             return static_topology(graph, n)
         if isinstance(graph, nx.Graph):
@@ -162,8 +164,8 @@ def common_topology(graph: Any, is_weighted: bool | None, n: int) -> Topology:
         rows = map(topology.row, range(n))
         if not all(np.allclose(row.source_weights, row.self_weight) for row in rows):
             context.warn_once(
-                "the weights of this graph are not uniform, and they count, while BlueFog would average uniformly: "
-                "write is_weighted=True to keep them, or is_weighted=False for BlueFog's"
+                "This graph's weights are not uniform. hvd_gossip uses them, whereas BlueFog would average uniformly. "
+                "Pass is_weighted=True to keep them, or is_weighted=False for BlueFog's behavior."
             )
     return topology
 
@@ -249,7 +251,9 @@ def other_ends(name: str, neighbors: Iterable[int], with_matrix: bool) -> Any:
     def parse() -> list[int]:
         others = list(parse_scales(name, neighbors))
         if odd := [other for other in others if other == ranks.rank or not 0 <= other < ranks.size]:
-            raise ValueError(f"{name} names rank {odd[0]}: expected other ranks of 0 to {ranks.size - 1}")
+            raise ValueError(
+                f"{name} may only contain other ranks between 0 and {ranks.size - 1}, but got rank {odd[0]}."
+            )
         return others
 
     named = ranks.allgather(ranks.run_collectively(parse))

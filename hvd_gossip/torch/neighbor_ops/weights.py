@@ -37,7 +37,7 @@ def one_of(**words: Any) -> Any:
     """
     given = [word for word, value in words.items() if value is not None]
     if len(given) > 1:
-        raise ValueError(f"got both {given[0]} and {given[1]}: give {given[0]} alone")
+        raise ValueError(f"{given[0]} cannot be combined with {given[1]}. Pass only {given[0]}.")
     return words[given[0]] if given else None
 
 
@@ -52,7 +52,7 @@ def parse_weight(name: str, value: Any) -> float:
     except (TypeError, ValueError, RuntimeError):
         number = math.nan
     if not math.isfinite(number):
-        raise ValueError(f"got {name} = {value!r}: expected a finite number")
+        raise ValueError(f"{name} must be a finite number, but got {value!r}.")
     return number
 
 
@@ -63,7 +63,7 @@ def parse_rank(name: str, value: Any) -> int:
         ValueError: it is no whole number.
     """
     if isinstance(value, bool) or not isinstance(value, Integral):
-        raise ValueError(f"got {name} {value!r}: expected the number of a rank")
+        raise ValueError(f"{name} must be an integer, but got {value!r}.")
     return int(value)
 
 
@@ -74,9 +74,10 @@ def parse_weights(name: str, value: Any) -> dict[int, float]:
         ValueError: it is no dictionary of ranks and finite numbers.
     """
     if not isinstance(value, Mapping):
-        raise ValueError(f"got {name} = {value!r}: expected a dictionary, rank: weight")
+        raise ValueError(f"{name} must be a dictionary that maps ranks to weights, but got {value!r}.")
     return {
-        parse_rank(f"{name} of rank", rank): parse_weight(f"{name}[{rank!r}]", weight) for rank, weight in value.items()
+        parse_rank(f"Each rank in {name}", rank): parse_weight(f"{name}[{rank!r}]", weight)
+        for rank, weight in value.items()
     }
 
 
@@ -89,10 +90,12 @@ def parse_scales(name: str, value: Any) -> dict[int, float]:
     if isinstance(value, Mapping):
         return parse_weights(name, value)
     if not isinstance(value, Iterable) or isinstance(value, str | bytes | Tensor):
-        raise ValueError(f"got {name} = {value!r}: expected a dictionary, rank: weight, or a list of ranks")
-    ranks = [parse_rank(f"{name} with", rank) for rank in value]
+        raise ValueError(
+            f"{name} must be a dictionary that maps ranks to weights, or a list of ranks, but got {value!r}."
+        )
+    ranks = [parse_rank(f"Each rank in {name}", rank) for rank in value]
     if twice := sorted({rank for rank in ranks if ranks.count(rank) > 1}):
-        raise ValueError(f"{name} names rank {twice[0]} twice: name each rank once")
+        raise ValueError(f"{name} contains rank {twice[0]} twice. List each rank only once.")
     return dict.fromkeys(ranks, 1.0)
 
 
@@ -122,7 +125,7 @@ def parse_given_weights(
         return None
     unit, word = ("machine", "machine_weights") if of_machines else ("rank", "weights")
     if self_weight is None or sources is None:
-        raise ValueError(f"got weights without self_weight or src_{word}: give both, or none")
+        raise ValueError(f"Explicit weights require both self_weight and src_{word}. Pass both, or no weights at all.")
     given = GivenWeights(
         parse_weight("self_weight", self_weight),
         parse_weights(f"src_{word}", sources),
@@ -130,7 +133,9 @@ def parse_given_weights(
     )
     for side, others in (("src", given.sources), ("dst", given.destinations or {})):
         if unknown := [other for other in others if not 0 <= other < n]:
-            raise ValueError(f"{side}_{word} names {unit} {unknown[0]}: expected 0 to {n - 1}")
+            raise ValueError(
+                f"{side}_{word} may only contain {unit}s between 0 and {n - 1}, but got {unit} {unknown[0]}."
+            )
     return given
 
 
@@ -142,24 +147,28 @@ def topology_of(by_rank: Sequence[GivenWeights | None], group_size: int) -> Topo
             not those of an average.
     """
     if None in by_rank:
-        raise ValueError(f"rank {by_rank.index(None)} has no weights, but others have: give them on all ranks, or none")
+        raise ValueError(
+            f"rank {by_rank.index(None)} has no weights, but other ranks do. Set them on all ranks or on none."
+        )
     rows = [given for given in by_rank[::group_size] if given]
     if odd := [rank for rank, given in enumerate(by_rank) if given != rows[rank // group_size]]:
-        raise ValueError(f"rank {odd[0]} has other weights than the first rank of its machine: give them the same")
+        raise ValueError(
+            f"rank {odd[0]} has different weights than the first rank of its machine. Set the same weights on both."
+        )
     matrix = scipy.sparse.dok_array((len(rows), len(rows)))
     for i, row in enumerate(rows):
         if lost := [other for other in row.destinations or () if i not in rows[other].sources]:
-            raise ValueError(f"edge {i} -> {lost[0]} is listed by its sender alone: name it at both ends")
+            raise ValueError(f"edge {i} -> {lost[0]} is listed only by its sender. List it on both ranks.")
         matrix[i, i] = row.own
         for j, weight in row.sources.items():
             scales = rows[j].destinations
             if i != j and scales is not None and i not in scales:
-                raise ValueError(f"edge {j} -> {i} is listed by its receiver alone: name it at both ends")
+                raise ValueError(f"edge {j} -> {i} is listed only by its receiver. List it on both ranks.")
             matrix[i, j] += weight * (scales or {}).get(i, 1.0)
     try:
         return MatrixTopology("of the given weights", matrix)
     except ValueError as error:
         raise ValueError(
-            f"{error}; for other weights than those of an average call neighbor_allreduce, or write "
-            "DistributedOptimizer(optimizer, graph=..., algorithm='push_sum')"
+            f"{str(error).removesuffix('.')}. For weights that do not form an average, call neighbor_allreduce, or use "
+            "DistributedOptimizer(optimizer, graph=..., algorithm='push_sum')."
         ) from None

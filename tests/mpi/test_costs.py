@@ -37,9 +37,9 @@ KEPT_BY_BASE = 0
 
 
 def table_rows() -> dict[str, list[str]]:
-    """Return the columns of the table of needs and costs by algorithm."""
+    """Return the columns of the table of requirements and costs by algorithm."""
     text = PAGE.read_text()
-    lines = text[text.index("Needs and costs") : text.index(".. [1]")].splitlines()
+    lines = text[text.index("Requirements and costs\n") : text.index(".. [1]")].splitlines()
     cells = [re.split(r"\s{2,}", line.strip()) for line in lines if line.startswith("``")]
     return {row[0].strip("`"): row[1:] for row in cells}
 
@@ -75,7 +75,7 @@ def measure(here, name: str) -> tuple[float, float]:
 def test_the_page_has_every_algorithm():
     assert set(table_rows()) == set(SYNCHRONOUS)
     text = PAGE.read_text()
-    equations = text[text.index("Equations\n") : text.index("Needs and costs")]
+    equations = text[text.index("Equations\n") : text.index("Requirements and costs\n")]
     assert [name for name in SYNCHRONOUS if f"\n``{name}``" not in equations] == []
 
 

@@ -59,7 +59,7 @@ def pictures(folder: Path) -> dict[str, Any]:
             )
             plotting.draw_curve(axis, index, name, x, y, markersize=7, linestyle=":" if name in LONGER else "none")
         axis.axhline(np.mean(accuracies(cells["Ada", n])), color=plotting.COLORS[0], linewidth=0.8)
-        axis.set(xlabel="bytes of the run, where Ada sends 1", ylabel="accuracy (%)", title=f"{n:,} replicas")
+        axis.set(xlabel="total bytes sent, relative to Ada", ylabel="test accuracy (%)", title=f"{n:,} replicas")
         least = min(part_of_bytes(cells, name, n) for name in graphs)
         log_ticks(axis, [tick for tick in (0.02, 0.05, 0.125, 0.25, 0.5, 1) if tick > 0.9 * least])
     plotting.legend(figure, 5)

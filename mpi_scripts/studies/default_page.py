@@ -54,7 +54,7 @@ def loss_table(pairs: Pairs) -> Table:
     """Return the test loss of allreduce, and the default's difference from it in percent."""
     logarithms = {title: tuple(np.log(column(rows, "loss")) for rows in pair) for title, pair in pairs.items()}
     found = paired(logarithms)
-    table = [["task", "replicas", "learning rate", "allreduce", "default, %", "bytes"]]
+    table = [["task", "replicas", "learning rate", "allreduce", "default (%)", "bytes"]]
     for title, (ours, theirs) in pairs.items():
         percent = interval_text(Interval(*100 * np.expm1(found[title].test.interval)))
         loss = f"{np.mean(column(theirs, 'loss')):.3f}"

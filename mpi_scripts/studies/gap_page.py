@@ -58,7 +58,7 @@ def accuracy_table(cells: Cells) -> Table:
         }
     )
     return [
-        ["learners", *map(str, SCALES)],
+        ["replicas", *map(str, SCALES)],
         ["allreduce", *(f"{np.mean(accuracies(cells['allreduce', n])):.1f} %" for n in SCALES)],
         *([title, *(difference_text(found[title, n]) for n in SCALES)] for title in pairs),
     ]
@@ -73,7 +73,7 @@ def seconds_table(even: Cells, slow: Cells) -> Table:
         return " / ".join(f"{mean:,.0f}" if math.isfinite(mean) else "–" for mean in means)
 
     return [
-        ["learners", *map(str, SCALES), f"{most}, to {TARGET:g} %", "tuned rates"],
+        ["replicas", *map(str, SCALES), f"{most}, to {TARGET:g} %", "learning rates"],
         *(
             [
                 name,
@@ -106,11 +106,11 @@ def pictures(folder: Path) -> dict[str, Any]:
                 np.mean([numbers(row, f"{what}_by_epoch") for row in rows], axis=0) for what in ("seconds", "accuracy")
             )
             plotting.draw_curve(axis, index, name, x, y)
-    by_scale.set(xlabel="learners", ylabel="frames right (%)", title="After five epochs, 95 % intervals")
+    by_scale.set(xlabel="replicas", ylabel="frame accuracy (%)", title="After five epochs (95 % CI)")
     log_ticks(by_scale, SCALES)
-    for axis, title in zip(by_time, ("all alike", "one 10 times as slow"), strict=True):
+    for axis, title in zip(by_time, ("no straggler", "10× straggler"), strict=True):
         axis.axhline(TARGET, color="0.5", linestyle="--", linewidth=1)
-        axis.set(xlabel="modelled seconds", title=f"{SCALES[-1]} learners, {title}", ylim=(74, 88), xlim=(0, None))
+        axis.set(xlabel="simulated time (s)", title=f"{SCALES[-1]} replicas, {title}", ylim=(74, 88), xlim=(0, None))
         axis.grid(alpha=0.3)
     plotting.legend(figure, len(LEARNERS))
     return {"gap.png": figure}

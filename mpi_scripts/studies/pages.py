@@ -1,4 +1,4 @@
-"""Make the tables and pictures in docs/studies anew from the CSV files beside them."""
+"""Regenerate the tables and figures in docs/studies from the CSV files in that folder."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def with_tables(text: str, tables: dict[str, Table]) -> str:
     for name, table in tables.items():
         place = re.compile(rf"^(\.\. table of {re.escape(name)}\n).*?^(?=\.\. end of table)", re.MULTILINE | re.DOTALL)
         if not (found := place.search(text)):
-            raise ValueError(f"the page has no place for the table of {name}")
+            raise ValueError(f"the page is missing the marker '.. table of {name}'")
         text = f"{text[: found.end(1)]}\n{as_rst(table)}\n\n{text[found.end() :]}"
     return text
 
@@ -34,7 +34,9 @@ def main() -> None:
     """Rewrite the pages, or print the tables of other results."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("studies", nargs="+", choices=MODULES)
-    parser.add_argument("--out", type=Path, help="folder with other CSV files, for the pictures; tables are printed")
+    parser.add_argument(
+        "--out", type=Path, help="read the CSV files from this folder, save the figures there, and print the tables"
+    )
     arguments = parser.parse_args()
     out = arguments.out
     for name in arguments.studies:

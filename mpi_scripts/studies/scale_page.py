@@ -60,11 +60,11 @@ def observations_table(tuned: Cells, common: Cells) -> Table:
         return margin_text(statistics.mean(statistics.tau(measure.T, accuracy.T).tolist()), digits=2)
 
     return [
-        ["accuracy and", "rates", *(f"{n:,}" for n in SCALES)],
+        ["measure", "learning rate", *(f"{n:,}" for n in SCALES)],
         *(
             [title, rates, *(tau(cells, column, n) for n in SCALES)]
             for column, title in MEASURES.items()
-            for rates, cells in (("common", common), ("tuned", tuned))
+            for rates, cells in (("shared", common), ("tuned", tuned))
         ),
     ]
 
@@ -79,7 +79,7 @@ def loss_table(tuned: Cells) -> Table:
         return float(np.mean([number(row, column) for row in tuned[name, most]]))
 
     return [
-        ["", f"from {least} to {most:,}", "tuned rates", "bytes / allreduce", "worst replica"],
+        ["", f"change, {least} to {most:,}", "tuned learning rates", "bytes / allreduce", "worst replica"],
         *(
             [
                 name,
@@ -105,7 +105,7 @@ def trial_table(results: Results) -> Table:
         rate: (accuracies(one.rows(results)), accuracies(other.rows(results))) for rate, (one, other) in pairs.items()
     }
     return [
-        ["rate", "allreduce", "exponential"],
+        ["learning rate", "allreduce", "exponential"],
         *([rate, f"{np.mean(values[rate][1]):.1f} %", points(found)] for rate, found in paired(values).items()),
     ]
 
@@ -138,11 +138,11 @@ def pictures(folder: Path) -> dict[str, Any]:
                 axis, index, name, values, accuracies(tuned[name, most]), linestyle="none", markersize=5
             )
     by_scale.axhline(0, color="0.5", linestyle="--", label="allreduce")
-    by_scale.set(xlabel="replicas", ylabel="points above allreduce", title="Tuned rates, 95 % intervals")
+    by_scale.set(xlabel="replicas", ylabel="difference from allreduce (points)", title="Tuned learning rates (95 % CI)")
     log_ticks(by_scale, SCALES)
     for axis, label in zip(others, ("neighbors", "Gini coefficient of the norms"), strict=True):
         axis.axhline(np.mean(accuracies(tuned["allreduce", most])), color="0.5", linestyle="--")
-        axis.set(xlabel=label, ylabel="accuracy (%)", title=f"{most:,} replicas, each seed")
+        axis.set(xlabel=label, ylabel="test accuracy (%)", title=f"{most:,} replicas, per seed")
         axis.grid(alpha=0.3)
     log_ticks(others[0], [1, 2, 4, 10, 57, 400])
     others[1].locator_params(axis="x", nbins=4)

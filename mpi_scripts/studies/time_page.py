@@ -66,11 +66,11 @@ def seconds_table(finals: Finals, slow_rank: int) -> Table:
         rows = races[model][name]
         mean = geometric_mean(seconds(rows)).estimate
         if missed := misses(rows):
-            return [f"over {mean:.0f}", f"{missed} of {len(rows)} seeds miss"]
+            return [f"over {mean:.0f}", f"{missed} of {len(rows)} seeds missed"]
         return [f"{mean:.1f}", ratio_text(ratios[model, name]) if (model, name) in ratios else "1"]
 
     return [
-        ["", *(text for model in races for text in (f"{TITLES[model]}, s", "of PyTorch's best"))],
+        ["", *(text for model in races for text in (f"{TITLES[model]} (s)", "ratio to PyTorch's best"))],
         *([name, *(text for model in races for text in cells(model, name))] for name in methods_of(slow_rank)),
     ]
 
@@ -90,7 +90,7 @@ def settings_table(finals: Finals) -> Table:
         return f"{1e3 * np.divide(*np.sum(ends, axis=0)):.0f}"
 
     return [
-        ["", *(text for model in MODELS for text in (f"{TITLES[model]}, chosen", "ms a step"))],
+        ["", *(text for model in MODELS for text in (f"{TITLES[model]} settings", "ms/step"))],
         *([name, *(column(model, name) for model in MODELS for column in (chosen, step))] for name in METHODS),
     ]
 
@@ -112,7 +112,7 @@ def pictures(folder: Path) -> dict[str, Any]:
     axes = figure.subplots(1, len(MODELS), sharey=True)
     for axis, model in zip(axes, MODELS, strict=True):
         for index, (slow_rank, label) in enumerate(
-            ((1, "equal ranks"), (SLOW_RANK, f"one rank {SLOW_RANK} times as slow"))
+            ((1, "no straggler"), (SLOW_RANK, f"with a {SLOW_RANK}× straggler"))
         ):
             methods, color = finals[model, slow_rank], plotting.COLORS[index]
             means, lows, highs = zip(*(geometric_mean(seconds(methods[name])) for name in names), strict=True)
@@ -129,9 +129,9 @@ def pictures(folder: Path) -> dict[str, Any]:
         ticks = [tick for tick in (2, 5, 10, 20, 50, 100, 200) if np.clip(tick, *axis.get_xlim()) == tick]
         axis.set_xticks(ticks, list(map(str, ticks)))
         axis.minorticks_off()
-        axis.set_xlabel("seconds (dotted: PyTorch's best)")
+        axis.set_xlabel("seconds (dotted: fastest PyTorch method)")
     axes[0].set_yticks(range(len(names)), names)
     axes[0].set_ylim(len(names) - 0.5, -0.5)
-    figure.suptitle("Seconds to a target on four emulated hosts at 100 Mbit/s")
+    figure.suptitle("Time to accuracy on four emulated hosts at 100 Mbit/s")
     plotting.legend(figure, 2)
     return {"time.png": figure}

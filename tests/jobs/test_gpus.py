@@ -44,8 +44,13 @@ def test_ranks_that_choose_differently_are_told_the_option(tmp_path):
 @pytest.mark.skipif(torch.cuda.is_available(), reason="needs a machine without a GPU")
 def test_what_needs_a_gpu_is_refused_in_one_line(commands, tmp_path):
     mistakes = {
-        "got transport nccl, but torch sees no CUDA device": ["--transport", "nccl"],
-        "got allreduce_backend nccl, but torch sees no": ["--algorithm", "allreduce", "--allreduce_backend", "nccl"],
+        "transport nccl is not available because torch sees no CUDA device": ["--transport", "nccl"],
+        "allreduce_backend nccl is not available because torch sees no": [
+            "--algorithm",
+            "allreduce",
+            "--allreduce_backend",
+            "nccl",
+        ],
         "got device cuda, but torch sees no CUDA device": ["--device", "cuda"],
     }
     job = commands(2, *(["train", "--run", tmp_path / "run", *words] for words in mistakes.values()))

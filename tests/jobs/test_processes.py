@@ -34,7 +34,7 @@ def test_all_ranks_run_handlers_and_finalizers_and_write_their_files(python, tmp
 @pytest.mark.parametrize(("n", "starter"), [(2, "package"), (2, "mpi4py"), (2, "nobody"), (0, "package")])
 def test_children_of_a_rank_are_no_ranks_whoever_starts_mpi(run, python, tmp_path, n, starter):
     job = run(n, SCRIPTS / "children.py", tmp_path, starter, *python).check()
-    assert job.err.count("Traceback") == job.err.count("RuntimeError: a fork of a rank") == 1, job.err
+    assert job.err.count("Traceback") == job.err.count("RuntimeError: A forked process") == 1, job.err
 
 
 def test_a_folder_for_temporary_files_that_takes_none_is_passed_over(run):

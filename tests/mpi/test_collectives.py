@@ -94,7 +94,7 @@ def test_objects_are_those_of_the_root(here):
 @pytest.mark.parametrize("root", [-1, 99])
 def test_a_root_that_does_not_exist_is_refused(here, root):
     for call in (lambda: hvd.broadcast_object(1, root), lambda: hvd.broadcast_parameters({}, root)):
-        with pytest.raises(ValueError, match=f"got root_rank = {root}"):
+        with pytest.raises(ValueError, match=f"root_rank must be .* but got {root}"):
             call()
 
 

@@ -104,7 +104,7 @@ def test_pairs_that_disagree(here):
         hvd.pair_gossip(x, other)
     with pytest.raises(ValueError, match="Expected a"):
         hvd.pair_gossip(None if here.rank % 2 else torch.ones(3), other)
-    with pytest.raises(ValueError, match="got self_weight = nan"):
+    with pytest.raises(ValueError, match="self_weight must be .* but got nan"):
         hvd.synchronize(hvd.pair_gossip_nonblocking(torch.ones(3), other, float("nan") if here.rank % 2 else 0.5))
     assert torch.equal(hvd.pair_gossip(torch.ones(3), other), torch.ones(3))
 

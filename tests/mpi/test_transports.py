@@ -244,8 +244,11 @@ def test_what_needs_a_second_thread_takes_mpi_and_says_so(here, options):
     ("options", "message"),
     [
         ({"transport": "ucx"}, "unknown transport 'ucx'"),
-        ({"transport": "nccl"}, "got transport nccl, but (torch sees no CUDA|the parameters of rank 0)"),
-        ({"algorithm": "allreduce", "allreduce_backend": "nccl"}, "got allreduce_backend nccl, but"),
+        ({"transport": "nccl"}, "transport nccl .*(because torch sees no CUDA|used: the parameters of rank 0)"),
+        (
+            {"algorithm": "allreduce", "allreduce_backend": "nccl"},
+            "allreduce_backend nccl (is not available|cannot be used)",
+        ),
     ],
 )
 def test_what_cannot_carry_parameters_of_cpus_is_refused(here, options, message):

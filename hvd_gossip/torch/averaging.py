@@ -123,21 +123,22 @@ def describe_different_buffer(ranks: World, model: nn.Module, operation: str) ->
 
 @contextmanager
 def averaged(model: nn.Module, batches: Iterable[Tensor] | None = None) -> Iterator[nn.Module]:
-    """Make the model the mean of all replicas inside; afterwards each replica is what it was, bit for bit.
+    """Temporarily replace the model with the average of all replicas.
 
-    `x <- (1/n) sum_i x_i` for parameters and floating-point buffers. BatchNorm's running statistics are averaged too,
-    or, since the mean of statistics is not the statistics of the mean, taken anew from batches of training data.
-    Frozen parameters and buffers that are equal on all ranks are left alone, and so are buffers with
-    `persistent=False`.
+    Inside the block, parameters and floating-point buffers hold `(1/n) sum_i x_i`. On exit, each replica is restored
+    bit for bit, so any training inside the block is lost. Frozen parameters and buffers that are equal on all ranks are
+    not averaged, and neither are buffers with `persistent=False`.
 
-    Every rank has to enter. Memory: one copy of the trained parameters and the buffers. What is trained inside is lost.
+    Every rank must enter the block. It keeps one extra copy of the trained parameters and the buffers in memory.
 
     Args:
-        model: the same kind of model on every rank.
-        batches: inputs of this rank, on the model's device, for BatchNorm's statistics; some ranks may have none.
+        model: The model, with the same architecture on every rank.
+        batches: Training inputs of this rank, on the model's device, from which BatchNorm's running statistics are
+            recomputed. Some ranks may have none. By default the statistics are averaged, which only approximates those
+            of the averaged model.
 
     Raises:
-        ValueError: on every rank, for another kind of model than the others', or when no rank has a batch.
+        ValueError: On every rank, if the architectures differ, or `batches` is empty on all ranks.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -200,12 +201,12 @@ def warn_of_changes(frozen: Mapping[str, tuple[Tensor, int]]) -> None:
 
 @torch.no_grad()
 def consensus_distance(model: nn.Module) -> float:
-    r"""Return the distance of the replicas from their mean, the same number on every rank.
+    """Return how far the replicas are from their average. The result is identical on every rank.
 
-    `sqrt((1/n) sum_i ||x_i - x_mean||^2)` over all parameters, summed in float64.
+    The distance is `sqrt((1/n) sum_i ||x_i - x_mean||^2)` over all parameters, summed in float64. Every rank must call
+    this function.
 
-    Every rank has to call it. Source: Kong et al., Consensus Control for Decentralized Deep Learning (2021),
-    arXiv:2102.04828.
+    Source: Kong et al., Consensus Control for Decentralized Deep Learning (2021), arXiv:2102.04828.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -226,24 +227,24 @@ def consensus_distance(model: nn.Module) -> float:
 
 @torch.no_grad()
 def merge(model: nn.Module, batches: Iterable[Tensor] | None = None) -> nn.Module:
-    """Make every replica the mean of all, and recompute BatchNorm's statistics from the batches of all ranks.
+    """Permanently replace every replica with the average of all replicas.
 
-    `x <- (1/n) sum_i x_i` for parameters and floating-point buffers. Then every rank runs its batches through the mean
-    with cumulative statistics, and those of all ranks are pooled: `m = sum_i c_i m_i/c`,
-    `v = sum_i c_i (v_i + m_i^2)/c - m^2`, with c_i the number of batches of rank i and c the sum of them.
+    Parameters and floating-point buffers become `(1/n) sum_i x_i`. Each rank then runs its `batches` through the
+    averaged model to recompute BatchNorm's statistics, which are pooled across ranks: `m = sum_i c_i m_i/c` and
+    `v = sum_i c_i (v_i + m_i^2)/c - m^2`, where rank i has c_i of the c batches.
 
-    Every rank has to call it.
+    Every rank must call this function.
 
     Args:
-        model: the same kind of model on every rank.
-        batches: inputs of this rank, on the model's device; some ranks may have none. Left out, the statistics are the
-            means of the replicas'.
+        model: The model, with the same architecture on every rank.
+        batches: Training inputs of this rank, on the model's device. Some ranks may have none. By default the
+            statistics of the replicas are averaged.
 
     Returns:
-        The model given.
+        `model`, modified in place.
 
     Raises:
-        ValueError: on every rank, for another model than the others', or when no rank has a batch.
+        ValueError: On every rank, if the architectures differ, or `batches` is empty on all ranks.
 
     Example:
         >>> import hvd_gossip.torch as hvd

@@ -49,19 +49,22 @@ def init(
     topology_fn: Callable[[int], Any] | None = None,
     is_weighted: bool | None = None,
 ) -> None:
-    """Initialize on all ranks of a communicator; from now on an uncaught error on one rank ends the whole job.
+    """Initialize hvd_gossip. Every rank of the communicator must call this function.
+
+    By default, an uncaught exception on any rank ends the whole job from then on.
 
     Args:
-        comm: an mpi4py communicator, which is duplicated, or a list of ranks of the job; all processes when left out.
-        process_sets: sets of ranks that are made usable, a list of `ProcessSet`; "dynamic" is accepted as Horovod does.
-        on_failure: "continue" lets the other ranks train on when one dies; then `rank()` and `size()` change.
-        topology_fn: as in BlueFog, returns the graph for `set_topology`, given the number of ranks.
-        is_weighted: as for `set_topology`.
+        comm: An mpi4py communicator, which is duplicated, or a list of ranks. Default: all processes of the job.
+        process_sets: A list of `ProcessSet` objects to register. "dynamic" is accepted for compatibility with Horovod.
+        on_failure: "continue" enables fault tolerance: when a rank dies, the others keep training, and `rank()` and
+            `size()` change.
+        topology_fn: As in BlueFog, a function that takes the number of ranks and returns the graph for `set_topology`.
+        is_weighted: Passed to `set_topology`.
 
     Raises:
-        RuntimeError: the launcher started several processes, but MPI sees one.
-        ValueError: something else than a communicator of which this process is a part, or MPI cannot go on without a
-            rank.
+        RuntimeError: If the launcher started several processes, but MPI sees only one.
+        ValueError: If `comm` is not a communicator that contains this process, or MPI does not support the requested
+            fault tolerance.
     """
     if on_failure == "replace":
         raise ValueError("on_failure='replace' is only supported by hvd-gossip train. Use 'continue' in a script.")
@@ -85,9 +88,9 @@ def init(
 
 
 def shutdown() -> None:
-    """Free what `init` created; MPI stays up until the process ends.
+    """Free the resources that `init` created. MPI stays initialized until the process exits.
 
-    Optimizers and process sets have to be made distributed and usable anew after the next `init`.
+    After the next `init`, wrap your optimizers and register your process sets again.
     """
     if world.started():
         finish_exchanges()
@@ -95,22 +98,22 @@ def shutdown() -> None:
 
 
 def is_initialized() -> bool:
-    """Return whether `init` has been called, and `shutdown` not since."""
+    """Return whether `init` has been called since the last `shutdown`."""
     return world.started()
 
 
 def rank() -> int:
-    """Return the rank of this process, 0 to size() - 1."""
+    """Return the rank of this process, from 0 to `size() - 1`."""
     return world.current().rank
 
 
 def size() -> int:
-    """Return the number of processes, one for each replica."""
+    """Return the number of processes (the world size). Each process trains one replica."""
     return world.current().size
 
 
 def local_rank() -> int:
-    """Return the rank of this process on its node, 0 to local_size() - 1; scripts choose a device by it."""
+    """Return the rank of this process on its node, from 0 to `local_size() - 1`. Use it to select a GPU."""
     return world.current().local_rank
 
 
@@ -120,12 +123,12 @@ def local_size() -> int:
 
 
 def cross_rank() -> int:
-    """Return the place of this process's node among the nodes that have a process with this local rank."""
+    """Return the index of this node among the nodes that have a process with the same local rank."""
     return world.current().cross_rank
 
 
 def cross_size() -> int:
-    """Return the number of nodes that have a process with this process's local rank."""
+    """Return the number of nodes that have a process with the same local rank as this process."""
     return world.current().cross_size
 
 
@@ -135,26 +138,26 @@ def is_homogeneous() -> bool:
 
 
 def start_timeline(file_path: str, mark_cycles: bool = False) -> None:
-    """Record when collective operations take place, until `stop_timeline`; rank 0 writes the file.
+    """Start recording a timeline of collective operations, until `stop_timeline` is called.
 
-    The trace viewer of Chrome (chrome://tracing) and Perfetto show it.
+    Rank 0 writes the file. Open it in Perfetto or in Chrome's trace viewer (chrome://tracing).
 
     Args:
-        file_path: of the file, which is replaced.
-        mark_cycles: whether the moments at which the ranks agree on operations are marked too.
+        file_path: The output file. An existing file is overwritten.
+        mark_cycles: Whether to also mark the cycles in which the ranks agree on the next operations.
 
     Raises:
-        ValueError: not initialized.
+        ValueError: If `init` has not been called.
     """
     if world.current().rank == 0:
         timeline.start(file_path, mark_cycles)
 
 
 def stop_timeline() -> None:
-    """Write the file of `start_timeline`.
+    """Stop recording the timeline and write its file.
 
     Raises:
-        ValueError: not initialized.
+        ValueError: If `init` has not been called.
     """
     world.current()
     timeline.stop()
@@ -164,54 +167,54 @@ def mpi_threads_supported() -> bool:
     """Return whether several threads may call MPI at the same time.
 
     Raises:
-        ValueError: not initialized.
+        ValueError: If `init` has not been called.
     """
     world.current()
     return is_allowed()
 
 
 def mpi_built() -> bool:
-    """Return True: everything here runs on MPI."""
+    """Return True, because hvd_gossip is built on MPI."""
     return True
 
 
 def mpi_enabled() -> bool:
-    """Return True: everything here runs on MPI."""
+    """Return True, because hvd_gossip always uses MPI."""
     return True
 
 
 def nccl_built() -> int:
-    """Return 0: the operations of Horovod run on MPI here, whatever carries gossip."""
+    """Return 0, because the Horovod-style operations use MPI, even when gossip uses NCCL."""
     return 0
 
 
 def cuda_built() -> bool:
-    """Return False: the operations of Horovod take tensors of a CUDA device through main memory."""
+    """Return False, because the Horovod-style operations copy CUDA tensors through main memory."""
     return False
 
 
 def gloo_built() -> bool:
-    """Return False: the operations of Horovod do not run on Gloo here."""
+    """Return False, because the Horovod-style operations do not use Gloo."""
     return False
 
 
 def gloo_enabled() -> bool:
-    """Return False: ranks are not started by Gloo here."""
+    """Return False, because ranks are never launched with Gloo."""
     return False
 
 
 def ccl_built() -> bool:
-    """Return False: nothing here runs on oneCCL."""
+    """Return False, because hvd_gossip does not use oneCCL."""
     return False
 
 
 def ddl_built() -> bool:
-    """Return False: nothing here runs on DDL."""
+    """Return False, because hvd_gossip does not use DDL."""
     return False
 
 
 def rocm_built() -> bool:
-    """Return False: nothing here is built for ROCm."""
+    """Return False, because hvd_gossip is not built for ROCm."""
     return False
 
 

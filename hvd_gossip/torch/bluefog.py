@@ -55,7 +55,7 @@ CACHED_GRAPHS = 64
 
 
 class CommunicationType(Enum):
-    """What an optimizer averages parameters by."""
+    """The operation with which a BlueFog-style optimizer averages parameters."""
 
     neighbor_allreduce = "neighbor_allreduce"
     hierarchical_neighbor_allreduce = "hierarchical_neighbor_allreduce"
@@ -69,20 +69,20 @@ def DistributedAdaptThenCombineOptimizer(
     communication_type: CommunicationType = CommunicationType.neighbor_allreduce,
     num_steps_per_communication: int = 1,
 ) -> GossipOptimizer:
-    """Make an optimizer distributed that updates, then averages parameters on the graph of `set_topology`.
+    """Wrap an optimizer so that it first updates the parameters and then averages them with the neighbors.
 
-    Each step follows the graph that is set then, and the optimizer's attributes `communication_type`, `self_weight`,
-    `src_weights` and `dst_weights`, or for machines `src_machine_weights` and `dst_machine_weights`.
+    Each step uses the current graph of `set_topology` and the optimizer's attributes `communication_type`,
+    `self_weight`, `src_weights` and `dst_weights` (for machines, `src_machine_weights` and `dst_machine_weights`).
 
     Args:
-        optimizer: any torch optimizer.
-        model: whose parameters it trains, or a list of such models.
-        communication_type: with `hierarchical_neighbor_allreduce` machines average on the graph of
+        optimizer: Any PyTorch optimizer.
+        model: The model that the optimizer trains, or a list of models.
+        communication_type: How to average. With `hierarchical_neighbor_allreduce`, machines average on the graph of
             `set_machine_topology`.
-        num_steps_per_communication: the ranks average in every so many steps.
+        num_steps_per_communication: The number of steps between two averages.
 
     Returns:
-        What `DistributedOptimizer` returns, which has more options.
+        The wrapped optimizer, as from `DistributedOptimizer`, which offers more options.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -101,9 +101,9 @@ def DistributedAdaptWithCombineOptimizer(
     communication_type: CommunicationType = CommunicationType.neighbor_allreduce,
     num_steps_per_communication: int = 1,
 ) -> GossipOptimizer:
-    """Make an optimizer distributed that averages parameters while gradients are computed, then updates.
+    """Wrap an optimizer so that it averages the parameters while gradients are computed, and then updates them.
 
-    Arguments are those of `DistributedAdaptThenCombineOptimizer`.
+    See `DistributedAdaptThenCombineOptimizer` for the arguments.
     """
     return distribute(optimizer, model, "awc", communication_type, num_steps_per_communication)
 
@@ -111,14 +111,14 @@ def DistributedAdaptWithCombineOptimizer(
 def DistributedNeighborAllreduceOptimizer(
     optimizer: torch.optim.Optimizer, model: Models, num_steps_per_communication: int = 1
 ) -> GossipOptimizer:
-    """Call `DistributedAdaptWithCombineOptimizer` to average with the neighbors."""
+    """Return a `DistributedAdaptWithCombineOptimizer` that averages parameters with neighboring ranks."""
     return distribute(optimizer, model, "awc", CommunicationType.neighbor_allreduce, num_steps_per_communication)
 
 
 def DistributedHierarchicalNeighborAllreduceOptimizer(
     optimizer: torch.optim.Optimizer, model: Models, num_steps_per_communication: int = 1
 ) -> GossipOptimizer:
-    """Call `DistributedAdaptWithCombineOptimizer` to average with the neighbors of the machine."""
+    """Return a `DistributedAdaptWithCombineOptimizer` that averages parameters with neighboring machines."""
     kind = CommunicationType.hierarchical_neighbor_allreduce
     return distribute(optimizer, model, "awc", kind, num_steps_per_communication)
 
@@ -126,14 +126,17 @@ def DistributedHierarchicalNeighborAllreduceOptimizer(
 def DistributedAllreduceOptimizer(
     optimizer: torch.optim.Optimizer, model: Models, num_steps_per_communication: int = 1
 ) -> GossipOptimizer:
-    """Call `DistributedAdaptWithCombineOptimizer` to average parameters over all ranks."""
+    """Return a `DistributedAdaptWithCombineOptimizer` that averages parameters over all ranks."""
     return distribute(optimizer, model, "awc", CommunicationType.allreduce, num_steps_per_communication)
 
 
 def DistributedGradientAllreduceOptimizer(
     optimizer: torch.optim.Optimizer, model: Models, num_steps_per_communication: int = 1
 ) -> GossipOptimizer:
-    """Make an optimizer distributed that averages gradients over all ranks, after so many backward passes."""
+    """Wrap an optimizer so that it averages gradients over all ranks.
+
+    Gradients accumulate for `num_steps_per_communication` backward passes before they are averaged.
+    """
     return DistributedOptimizer(
         optimizer,
         named_parameters(model),
@@ -149,12 +152,13 @@ def DistributedWinPutOptimizer(
     num_steps_per_communication: int = 1,
     window_prefix: str | None = None,
 ) -> GossipOptimizer:
-    """Make an optimizer distributed whose ranks keep their own pace and average in pairs (AD-PSGD).
+    """Wrap an optimizer for asynchronous training, in which ranks average in pairs at their own pace (AD-PSGD).
 
-    Its graph is that of `set_topology` now; `set_graph` changes it. Optimizers are kept apart with any `window_prefix`.
+    The optimizer uses the graph that `set_topology` has set at the time of this call. Call its `set_graph` method to
+    change the graph. `window_prefix` has no effect, because optimizers never interfere with each other.
 
     Raises:
-        ValueError: another number of steps than 1.
+        ValueError: If `num_steps_per_communication` is not 1.
     """
     if num_steps_per_communication != 1:
         raise ValueError(

@@ -51,7 +51,7 @@ class BF16Compressor(Compressor):
 
 
 class Compression:
-    """What exchanged values are rounded to: nothing, or 16 bits.
+    """The precision in which values are sent: unchanged (`none`), or rounded to 16 bits (`fp16`, `bf16`).
 
     Example:
         >>> tensor, ctx = Compression.fp16.compress(torch.ones(2))

@@ -25,11 +25,12 @@ __all__ = ["GossipOptimizer", "check_closure", "check_optimizer", "make_distribu
 
 
 class GossipOptimizer(torch.optim.Optimizer):
-    """What `DistributedOptimizer` adds to the class of the optimizer that it is given.
+    """The methods and attributes that `DistributedOptimizer` adds to the optimizer it wraps.
 
     Attributes:
-        gossip: the algorithm, the mixer and the flat parameters behind `step`.
-        op: as given to `DistributedOptimizer`, and so are the others, which scripts for Horovod may read.
+        gossip: The object that runs `step`. It holds the algorithm, the mixer and the flat parameter buffers.
+        op: The value passed to `DistributedOptimizer`. Like the other options that Horovod exposes as attributes, it is
+            there for scripts to read.
     """
 
     gossip: OptimizerRunner
@@ -49,16 +50,16 @@ class GossipOptimizer(torch.optim.Optimizer):
     # A function compiled around `step` calls it as it is, as it does a plain optimizer's.
     @torch._disable_dynamo
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Take one step of the algorithm: the wrapped optimizer's own update, and the average with the neighbors.
+        """Perform one step of the algorithm: the wrapped optimizer's update and the averaging with the neighbors.
 
         Args:
-            closure: reevaluates the model and returns the loss, as for any torch optimizer.
+            closure: A function that reevaluates the model and returns the loss, as for any PyTorch optimizer.
 
         Returns:
-            What the closure returned, or None.
+            The result of the closure, or None.
 
         Raises:
-            ValueError: inside `skip_synchronize`, gradients have to be averaged and are not.
+            ValueError: If called inside `skip_synchronize` while the gradients still need to be averaged.
         """
         if not self.state and is_initializing():
             return super().step()
@@ -131,12 +132,18 @@ class GossipOptimizer(torch.optim.Optimizer):
     step.hooked = True  # type: ignore[attr-defined]
 
     def synchronize(self) -> None:
-        """Average gradients now, if ranks step with their mean; then clip them, and step in `skip_synchronize`."""
+        """Average the gradients now, if the algorithm averages gradients.
+
+        Call this method before clipping gradients, and then call `step` inside `skip_synchronize`.
+        """
         self.gossip.synchronize()
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
-        """Do not exchange gradients again in a step inside, after `synchronize`; parameters are averaged as ever."""
+        """Return a context in which `step` does not average the gradients again after `synchronize`.
+
+        Parameters are averaged as usual.
+        """
         passes = self.gossip.backward_passes
         before, passes.skips_synchronize = passes.skips_synchronize, True
         try:
@@ -146,10 +153,10 @@ class GossipOptimizer(torch.optim.Optimizer):
 
     @torch._disable_dynamo
     def zero_grad(self, *arguments: Any, set_to_none: bool | None = None, **options: Any) -> None:
-        """Reset gradients as the wrapped optimizer does.
+        """Reset the gradients, as the wrapped optimizer does.
 
         Raises:
-            AssertionError: there are gradients that neither `step` nor `synchronize` has used, and other ranks.
+            AssertionError: If the job has several ranks, and neither `step` nor `synchronize` has used the gradients.
         """
         self.gossip.backward_passes.discard()
         # accelerate looks for this argument by its name.
@@ -159,28 +166,31 @@ class GossipOptimizer(torch.optim.Optimizer):
 
     @property
     def backward_passes_per_step(self) -> int:
-        """How many backward passes add up their gradients before `step`."""
+        """The number of backward passes over which gradients accumulate before each `step`."""
         return self.gossip.backward_passes.allowed
 
     def set_backward_passes_per_step(self, passes: int) -> None:
-        """Set how many backward passes add up their gradients before `step`."""
+        """Set the number of backward passes over which gradients accumulate before each `step`."""
         self.gossip.backward_passes.allowed = passes
         self.gossip.backward_passes.reset()
 
     def set_epoch(self, epoch: int) -> None:
-        """Set the epoch of the graph schedule, as one does for a DistributedSampler."""
+        """Set the epoch of the graph schedule, like `DistributedSampler.set_epoch`."""
         self.gossip.epoch = int(epoch)
 
     def set_graph(self, graph: str | Topology | Schedule) -> None:
-        """Average on another graph from the next step on; all ranks call it, and rounds go on counting.
+        """Switch to another graph, starting with the next step. All ranks must call this method.
 
-        An optimizer with the default algorithm goes on with "dpsgd" on this graph, and "auto" brings the default back.
+        The round counter is not reset. An optimizer that uses the default algorithm switches to "dpsgd" on the new
+        graph, and `set_graph("auto")` restores the default.
 
         Args:
-            graph: as for `DistributedOptimizer`. Only what "auto" has become is a part of `state_dict`.
+            graph: The graph, as for `DistributedOptimizer`. It is not saved in `state_dict`, which only records the
+                graph that "auto" selected.
 
         Raises:
-            ValueError: on every rank, when it differs between ranks or does not fit the algorithm; the old one stays.
+            ValueError: On every rank, if the graph differs between ranks or does not suit the algorithm. The previous
+                graph then stays in use.
         """
         set_graph(self.gossip, graph)
 
@@ -189,14 +199,14 @@ class GossipOptimizer(torch.optim.Optimizer):
         raise ValueError("A distributed optimizer cannot be copied or pickled. Copy or save its state_dict() instead.")
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the wrapped optimizer's state; plain optimizers ignore its key "hvd_gossip"."""
+        """Return the state of the wrapped optimizer, with an extra key "hvd_gossip" that plain optimizers ignore."""
         self.gossip.finish()
         state_dict = {**super().state_dict(), "hvd_gossip": self.gossip.state_dict(are_parameters_averaged())}
         attach_state(state_dict)
         return state_dict
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load what `state_dict` returned, here or from a plain optimizer."""
+        """Load a state that was saved by a distributed or a plain optimizer."""
         # The end of an average corrects the momentum, which must be the old one.
         self.gossip.finish()
         state_dict = detach_state(state_dict)

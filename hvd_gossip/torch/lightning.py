@@ -99,12 +99,14 @@ def merge_moving_averages(trainer: Any) -> None:
 
 
 class GossipStrategy(ParallelStrategy):
-    """Trains by `hvd.DistributedOptimizer`; validation, tests, predictions and checkpoints use the averaged model.
+    """A Lightning strategy that trains with `hvd.DistributedOptimizer`.
 
-    All ranks start with the model of rank 0, and all hold the averaged model after `fit`.
+    All ranks start from the model of rank 0. Validation, testing, prediction and checkpoints use the averaged model,
+    and all ranks hold the averaged model after `fit`.
 
     Args:
-        options: arguments of `hvd.DistributedOptimizer`, as `graph` and `algorithm`, for every optimizer.
+        options: Keyword arguments for `hvd.DistributedOptimizer`, such as `graph` and `algorithm`. They apply to every
+            optimizer.
 
     Example:
         >>> trainer = Trainer(strategy=GossipStrategy(graph="ring"), logger=False, enable_progress_bar=False)

@@ -13,19 +13,19 @@ __all__ = ["broadcast_optimizer_state"]
 
 
 def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int = 0, model: Any = None) -> None:
-    """Give every rank the optimizer state of rank `root_rank`: options, momentum, step counts.
+    """Copy the optimizer state of `root_rank` to all ranks, including hyperparameters, momentum and step counts.
 
-    Ranks may have other options, or no state yet. The state of a distributed optimizer's algorithm is broadcast too,
-    such as the outer momentum of DiLoCo. A state that corrects for one rank's data, as in gradient tracking, starts
-    anew. As after Horovod's function, the parameters of an optimizer that has no state have gradients, of zeros.
+    The other ranks may have different hyperparameters, or no state yet. For a distributed optimizer, the state of the
+    algorithm is broadcast too, such as DiLoCo's outer momentum. State that corrects for one rank's data, as in gradient
+    tracking, is reset. As in Horovod, an optimizer without state ends up with zero gradients on its parameters.
 
     Args:
-        optimizer: plain or distributed; any torch optimizer.
-        root_rank: whose state is taken.
-        model: accepted as Horovod does; it is not needed for sparse parameters.
+        optimizer: Any PyTorch optimizer, plain or distributed.
+        root_rank: The rank whose state is sent.
+        model: Accepted for compatibility with Horovod. It is not needed, even for sparse parameters.
 
     Raises:
-        ValueError: on every rank, when optimizers differ in class or in the number of their parameters.
+        ValueError: On every rank, if the optimizers differ in class or in their number of parameters.
 
     Example:
         >>> import hvd_gossip.torch as hvd

@@ -25,20 +25,22 @@ Loss = Callable[[], Tensor]
 def probe(model: nn.Module, loss: Loss | None, lr: float) -> Probe:
     """Compute the consensus distance, and the effective learning rate and noise strength of decentralized SGD.
 
-    With w_a the mean of all replicas w_i, `g_a = (1/n) sum_i grad f_i(w_i)` and `g = (1/n) sum_i grad f_i(w_a)` on the
-    same batches: `lr_eff = lr <g_a, g>/||g||^2`. Where replicas are equal, as under allreduce, `lr_eff = lr` and the
-    noise is 0. Sums in float64. The formula is our reading of the source.
+    Let w_a be the average of all replicas w_i. With `g_a = (1/n) sum_i grad f_i(w_i)` and
+    `g = (1/n) sum_i grad f_i(w_a)` on the same batches, the effective learning rate is `lr_eff = lr <g_a, g>/||g||^2`.
+    If the replicas are equal, as with allreduce, `lr_eff = lr` and the noise is 0. Sums are computed in float64. The
+    formula is our reading of the source.
 
-    Every rank has to call it. Costs two more forward and backward passes and two averages; gradients, BatchNorm's
-    statistics and random numbers are left as they were.
+    Every rank must call this function. It costs two extra forward and backward passes and two averages. Gradients,
+    BatchNorm's statistics and the state of the random number generators are left unchanged.
 
     Args:
-        model: the same kind of model on every rank.
-        loss: of this rank's replica and batch, called twice with the same random numbers; None without a batch.
-        lr: the learning rate.
+        model: The model, with the same architecture on every rank.
+        loss: A function that returns the loss of this rank's replica on its batch. Pass None if there is no batch. It
+            is called twice with the same random numbers.
+        lr: The learning rate.
 
     Raises:
-        ValueError: on every rank, for another kind of model than the others', or a rate that is not finite.
+        ValueError: On every rank, if the architectures differ, or `lr` is not finite.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -48,8 +50,8 @@ def probe(model: nn.Module, loss: Loss | None, lr: float) -> Probe:
         0.1
 
     Sources: Zhang et al., Loss Landscape Dependent Self-Adjusting Learning Rates in Decentralized Stochastic Gradient
-    Descent (2021), arXiv:2112.01433 (rate and noise); Kong et al., Consensus Control for Decentralized Deep Learning
-    (2021), arXiv:2102.04828 (consensus distance).
+    Descent (2021), arXiv:2112.01433 (learning rate and noise); Kong et al., Consensus Control for Decentralized Deep
+    Learning (2021), arXiv:2102.04828 (consensus distance).
     """
     check_averageable(model, "hvd.probe")
     error = None if math.isfinite(lr) else f"lr must be a finite number, but got {lr!r}."

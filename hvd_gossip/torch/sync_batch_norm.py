@@ -34,16 +34,18 @@ def local_statistics() -> Iterator[None]:
 
 
 class SyncBatchNorm(_BatchNorm):
-    """BatchNorm over the batches of all ranks, which may differ in size; on CPUs and GPUs.
+    """Batch normalization with statistics over the batches of all ranks, on CPUs and GPUs.
 
-    `y = w (x - m) / sqrt(v + eps) + b`, with m and v over the concatenated batch
+    The output is `y = w (x - m) / sqrt(v + eps) + b`, where m and v are the mean and variance of the combined batch.
+    The arguments are those of `torch.nn.BatchNorm2d`. The input has shape `[N, C, ...]`, where N may differ between
+    ranks and may be 0.
 
-    In training every rank has to call it with each batch: two small sums over all ranks for each layer and step, under
-    gossip too. The arguments are those of `torch.nn.BatchNorm2d`. Input: `[N, C, ...]`; N may be 0 on some ranks.
+    During training, every rank must call the layer for every batch. Each layer costs two small allreduces per step,
+    even with gossip.
 
     Raises:
-        ValueError: on every rank, when the batches of all ranks have less than two values for a channel, or channels
-            or dtypes differ between ranks; with an asynchronous algorithm, whose ranks share no steps.
+        ValueError: On every rank, if the combined batch has fewer than two values per channel, the channels or dtypes
+            differ between ranks, or the algorithm is asynchronous.
 
     Example:
         >>> import hvd_gossip.torch as hvd

@@ -18,7 +18,7 @@ __all__ = ["CollectiveError", "HorovodInternalError", "Operation", "Plan", "Requ
 
 
 class HorovodInternalError(RuntimeError):
-    """A collective operation has failed."""
+    """Raised when a collective operation fails."""
 
 
 class CollectiveError(HorovodInternalError, ValueError):

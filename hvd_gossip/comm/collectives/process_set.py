@@ -34,18 +34,20 @@ __all__ = [
 
 
 class ProcessSet:
-    """Ranks that do collective operations together; `add_process_set` or `init` makes it usable.
+    """A subset of ranks that run collective operations together.
+
+    Register the set with `add_process_set` or `init` before you use it.
 
     Args:
-        ranks_or_comm: the ranks, or an mpi4py communicator of them.
+        ranks_or_comm: A list of ranks, or an mpi4py communicator.
 
     Attributes:
-        process_set_id: a number, the same on all ranks; None unless the set is usable.
-        ranks: in order; None if the set was given as a communicator and is not usable yet.
-        mpi_comm: the communicator, or None.
+        process_set_id: The ID of the set, identical on all ranks, or None if the set is not registered.
+        ranks: The sorted ranks, or None if the set was created from a communicator and is not registered yet.
+        mpi_comm: The communicator, or None.
 
     Raises:
-        ValueError: neither ranks nor a communicator.
+        ValueError: If the argument is neither a list of ranks nor a communicator.
 
     Example:
         >>> ProcessSet([2, 0]).ranks
@@ -67,14 +69,14 @@ class ProcessSet:
         self.ranks = sorted(ranks)
 
     def size(self) -> int | None:
-        """Return the number of ranks in the set, or None if it is not usable."""
+        """Return the number of ranks in the set, or None if the set is not registered."""
         return None if self.process_set_id is None else len(ranks_of(self))
 
     def rank(self) -> int | None:
-        """Return the place of this rank in the set, or None if the set is not usable.
+        """Return the index of this rank within the set, or None if the set is not registered.
 
         Raises:
-            ValueError: this rank is not in the set.
+            ValueError: If this rank is not in the set.
         """
         if self.process_set_id is None:
             return None
@@ -225,16 +227,17 @@ def free_global_set() -> None:
 
 
 def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
-    """Make a set of ranks usable; all ranks call this, also those that are not in it.
+    """Register a process set. All ranks must call this function, including those outside the set.
 
     Args:
-        process_set: the set, or its ranks. Of a set that is a communicator only its ranks call this.
+        process_set: A `ProcessSet` or a list of ranks. If the set was created from a communicator, only its members
+            call this function.
 
     Returns:
-        The set, for the argument `process_set` of collective operations.
+        The registered set, which collective operations accept as `process_set`.
 
     Raises:
-        ValueError: on every rank, for ranks that do not exist or differ between ranks, or a set that there is already.
+        ValueError: On every rank, if a rank does not exist, the ranks pass different sets, or the set already exists.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -307,7 +310,11 @@ def check_ranks(process_set: ProcessSet, ranks: World) -> None:
 
 
 def remove_process_set(process_set: ProcessSet) -> bool:
-    """Make a set of ranks unusable; all ranks call this. Return whether it was usable, and is not that of all ranks."""
+    """Remove a process set. All ranks must call this function.
+
+    Returns:
+        True if the set was removed, and False if it was not registered or is the global process set.
+    """
     if process_set.process_set_id not in _sets:
         return False
     world.current().barrier("remove a process set")

@@ -74,17 +74,17 @@ def own_rows(gathered: Sequence[Tensor], shapes: Sequence[torch.Size], process_s
 
 
 def allgather(tensor: Tensor, name: str | None = None, process_set: ProcessSet = global_process_set) -> Tensor:
-    """Return the tensors of all ranks, in the order of the ranks, joined along the first dimension.
+    """Gather a tensor from all ranks and concatenate the results along the first dimension, in rank order.
 
     Args:
-        tensor: any dtype; other dimensions than the first are the same on every rank. A scalar is one row.
-            Gradients flow through.
-        name: the same on all ranks; operations without a name are matched by their order.
-        process_set: the ranks.
+        tensor: A tensor of any dtype. Only its first dimension may differ between ranks. A scalar counts as one row.
+            The operation is differentiable.
+        name: The name of the operation, identical on all ranks. Unnamed operations are matched by call order.
+        process_set: The ranks that take part.
 
     Raises:
-        ValueError: on every rank, when one has no dense tensor, or another dtype or shape of rows than
-            the others, or has joined.
+        ValueError: On every rank, if a tensor is not dense, the dtypes or row shapes differ between ranks, or a rank
+            has called `join`.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -103,15 +103,15 @@ def allgather_async(tensor: Tensor, name: str | None = None, process_set: Proces
 def grouped_allgather(
     tensors: Sequence[Tensor], name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> tuple[Tensor, ...]:
-    """Return for each tensor the rows of all ranks, as `allgather` does.
+    """Apply `allgather` to each tensor of a list in a single operation.
 
     Args:
-        tensors: any dtypes; their number, dtypes and the shapes of rows are the same on every rank.
-        name: of the whole group.
-        process_set: the ranks.
+        tensors: Tensors of any dtypes. Their number, dtypes and row shapes must match on all ranks.
+        name: A name for the whole group.
+        process_set: The ranks that take part.
 
     Raises:
-        ValueError: as for `allgather`.
+        ValueError: In the same cases as `allgather`.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -132,19 +132,19 @@ def grouped_allgather_async(
 def sparse_allreduce_async(
     tensor: Tensor, name: str | None, op: ReduceOp, process_set: ProcessSet = global_process_set
 ) -> Callable[[], Tensor]:
-    """Start to gather the entries of a sparse tensor from all ranks, and return a function that waits for the result.
+    """Start reducing a sparse tensor in the background by gathering its entries from all ranks.
 
     Args:
-        tensor: sparse (COO); dtype, shape and number of sparse dimensions are the same on every rank.
-        name: the same on all ranks.
+        tensor: A sparse COO tensor. Its dtype, shape and number of sparse dimensions must match on all ranks.
+        name: The name of the operation, identical on all ranks.
         op: `Average` or `Sum`.
-        process_set: the ranks.
+        process_set: The ranks that take part.
 
     Returns:
-        A function that returns a sparse tensor, whose entries at the same place belong together (see `coalesce`).
+        A function that waits for the result and returns it as an uncoalesced sparse tensor (see `coalesce`).
 
     Raises:
-        ValueError: another tensor or operation; other ranks learn of it when they wait.
+        ValueError: If `tensor` or `op` is not supported. The other ranks get the error when they wait.
 
     Example:
         >>> import hvd_gossip.torch as hvd

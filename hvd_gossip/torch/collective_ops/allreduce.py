@@ -92,22 +92,24 @@ def allreduce(
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> Tensor:
-    """Return the mean of a tensor over all ranks, or another reduction; the tensor itself stays as it is.
+    """Average a tensor over all ranks, or apply another reduction. The input is not modified.
 
-    `postscale · (1/n) sum_i prescale · x_i`, without 1/n for `op=Sum`
+    The result is `postscale · (1/n) sum_i prescale · x_i`, without the factor 1/n for `op=Sum`.
 
     Args:
-        tensor: any shape and dtype, the same on every rank; gradients flow through.
-        average: Horovod's older way to say `op`.
-        name: the same on all ranks; operations without a name are matched by their order.
-        compression: `Compression.fp16` rounds to half precision first; sums are in float32 all the same.
+        tensor: A tensor with the same shape and dtype on every rank. The operation is differentiable.
+        average: Horovod's older alternative to `op`.
+        name: The name of the operation, identical on all ranks. Unnamed operations are matched by call order.
+        compression: `Compression.fp16` rounds the values to half precision first. Sums are still computed in float32.
         op: `Average` (default), `Sum`, `Min`, `Max` or `Product`.
-        prescale_factor: multiplies the tensor before; integers by way of float64, half precision by way of float32.
-        postscale_factor: multiplies the result, likewise.
-        process_set: the ranks.
+        prescale_factor: A factor applied before the reduction. Integers are scaled in float64, and half-precision
+            values in float32.
+        postscale_factor: A factor applied to the result in the same way.
+        process_set: The ranks that take part.
 
     Raises:
-        ValueError: not initialized; on every rank, another operation, or dtypes or shapes that differ between ranks.
+        ValueError: If `init` has not been called. Also on every rank, if the operations, dtypes or shapes differ
+            between ranks.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -129,7 +131,7 @@ def allreduce_(
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> Tensor:
-    """Replace a tensor by `allreduce` of it, and return it."""
+    """Apply `allreduce` in place and return the tensor."""
     options = (op, average, prescale_factor, postscale_factor)
     return run(process_set, KIND, name, lambda: _plan(KIND, [tensor], options, in_place=True))[0]
 
@@ -174,20 +176,20 @@ def grouped_allreduce(
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> list[Tensor]:
-    """Return each tensor reduced over all ranks, as `allreduce` does; the tensors themselves stay as they are.
+    """Apply `allreduce` to each tensor of a list in a single operation. The inputs are not modified.
 
     Args:
-        tensors: any shapes and dtypes, the same on every rank; gradients flow through.
-        average: as for `allreduce`, like all other arguments.
-        name: of the whole group.
-        compression: what values are rounded to first.
+        tensors: Tensors whose shapes and dtypes match on all ranks. The operation is differentiable.
+        average: Horovod's older alternative to `op`.
+        name: A name for the whole group.
+        compression: The precision to which the values are rounded first, as in `allreduce`.
         op: `Average` (default), `Sum`, `Min`, `Max` or `Product`.
-        prescale_factor: multiplies the tensors before.
-        postscale_factor: multiplies the results.
-        process_set: the ranks.
+        prescale_factor: A factor applied before the reduction.
+        postscale_factor: A factor applied to the results.
+        process_set: The ranks that take part.
 
     Raises:
-        ValueError: as for `allreduce`.
+        ValueError: In the same cases as `allreduce`.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -208,7 +210,7 @@ def grouped_allreduce_(
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> tuple[Tensor, ...]:
-    """Replace each tensor by `grouped_allreduce` of it, and return them."""
+    """Apply `grouped_allreduce` in place and return the tensors."""
     options = (op, average, prescale_factor, postscale_factor)
     return run(process_set, GROUPED, name, lambda: _plan(GROUPED, tensors, options, in_place=True))
 

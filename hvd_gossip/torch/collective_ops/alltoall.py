@@ -41,21 +41,22 @@ def alltoall(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> Any:
-    """Send rows of a tensor to each rank, and return the rows that come from all ranks, in the order of the ranks.
+    """Scatter the rows of a tensor to all ranks, and concatenate the rows received from them in rank order.
 
     Args:
-        tensor: any dtype; other dimensions than the first are the same on every rank. Gradients flow through.
-        splits: how many rows go to each rank, a list or a tensor of 32-bit integers; the first rows go to the first
-            rank. Left out, each rank gets as many.
-        name: the same on all ranks; operations without a name are matched by their order.
-        process_set: the ranks.
+        tensor: A tensor of any dtype. Only its first dimension may differ between ranks. The operation is
+            differentiable.
+        splits: The number of rows to send to each rank, in rank order, as a list or an int32 tensor. By default the
+            rows are divided evenly.
+        name: The name of the operation, identical on all ranks. Unnamed operations are matched by call order.
+        process_set: The ranks that take part.
 
     Returns:
-        The rows; with `splits` also how many rows have come from each rank.
+        The received rows. If `splits` is given, also the number of rows received from each rank.
 
     Raises:
-        ValueError: on every rank, when one has no tensor with a first dimension, other numbers in `splits` than rows
-            and ranks allow, or another dtype or shape of rows than the others, or has joined.
+        ValueError: On every rank, if a tensor has no first dimension, `splits` does not fit the rows and ranks, the
+            dtypes or row shapes differ between ranks, or a rank has called `join`.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -72,7 +73,7 @@ def alltoall_async(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> Handle:
-    """Start `alltoall` in the background, and return a handle; `synchronize` gives rows and splits."""
+    """Start `alltoall` in the background, and return a handle for which `synchronize` returns the rows and splits."""
     return start(process_set, KIND, name, lambda: _plan(tensor, splits, process_set))
 
 

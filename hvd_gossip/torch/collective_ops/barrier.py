@@ -15,7 +15,7 @@ __all__ = ["barrier", "join"]
 
 
 def barrier(process_set: ProcessSet = global_process_set) -> None:
-    """Wait until all ranks of a set have called this; ranks that have joined count as being here.
+    """Block until all ranks of the process set have called this function or `join`.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -31,14 +31,17 @@ def do_nothing(comm: Any) -> None:
 
 
 def join(device: int = -1) -> int:
-    """Take part in what other ranks do until all ranks have called this; return the last one.
+    """Signal that this rank has run out of data, and block until all ranks have done so.
 
-    A rank that has fewer batches than others calls this at the end of its data. Its model is averaged with those of
-    its neighbors in each step that other ranks take. In `allreduce` in all its forms it counts as zeros, also in the
-    means, and `barrier` does not wait for it. Other operations need all ranks, and fail.
+    Use this function when ranks have uneven numbers of batches. While the rank waits, its model is still averaged with
+    its neighbors in each step that the other ranks take. It contributes zeros to all forms of `allreduce`, including
+    averages, and `barrier` does not wait for it. Other collective operations need all ranks and raise an error.
 
     Args:
-        device: accepted as Horovod does; zeros are made in main memory.
+        device: Accepted for compatibility with Horovod. The zeros are always created in main memory.
+
+    Returns:
+        The rank that joined last.
 
     Example:
         >>> import torch, hvd_gossip.torch as hvd

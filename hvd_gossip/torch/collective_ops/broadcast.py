@@ -67,17 +67,17 @@ class _Broadcast(torch.autograd.Function):
 def broadcast(
     tensor: Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Tensor:
-    """Return the tensor of one rank on all ranks; the tensors themselves stay as they are.
+    """Return the tensor of `root_rank` on all ranks. The input is not modified.
 
     Args:
-        tensor: any shape and dtype, the same on every rank; gradients flow through.
-        root_rank: whose tensor it is, by `hvd.rank()` there, also within a process set.
-        name: the same on all ranks; operations without a name are matched by their order.
-        process_set: the ranks.
+        tensor: A tensor with the same shape and dtype on every rank. The operation is differentiable.
+        root_rank: The rank that sends. This is its global `hvd.rank()`, even within a process set.
+        name: The name of the operation, identical on all ranks. Unnamed operations are matched by call order.
+        process_set: The ranks that take part.
 
     Raises:
-        ValueError: on every rank, when roots, dtypes or shapes differ between ranks, there is no such root, or a rank
-            has joined.
+        ValueError: On every rank, if the roots, dtypes or shapes differ between ranks, the root does not exist, or a
+            rank has called `join`.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -91,7 +91,7 @@ def broadcast(
 def broadcast_(
     tensor: Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Tensor:
-    """Overwrite a tensor with that of one rank, and return it; arguments as for `broadcast`."""
+    """Apply `broadcast` in place and return the tensor."""
     return run(process_set, KIND, name, lambda: _plan(tensor, root_rank, process_set, in_place=True))
 
 
@@ -110,14 +110,14 @@ def broadcast_async_(
 
 
 def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: int = 0) -> None:
-    """Overwrite tensors with those of rank `root_rank`, in place.
+    """Overwrite the parameters on all ranks with those of `root_rank`, in place.
 
     Args:
         params: `model.state_dict()`, `model.named_parameters()`, or `model.parameters()`.
-        root_rank: whose values are taken.
+        root_rank: The rank whose values are sent.
 
     Raises:
-        ValueError: on every rank, when names, shapes or dtypes differ between ranks.
+        ValueError: On every rank, if the names, shapes or dtypes differ between ranks.
 
     Example:
         >>> import torch, hvd_gossip.torch as hvd

@@ -23,17 +23,19 @@ __all__ = ["allgather_object", "broadcast_object", "broadcast_to"]
 def broadcast_object(
     obj: Any = None, root_rank: int = 0, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Any:
-    """Return the object of rank `root_rank` on every rank; tensors of its GPU arrive on the current one of each.
+    """Return the Python object of `root_rank` on all ranks.
+
+    Tensors on the root's GPU arrive on each rank's current GPU.
 
     Args:
-        obj: any object that pickle takes; other ranks than the root may leave it out.
-        root_rank: whose object it is, by `hvd.rank()` there.
-        name: the same on all ranks; operations without a name are matched by their order.
-        process_set: the ranks.
+        obj: Any picklable object. Only the root needs to pass it.
+        root_rank: The global `hvd.rank()` of the rank that sends.
+        name: The name of the operation, identical on all ranks. Unnamed operations are matched by call order.
+        process_set: The ranks that take part.
 
     Raises:
-        ValueError: on every rank, when roots differ between ranks, there is no such root, a rank has joined, or pickle
-            does not take the object.
+        ValueError: On every rank, if the roots differ between ranks, the root does not exist, a rank has called `join`,
+            or the object cannot be pickled.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -65,15 +67,17 @@ def broadcast_to(
 
 
 def allgather_object(obj: Any, name: str | None = None, process_set: ProcessSet = global_process_set) -> list[Any]:
-    """Return the objects of all ranks, by rank; tensors of other ranks' GPUs arrive on the current one.
+    """Gather a Python object from every rank into a list, in rank order.
+
+    Tensors on the GPUs of other ranks arrive on this rank's current GPU.
 
     Args:
-        obj: any object that pickle takes.
-        name: the same on all ranks; operations without a name are matched by their order.
-        process_set: the ranks.
+        obj: Any picklable object.
+        name: The name of the operation, identical on all ranks. Unnamed operations are matched by call order.
+        process_set: The ranks that take part.
 
     Raises:
-        ValueError: on every rank, when one has joined, or pickle does not take an object.
+        ValueError: On every rank, if a rank has called `join`, or an object cannot be pickled.
 
     Example:
         >>> import hvd_gossip.torch as hvd

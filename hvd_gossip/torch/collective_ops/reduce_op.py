@@ -11,7 +11,7 @@ __all__ = ["Adasum", "Average", "Max", "Min", "Product", "ReduceOp", "Sum", "par
 
 
 class ReduceOp:
-    """A reduction: how the values of all ranks become one."""
+    """A reduction operation, which combines the values of all ranks into one."""
 
     def __init__(self, name: str) -> None:
         self.name = name

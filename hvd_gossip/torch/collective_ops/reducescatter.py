@@ -72,22 +72,23 @@ def reducescatter(
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> Tensor:
-    """Return this rank's rows of the mean or sum of a tensor over all ranks; the tensor itself stays as it is.
+    """Average or sum a tensor over all ranks, and return this rank's share of the rows. The input is not modified.
 
-    Each rank gets as many rows; where that does not work out, the first ranks get one more.
+    If the rows cannot be divided evenly, the first ranks get one extra row each.
 
     Args:
-        tensor: any dtype and shape with a first dimension, the same on every rank; gradients flow through.
-        name: the same on all ranks; operations without a name are matched by their order.
-        compression: as for `allreduce`.
+        tensor: A tensor with at least one dimension, and with the same shape and dtype on every rank. The operation is
+            differentiable.
+        name: The name of the operation, identical on all ranks. Unnamed operations are matched by call order.
+        compression: The precision to which the values are rounded first, as in `allreduce`.
         op: `Average` or `Sum`.
-        process_set: the ranks.
-        prescale_factor: multiplies the tensor before.
-        postscale_factor: multiplies the result.
+        process_set: The ranks that take part.
+        prescale_factor: A factor applied before the reduction.
+        postscale_factor: A factor applied to the result.
 
     Raises:
-        ValueError: on every rank, another operation, dtypes or shapes that differ between ranks, or a rank that has
-            joined.
+        ValueError: On every rank, if `op` is not supported, the dtypes or shapes differ between ranks, or a rank has
+            called `join`.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -121,19 +122,19 @@ def grouped_reducescatter(
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> list[Tensor]:
-    """Return this rank's rows of each tensor, reduced over all ranks, as `reducescatter` does.
+    """Apply `reducescatter` to each tensor of a list in a single operation.
 
     Args:
-        tensors: any shapes and dtypes, the same on every rank; gradients flow through.
-        name: of the whole group.
-        compression: as for `reducescatter`, like all other arguments.
+        tensors: Tensors whose shapes and dtypes match on all ranks. The operation is differentiable.
+        name: A name for the whole group.
+        compression: The precision to which the values are rounded first, as in `allreduce`.
         op: `Average` or `Sum`.
-        process_set: the ranks.
-        prescale_factor: multiplies the tensors before.
-        postscale_factor: multiplies the results.
+        process_set: The ranks that take part.
+        prescale_factor: A factor applied before the reduction.
+        postscale_factor: A factor applied to the results.
 
     Raises:
-        ValueError: as for `reducescatter`.
+        ValueError: In the same cases as `reducescatter`.
 
     Example:
         >>> import hvd_gossip.torch as hvd

@@ -71,12 +71,12 @@ def start(process_set: ProcessSet, kind: str, name: str | None, prepare: Callabl
 
 
 def poll(handle: Handle) -> bool:
-    """Return whether an operation is done, so that `synchronize` will not wait."""
+    """Return whether an asynchronous operation has finished, so that `synchronize` will not block."""
     return check_handle(handle).done()
 
 
 def synchronize(handle: Handle) -> Tensor:
-    """Wait for an operation, and return its result or raise its error."""
+    """Wait for an asynchronous operation to finish, and return its result or raise its error."""
     return result_of(check_handle(handle))
 
 

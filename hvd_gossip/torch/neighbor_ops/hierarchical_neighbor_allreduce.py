@@ -42,23 +42,25 @@ def hierarchical_neighbor_allreduce(
     dst_machine_weights: Scales | None = None,
     graph: Any = None,
 ) -> Tensor:
-    """Return the weighted average of the means of this machine and its neighbors; the tensor stays as it is.
+    """Average a tensor within each machine, and then with the neighboring machines. The input is not modified.
 
-    `y_i = w_a mean_a + sum_b w_ab mean_b` on each rank i of machine a, mean_b that of the ranks of machine b
+    Each rank of machine a gets `w_a mean_a + sum_b w_ab mean_b`, where mean_b is the average over machine b.
 
     Args:
-        tensor: any shape, floating-point or complex, the same on every rank.
-        self_weight: w_a, the same on all ranks of a machine; given together with src_machine_weights, or neither.
-        neighbor_machine_weights: BlueFog's older word for src_machine_weights.
-        send_neighbor_machines: its older word for dst_machine_weights.
-        enable_topo_check: accepted as BlueFog does; ranks always compare what they ask for.
-        name: the same on all ranks.
-        src_machine_weights: w_ab by machine; with w_a they sum to 1. Machines are numbered from 0.
-        dst_machine_weights: the machines that this one sends to, or by machine a factor of their weight for it.
-        graph: of machines, where no weights are given (default: that of `set_machine_topology`).
+        tensor: A floating-point or complex tensor with the same shape and dtype on every rank.
+        self_weight: The weight w_a, identical on all ranks of a machine. Requires `src_machine_weights`.
+        neighbor_machine_weights: BlueFog's older name for `src_machine_weights`.
+        send_neighbor_machines: BlueFog's older name for `dst_machine_weights`.
+        enable_topo_check: Accepted for compatibility with BlueFog. The ranks always check that their calls match.
+        name: The name of the operation, identical on all ranks.
+        src_machine_weights: The weights w_ab by machine, numbered from 0. Requires `self_weight`, with which they must
+            sum to 1.
+        dst_machine_weights: The machines to send to, or a dictionary that maps each of them to a factor on the weight
+            that it gives to this machine.
+        graph: The graph of machines, used if no weights are given. Default: the graph of `set_machine_topology`.
 
     Raises:
-        ValueError: on every rank, when machines have different numbers of ranks, or an argument is impossible.
+        ValueError: On every rank, if the machines have different numbers of ranks, or an argument is invalid.
 
     Example:
         >>> import torch, hvd_gossip.torch as hvd

@@ -30,20 +30,19 @@ def neighbor_allgather(
     enable_topo_check: bool = True,
     name: str | None = None,
 ) -> Tensor:
-    """Return the tensors of the in-neighbors, in the order of their ranks, joined along the first dimension.
+    """Gather a tensor from the in-neighbors and concatenate the results along the first dimension, in rank order.
 
     Args:
-        tensor: any dtype; other dimensions than the first are the same on every rank. A scalar is one row.
-        graph: a name, a `Topology`, a graph of networkx (default: that of `set_topology`).
-        src_ranks: the ranks that this one receives from in this call, whatever the graph; given together with
-            dst_ranks, or neither.
-        dst_ranks: the ranks that it sends to.
-        enable_topo_check: accepted as BlueFog does; ranks always compare what they ask for.
-        name: the same on all ranks; operations without a name are matched by their order.
+        tensor: A tensor of any dtype. Only its first dimension may differ between ranks. A scalar counts as one row.
+        graph: A graph name, a `Topology` or a networkx graph. Default: the graph of `set_topology`.
+        src_ranks: The ranks to receive from in this call, regardless of the graph. Requires `dst_ranks`.
+        dst_ranks: The ranks to send to in this call. Requires `src_ranks`.
+        enable_topo_check: Accepted for compatibility with BlueFog. The ranks always check that their calls match.
+        name: The name of the operation, identical on all ranks. Unnamed operations are matched by call order.
 
     Raises:
-        ValueError: on every rank, when an edge is named by one of its ends only, one has no dense tensor,
-            or another dtype, shape of rows or graph than the others.
+        ValueError: On every rank, if only one end of an edge lists it, a tensor is not dense, or the dtypes, row shapes
+            or graphs differ between ranks.
 
     Example:
         >>> import torch, hvd_gossip.torch as hvd

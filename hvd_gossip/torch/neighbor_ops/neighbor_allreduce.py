@@ -47,23 +47,24 @@ def neighbor_allreduce(
     enable_topo_check: bool = True,
     name: str | None = None,
 ) -> Tensor:
-    """Return the weighted average of a tensor with those of the neighbors; the tensor itself stays as it is.
+    """Return the weighted average of a tensor and the neighbors' tensors. The input is not modified.
 
-    `y_i = w_i x_i + sum_j r_ij s_ji x_j`
+    Rank i gets `y_i = w_i x_i + sum_j r_ij s_ji x_j`. Sums are computed in at least float32.
 
     Args:
-        tensor: any shape, floating-point or complex, the same on every rank; sums are taken in float32 or better.
-        graph: a name, a `Topology`, a graph of networkx (default: that of `set_topology`).
-        self_weight: w_i; given together with src_weights, or neither (default: the graph's weights).
-        src_weights: r_ij by source.
-        dst_weights: s_ij by destination, or a list of destinations, whose s is 1. With it sources and destinations
-            are those named here, whatever the graph.
-        enable_topo_check: whether ranks compare first what they ask for: one small allreduce.
-        name: the same on all ranks; operations without a name are matched by their order.
+        tensor: A floating-point or complex tensor with the same shape and dtype on every rank.
+        graph: A graph name, a `Topology` or a networkx graph. Default: the graph of `set_topology`.
+        self_weight: The weight w_i. Pass it together with `src_weights`, or omit both to use the graph's weights.
+        src_weights: A dictionary that maps each source rank j to r_ij.
+        dst_weights: A dictionary that maps each destination rank j to s_ij, or a list of destinations with s = 1. If it
+            is given, `src_weights` and `dst_weights` define the edges, regardless of the graph.
+        enable_topo_check: Whether the ranks first check that their calls match, which costs one small allreduce.
+        name: The name of the operation, identical on all ranks. Unnamed operations are matched by call order.
 
     Raises:
-        ValueError: on every rank, when arguments contradict each other or the graph, an edge is named by one of its
-            ends only, or ranks ask for different dtypes, shapes or graphs; of a nonblocking form by `synchronize`.
+        ValueError: On every rank, if the arguments contradict each other or the graph, only one end of an edge lists
+            it, or the dtypes, shapes or graphs differ between ranks. The nonblocking forms raise the error in
+            `synchronize`.
 
     Example:
         >>> import torch, hvd_gossip.torch as hvd
@@ -85,7 +86,7 @@ def neighbor_allreduce_(
     enable_topo_check: bool = True,
     name: str | None = None,
 ) -> Tensor:
-    """Replace a tensor by `neighbor_allreduce` of it, and return it."""
+    """Apply `neighbor_allreduce` in place and return the tensor."""
     return _allreduce(tensor, True, False, graph, self_weight, src_weights, dst_weights, enable_topo_check, name)
 
 
@@ -115,7 +116,7 @@ def neighbor_allreduce_nonblocking_(
     enable_topo_check: bool = True,
     name: str | None = None,
 ) -> Handle:
-    """Start `neighbor_allreduce_` in the background; the tensor must not be used until `synchronize` returns it."""
+    """Start `neighbor_allreduce_` in the background. Do not use the tensor until `synchronize` returns it."""
     return _allreduce(tensor, True, True, graph, self_weight, src_weights, dst_weights, enable_topo_check, name)
 
 
@@ -204,25 +205,26 @@ def pair_gossip(
     pair_weight: float = 0.5,
     name: str | None = None,
 ) -> Tensor:
-    """Return the weighted average with one other rank, which calls this too; no other rank has to.
+    """Return the weighted average of a tensor with that of one other rank. Only these two ranks make the call.
 
-    `y_i = w x_i + v x_j`
+    Rank i with partner j gets `y_i = w x_i + v x_j`.
 
     Args:
-        tensor: any shape, floating-point or complex, the same on both ranks.
-        target_rank: the other rank.
-        self_weight: w.
-        pair_weight: v.
-        name: the same on both ranks.
+        tensor: A floating-point or complex tensor with the same shape and dtype on both ranks.
+        target_rank: The other rank.
+        self_weight: The weight w of this rank's tensor.
+        pair_weight: The weight v of the other rank's tensor.
+        name: The name of the operation, identical on both ranks.
 
     Raises:
-        ValueError: not another rank; on both ranks, no tensor of numbers, or another dtype or shape there.
+        ValueError: If `target_rank` is not another rank. Also on both ranks, if a tensor is not supported, or the
+            dtypes or shapes differ.
     """
     return _gossip(tensor, target_rank, self_weight, pair_weight, False, False, name)
 
 
 def pair_gossip_(tensor: Tensor, target_rank: int, self_weight: float = 0.5, pair_weight: float = 0.5) -> Tensor:
-    """Replace a tensor by `pair_gossip` of it, and return it."""
+    """Apply `pair_gossip` in place and return the tensor."""
     return _gossip(tensor, target_rank, self_weight, pair_weight, True, False)
 
 

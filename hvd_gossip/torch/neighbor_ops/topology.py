@@ -113,19 +113,21 @@ def fingerprint_of(topology: Topology) -> bytes:
 
 
 def set_topology(graph: Any = "exponential", is_weighted: bool | None = None, *, topology: Any = None) -> bool:
-    """Set the graph of neighbor operations that name none, and of BlueFog's optimizers; every rank has to call it.
+    """Set the default graph for neighbor operations and BlueFog-style optimizers. Every rank must call this function.
 
     Args:
-        graph: a name as "ring", a `Topology`, or a graph of networkx.
-        is_weighted: False gives a rank and each of its in-neighbors the same weight; otherwise the graph's weights
-            count. Left out for a graph of networkx, there is one warning if these are not uniform, as BlueFog's are.
-        topology: BlueFog's word for `graph`.
+        graph: A name such as "ring", a `Topology`, or a networkx graph.
+        is_weighted: If False, a rank gives equal weights to itself and each in-neighbor. Otherwise the graph's weights
+            are used. BlueFog defaults to equal weights, so omitting this argument for a networkx graph with unequal
+            weights causes a one-time warning.
+        topology: BlueFog's name for `graph`.
 
     Returns:
-        True, which scripts for BlueFog check.
+        True, for compatibility with BlueFog.
 
     Raises:
-        ValueError: no graph, or an operation is under way whose handle is held and has not been synchronized.
+        ValueError: If the argument is not a graph, or you hold the handle of an operation that is still in progress and
+            has not been synchronized.
     """
     context = operations()
     context.topology = common_topology(graph if topology is None else topology, is_weighted, context.world.size)
@@ -133,7 +135,7 @@ def set_topology(graph: Any = "exponential", is_weighted: bool | None = None, *,
 
 
 def set_machine_topology(topology: Any, is_weighted: bool | None = None) -> bool:
-    """Set the graph of machines for hierarchical averages, as `set_topology` does for ranks."""
+    """Set the graph of machines for hierarchical averaging, as `set_topology` does for ranks."""
     context = operations()
     machines = context.world.size // ranks_of_node(context.world)
     context.machine_topology = common_topology(topology, is_weighted, machines)
@@ -171,12 +173,12 @@ def common_topology(graph: Any, is_weighted: bool | None, n: int) -> Topology:
 
 
 def load_topology() -> NetworkxView:
-    """Return the graph of `set_topology`: a `Topology` that also reads as a networkx graph with loops."""
+    """Return the graph of `set_topology` as a `Topology` that can also be read as a networkx graph with self-loops."""
     return NetworkxView(operations().topology)
 
 
 def load_machine_topology() -> NetworkxView:
-    """Return the graph of `set_machine_topology` as `load_topology` does; it is exponential until one is set."""
+    """Return the graph of `set_machine_topology`, like `load_topology`. The default is the exponential graph."""
     context = operations()
     return NetworkxView(context.machine_topology or static_topology("exponential", context.world.cross_size))
 
@@ -187,26 +189,26 @@ def in_neighbor_ranks() -> list[int]:
 
 
 def out_neighbor_ranks() -> list[int]:
-    """Return the ranks that this rank sends to in that graph."""
+    """Return the ranks that this rank sends to in the graph of `set_topology`."""
     return operations().topology.row(world.current().rank).destinations.tolist()
 
 
 def in_neighbor_machine_ranks() -> list[int]:
-    """Return the machines that this one receives from in the graph of `set_machine_topology`."""
+    """Return the machines that this machine receives from in the graph of `set_machine_topology`."""
     return load_machine_topology().row(world.current().cross_rank).sources.tolist()
 
 
 def out_neighbor_machine_ranks() -> list[int]:
-    """Return the machines that this one sends to in that graph."""
+    """Return the machines that this machine sends to in the graph of `set_machine_topology`."""
     return load_machine_topology().row(world.current().cross_rank).destinations.tolist()
 
 
 def GetRecvWeights(topo: Any, rank: int) -> tuple[float, dict[int, float]]:
-    """Return the weight that a rank gives to itself, and those that it gives to its in-neighbors.
+    """Return the weight that a rank gives to itself, and the weights that it gives to its in-neighbors.
 
     Args:
-        topo: a `Topology`, or a graph of networkx, in which a rank without a loop keeps what is missing to 1.
-        rank: the receiver.
+        topo: A `Topology` or a networkx graph. A rank without a self-loop gives itself 1 minus its other weights.
+        rank: The receiving rank.
 
     Example:
         >>> from hvd_gossip.graphs import ring
@@ -218,7 +220,7 @@ def GetRecvWeights(topo: Any, rank: int) -> tuple[float, dict[int, float]]:
 
 
 def GetSendWeights(topo: Any, rank: int) -> tuple[float, dict[int, float]]:
-    """Return the weight that a rank gives to itself, and those that its out-neighbors give to it."""
+    """Return the weight that a rank gives to itself, and the weights that its out-neighbors give to it."""
     topology = topo if isinstance(topo, Topology) else from_networkx(topo)
     row = topology.row(rank)
     weights = {other: GetRecvWeights(topology, other)[1][rank] for other in row.destinations.tolist()}
@@ -226,21 +228,21 @@ def GetSendWeights(topo: Any, rank: int) -> tuple[float, dict[int, float]]:
 
 
 def InferSourceFromDestinationRanks(dst_ranks: Iterable[int], construct_adjacency_matrix: bool = False) -> Any:
-    """Return the ranks that name this one as a destination; every rank has to call it.
+    """Return the ranks that list this rank as a destination. Every rank must call this function.
 
     Args:
-        dst_ranks: the ranks that this one sends to.
-        construct_adjacency_matrix: whether uniform weights are returned too, as an array in which [j, i] is the
-            weight that i gives to j.
+        dst_ranks: The ranks that this rank sends to.
+        construct_adjacency_matrix: Whether to also return a matrix of uniform weights, in which entry [j, i] is the
+            weight that rank i gives to rank j.
 
     Raises:
-        ValueError: on every rank, when one names something else than other ranks.
+        ValueError: On every rank, if any `dst_ranks` contains something other than the numbers of other ranks.
     """
     return other_ends("dst_ranks", dst_ranks, construct_adjacency_matrix)
 
 
 def InferDestinationFromSourceRanks(src_ranks: Iterable[int], construct_adjacency_matrix: bool = False) -> Any:
-    """Return the ranks that name this one as a source; the counterpart of `InferSourceFromDestinationRanks`."""
+    """Return the ranks that list this rank as a source. This is the inverse of `InferSourceFromDestinationRanks`."""
     return other_ends("src_ranks", src_ranks, construct_adjacency_matrix)
 
 

@@ -18,6 +18,7 @@ from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, coordinator_of
 from hvd_gossip.comm.runtime.progress_thread import result_of
 from hvd_gossip.torch.compression import compress
+from hvd_gossip.torch.tensors import contiguous_values
 from hvd_gossip.utils import accelerator
 
 __all__ = [
@@ -25,7 +26,6 @@ __all__ = [
     "check_dense",
     "check_list",
     "check_rows",
-    "contiguous_values",
     "deliver",
     "deliver_all",
     "describe",
@@ -162,11 +162,6 @@ def unexpanded(tensor: Tensor) -> Tensor:
     if tensor.layout != torch.strided or 0 not in tensor.stride():
         return tensor
     return tensor[tuple(slice(None if step else 1) for step in tensor.stride())]
-
-
-def contiguous_values(tensor: Tensor) -> Tensor:
-    """Return the tensor's values in contiguous memory; lazy conjugates and negatives are computed."""
-    return tensor.detach().resolve_conj().resolve_neg().contiguous()
 
 
 def capture(tensor: Tensor) -> Callable[[], Tensor]:

@@ -14,9 +14,10 @@ from hvd_gossip.comm.collectives.coordinator import Handle
 from hvd_gossip.comm.collectives.neighbor_queue import Channel
 from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.graphs import Row
-from hvd_gossip.torch.collective_ops.submission import check_dense, contiguous_values, describe_rows
+from hvd_gossip.torch.collective_ops.submission import check_dense, describe_rows
 from hvd_gossip.torch.neighbor_ops.topology import NeighborContext, fingerprint_of, operations, static_topology
 from hvd_gossip.torch.neighbor_ops.weights import parse_scales
+from hvd_gossip.torch.tensors import contiguous_values
 
 __all__ = ["neighbor_allgather", "neighbor_allgather_nonblocking"]
 

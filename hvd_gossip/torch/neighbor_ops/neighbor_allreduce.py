@@ -16,10 +16,11 @@ from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.mixing.dtypes import accumulation_dtype, is_inexact
-from hvd_gossip.torch.collective_ops.submission import check_dense, contiguous_values, describe, overwrite
+from hvd_gossip.torch.collective_ops.submission import check_dense, describe, overwrite
 from hvd_gossip.torch.neighbor_ops.topology import fingerprint_of, operations, static_topology
 from hvd_gossip.torch.neighbor_ops.weights import Scales, Weights, parse_rank, parse_scales, parse_weight, parse_weights
 from hvd_gossip.torch.replacements import refuses_keywords
+from hvd_gossip.torch.tensors import contiguous_values
 from hvd_gossip.utils.accelerator import handed_over
 
 __all__ = [

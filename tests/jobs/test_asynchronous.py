@@ -90,7 +90,7 @@ MISTAKES = {
     "whose replicas take no steps together: leave norms_every out": ["--norms_every", "3"],
     "'adpsgd' cannot overlap its exchange": ["--overlap", "true"],
     "cannot round what it sends": ["--compression", "bf16"],
-    "expected a divisor of 3": ["--group_size", "2"],
+    "or a divisor of the 3 ranks": ["--group_size", "2"],
     "replicas have no shards: leave one out": ["--data.sharding", "dynamic", "--data.dirichlet", "0.1"],
     "got staleness = -1, expected an integer of at least 1": ["--algorithm", "adpsgd:staleness=-1"],
     "it is for adpsgd": ["--algorithm", "dpsgd", "--data.sharding", "dynamic"],

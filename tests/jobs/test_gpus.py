@@ -51,7 +51,7 @@ def test_what_needs_a_gpu_is_refused_in_one_line(commands, tmp_path):
             "--allreduce_backend",
             "nccl",
         ],
-        "got device cuda, but torch sees no CUDA device": ["--device", "cuda"],
+        "--device cuda was requested, but PyTorch sees no CUDA device": ["--device", "cuda"],
     }
     job = commands(2, *(["train", "--run", tmp_path / "run", *words] for words in mistakes.values()))
     check_refusals(job, list(mistakes))

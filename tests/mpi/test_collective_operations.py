@@ -137,7 +137,7 @@ def test_a_wrong_argument_of_one_rank_reaches_the_others(here):
         pytest.skip("one rank errs alone always")
     if here.rank:
         handle = hvd.allreduce_async(torch.ones(2), name="x")
-        with pytest.raises(hvd.HorovodInternalError, match=r"Expected a tensor \(on rank 0\)"):
+        with pytest.raises(hvd.HorovodInternalError, match=r"Expected a tensor, but got NoneType. \(on rank 0\)"):
             hvd.synchronize(handle)
     else:
         with pytest.raises(ValueError, match="Expected a tensor"):

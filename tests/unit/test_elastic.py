@@ -39,5 +39,5 @@ def test_each_number_of_ranks_goes_on_from_the_newest_checkpoint(tmp_path: Path)
 
 
 def test_the_run_folder_has_to_be_named() -> None:
-    with pytest.raises(ValueError, match="name the run folder by --run"):
+    with pytest.raises(ValueError, match="requires --run. Specify the run folder"):
         choose_part(TrainConfig(elastic=True), 4)

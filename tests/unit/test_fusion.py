@@ -149,21 +149,21 @@ def test_parts_of_one_memory_side_by_side_are_fine() -> None:
 def test_a_partial_overlap_is_refused_and_nothing_moves(second: slice, order: int) -> None:
     memory = random(20)
     parameters = [nn.Parameter(memory[:10]), nn.Parameter(memory[second])][::order]
-    with pytest.raises(ValueError, match="two parameters share a part of their memory: tie whole parameters"):
+    with pytest.raises(ValueError, match="two parameters share a part of their memory. Tie whole parameters"):
         FlatParameters(parameters)
     assert all(p.untyped_storage().data_ptr() == memory.untyped_storage().data_ptr() for p in parameters)
 
 
 def test_a_lazy_parameter_is_refused() -> None:
     lazy = nn.LazyLinear(3)
-    with pytest.raises(ValueError, match="lazy parameter without a shape: run the model on one batch before wrapping"):
+    with pytest.raises(ValueError, match="uninitialized lazy parameter. Run the model on one batch before wrapping"):
         FlatParameters(list(lazy.parameters()))
     lazy(torch.zeros(2, 5))
     check_fused(list(lazy.parameters()), lambda: FlatParameters(list(lazy.parameters())))
 
 
 def test_a_sparse_parameter_is_refused() -> None:
-    with pytest.raises(ValueError, match=r"layout torch\.sparse_coo: expected dense parameters"):
+    with pytest.raises(ValueError, match=r"only dense parameters are supported, but got .* layout torch\.sparse_coo"):
         FlatParameters([nn.Parameter(torch.eye(3).to_sparse())])
 
 

@@ -1,9 +1,9 @@
-"""Settings of Sphinx for the manual: `sphinx-build -W docs FOLDER`."""
+"""Sphinx settings for the manual: `sphinx-build -W docs FOLDER`. Add `-t online` to link to other projects."""
 
 from __future__ import annotations
 
 import inspect
-import logging
+import os
 import re
 import sys
 from pathlib import Path
@@ -32,6 +32,7 @@ extensions = [
     "sphinx_copybutton",
 ]
 autosectionlabel_prefix_document = True
+suppress_warnings = ["autosectionlabel.changes"]  # every release has the same headings
 default_role = "py:obj"
 highlight_language = "text"  # most examples are commands and their output
 smartquotes_action = "D"  # dashes alone: quoted values stay as they are typed
@@ -48,16 +49,16 @@ python_maximum_signature_line_length = 100
 python_use_unqualified_type_names = True
 toc_object_entries_show_parents = "hide"
 
-intersphinx_mapping = {
-    "python": ("https://docs.python.org/3", None),
-    "torch": ("https://docs.pytorch.org/docs/stable", None),
-    "numpy": ("https://numpy.org/doc/stable", None),
-    "networkx": ("https://networkx.org/documentation/stable", None),
-    "mpi4py": ("https://mpi4py.readthedocs.io/en/stable", None),
-}
-intersphinx_timeout = 3
-# Without internet the names of other projects are plain text; this is no reason for `-W` to fail.
-logging.getLogger("sphinx.sphinx.ext.intersphinx").addFilter(lambda record: "inventories" not in str(record.msg))
+# Links to other projects need their inventories from the internet, so only a published build has them.
+if "online" in tags or os.environ.get("READTHEDOCS") == "True":  # noqa: F821 (Sphinx defines `tags`)
+    intersphinx_mapping = {
+        "python": ("https://docs.python.org/3", None),
+        "torch": ("https://docs.pytorch.org/docs/stable", None),
+        "numpy": ("https://numpy.org/doc/stable", None),
+        "networkx": ("https://networkx.org/documentation/stable", None),
+        "mpi4py": ("https://mpi4py.readthedocs.io/en/stable", None),
+    }
+    intersphinx_timeout = 30
 
 html_theme = "furo"
 html_title = "hvd_gossip"

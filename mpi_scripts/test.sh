@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # Create the environment if it is missing, and run linters and tests. The last line is "N passed, N failed, N skipped".
 #
-#   bash mpi_scripts/test.sh              everything
+#   bash mpi_scripts/test.sh              every part except links
 #   bash mpi_scripts/test.sh quick        ruff, and one case of most unit tests and of the main MPI tests at n = 2
 #   bash mpi_scripts/test.sh lint unit    only these parts:
 #                                           lint    ruff and mypy
-#                                           docs    build of the manual without warnings, and its links if online
+#                                           docs    offline build of the manual, without warnings
+#                                           links   the manual's links to other sites; needs internet access
 #                                           unit    tests in one process, and the examples of docstrings
 #                                           jobs    tests that start jobs
 #                                           mpi     tests on all ranks at n = 1, 2 and 4; those of the exchange at n = 7
@@ -21,8 +22,8 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 root=$(dirname "$here")
 cd "$root" || exit 1
 for part in "$@"; do
-  case $part in lint|docs|unit|jobs|mpi|mpich|quick) ;; *)
-    echo "unknown part '$part': expected lint, docs, unit, jobs, mpi, mpich or quick" >&2; exit 2 ;; esac
+  case $part in lint|docs|links|unit|jobs|mpi|mpich|quick) ;; *)
+    echo "unknown part '$part': expected lint, docs, links, unit, jobs, mpi, mpich or quick" >&2; exit 2 ;; esac
 done
 parts=${*:-lint docs unit jobs mpi mpich}
 exchange=$(printf 'tests/mpi/test_%s.py ' dist_graph neighbor shared compression_dtypes hierarchical cliques)
@@ -69,14 +70,8 @@ if chosen lint || chosen quick; then
     printf '\n== shellcheck: skipped, for it is not installed ==\n'
   fi
 fi
-if chosen docs; then
-  check docs sphinx-build -q -W --keep-going docs "$results/manual"
-  if curl --silent --head --max-time 5 --output /dev/null https://arxiv.org; then
-    check links sphinx-build -q -b linkcheck docs "$results/links"
-  else
-    printf '\n== links to other sites: skipped, for there is no internet ==\n'
-  fi
-fi
+if chosen docs; then check docs sphinx-build -q -W --keep-going docs "$results/manual"; fi
+if chosen links; then check links sphinx-build -q -b linkcheck docs "$results/links"; fi
 if chosen unit; then parallel_tests unit tests/unit hvd_gossip --doctest-modules
 elif chosen quick; then parallel_tests unit tests/unit hvd_gossip --doctest-modules --quick; fi
 if chosen jobs; then parallel_tests jobs tests/jobs; fi

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import shutil
 import subprocess
+import sys
 import textwrap
 from pathlib import Path
 
@@ -186,7 +188,18 @@ def test_an_unknown_part_of_the_tests_is_refused():
     command = ["bash", ROOT / "mpi_scripts" / "test.sh", "lint", "units"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 2
-    assert "unknown part 'units': expected lint, docs, unit, jobs, mpi, mpich or quick" in done.stderr
+    assert "unknown part 'units': expected lint, docs, links, unit, jobs, mpi, mpich or quick" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("tags", "read_the_docs", "is_online"), [(set(), "", False), ({"online"}, "", True), (set(), "True", True)]
+)
+def test_only_a_published_manual_asks_for_the_inventories_of_other_sites(monkeypatch, tags, read_the_docs, is_online):
+    pytest.importorskip("sphinx")
+    monkeypatch.setenv("READTHEDOCS", read_the_docs)
+    monkeypatch.setattr(sys, "path", sys.path.copy())  # conf.py adds a folder to the path
+    settings = runpy.run_path(str(ROOT / "docs" / "conf.py"), {"tags": tags})
+    assert ("intersphinx_mapping" in settings) == is_online
 
 
 def test_scripts_are_valid_and_name_no_path_of_one_machine():

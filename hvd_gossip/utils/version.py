@@ -1,4 +1,4 @@
-"""The version of the package: the last release, and the time and the name of the commit.
+"""The version of the package: the release number, followed by the time and the hash of the commit.
 
 Tags and numbers of commits, from which setuptools-scm and its like count, are missing in shallow clones and archives;
 the time of a commit is known in all of them. setup.py runs this file too, so it imports the standard library alone.
@@ -15,14 +15,14 @@ from pathlib import Path
 
 __all__ = ["version"]
 
-RELEASE = "0.1.0"
+RELEASE = "0.2.0"
 ROOT = Path(__file__).resolve().parents[2]
 COMMIT_FILE = "hvd_gossip/utils/commit.txt"
 """Where `git archive`, setup.py and the containers write the commit of a copy that has no repository."""
 
 
 def version() -> str:
-    """Return the version of this code, such as 0.1.0.post20261224183000+g502d5da; later commits sort higher."""
+    """Return the version of this code, such as 0.2.0.post20261228093000+g1a2b3c4; later commits sort higher."""
     match = re.fullmatch(r"(\d+):([0-9a-f]{7})[0-9a-f]*(\.dirty)?", commit())
     if match is None:
         return f"{RELEASE}.post0+unknown"

@@ -1,6 +1,7 @@
 """The version in repositories, shallow clones, archives and bare copies."""
 
 import os
+import re
 import runpy
 import shutil
 import subprocess
@@ -45,7 +46,13 @@ def test_later_code_sorts_higher(checkout):
     (checkout / COMMIT_FILE).write_text("changed")
     changed = version(checkout)
     git(checkout, "commit", "-am", "Second", date="2026-12-24T10:30:01-08:00")
-    assert Version("0.1.0") < Version(first) < Version(changed) < Version(version(checkout))
+    assert Version("0.1.0") < Version(RELEASE) < Version(first) < Version(changed) < Version(version(checkout))
+
+
+def test_the_changelog_begins_with_this_release_and_the_citation_names_it():
+    sections = re.findall(r"^(.+)\n-{3,}$", (ROOT / "CHANGES.rst").read_text(), re.MULTILINE)
+    assert sections[0].split()[0] == RELEASE
+    assert f"version = {{{RELEASE}}}" in (ROOT / "docs/citing.rst").read_text()
 
 
 def test_shallow_clones_and_archives_have_the_version_of_their_commit(checkout, tmp_path):

@@ -34,6 +34,21 @@ def test_the_steps_of_the_tutorial_are_one_program(here):
     check_checkpoint(variables, "digits.pt")
 
 
+@pytest.mark.parametrize("graph", ["ring", "auto"])
+def test_the_resumed_tutorial_equals_the_uninterrupted_one(monkeypatch, graph):
+    pytest.importorskip("sklearn")
+
+    def train(*arguments: str) -> dict:
+        monkeypatch.setattr(sys, "argv", ["train.py", "--graph", graph, *arguments])
+        return run_code("tutorial.rst", examples("tutorial.rst")[-1])
+
+    uninterrupted = train()
+    train("--epochs", "3")
+    resumed = train("--resume")
+    assert resumed["first_epoch"] == 4
+    torch.testing.assert_close(resumed["model"].state_dict(), uninterrupted["model"].state_dict(), rtol=0, atol=0)
+
+
 def test_a_script_of_distributed_data_parallel_after_its_changes():
     _, after = examples("distributed_data_parallel.rst")
     variables = run_code("distributed_data_parallel.rst", after)

@@ -16,6 +16,7 @@ from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.graphs import Topology
 from hvd_gossip.graphs.analysis.cost import edge_cost, group_cost, ring_allreduce_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.machine import Machine
+from hvd_gossip.graphs.analysis.step_time import overlap_overhead
 from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, DelegatingMixer, Mixer
 from hvd_gossip.mixing.dtypes import sent_dtype
@@ -30,7 +31,8 @@ class StepClock:
 
     Replica i is through with step t at `T_i = max_j (T_j + c_j) + s`: c_j is the compute time, j runs over i and those
     that it receives from, and s are the seconds of the average by `hvd_gossip.graphs.analysis.cost`. An allreduce runs
-    over all replicas. Where the average is hidden behind the computation, `T_i = max(T_i + c_i, max_j T_j + s)`.
+    over all replicas. If the average overlaps with the computation, `T_i = max(T_i + c_i, max_j T_j + s) + o_i`, where
+    o_i is the `overlap_overhead` of `hvd_gossip.graphs.analysis.step_time`, as in `recommend`.
 
     Args:
         mixer: of the replicas; `mixer` takes its place.
@@ -70,6 +72,8 @@ class StepClock:
     ) -> None:
         self.mixer = ClockedMixer(mixer, self, compression, scale, averages_later)
         self._arrivals = np.zeros(mixer.size)
+        # The seconds of background exchanges that no computation has overlapped yet.
+        self._backlog = np.zeros(mixer.size)
         self._compute_times, self._machine, self._is_hidden = compute_times, machine or Machine(), is_hidden
         self.times, self.pace, self._staleness = np.zeros(mixer.size), Pace(mixer.size), delay * (mixer.size - 1)
         self._averaged, self._exchange_seconds, self._exchanges = self.times, 0.0, 0
@@ -90,31 +94,53 @@ class StepClock:
             step: its index.
             has_batch: which replicas compute a gradient, bool `[n]`.
         """
-        start, compute = self.times, self._compute_times(step) * has_batch
-        self._averaged, self._exchange_seconds, self._exchanges = start + compute * (not self._is_hidden), 0.0, 0
+        start = self.times
+        compute = self._compute_times(step) * has_batch
+        overhead = self._overlap_backlog(compute)
+        computed = start + compute + overhead
+        self._averaged = start if self._is_hidden else computed
+        self._exchange_seconds = 0.0
+        self._exchanges = 0
         yield
-        self.times, exchange = np.maximum(start + compute, self._averaged), self._exchange_seconds
-        busy = np.maximum(compute, exchange) if self._is_hidden else compute + exchange
+        exchange = self._exchange_seconds
+        self.times = np.maximum(computed, self._averaged)
+        busy = compute + overhead + exchange
+        if self._is_hidden:
+            delay = overlap_overhead(compute, exchange)
+            self.times += delay
+            busy = np.maximum(compute + overhead, exchange) + delay
         pace = self.pace
         for rank in np.flatnonzero(has_batch).tolist():
             pace.count_step(rank, self._staleness)
         pace.exchanges += self._exchanges
         pace.compute_seconds += compute
-        pace.exchange_seconds += exchange
+        pace.exchange_seconds += exchange + overhead
         pace.wait_seconds += np.maximum(self.times - start - busy, 0)
+
+    def _overlap_backlog(self, compute: np.ndarray) -> np.ndarray:
+        """Run background exchanges during a computation, and return the seconds by which both are delayed."""
+        overhead = overlap_overhead(compute, self._backlog)
+        self._backlog = np.maximum(self._backlog - compute, 0)
+        self._arrivals = self._arrivals + overhead
+        return overhead
 
     @contextmanager
     def in_background(self) -> Iterator[None]:
-        """Let nobody wait for the averages inside before `wait_for_background`."""
-        before = self._averaged, self._exchange_seconds
-        # They follow those that are still on the links.
-        self.wait_for_background()
+        """Start the averages inside without waiting for them; `wait_for_background` waits."""
+        averaged = self._averaged
+        exchange_seconds = self._exchange_seconds
+        # New averages queue up behind those that are still on the links.
+        self._averaged = np.maximum(averaged, self._arrivals)
         yield
-        self._arrivals, (self._averaged, self._exchange_seconds) = self._averaged, before
+        self._arrivals = self._averaged
+        self._backlog = self._backlog + (self._exchange_seconds - exchange_seconds)
+        self._averaged = averaged
+        self._exchange_seconds = exchange_seconds
 
     def wait_for_background(self) -> None:
-        """Let each replica wait for the averages that travel."""
+        """Let each replica wait for its background averages."""
         self._averaged = np.maximum(self._averaged, self._arrivals)
+        self._backlog = np.zeros_like(self._backlog)
 
     def allreduce(self, nbytes: float) -> None:
         """Wait for all replicas and their allreduce, over a ring or a tree, whichever is faster."""
@@ -150,11 +176,17 @@ class StepClock:
 
     def state_dict(self) -> dict[str, Any]:
         """Return times and counts."""
-        return {"times": self.times.tolist(), "pace": self.pace.state_dict(), "arrivals": self._arrivals.tolist()}
+        return {
+            "times": self.times.tolist(),
+            "pace": self.pace.state_dict(),
+            "arrivals": self._arrivals.tolist(),
+            "backlog": self._backlog.tolist(),
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken."""
         self.times, self._arrivals = np.array(state["times"]), np.array(state.get("arrivals", state["times"]))
+        self._backlog = np.array(state.get("backlog", np.zeros_like(self.times)))
         self.pace.load_state_dict(state["pace"])
 
 
@@ -209,7 +241,10 @@ class ClockedMixer(DelegatingMixer):
         """Average at once, while the clock lets it travel; return False where nothing overlaps."""
         if self._averages_later:
             with self._clock.in_background():
-                self.allreduce_mean(average.buffers) if average.is_global else self.mix(average.buffers)
+                if average.is_global:
+                    self.allreduce_mean(average.buffers)
+                else:
+                    self.mix(average.buffers)
             then(average.buffers)
         return self._averages_later
 

@@ -212,14 +212,14 @@ def synchronous(n, machine, method="dpsgd", graph="ring", stragglers=(), hidden=
 
 
 def test_a_synchronous_step_takes_computation_and_links():
-    """By the formulas of `graphs.analysis.cost`; of hidden averages only what is longer than the computation."""
+    """By the formulas of `graphs.analysis.cost`; overlap saves a tenth of the shorter of the two."""
     n, steps = 8, 5
     for machine in (SLOW, Machine(1, FREE, Link(1.0, 1e6))):
         clock, nbytes = synchronous(n, machine, steps=steps)
         gossip = gossip_cost(ring(n), nbytes, machine, 1).seconds
         assert clock.seconds == pytest.approx(steps * (0.1 + gossip))
         clock, _ = synchronous(n, machine, "delayed", hidden=True, steps=steps)
-        assert clock.seconds == pytest.approx(steps * max(0.1, gossip))
+        assert clock.seconds == pytest.approx(steps * (0.1 + gossip - 0.1 * min(0.1, gossip)))
         clock, _ = synchronous(n, machine, "allreduce", steps=steps)
         allreduce = min(cost(n, nbytes, machine, 1).seconds for cost in (ring_allreduce_cost, tree_allreduce_cost))
         assert clock.seconds == pytest.approx(steps * (0.1 + allreduce))

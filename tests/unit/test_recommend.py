@@ -118,7 +118,7 @@ def test_recommendations_for_few_replicas(n: int) -> None:
         ({"bytes_per_parameter": 0}, "got bytes_per_parameter = 0"),
         ({"compute": -1}, "got compute = -1, expected seconds, at least 0"),
         ({"slowdown": 0.5}, "got slowdown = 0.5, expected a factor of at least 1"),
-        ({"slowdown": 2}, "without the seconds of the computation"),
+        ({"slowdown": 2}, "slowdown = 2 requires `compute`"),
         ({"graphs": ("rign",)}, "did you mean 'ring'?"),
         ({"graphs": ("torus",), "n": 7}, "7 replicas make no torus"),
     ],
@@ -160,7 +160,7 @@ def predicted_ms(row):
     mean = ring_allreduce_cost(n, size, machine, width).seconds
     pair = schedule_cost(schedule("one_peer_exponential", n), size, machine, width).seconds
     seconds = {
-        "DDP": times.bucketed(mean, size * width),
+        "DDP": times.in_turn(mean),
         "local SGD": times.in_turn(mean, period),
         "DiLoCo": times.in_turn(mean, period),
         "one peer": times.in_turn(pair, period),

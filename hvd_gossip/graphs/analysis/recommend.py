@@ -137,8 +137,8 @@ def recommend(
 
     Each graph is taken with the options that make a step fastest: exchanges that overlap the computation, or one group
     for each node, which sends one model to each neighbor instead of one for each rank. A ring allreduce and a tree
-    allreduce are ranked with them, as DistributedDataParallel runs them. Of steps within 5 % of each other, that with
-    the better mixing comes first.
+    allreduce are ranked too; they start after the backward pass. If step times are within 5 % of each other, the graph
+    that mixes better comes first. The simulator's clock uses the same model of a step.
 
     Args:
         n: the number of replicas.
@@ -165,7 +165,7 @@ def recommend(
     check_number("compute", compute, lambda x: 0 <= x < math.inf, "seconds, at least 0")
     check_number("slowdown", slowdown, lambda x: 1 <= x < math.inf, "a factor of at least 1")
     if slowdown > 1 and not compute:
-        raise ValueError(f"got slowdown = {slowdown:g} without the seconds of the computation: give compute")
+        raise ValueError(f"slowdown = {slowdown:g} requires `compute`, the seconds of computation per step.")
     for name in links or {}:
         spec_string.check_choice("link", name, ("intra_node", "inter_node"))
     machine = Machine(ranks_per_node, **(links or {}))
@@ -227,7 +227,7 @@ def _allreduce_choices(training: Training) -> Iterator[Choice]:
     for name, cost in (("ring", ring_allreduce_cost), ("tree", tree_allreduce_cost)):
         exchange = cost(n, training.parameters, training.machine, training.bytes_per_parameter)
         degree = min(1, n - 1) if name == "ring" else int(exchange.messages)
-        seconds = training.times.bucketed(exchange.seconds, training.parameters * training.bytes_per_parameter)
+        seconds = training.times.in_turn(exchange.seconds)
         reason = _reason(rate, exchange, training)
         yield Choice(f"allreduce ({name})", "", degree, rate, min(1, n - 1), exchange, seconds, reason)
 
@@ -274,7 +274,7 @@ def _evaluate(text: str, training: Training, groups: int | None) -> Choice:
     options = "--group_size node" if groups else OVERLAP if overlaps else ""
     topologies = [topology for topology, _ in distinct_topologies(graph)]
     keeps_mean = all(topology.doubly_stochastic for topology in topologies)
-    reason = _reason(rate, exchange, training) + ("" if keeps_mean else "; does not keep the mean")
+    reason = _reason(rate, exchange, training) + ("" if keeps_mean else "; does not preserve the mean")
     steps = rounds_to_consensus(rate, training.epsilon)
     degree = max(topology.degree for topology in topologies)
     seconds = training.times.overlapped(exchange.seconds) if overlaps else training.times.in_turn(exchange.seconds)
@@ -292,4 +292,4 @@ def _reason(rate: Rate, exchange: Cost, training: Training) -> str:
     else:
         speed = f"a round removes {100 * rate.gap:.3g} % of the disagreement"
     limit = "computation" if training.slowdown * training.compute > exchange.seconds else exchange.limit
-    return f"{speed}; a step is limited by {limit}"
+    return f"{speed}; the step time is limited by {limit}"

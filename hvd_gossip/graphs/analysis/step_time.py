@@ -1,23 +1,32 @@
-"""The duration of a training step, from the computation and the exchange, for each way of putting them together.
+"""The model of a training step's duration that `recommend`, the simulator's clock and DBench share.
 
-HIDDEN and FITTED_TO_LINK are fitted to measurements over slow links; `tests/unit/slow_links.csv` has these and others.
+A step takes its computation plus its exchange (see `cost`). Overlap saves `HIDDEN` of the time in which both run.
+`HIDDEN` and `FITTED_TO_LINK` are fitted to the measurements on slow links in `tests/unit/slow_links.csv`.
 """
 
 from __future__ import annotations
 
 import math
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-__all__ = ["HIDDEN", "StepTimes"]
+import numpy as np
+
+__all__ = ["HIDDEN", "StepTimes", "overlap_overhead"]
 
 HIDDEN = 0.1
-"""The part of the shorter one that is saved where exchange and computation overlap; on CPUs they share cores."""
+"""The fraction of the shorter of exchange and computation that overlap saves. On CPUs, both compete for the cores."""
 FITTED_TO_LINK = 0.25
-"""What `fit_to_link` adds, as a part of the computation."""
-BACKWARD, BUCKET_BYTES = 2 / 3, 25 << 20
-"""The backward pass as a part of the computation, and the buckets in which DistributedDataParallel sends behind it."""
+"""The time that `fit_to_link` adds to a step, as a fraction of the computation."""
 SELDOM, MAX_PERIOD = 0.1, 100
 """An exchange is seldom if it adds this part of the computation at most; no longer period is proposed."""
+
+
+def overlap_overhead(compute: Any, exchange: Any) -> Any:
+    """Return the seconds by which a computation and an exchange delay each other when they run at the same time.
+
+    Both arguments are seconds, as numbers or as arrays with one value per replica.
+    """
+    return (1 - HIDDEN) * np.minimum(compute, exchange)
 
 
 class StepTimes(NamedTuple):
@@ -38,14 +47,9 @@ class StepTimes(NamedTuple):
         return self.slowdown * self.compute + exchange / period
 
     def overlapped(self, exchange: float) -> float:
-        """Return a step whose exchange needs no gradient."""
-        return self.in_turn(exchange) - HIDDEN * min(self.compute, exchange)
-
-    def bucketed(self, exchange: float, nbytes: float) -> float:
-        """Return a step whose allreduce begins in the backward pass, but for the last bucket of so many bytes."""
-        # No measurement has a second bucket, so the rival gets the benefit of the doubt: these hide wholly.
-        early = exchange * max(0.0, 1 - BUCKET_BYTES / nbytes)
-        return self.in_turn(exchange) - min(BACKWARD * self.compute, early)
+        """Return a step whose exchange overlaps with the computation."""
+        compute = self.slowdown * self.compute
+        return float(max(compute, exchange) + overlap_overhead(compute, exchange))
 
     def fitted_to_link(self) -> float:
         """Return a step that sends as much as the link carries meanwhile."""

@@ -20,22 +20,30 @@ from hvd_gossip.compat.warning import warn_renamed
 __all__ = ["TableWithOldKeys", "keep_old_names"]
 
 ROOT = "hvd_gossip"
-MODULES = {f"{ROOT}.{old}": f"{ROOT}.{new}" for old, new in api.MODULES.items()}
+MODULES: dict[str, str] = {}
+"""Moved modules by their full names. A package adds its entries when it is imported, which is before its modules."""
 
 
-def keep_old_names(name: str) -> None:
-    """Let the module of this name, which calls this in its last line, understand what the tables list for it."""
-    module, short = sys.modules[name], name.partition(".")[2]
-    vars(module)["__getattr__"] = name_lookup(module)
+def keep_old_names(name: str, tables: ModuleType = api) -> None:
+    """Make the old names of a module work. The module calls this function in its last line.
+
+    Args:
+        name: the full name of the module.
+        tables: a module with tables like those of `api`.
+    """
+    module = sys.modules[name]
+    short = name.partition(".")[2]
+    MODULES.update({f"{ROOT}.{old}": f"{ROOT}.{new}" for old, new in tables.MODULES.items()})
+    vars(module)["__getattr__"] = name_lookup(module, tables)
     if name == ROOT:
         sys.meta_path.insert(0, ModuleFinder())
-    if short in api.FACTORIES:
-        keywords.accept_options(getattr(module, api.FACTORIES[short]), SPEC_OPTIONS)
-    for place, names in entries(api.KEYWORDS, short):
+    if short in tables.FACTORIES:
+        keywords.accept_options(getattr(module, tables.FACTORIES[short]), SPEC_OPTIONS)
+    for place, names in entries(tables.KEYWORDS, short):
         keywords.accept_keywords(module, place.partition(":")[2], names)
-    for place, names in entries(api.ATTRIBUTES, short):
+    for place, names in entries(tables.ATTRIBUTES, short):
         attributes.add_aliases(find(place), names, api.FLAGS.get(place, {}))
-    for place, names in entries(api.FUNCTIONS, short):
+    for place, names in entries(tables.FUNCTIONS, short):
         for old, new in names.items():
             setattr(find(place), old, as_method(old, new))
 
@@ -56,7 +64,7 @@ def dotted(place: str) -> str:
     return f"{ROOT}.{place.replace(':', '.')}"
 
 
-def name_lookup(module: ModuleType) -> Callable[[str], Any]:
+def name_lookup(module: ModuleType, tables: ModuleType) -> Callable[[str], Any]:
     """Return a `__getattr__` for a module that knows its old names and then asks the module's own."""
     fallback = vars(module).get("__getattr__")
 
@@ -64,8 +72,8 @@ def name_lookup(module: ModuleType) -> Callable[[str], Any]:
         old = f"{module.__name__}.{name}"
         if old in MODULES:
             return import_module(old)
-        if new := api.NAMES.get(f"{module.__name__.partition('.')[2]}:{name}"):
-            warn_renamed(old, dotted(api.SUCCESSORS.get(new, new)))
+        if new := tables.NAMES.get(f"{module.__name__.partition('.')[2]}:{name}"):
+            warn_renamed(old, dotted(getattr(tables, "SUCCESSORS", {}).get(new, new)))
             return find(new)
         if fallback:
             return fallback(name)

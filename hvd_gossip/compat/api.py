@@ -1,7 +1,7 @@
 """What release 0c97a42 called the modules, names, arguments and attributes of the Python interface: old to new.
 
 A place is written `module:attribute`, below `hvd_gossip`. Its entries take effect when that module calls
-`aliases.keep_old_names`, so these tables import nothing.
+`aliases.keep_old_names`, so these tables import nothing. The package of graphs passes tables of its own.
 """
 
 from __future__ import annotations
@@ -10,16 +10,7 @@ MODULES = {
     "comm.compress": "compression",
     "dispersion": "metrics.dispersion",
     "matrix_mixer": "mixing.matrix",
-    # Pickles of release 502d5da name these.
-    "graphs.families.ada_feedback": "graphs.families.ada",
-    "graphs.topologies.edge_list": "graphs.topologies.matrix",
-    "graphs.topologies.local": "graphs.topologies.matrix",
-    "graphs.topologies.permuted": "graphs.topologies.derived",
-    "graphs.families.base_k_rounds": "graphs.families.base_k",
-    "graphs.families.erdos_renyi": "graphs.families.random_graphs",
-    "graphs.topologies.column_stochastic": "graphs.weights",
-    "graphs.topologies.hierarchical": "graphs.topologies.derived",
-    "graphs.analysis.schedule_spectral": "graphs.analysis.spectral",
+    # Pickles of release 502d5da name this module.
     "mixing.grouped": "mixing.matrix",
 }
 
@@ -29,11 +20,6 @@ NAMES = {
     "dbench.ranking:agreement": "dbench.ranking:concordance",
     "dbench.statistics:Difference": "dbench.differences:GroupDifference",
     "dbench.statistics:differences": "dbench.differences:group_differences",
-    "graphs:Relabelled": "graphs:Permuted",
-    "graphs:Static": "graphs:StaticSchedule",
-    "graphs:Varying": "graphs:FunctionSchedule",
-    "graphs:plan": "compat.plan:plan",
-    "graphs:simulate": "graphs:simulate_consensus",
     "mixing:Buffers": "mixing.base:Buffers",
     "mixing:Mixer": "mixing.base:Mixer",
     "mixing:Traffic": "mixing.traffic:Traffic",
@@ -43,19 +29,8 @@ NAMES = {
     "train.config:RateConfig": "train.options:LRScheduleConfig",
 }
 
-SUCCESSORS = {"compat.plan:plan": "graphs:recommend"}
-"""What the warning names in place of a function that only old programs need."""
-
 FIELDS = {
     "algorithms:LocalOptimizer": {"step": "step_index", "rate": "learning_rates", "moments": "state_tensors"},
-    "graphs:Description": {
-        "degree_in": "in_degree",
-        "degree_out": "out_degree",
-        "gap_of": "gap_kind",
-        "heaviest": "max_limit_weight",
-        "lightest": "min_limit_weight",
-    },
-    "graphs:Machine": {"inside": "intra_node", "between": "inter_node"},
     "tasks:Metric": {"of": "per_sample"},
     "tasks:Recipe": {"rate": "lr"},
     "train:TrainConfig": {"allreduce": "allreduce_backend", "wire": "compression", "rate": "lr"},
@@ -65,15 +40,6 @@ FIELDS = {
 KEYWORDS = {
     **FIELDS,
     "compression:ErrorFeedback.load_state_dict": {"state": "state_dict"},
-    "graphs:AdaFeedback": {"of": "measure"},
-    "graphs:Cayley.with_weights": {"weights": "weight"},
-    "graphs:EdgeList": {"one": "heads", "other": "tails"},
-    "graphs:LocalTopology": {"neighbours": "neighbors"},
-    "graphs:ada_feedback": {"of": "measure"},
-    "graphs:describe": {"wire_bytes": "bytes_per_parameter"},
-    "graphs:gossip_cost": {"wire_bytes": "bytes_per_parameter"},
-    "graphs:periodic": {"every": "period", "graph": "base"},
-    "graphs:simulate_consensus": {"cap": "max_rounds"},
     "mixing.matrix:MatrixMixer": {"wire": "compression"},
     "sim:Simulator": {"wire": "compression"},
     "sim:Simulator.load_state_dict": {"saved": "state"},
@@ -91,7 +57,7 @@ POSITIONS = {
 }
 """Arguments that have moved: the first such position, the type that only an old call has there, and the old order."""
 
-FACTORIES = {"algorithms": "ALGORITHMS", "graphs": "GRAPHS"}
+FACTORIES = {"algorithms": "ALGORITHMS"}
 """Tables whose entries take the old options of spec strings as keywords."""
 
 MIXERS = (
@@ -119,16 +85,6 @@ ATTRIBUTES = {
     "compression:ErrorFeedback": {"state": "state_dict", "load": "load_state_dict"},
     "compression:sparse.SparseCompressor": {"count": "num_sent"},
     "dbench.ranking:Concordance": {"concordance": "w"},
-    "graphs:AdaFeedback": {"of": "measure", "neighbours": "neighbors", "checked": "validated"},
-    "graphs:FunctionSchedule": {"checked": "validated"},
-    "graphs:StaticSchedule": {"checked": "validated"},
-    "graphs:Topology": {
-        "edges": "edge_key",
-        "entries": "max_nnz",
-        "whole": "full_matrix",
-        "mixing": "mixing_function",
-        "degrees_of": "in_degrees",
-    },
     "mixing.matrix:Traffic": {"count_mean": "count_allreduce"},
     "sim:Simulator": {"round": "step_count", "method": "requested_algorithm"},
     "sim:Stack": {"state": "module_buffers", "values": "module_buffers_of", "put": "write_module_buffers"},
@@ -145,7 +101,6 @@ ATTRIBUTES = {
 
 FUNCTIONS = {
     **{mixer: {"mean_of": "mixing.base:mean_scalar"} for mixer in MIXERS},
-    "graphs:Topology": {"draw": "graphs:draw_topology"},
 }
 """Methods that are functions now."""
 

@@ -73,7 +73,7 @@ def renamed(label: str, kwargs: dict[str, Any], names: Mapping[str, str], replac
     for old, new in names.items():
         if old in kwargs:
             if new in kwargs and not replaces:
-                raise TypeError(f"{label} got both {new} and its old name {old}: give {new} alone")
+                raise TypeError(f"{label} got both {new} and its old name {old}. Pass only {new}.")
             warn_renamed(f"{old} of {label}", new)
             kwargs[new] = kwargs.pop(old)
     return kwargs

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 
-from hvd_gossip.compat.api import FIELDS
 from hvd_gossip.compat.warning import warn_renamed
 from hvd_gossip.utils import spec_string
 
@@ -28,7 +27,7 @@ SPEC_NAMES = {
     "global_average_every": "periodic_global_average",
     "partial_mixing": "dsgd_ac",
 }
-LINKS = FIELDS["graphs:Machine"]
+LINKS = {"inside": "intra_node", "between": "inter_node"}
 NAMES: dict[str, Mapping[str, str]] = {"algorithm": SPEC_NAMES, "graph": {}, "link": LINKS}
 """The names in spec strings, by what these describe."""
 SPEC_OPTIONS = {

@@ -13,18 +13,19 @@ import pytest
 from hvd_gossip.algorithms import ALGORITHMS
 from hvd_gossip.compat import api
 from hvd_gossip.compat.aliases import find
-from hvd_gossip.graphs import GRAPHS
+from hvd_gossip.graphs import GRAPHS, old_names
 
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
 
 FOLDER = Path(__file__).parents[1] / "released"
+KEYWORDS = api.KEYWORDS | old_names.KEYWORDS
 
 
 def check(path: str, thing, released: list | None) -> None:
     """Bind by today's names, so that `**old_keywords` hides nothing that the tables lack."""
     if released is None:
         return
-    names = next((names for place, names in api.KEYWORDS.items() if find(place) is thing), {})
+    names = next((names for place, names in KEYWORDS.items() if find(place) is thing), {})
     parameters = [p for p in inspect.signature(thing).parameters.values() if p.name != "old_keywords"]
     today = inspect.Signature([p.replace(default=p.empty) if p.default is ... else p for p in parameters])
     old = [(names.get(name, name), kind, optional) for name, kind, optional in released if "VAR" not in kind]
@@ -58,7 +59,7 @@ def test_released_calls_bind(release: str) -> None:
 
 
 def test_the_tables_name_what_exists() -> None:
-    for place in (*api.NAMES.values(), *api.ATTRIBUTES):
+    for place in (*api.NAMES.values(), *api.ATTRIBUTES, *old_names.NAMES.values(), *old_names.ATTRIBUTES):
         find(place)
-    for place, names in api.KEYWORDS.items():
+    for place, names in KEYWORDS.items():
         assert {*names.values(), "old_keywords"} <= inspect.signature(find(place)).parameters.keys()

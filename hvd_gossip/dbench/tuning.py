@@ -1,16 +1,51 @@
-"""The choice of learning rates: which are tried, which is the best, and whether a better one may lie beyond them."""
+"""The search for learning rates, which experiments and studies share."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache
 from itertools import product
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from hvd_gossip.dbench.experiment import Experiment, RunSpec, run_spec, run_specs, with_equal_budget
 from hvd_gossip.dbench.runs import is_finished, validation_score
 from hvd_gossip.train.records import log, run_folder
 
-__all__ = ["Search", "best_learning_rates", "best_rate", "current_specs", "edge_note", "searches"]
+__all__ = ["Search", "best_learning_rates", "best_rate", "current_specs", "edge_note", "local_search", "searches"]
+
+Setting = TypeVar("Setting")
+
+
+def local_search(
+    first: Iterable[Setting],
+    loss: Callable[[Setting], Any],
+    neighbors: Callable[[Setting, list[Setting]], Iterable[Setting]] = lambda best, tried: (),
+) -> tuple[list[Setting], Setting | None]:
+    """Try some settings, and then the neighbors of the best one until all of its neighbors have been tried.
+
+    The search stops at the first result that is missing. Run the missing settings and call it again to continue.
+
+    Args:
+        first: the settings to start with, such as learning rates.
+        loss: returns the result of a setting, where lower is better, or None if it has not been run yet. A tuple
+            breaks ties; otherwise the setting that was tried first wins.
+        neighbors: returns further settings, given the best one and all tried ones. The default is a grid search.
+
+    Returns:
+        The settings that have been tried or are needed next, and the best one, which is None while results are missing.
+
+    Example:
+        >>> local_search([1], lambda rate: abs(rate - 4), lambda best, tried: [best / 2, best * 2])
+        ([1, 0.5, 2, 4, 8], 4)
+    """
+    tried = list(first)
+    while all(loss(setting) is not None for setting in tried):
+        best = min(tried, key=loss)
+        untried = [setting for setting in neighbors(best, tried) if setting not in tried]
+        if not untried:
+            return tried, best
+        tried += untried
+    return tried, None
 
 
 class Search(NamedTuple):
@@ -33,21 +68,29 @@ def searches(experiment: Experiment) -> dict[tuple[str, int], Search]:
 
 def search(experiment: Experiment, name: str, n: int) -> Search:
     """Return the search with the rates of the experiment, and those beyond them that the results so far call for."""
-    rates = [float(rate) for rate in experiment.learning_rates]
-    while True:
-        specs = [run_spec(experiment, name, n, experiment.seeds[0], rate, is_tuning=True) for rate in rates]
-        specs = with_equal_budget(experiment, specs)
-        if not all(is_finished(spec.folder) for spec in specs):
-            return Search(specs, {})
-        scores = {rate: score_of(spec, experiment.tune_by or "loss") for rate, spec in zip(rates, specs, strict=True)}
+
+    @cache
+    def spec_of(rate: float) -> RunSpec:
+        return run_spec(experiment, name, n, experiment.seeds[0], rate, is_tuning=True)
+
+    scores: dict[float, float] = {}
+
+    def loss(rate: float) -> tuple[float, float] | None:
+        if rate not in scores:
+            if not is_finished(spec_of(rate).folder):
+                return None
+            scores[rate] = score_of(spec_of(rate), experiment.tune_by or "loss")
+        return -scores[rate], rate
+
+    def beyond_the_grid(_: float, tried: list[float]) -> list[float]:
         further = rate_beyond(scores)
-        if (
-            further is None
-            or further in rates
-            or len(rates) >= len(experiment.learning_rates) + experiment.extend_rates
-        ):
-            return Search(specs, scores)
-        rates.append(further)
+        if further is None or len(tried) >= len(experiment.learning_rates) + experiment.extend_rates:
+            return []
+        return [further]
+
+    rates, best = local_search(map(float, experiment.learning_rates), loss, beyond_the_grid)
+    specs = with_equal_budget(experiment, [spec_of(rate) for rate in rates])
+    return Search(specs, {} if best is None else scores)
 
 
 def score_of(spec: RunSpec, by: str) -> float:
@@ -81,7 +124,7 @@ def edge_note(name: str, n: int, scores: Mapping[float, float]) -> str | None:
     best = best_rate(scores)
     return (
         f"{name} at n = {n}: the best learning rate, {best:g}, is the {'highest' if best == max(scores) else 'lowest'} "
-        f"that was tried: add {further:g} to learning_rates, or raise extend_rates"
+        f"that was tried. Add {further:g} to learning_rates or increase extend_rates."
     )
 
 

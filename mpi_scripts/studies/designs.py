@@ -6,10 +6,12 @@ import math
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 
 from results import SEEDS, TUNING_SEED, Results, Row, number
 
 from hvd_gossip.dbench.experiment import VALIDATION_PART
+from hvd_gossip.dbench.tuning import local_search
 
 FASHION = "--task mpi_scripts/studies/small_fashion.py --evaluate_every 1000"
 SPEECH = (
@@ -145,23 +147,28 @@ class Search:
         return self.tried + (self.best.seeds() if self.best else [])
 
 
+def loss_of(results: Results, run: Run) -> tuple[float, int] | None:
+    """Return the loss of a run, or None if it is missing. Among diverged runs, the lowest learning rate is best."""
+    if run.command not in results.rows:
+        return None
+    return number(results.rows[run.command], "loss", math.inf), run.level
+
+
 def lowest_loss(results: Results, runs: list[Run]) -> Run:
-    """Return the run with the lowest loss, and of several that have diverged the one with the lowest rate."""
-    return min(runs, key=lambda run: (number(results.rows[run.command], "loss", math.inf), run.level))
+    """Return the best of a grid of runs."""
+    return Search(*local_search(runs, partial(loss_of, results))).result
 
 
 def search(results: Results, first: Run, is_fine: bool) -> Search:
-    """Double or halve the rate while that helps; if the search is fine, go on with factors of sqrt(2)."""
-    tried, best = [first], first
-    for distance in (2, 1) if is_fine else (2,):
-        while True:
-            around = [replace(best, level=best.level + step) for step in (-distance, distance)]
-            tried += [run for run in around if run not in tried]
-            if any(run.command not in results.rows for run in tried):
-                return Search(tried, None)
-            if (lowest := lowest_loss(results, tried)) == best:
-                break
-            best = lowest
+    """Double or halve the learning rate while that helps. A fine search continues with factors of sqrt(2)."""
+
+    def around(run: Run, distance: int) -> list[Run]:
+        return [replace(run, level=run.level - distance), replace(run, level=run.level + distance)]
+
+    loss = partial(loss_of, results)
+    tried, best = local_search([first, *around(first, 2)], loss, lambda run, _: around(run, 2))
+    if best and is_fine:
+        tried, best = local_search(tried, loss, lambda run, _: around(run, 1))
     return Search(tried, best)
 
 

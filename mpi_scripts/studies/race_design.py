@@ -12,6 +12,7 @@ from results import SEEDS, TUNING_SEED, Results, Row, number, numbers
 from small_fashion import DEBIAN
 
 from hvd_gossip.dbench.experiment import VALIDATION_PART, to_arguments
+from hvd_gossip.dbench.tuning import local_search
 
 SLOW_HOSTS = "mpi_scripts/benchmarks/slow_hosts.py"
 MODELS: dict[str, dict[str, Any]] = {
@@ -145,13 +146,22 @@ def search(results: Results, name: str, model: str, slow_rank: int) -> Start | H
         best = replace(even, slow_rank=slow_rank)
         if not best.neighbors():
             return replace(best, name=name)
-    tried: list[Start] = []
-    while untried := [start for start in [best, *best.neighbors()] if start not in tried]:
-        if untried[0].command not in results.rows:
-            return Heat(untried[:1], numbers(results.rows[best.command], "seconds_by_turn")[-1] if tried else None)
-        tried.append(untried[0])
-        best = min(tried, key=lambda start: rank_of(results.rows[start.command]))
-    return replace(best, name=name)
+
+    def loss(start: Start) -> tuple[float, float] | None:
+        return rank_of(results.rows[start.command]) if start.command in results.rows else None
+
+    def next_neighbor(start: Start, tried: list[Start]) -> list[Start]:
+        # Times are measured, so starts run one at a time, and each result may change which one comes next.
+        return [neighbor for neighbor in start.neighbors() if neighbor not in tried][:1]
+
+    tried, winner = local_search([best], loss, next_neighbor)
+    if winner:
+        return replace(winner, name=name)
+    *done, pending = tried
+    if not done:
+        return Heat([pending])
+    leader = min((results.rows[start.command] for start in done), key=rank_of)
+    return Heat([pending], give_up=numbers(leader, "seconds_by_turn")[-1])
 
 
 def methods_of(slow_rank: int) -> list[str]:

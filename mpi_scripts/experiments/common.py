@@ -1,4 +1,4 @@
-"""What the experiments share: digits in skewed shards, a small network for all replicas at once, and training runs."""
+"""What the experiments share: non-IID shards of digits, a small network, and simulated training runs."""
 
 from __future__ import annotations
 
@@ -11,18 +11,17 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from hvd_gossip.algorithms import LocalOptimizer, algorithm
-from hvd_gossip.algorithms.optimizer_state import state_tensors
 from hvd_gossip.graphs import schedule
-from hvd_gossip.mixing.matrix import MatrixMixer
+from hvd_gossip.sim import Simulator
+from hvd_gossip.sim.stack import Stack
 from hvd_gossip.tasks import load
 from hvd_gossip.train.backends.sampling import DirichletSampler
 
-Callback = Callable[[int, Tensor], bool]
-"""A function that is called after each step with the number of steps and all replicas [n, d]; True ends the run."""
+Callback = Callable[[int, Stack], bool]
+"""A function that is called after each step with the number of steps and the replicas; True ends the run."""
 
 
 class Digits:
@@ -46,52 +45,43 @@ class Digits:
         for row, shard in zip(self.samples, shards, strict=True):
             row[: len(shard)] = torch.from_numpy(shard)
         self.n, self.batch_size, self.seed = n, batch_size, seed
-        widths = (64, hidden, 10) if hidden else (64, 10)
-        self.shapes = [shape for a, b in itertools.pairwise(widths) for shape in ((a, b), (1, b))]
+        self.widths = (64, hidden, 10) if hidden else (64, 10)
 
-    def initial_parameters(self) -> Tensor:
-        """Return the same random parameters for every replica, of shape [n, d]."""
+    def model(self) -> nn.Module:
+        """Return the initial network."""
         generator = torch.Generator().manual_seed(self.seed)
-        parts = [torch.randn(shape, generator=generator) * (shape[0] > 1) / shape[0] ** 0.5 for shape in self.shapes]
-        return torch.cat([part.flatten() for part in parts]).expand(self.n, -1).clone()
+        layers: list[nn.Module] = []
+        for inputs, outputs in itertools.pairwise(self.widths):
+            weight = torch.randn(inputs, outputs, generator=generator) / inputs**0.5
+            # Biases start at zero, but the published tables were made with this draw between the weights.
+            bias = torch.randn(1, outputs, generator=generator).zero_()
+            layer = nn.Linear(inputs, outputs)
+            layer.load_state_dict({"weight": weight.T, "bias": bias[0]})
+            layers += [layer, nn.ReLU()]
+        return nn.Sequential(*layers[:-1])
 
-    def outputs(self, x: Tensor, inputs: Tensor) -> Tensor:
-        """Return the logits [k, m, 10] of k models [k, d] for inputs [k or 1, m, 64]."""
-        parts = x.split([a * b for a, b in self.shapes], dim=1)
-        layers = [part.reshape(len(x), *shape) for part, shape in zip(parts, self.shapes, strict=True)]
-        values = inputs
-        for index, (weight, bias) in enumerate(zip(layers[::2], layers[1::2], strict=True)):
-            values = (values.relu() if index else values) @ weight + bias
-        return values
-
-    def gradient(self, x: Tensor, step: int) -> Tensor:
-        """Return the gradient [n, d] of each replica's batch; zeros where a shard is empty."""
+    def batch(self, step: int) -> tuple[Tensor, Tensor, Tensor]:
+        """Return the inputs and labels of all replicas, and whether each replica's shard has any samples."""
         generator = torch.Generator().manual_seed(1_000_003 * self.seed + step)
         positions = (torch.rand(self.n, self.batch_size, generator=generator) * self.sizes[:, None]).long()
         samples = self.samples.gather(1, positions)
-        point = x.detach().requires_grad_()
-        outputs = self.outputs(point, self.inputs[samples])
-        losses = cross_entropy(outputs.flatten(0, 1), self.labels[samples].flatten(), reduction="none")
-        has_samples = (self.sizes > 0).repeat_interleave(self.batch_size)
-        return torch.autograd.grad((losses * has_samples).sum() / self.batch_size, point)[0]
+        return self.inputs[samples], self.labels[samples], self.sizes > 0
 
-    @torch.no_grad()
-    def loss(self, x: Tensor) -> Tensor:
-        """Return the mean loss [k] of models [k, d] on the whole training set."""
-        outputs = self.outputs(x, self.inputs[None])
-        losses = cross_entropy(outputs.flatten(0, 1), self.labels.repeat(len(x)), reduction="none")
-        return losses.view(len(x), -1).mean(1)
+    def loss(self, stack: Stack) -> Tensor:
+        """Return the mean loss of each replica on the whole training set."""
+        outputs = stack.outputs(slice(self.n), self.inputs)
+        losses = cross_entropy(outputs.flatten(0, 1), self.labels.repeat(self.n), reduction="none")
+        return losses.view(self.n, -1).mean(1)
 
-    @torch.no_grad()
-    def accuracy(self, x: Tensor) -> Tensor:
-        """Return the fraction [k] of test images that models [k, d] classify correctly."""
-        return (self.outputs(x, self.test_inputs[None]).argmax(2) == self.test_labels).double().mean(1)
+    def accuracy(self, outputs: Tensor) -> float:
+        """Return the mean accuracy of one or several models, given their outputs for the test images."""
+        return float((outputs.argmax(-1) == self.test_labels).double().mean())
 
 
 def train(
     method: str, graph: str, problem: Digits, lr: float, steps: int, momentum: float, callback: Callback
-) -> Tensor:
-    """Train all replicas with SGD at a constant learning rate, and return their parameters [n, d].
+) -> Stack:
+    """Simulate training with SGD at a constant learning rate, and return the replicas.
 
     Args:
         method: spec string of the algorithm.
@@ -102,21 +92,19 @@ def train(
         momentum: momentum of SGD.
         callback: called after each step.
     """
-    trained = algorithm(method)
-    mixer = MatrixMixer(trained.prepare(schedule(graph, problem.n, problem.seed)))
-    x = torch.nn.Parameter(problem.initial_parameters())
-    optimizer = torch.optim.SGD([x], lr=lr, momentum=momentum)
-    buffers = [x.data]
-    state = trained.init(buffers)
+    sim = Simulator(
+        problem.model(),
+        problem.n,
+        lambda parameters: torch.optim.SGD(parameters, lr=lr, momentum=momentum),
+        lambda model, inputs, labels, has_samples: has_samples * cross_entropy(model(inputs), labels),
+        graph=schedule(graph, problem.n, problem.seed),
+        algorithm=method,
+    )
     for step in range(steps):
-        local = LocalOptimizer(optimizer.step, step, lambda: [lr], lambda: state_tensors(optimizer, [x]))
-        mixer.set_round(trained.round_of(step), 0)
-        x.grad = problem.gradient(x.data, step)
-        state = trained.transform_gradient(buffers, [x.grad], local, mixer, state)
-        state = trained.step(buffers, local, mixer, state)
-        if callback(step + 1, x.data):
+        sim.step(problem.batch(step))
+        if callback(step + 1, sim.stack):
             break
-    return x.detach()
+    return sim.stack
 
 
 def parser_of_runs_to_a_loss(description: str | None) -> argparse.ArgumentParser:

@@ -108,7 +108,10 @@ class Trials:
             files = tuple(sorted(set(job.leftovers()) - self.usual_files))
             trial = Trial(seconds, status, processes, files, is_unfinished(job.run), damage(job.run), job.text)
         for path in (*SHARED_MEMORY.iterdir(), *(folder / "tmp").iterdir()):
-            shutil.rmtree(path) if path.is_dir() else path.unlink()
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
         return trial
 
     def resume(self, folder: Path) -> str:

@@ -9,15 +9,15 @@ Both methods rest where `x = W (x - e g(x))`, with e = lr/(1 - b) for D-PSGD wit
 from __future__ import annotations
 
 import argparse
+from functools import partial
 from pathlib import Path
 
 import torch
 from common import machine
-from torch import Tensor
+from torch import Tensor, nn
 
-from hvd_gossip.algorithms import LocalOptimizer, algorithm
-from hvd_gossip.graphs import ring, schedule
-from hvd_gossip.mixing.matrix import MatrixMixer
+from hvd_gossip.graphs import ring
+from hvd_gossip.sim import Simulator
 from hvd_gossip.utils.plotting import MARKERS, new_figure, style
 
 N, D, LR = 16, 10, 0.01
@@ -48,10 +48,6 @@ class Quadratics:
         """Return A_i^T A_i x_i for each replica, of shape [n, d]."""
         return torch.einsum("nij,nj->ni", self.squares, x)
 
-    def gradient(self, x: Tensor) -> Tensor:
-        """Return the gradient of each replica at its own parameters, both of shape [n, d]."""
-        return self._products(x - self.b)
-
     def bias(self, x: Tensor) -> float:
         """Return the root mean square distance of the replicas from the optimum."""
         return float((x - self.optimum).square().sum(1).mean().sqrt())
@@ -63,18 +59,26 @@ class Quadratics:
         matrix = torch.eye(N * D, dtype=torch.float64) - w + effective_lr * w @ hessian
         return self.bias(torch.linalg.solve(matrix, effective_lr * w @ self._products(self.b).flatten()).view(N, D))
 
-    def measured_bias(self, name: str, momentum: float, steps: int) -> float:
-        """Return the bias after training with an algorithm for a number of steps."""
-        method, mixer = algorithm(name), MatrixMixer(schedule("ring", N))
-        x = torch.nn.Parameter(torch.zeros(N, D, dtype=torch.float64))
-        optimizer = torch.optim.SGD([x], lr=LR, momentum=momentum)
-        for step in range(steps):
-            local = LocalOptimizer(optimizer.step, step, lambda: [LR])
-            mixer.set_round(step, 0)
-            x.grad = self.gradient(x.data)
-            method.transform_gradient([x.data], [x.grad], local, mixer, None)
-            method.step([x.data], local, mixer, None)
-        return self.bias(x.detach())
+
+def measured_biases(problems: list[Quadratics], name: str, momentum: float, steps: int) -> list[float]:
+    """Return the bias of each problem after training; the problems are independent blocks of one model."""
+    model = nn.Linear(len(problems) * D, 1, bias=False, dtype=torch.float64)
+    nn.init.zeros_(model.weight)
+    optimizer = partial(torch.optim.SGD, lr=LR, momentum=momentum)
+    sim = Simulator(model, N, optimizer, squared_error, graph="ring", algorithm=name)
+    # This is least squares regression, with the rows of a square root of A^T A as the samples.
+    squares = torch.stack([torch.block_diag(*(problem.squares[rank] for problem in problems)) for rank in range(N)])
+    inputs = torch.linalg.cholesky(squares).mT
+    targets = inputs @ torch.cat([problem.b for problem in problems], dim=1)[:, :, None]
+    for _ in range(steps):
+        sim.step((inputs, targets))
+    weights = sim.stack.parameters["weight"][:, 0].split(D, dim=1)
+    return [problem.bias(x) for problem, x in zip(problems, weights, strict=True)]
+
+
+def squared_error(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
+    """Return the objective of one replica."""
+    return (model(inputs) - targets).square().sum() / 2
 
 
 def main() -> None:
@@ -95,7 +99,7 @@ def main() -> None:
         for momentum in MOMENTA:
             effective_lr = LR / (1 - momentum) if name == "dpsgd" else LR
             solved = [problem.solved_bias(effective_lr) for problem in problems]
-            measured = [problem.measured_bias(name, momentum, options.steps) for problem in problems]
+            measured = measured_biases(problems, name, momentum, options.steps)
             means.append((sum(solved) / len(solved), sum(measured) / len(measured)))
             deviation = max(abs(a - b) for a, b in zip(solved, measured, strict=True))
             values = (f"{mean:.5f}" for mean in means[-1])

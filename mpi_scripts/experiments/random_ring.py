@@ -14,6 +14,7 @@ from pathlib import Path
 import torch
 from common import Digits, machine, parser_of_runs_to_a_loss, spread, train
 
+from hvd_gossip.sim.stack import Stack
 from hvd_gossip.utils.plotting import MARKERS, new_figure, style
 
 GRAPHS = ("ring", "random_ring", "complete")
@@ -24,9 +25,9 @@ def steps_to_target(graph: str, n: int, seed: int, options: argparse.Namespace) 
     """Return the steps until the loss is below the target, or the maximum."""
     problem, steps = Digits(n, 0.1, seed, hidden=0), options.max_steps
 
-    def callback(step: int, x: torch.Tensor) -> bool:
+    def callback(step: int, stack: Stack) -> bool:
         nonlocal steps
-        if step % 10 == 0 and float(problem.loss(x).mean()) < options.target:
+        if step % 10 == 0 and float(problem.loss(stack).mean()) < options.target:
             steps = step
             return True
         return False

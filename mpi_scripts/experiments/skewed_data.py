@@ -15,6 +15,8 @@ from typing import NamedTuple
 import torch
 from common import Digits, machine, spread, train
 
+from hvd_gossip.dbench.tuning import local_search
+from hvd_gossip.sim.stack import Stack
 from hvd_gossip.utils.plotting import new_figure, style
 
 N = 16
@@ -55,19 +57,22 @@ def run(name: str, concentration: float, lr: float, seed: int, steps: int) -> Ru
     method, graph, momentum = METHODS[name]
     problem, curve = Digits(N, concentration, seed), list[tuple[int, float]]()
 
-    def callback(step: int, x: torch.Tensor) -> bool:
+    def callback(step: int, stack: Stack) -> bool:
         if step % 40 == 0 or step == steps:
-            curve.append((step, float(problem.loss(x).nan_to_num(1e9).mean())))
+            curve.append((step, float(problem.loss(stack).nan_to_num(1e9).mean())))
         return False
 
-    x = train(method, graph, problem, lr, steps, momentum, callback)
-    return Run(curve, float(problem.accuracy(x.mean(0, keepdim=True))), float(problem.accuracy(x).mean()))
+    stack = train(method, graph, problem, lr, steps, momentum, callback)
+    averaged = problem.accuracy(stack.averaged()(problem.test_inputs))
+    replicas = problem.accuracy(stack.outputs(slice(N), problem.test_inputs))
+    return Run(curve, averaged, replicas)
 
 
 def best_runs(name: str, concentration: float, steps: int) -> tuple[float, list[Run]]:
     """Return the learning rate with the lowest final loss, and its runs."""
     runs = {lr: [run(name, concentration, lr, seed, steps) for seed in SEEDS] for lr in LEARNING_RATES}
-    best = min(runs, key=lambda lr: sum(result.loss for result in runs[lr]))
+    _, best = local_search(LEARNING_RATES, lambda lr: sum(result.loss for result in runs[lr]))
+    assert best is not None
     return best, runs[best]
 
 

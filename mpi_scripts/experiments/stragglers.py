@@ -18,7 +18,6 @@ import numpy as np
 import torch
 from common import Digits, machine, parser_of_runs_to_a_loss, spread
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
 
 from hvd_gossip.graphs import Link, Machine, schedule
 from hvd_gossip.sim import EventSimulator, Simulator
@@ -128,10 +127,8 @@ def seconds_to_target(
     run = Run(method, n, seed, nn.Linear(64, 10), batch, options.lr, stragglers, options.transfer)
     for step in range(1, options.max_steps + 1):
         run.step()
-        if step % 10 == 0:
-            outputs = run.sim.stack.outputs(slice(0, n), problem.inputs).flatten(0, 1)
-            if float(cross_entropy(outputs, problem.labels.repeat(n))) < options.target:
-                return run.clock.seconds
+        if step % 10 == 0 and float(problem.loss(run.sim.stack).mean()) < options.target:
+            return run.clock.seconds
     return float("inf")
 
 

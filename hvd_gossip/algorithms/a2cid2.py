@@ -1,8 +1,11 @@
-"""A²CiD²: AD-PSGD with a continuous momentum, by which pairs mix as if they met more often.
+"""A²CiD²: AD-PSGD with a continuous momentum that speeds up mixing without additional communication.
 
-The equations are those of `hvd_gossip.asynchronous.momentum`. Sends what AD-PSGD sends. Keeps three copies of the model
-between steps. Source: Nabli, Belilovsky and Oyallon, A²CiD²: Accelerating Asynchronous Communication in Decentralized
-Deep Learning (2023), arXiv:2306.08289.
+See `hvd_gossip.asynchronous.momentum` for the equations.
+
+Memory: three copies of the model. Communication: as for AD-PSGD.
+
+Source: Nabli, Belilovsky and Oyallon, A²CiD²: Accelerating Asynchronous Communication in Decentralized Deep Learning
+(2023), arXiv:2306.08289.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ __all__ = ["A2CiD2"]
 
 
 class A2CiD2(ADPSGD):
-    """AD-PSGD with the momentum of A²CiD², whose constants follow from the graph; see `ADPSGD` for the options."""
+    """AD-PSGD with A²CiD² momentum, whose constants are derived from the graph. See `ADPSGD` for the options."""
 
     name = "a2cid2"
 

@@ -1,10 +1,15 @@
-"""Adaptive periodic averaging: all models are averaged often at first, and rarely once they stay close by themselves.
+"""Adaptive periodic averaging: average all models often at first, and less often once they stay close together.
 
-`x <- x + u(x, g)`; after p steps `S = mean_i |x_i - mean|^2`, `x <- 11^T/n x`, and then
-`p <- p + 1` where `S < low lr C`, `p <- p - 1` where `S > high lr C`, at least 1
+Every step computes `x <- x + u(x, g)`. After p steps, the replicas measure `S = mean_i |x_i - mean|^2`, average with
+`x <- 11^T/n x`, and adapt the period, which is always at least 1:
 
-C is the mean of S/lr over the averages of the first `initial` steps, in which p stays. The rule is our reading. W is
-not used. Keeps no copy between steps. Sends, for each average and rank, `2 (n - 1)/n` of the model.
+`p <- p + 1` if `S < low lr C`, and `p <- p - 1` if `S > high lr C`
+
+C is the mean of S/lr over the averages in the first `initial` steps, during which p is fixed. This rule is our
+interpretation of the paper. W is not used.
+
+Memory: no extra copies. Communication per rank and average: `2 (n - 1)/n` times the model size.
+
 Source: Jiang and Agrawal, Adaptive Periodic Averaging: A Practical Approach to Reducing Communication in Distributed
 Learning (2020), arXiv:2007.06134.
 """
@@ -42,16 +47,16 @@ class State(NamedTuple):
 
 
 class AdaptivePeriod(Algorithm):
-    """Local SGD whose period follows the distance of the replicas.
+    """Local SGD whose period adapts to the distance between the replicas.
 
     Args:
-        period: the first p, in steps.
-        initial: steps until p may change.
-        low: the factor of lr C below which p grows.
-        high: the factor of lr C above which p shrinks.
+        period: the initial period p, in steps.
+        initial: the number of steps before p starts to adapt.
+        low: p grows if S is below `low lr C`.
+        high: p shrinks if S is above `high lr C`.
 
     Raises:
-        ValueError: an option out of bounds.
+        ValueError: an option is out of range.
     """
 
     name = "adaptive_period"

@@ -1,14 +1,18 @@
-"""AD-PSGD: each learner trains at its own pace, and pairs average their models without a common clock.
+"""AD-PSGD: each learner trains at its own speed, and pairs of learners average their models asynchronously.
 
-`x_i <- x_i + u(x_i, g_i(x_i(t - tau)))` whenever learner i has a gradient, and at any time between two learners
-`x_i, x_j <- (x_i + x_j)/2`
+`x_i <- x_i + u(x_i, g_i(x_i(t - tau)))` whenever learner i finishes a gradient
 
-The gradient belongs to the model as it was when the learner began to compute it; the update is applied to what the
-exchanges have made of it since. The sum over all learners changes by their updates alone. Sends, for each step and
-rank, half of the model to a partner and half back on average: a pair averages once where both learners keep pace.
-Keeps two copies of the model between steps. Source: Lian et al., Asynchronous Decentralized Parallel Stochastic
-Gradient Descent (2018), arXiv:1710.06952; random partners in each round: Zhang et al., Improving Efficiency in
-Large-Scale Decentralized Distributed Training (2020), arXiv:2002.01119.
+`x_i, x_j <- (x_i + x_j)/2` at any time, for a pair of learners
+
+The gradient is stale: it is computed from the model at the start of the step, but the update is applied to the current
+model, which exchanges may have changed since then. Averaging preserves the sum of all models.
+
+Memory: two copies of the model. Communication per rank and step: on average, half of the model size to a partner and
+half back, because a pair of equally fast learners averages once per step.
+
+Source: Lian et al., Asynchronous Decentralized Parallel Stochastic Gradient Descent (2018), arXiv:1710.06952; random
+partners in each round: Zhang et al., Improving Efficiency in Large-Scale Decentralized Distributed Training (2020),
+arXiv:2002.01119.
 """
 
 from __future__ import annotations
@@ -38,15 +42,15 @@ class ADPSGD(Algorithm):
     """Asynchronous decentralized SGD.
 
     Args:
-        partner: "graph" takes the neighbor of the round, or a random one of several; "free" prefers neighbors that take
-            part in no other exchange.
-        rate: exchanges that a learner takes part in for each of its steps, on average; a learner that computes faster
-            than it can exchange does not wait.
-        weight: the part of their difference by which two learners move towards each other, 0.5 for the mean.
-        momentum: the steps by which the optimizer's momenta decay: the learner's "own", or the "global" mean of all, so
-            that a slow learner forgets as fast as the others.
-        staleness: steps that a learner may be ahead of the slowest one that still trains, before it waits; None for any
-            number.
+        partner: how to choose a partner. "graph" uses the neighbor in the current round, or a random neighbor if there
+            are several. "free" prefers neighbors that are not busy with another exchange.
+        rate: the exchange frequency, as the average number of exchanges per step of a learner. A learner that computes
+            faster than it can exchange does not wait.
+        weight: the fraction of their difference by which two learners move toward each other. 0.5 gives the mean.
+        momentum: which step count drives the decay of the optimizer's momentum. "own" uses the learner's own steps.
+            "global" uses the mean over all learners, so that a straggler's momentum decays as fast as the others'.
+        staleness: how many steps a learner may run ahead of the slowest active learner before it waits. None means no
+            limit.
 
     Raises:
         ValueError: an option is out of range.
@@ -66,8 +70,8 @@ class ADPSGD(Algorithm):
     ) -> None:
         spec_string.check_choice("partner", partner, PARTNERS)
         spec_string.check_choice("momentum", momentum, CLOCKS)
-        check_number("rate", rate, lambda r: 0 < r <= 1000, "a number above 0, at most 1000", algorithm=self.name)
-        check_number("weight", weight, lambda w: 0 < w <= 0.5, "a number above 0, at most 0.5", algorithm=self.name)
+        check_number("rate", rate, lambda r: 0 < r <= 1000, "a number above 0 and at most 1000", algorithm=self.name)
+        check_number("weight", weight, lambda w: 0 < w <= 0.5, "a number above 0 and at most 0.5", algorithm=self.name)
         if staleness is not None:
             check_integer("staleness", staleness, algorithm=self.name)
         self.partner, self.rate, self.weight, self.staleness = partner, float(rate), float(weight), staleness
@@ -76,7 +80,9 @@ class ADPSGD(Algorithm):
     def prepare(self, schedule: Schedule) -> Schedule:
         rounds = min(schedule.period or PROBED_ROUNDS, PROBED_ROUNDS)
         if schedule.n > 1 and not any(schedule(t).degree for t in range(rounds)):
-            raise ValueError(f"algorithm {self.name!r} averages pairs, but graph {schedule.name!r} has no edges")
+            raise ValueError(
+                f"algorithm {self.name!r} averages pairs of neighbors, but graph {schedule.name!r} has no edges."
+            )
         return schedule
 
     def pairing(self, schedule: Schedule) -> Pairing:

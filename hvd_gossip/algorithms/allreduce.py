@@ -1,10 +1,12 @@
-"""Centralized data-parallel training: every replica steps with the mean gradient.
+"""Centralized data-parallel training: every replica updates its model with the mean gradient.
 
 `g <- 11^T/n g`,  `x <- x + u(x, g)`
 
-Replicas that start equal stay equal. Needs a mixer whose W is 11ᵀ/n. Keeps nothing between steps. Sends, for each step
-and rank, `2 (n - 1)/n` of the model. Source: Sergeev and Del Balso, Horovod: fast and easy distributed deep learning in
-TensorFlow (2018), arXiv:1802.05799.
+Replicas that start out equal stay equal. Requires a mixer with W = 11ᵀ/n.
+
+Memory: no extra copies. Communication per rank and step: `2 (n - 1)/n` times the model size.
+
+Source: Sergeev and Del Balso, Horovod: fast and easy distributed deep learning in TensorFlow (2018), arXiv:1802.05799.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ __all__ = ["Allreduce"]
 
 
 class Allreduce(Algorithm):
-    """Data-parallel SGD: average the gradients, then take the local update."""
+    """Data-parallel SGD, which averages the gradients and then applies the local update."""
 
     name = "allreduce"
     centralized: ClassVar[bool] = True

@@ -1,12 +1,16 @@
-"""Averaged optimizer state: the local optimizer's state is averaged whenever the model is.
+"""Optimizer state averaging: average the state of the local optimizer whenever the model is averaged.
 
-`x <- W (...)` of the wrapped method, and `s <- W s` at the same time, for momentum, Adam's moments and every other
-tensor s of the optimizer's state that has its parameter's shape; `11^T/n` where the wrapped method takes the global
-mean. Without this wrapper the state stays local. Counts of steps stay, and matrices such as Shampoo's.
+Whenever the wrapped algorithm computes `x <- W (...)`, this wrapper also computes `s <- W s` for every state tensor s
+that has the shape of its parameter, such as momentum and Adam's moments. If the wrapped algorithm takes a global
+average, `11^T/n` replaces W. Step counters and matrices such as Shampoo's are not averaged. Without this wrapper, all
+optimizer state stays local.
 
-The mean of all s is kept as that of x is. In a step in which replicas do not hold the same state tensors, because one
-had no data or no gradient, the state stays local. Assumes what the wrapped method does. Keeps what the wrapped method
-does between steps. Sends, for each average and rank, the model and the state.
+The mean of s is preserved whenever the mean of x is. The state is not averaged in a step in which the replicas hold
+different state tensors, which happens if a replica had no data or no gradient.
+
+Requirements and memory: as for the wrapped algorithm. Communication per rank and average: the model and the optimizer
+state.
+
 Source: Yu, Jin and Yang, On the Linear Speedup Analysis of Communication Efficient Momentum SGD for Distributed
 Non-Convex Optimization (2019), arXiv:1905.03817.
 """
@@ -27,13 +31,13 @@ __all__ = ["AverageState"]
 
 
 class AverageState(Algorithm):
-    """A method, with the optimizer's state averaged along with the model.
+    """A wrapper that averages the optimizer state along with the model.
 
     Args:
-        base: the wrapped method, one that averages the model itself.
+        base: the algorithm to wrap. It must average the model itself.
 
     Raises:
-        ValueError: a method that does not.
+        ValueError: `base` does not average the model itself.
     """
 
     name = "average_state"
@@ -42,8 +46,9 @@ class AverageState(Algorithm):
         self.base = base
         if not base.capabilities.mixes_parameters:
             raise ValueError(
-                f"algorithm {self.name!r} cannot wrap {base.name!r}, which does not average the model itself: expected "
-                "dpsgd, gradient_tracking, d2, exact_diffusion, delayed, quasi_global, local_sgd, gossip_pga, …"
+                f"algorithm {self.name!r} cannot wrap {base.name!r}, which does not average the model itself. Use a "
+                "base such as dpsgd, gradient_tracking, d2, exact_diffusion, delayed, quasi_global, local_sgd or "
+                "gossip_pga."
             )
         self.requirements = base.requirements
         self.capabilities = dataclasses.replace(

@@ -1,10 +1,12 @@
-"""CHOCO-SGD: replicas send compressed differences, and average the public copies of each other's models.
+"""CHOCO-SGD: replicas send compressed differences and average public copies of each other's models.
 
 `x <- x + u(x, g)`,  `q = C(x - v)`,  `v <- v + q`,  `s <- s + W q`,  `x <- x + gamma (s - v)`
 
-v is the public copy of x, which all neighbors can follow from q alone, and s = W v; both start from 0. The mean of all
-x moves with the updates only. Needs W symmetric and the same in every round, and a compressor that is a contraction.
-Keeps two copies of the model between steps. Sends, for each step and rank, the bytes of q to each neighbor.
+v is the public copy of x, which neighbors can reconstruct from q alone, and s = W v. Both start at 0. Averaging
+preserves the mean of x. Requires a symmetric, static W and a compressor that is a contraction.
+
+Memory: two copies of the model. Communication per rank and step: the compressed q to each neighbor.
+
 Source: Koloskova, Stich and Jaggi, Decentralized Stochastic Optimization and Gossip Algorithms with Compressed
 Communication (2019), arXiv:1902.00340.
 """
@@ -38,14 +40,15 @@ class State(NamedTuple):
 
 
 class Choco(Algorithm):
-    """D-PSGD with any compressor.
+    """D-PSGD with compressed communication.
 
     Args:
-        compressor: such as "top_k:fraction=0.01" (several options in parentheses), or a `Compressor`.
-        gamma: the step towards the neighbors, above 0 and at most 1; smaller for a coarser compressor.
+        compressor: a `Compressor`, or a spec string such as "top_k:fraction=0.01". Inside another spec string, put a
+            compressor with several options in parentheses.
+        gamma: the consensus step size, in (0, 1]. Use a smaller value for stronger compression.
 
     Raises:
-        ValueError: unknown compressor, one that is no contraction, or gamma out of bounds.
+        ValueError: the compressor is unknown or not a contraction, or gamma is out of range.
     """
 
     name = "choco"
@@ -55,7 +58,7 @@ class Choco(Algorithm):
     def __init__(self, compressor: str | Compressor = "top_k:fraction=0.1", gamma: float = 0.5) -> None:
         self.compressor = build_compressor(compressor)
         if not self.compressor.is_contraction:
-            raise ValueError(f"algorithm 'choco' needs a contraction as its compressor, got {compressor!r}")
+            raise ValueError(f"algorithm 'choco' requires a compressor that is a contraction, but got {compressor!r}.")
         self.gamma = check_range("gamma", gamma, 1e-6, 1, algorithm=self.name)
 
     def init(self, x: Buffers) -> State:

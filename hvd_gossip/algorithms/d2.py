@@ -1,11 +1,13 @@
-"""D²: decentralized SGD whose error does not grow with how different the replicas' data are.
+"""D²: decentralized SGD whose error does not grow with the heterogeneity of non-IID data.
 
 `x(t+1) = W (2 x(t) - x(t-1) + u(t) - u(t-1))`,  `x(1) = W (x(0) + u(0))`
 
-With `h(t) = x(t) + u(t)`, what the local optimizer made of x(t), that is `x(t+1) = W (h(t) + x(t) - h(t-1))`,
-h(-1) = x(0). For plain SGD `u = -lr g`. Needs W symmetric, the same in every round, and its smallest eigenvalue above
--1/3 (`weights=lazy` makes it at least 0). Keeps one copy of the model between steps. Sends, for each step and rank, the
-model once to each neighbor.
+With the locally updated model `h(t) = x(t) + u(t)` and h(-1) = x(0), this is `x(t+1) = W (h(t) + x(t) - h(t-1))`. For
+plain SGD, `u = -lr g`. Requires a symmetric, static W whose smallest eigenvalue is above -1/3. With `weights=lazy`,
+that eigenvalue is at least 0.
+
+Memory: one copy of the model. Communication per rank and step: the model to each neighbor.
+
 Source: Tang, Lian, Yan, Zhang and Liu, D²: Decentralized Training over Decentralized Data (2018), arXiv:1803.07068.
 """
 
@@ -39,7 +41,7 @@ class State(NamedTuple):
 
 
 class D2(Algorithm):
-    """D-PSGD that takes the last step's disagreement back."""
+    """D-PSGD with a correction for the disagreement in the previous step."""
 
     name = "d2"
     requirements = Requirements(symmetric=True, doubly_stochastic=True, static=True)
@@ -50,8 +52,8 @@ class D2(Algorithm):
         schedule = super().prepare(schedule)
         if schedule.n > 1 and (smallest := smallest_eigenvalue(schedule(0))) <= MIN_EIGENVALUE + 1e-9:
             raise ValueError(
-                f"algorithm {self.name!r} needs the smallest eigenvalue of W above -1/3, got {smallest:.4f} of "
-                f"{schedule.name!r}: give the graph weights=lazy, or use exact_diffusion"
+                f"algorithm {self.name!r} requires the smallest eigenvalue of W to be above -1/3, but it is "
+                f"{smallest:.4f} for graph {schedule.name!r}. Add weights=lazy to the graph, or use exact_diffusion."
             )
         return schedule
 

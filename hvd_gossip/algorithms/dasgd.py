@@ -1,10 +1,14 @@
-"""DaSGD: local SGD whose average arrives late, so that no replica waits for it.
+"""DaSGD: local SGD with delayed averaging, which overlaps communication with computation.
 
-`x <- x + u(x, g)`; after every `period` steps the average m of all models is started; `delay` steps later, after the
-update, `x <- xi x + (1 - xi) m`
+Every step computes `x <- x + u(x, g)`. Every `period` steps, the replicas start to compute the average m of all models.
+They apply it `delay` steps later, after that step's update:
 
-With delay = 0 and xi = 0 this is local SGD. W is not used. Keeps one copy of the model between steps. Sends, for each
-period and rank, `2 (n - 1)/n` of the model.
+`x <- xi x + (1 - xi) m`
+
+With delay = 0 and xi = 0, this is local SGD. W is not used.
+
+Memory: one copy of the model. Communication per rank and period: `2 (n - 1)/n` times the model size.
+
 Source: Zhou et al., DaSGD: Squeezing SGD Parallelization Performance in Distributed Training Using Delayed Averaging
 (2020), arXiv:2006.00441 (period 4, delay 1, xi = 0.25 in the authors' script).
 """
@@ -39,12 +43,12 @@ class DaSGD(Algorithm):
     """Local SGD with delayed averaging.
 
     Args:
-        period: steps from one average to the next.
-        delay: steps by which the average is late, less than the period.
-        xi: the part of its own model that a replica keeps.
+        period: the number of steps between averages.
+        delay: the number of steps between starting an average and applying it. Must be less than `period`.
+        xi: the weight of a replica's own model when the average is applied.
 
     Raises:
-        ValueError: an option out of bounds.
+        ValueError: an option is out of range.
     """
 
     name = "dasgd"
@@ -56,7 +60,7 @@ class DaSGD(Algorithm):
         self.xi = check_range("xi", xi, 0, 1, algorithm=self.name)
         if self.delay >= self.period:
             raise ValueError(
-                f"algorithm 'dasgd': got delay = {delay} with period = {period}, expected less: the next average begins"
+                f"algorithm 'dasgd': delay must be less than period, but got delay = {delay} and period = {period}."
             )
 
     def averaged_steps(self, step_count: int, state: State) -> int:

@@ -1,10 +1,15 @@
 """DecentLaM: decentralized momentum SGD without the bias that momentum adds to D-PSGD.
 
-`g' = (x - W (x - lr g))/lr`, then the local optimizer's step with g' in place of g; SGD with momentum b makes of it
-`m <- b m + g'`, `x <- x - lr m`
+`g' = (x - W (x - lr g))/lr`
 
-Averaging is part of the gradient, so momentum runs over both. Where the rate is 0 the gradient stays as it is. Needs W
-symmetric. Keeps nothing between steps. Sends, for each step and rank, the model once to each out-neighbor.
+The local optimizer then steps with g' instead of g. For SGD with momentum b, this gives `m <- b m + g'` and
+`x <- x - lr m`.
+
+Averaging is part of the gradient, so momentum applies to both. If the learning rate is 0, the gradient is left
+unchanged. Requires a symmetric W.
+
+Memory: no extra copies. Communication per rank and step: the model to each out-neighbor.
+
 Source: Yuan et al., DecentLaM: Decentralized Momentum SGD for Large-batch Deep Training (2021), arXiv:2104.11981.
 """
 
@@ -19,7 +24,7 @@ __all__ = ["DecentLaM"]
 
 
 class DecentLaM(Algorithm):
-    """Momentum SGD whose gradient includes the average; the momentum is the local optimizer's."""
+    """Momentum SGD whose gradient includes the averaging step. The local optimizer provides the momentum."""
 
     name = "decentlam"
     requirements = Requirements(symmetric=True, doubly_stochastic=True)

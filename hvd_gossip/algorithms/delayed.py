@@ -1,13 +1,16 @@
-"""Delay-by-one: the average of the newest models meets a gradient taken at the models one step older.
+"""Delay-by-one: combine the average of the latest models with a gradient that is one step stale.
 
 `X(t+1) = W X(t) + u(W X(t), g(X(t-1)))`,  X(-1) = X(0)
 
-The staleness is exactly one, so average and gradient can be computed at the same time, which `overlap` does. The
-abstract of the paper does not say what W is; our readings are the global average 11ᵀ/n and the neighborhood's. The
-model that a user sees is X(t-1). Assumes W doubly stochastic. Keeps one copy of the model between steps. Sends, for
-each step and rank, the model once to each out-neighbor, or `2 (n - 1)/n` of it.
+Because the staleness is exactly one step, `overlap` can compute the average and the gradient at the same time. The
+paper's abstract does not specify W, so both the global average 11ᵀ/n and the neighborhood average are available. The
+model visible to the user is X(t-1). Assumes that W is doubly stochastic.
+
+Memory: one copy of the model. Communication per rank and step: the model to each out-neighbor, or `2 (n - 1)/n` times
+the model size for the global average.
+
 Source: Zhang et al., Improving Efficiency in Large-Scale Decentralized Distributed Training (2020), arXiv:2002.01119;
-the equation is our reading.
+the equation is our interpretation.
 """
 
 from __future__ import annotations
@@ -38,13 +41,13 @@ class State(NamedTuple):
 
 
 class Delayed(Algorithm):
-    """D-PSGD with gradients one step old.
+    """D-PSGD with gradients that are one step stale.
 
     Args:
-        average: "neighbors" (of the graph) or "global".
+        average: "neighbors" to average on the graph, or "global" to average over all replicas.
 
     Raises:
-        ValueError: another average.
+        ValueError: `average` is neither "neighbors" nor "global".
     """
 
     name = "delayed"

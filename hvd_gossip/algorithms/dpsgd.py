@@ -1,11 +1,14 @@
 """D-PSGD: each replica takes a local step and averages with its neighbors.
 
-adapt then combine (atc):          `x <- W (x + u(x, g))`
-adapt with combine (awc):          `x <- W x + u(W x, g)`,  g taken at the unmixed x
+Adapt then combine (atc): `x <- W (x + u(x, g))`
 
-For plain SGD `u = -lr g`, and awc is `X <- W X - lr G(X)`. Assumes W doubly stochastic, else the replicas drift to a
-weighted mean (a warning says to which). Keeps nothing between steps. Sends, for each step and rank, the model once to
-each out-neighbor.
+Adapt with combine (awc): `x <- W x + u(W x, g)`, where g is computed before mixing
+
+For plain SGD, `u = -lr g`, and awc is `X <- W X - lr G(X)`. Assumes that W is doubly stochastic. Otherwise the replicas
+converge to a weighted mean, and a warning reports its weights.
+
+Memory: no extra copies. Communication per rank and step: the model to each out-neighbor.
+
 Source: Lian et al., Can Decentralized Algorithms Outperform Centralized Algorithms? A Case Study for Decentralized
 Parallel Stochastic Gradient Descent (2017), arXiv:1705.09056.
 """
@@ -23,13 +26,13 @@ ORDERS = ("atc", "awc")
 
 
 class DPSGD(Algorithm):
-    """Local update and neighborhood average, in either order.
+    """A local update and a neighborhood average, in either order.
 
     Args:
-        order: "atc" (update, then mix) or "awc" (mix, then update with the gradient of the unmixed point).
+        order: "atc" updates and then mixes. "awc" mixes and then updates, with the gradient computed before mixing.
 
     Raises:
-        ValueError: another order.
+        ValueError: `order` is neither "atc" nor "awc".
     """
 
     name = "dpsgd"

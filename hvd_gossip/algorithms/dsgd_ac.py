@@ -1,9 +1,12 @@
-"""DSGD-AC, partial mixing: the smaller the learning rate, the less replicas average, so that they keep some distance.
+"""DSGD-AC: partial mixing that weakens as the learning rate decays, so that the replicas stay slightly apart.
 
 `h = x + u(x, g)`,  `x <- (1 - c) h + c W h`,  `c = (lr/lr_max)^p`
 
-lr_max is the largest rate so far, so c is 1 while the rate warms up. Kept disagreement finds flatter minima. Assumes W
-doubly stochastic. Keeps no copy between steps. Sends, for each step and rank, the model once to each out-neighbor.
+lr_max is the largest learning rate so far, so c is 1 during warmup. The remaining disagreement steers training toward
+flatter minima. Assumes that W is doubly stochastic.
+
+Memory: no extra copies. Communication per rank and step: the model to each out-neighbor.
+
 Source: arXiv:2602.02899.
 """
 
@@ -31,13 +34,13 @@ class State(NamedTuple):
 
 
 class DSGDAC(Algorithm):
-    """D-PSGD that takes only a part of the way to the average.
+    """D-PSGD that moves only part of the way toward the average.
 
     Args:
-        power: p, from 0 (D-PSGD) up.
+        power: the exponent p, at least 0. A value of 0 gives D-PSGD.
 
     Raises:
-        ValueError: power out of bounds.
+        ValueError: `power` is out of range.
     """
 
     name = "dsgd_ac"

@@ -2,8 +2,10 @@
 
 `h(t) = x(t) + u(t)`,  `x(t+1) = (I + W)/2 (h(t) + x(t) - h(t-1))`,  h(-1) = x(0)
 
-Needs W symmetric and the same in every round. Keeps one copy of the model between steps. Sends, for each step and rank,
-the model once to each neighbor.
+Requires a symmetric, static W.
+
+Memory: one copy of the model. Communication per rank and step: the model to each neighbor.
+
 Source: Yuan, Ying, Zhao and Sayed, Exact Diffusion for Distributed Optimization and Learning, Part I: Algorithm
 Development (2017), arXiv:1702.05122.
 """
@@ -19,7 +21,7 @@ __all__ = ["ExactDiffusion"]
 
 
 class ExactDiffusion(D2):
-    """The steps of D² on (I + W)/2, no eigenvalue of which is negative."""
+    """D² on the matrix (I + W)/2, which has no negative eigenvalues."""
 
     name = "exact_diffusion"
 

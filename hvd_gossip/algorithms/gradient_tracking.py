@@ -1,11 +1,14 @@
-"""Gradient tracking: each replica follows the mean gradient, so that different data leave no bias.
+"""Gradient tracking: each replica tracks the mean gradient, which removes the bias caused by non-IID data.
 
-`y <- W y + g(t) - g(t-1)`, from y = g(0);  then, with y in place of the gradient,
-awc: `x <- W x + u(W x, y)`;  atc: `x <- W (x + u(x, y))`
+`y <- W y + g(t) - g(t-1)`, starting from y = g(0)
 
-The mean of all y is that of all g at any time. For plain SGD awc is `X <- W X - lr Y`. Needs W doubly stochastic, which
-may change. Keeps two copies of the gradient between steps. Sends, for each step and rank, twice the model to each
-out-neighbor.
+The update then uses y instead of the gradient: `x <- W x + u(W x, y)` for awc, or `x <- W (x + u(x, y))` for atc.
+
+The mean of y always equals the mean of g. For plain SGD, awc is `X <- W X - lr Y`. Requires a doubly stochastic W,
+which may vary over time.
+
+Memory: two copies of the gradient. Communication per rank and step: twice the model size to each out-neighbor.
+
 Source: Nedić, Olshevsky and Shi, Achieving Geometric Convergence for Distributed Optimization over Time-Varying Graphs
 (2016), arXiv:1607.03218.
 """
@@ -40,13 +43,13 @@ class State(NamedTuple):
 
 
 class GradientTracking(Algorithm):
-    """D-PSGD along a tracked mean gradient.
+    """D-PSGD that follows a running estimate of the mean gradient.
 
     Args:
         order: "awc" (mix, then update) or "atc" (update, then mix).
 
     Raises:
-        ValueError: another order.
+        ValueError: `order` is neither "awc" nor "atc".
     """
 
     name = "gradient_tracking"

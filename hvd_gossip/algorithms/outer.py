@@ -1,14 +1,18 @@
-"""An outer optimizer around a seldom average: DiLoCo over all replicas, and NoLoCo with neighbors.
+"""Infrequent averaging with an outer optimizer: DiLoCo averages over all replicas, and NoLoCo with neighbors.
 
-`x <- x + u(x, g)`; after every `period` steps the average a of the models is started; `delay` steps later
+Every step computes `x <- x + u(x, g)`. Every `period` steps, the replicas start to compute the average a of their
+models. They take the outer step `delay` steps later:
 
 `d = theta - a`,  `m <- mu m + d`,  `theta <- theta - eta (d + mu m)`,  `x <- xi x + (1 - xi) theta`
 
-DiLoCo has `a = 11^T/n x` and Nesterov's step as written; W is not used. NoLoCo has `a = W x` and the heavy ball
-`theta <- theta - eta m`, and assumes W doubly stochastic. With eta = 1 and mu = 0 they are local SGD and periodic
-gossip. Keeps theta and m between steps, and a while it is late. Sends, for each period and rank, one average.
+DiLoCo uses `a = 11^T/n x` and the Nesterov step above, and ignores W. NoLoCo uses `a = W x` and the heavy-ball step
+`theta <- theta - eta m`, and assumes that W is doubly stochastic. With eta = 1 and mu = 0, they reduce to local SGD and
+periodic gossip, respectively.
+
+Memory: theta and m, plus the average during the delay. Communication per rank and period: one average.
+
 Sources: Douillard et al., DiLoCo (2023), arXiv:2311.08105, and Streaming DiLoCo (2025), arXiv:2501.18512, for the
-delay; Kolehmainen et al., NoLoCo (2025), arXiv:2506.10911, whose rule we read as one gossip of x.
+delay; Kolehmainen et al., NoLoCo (2025), arXiv:2506.10911, whose rule we interpret as one gossip step on x.
 """
 
 from __future__ import annotations
@@ -62,12 +66,18 @@ class OuterOptimizer(Algorithm):
         self.period = check_integer("period", period, algorithm=name)
         self.outer_lr = check_range("outer_lr", outer_lr, 1e-6, 10, algorithm=name)
         self.outer_momentum = check_number(
-            "outer_momentum", outer_momentum, lambda mu: 0 <= mu < 1, "a number of at least 0, below 1", algorithm=name
+            "outer_momentum",
+            outer_momentum,
+            lambda mu: 0 <= mu < 1,
+            "a number of at least 0 and below 1",
+            algorithm=name,
         )
         self.delay = check_integer("delay", delay, minimum=0, algorithm=name)
         self.xi = check_range("xi", xi, 0, 1, algorithm=name)
         if self.delay >= self.period:
-            raise ValueError(f"algorithm {name!r}: got delay = {delay} with period = {period}, expected less")
+            raise ValueError(
+                f"algorithm {name!r}: delay must be less than period, but got delay = {delay} and period = {period}."
+            )
         self.capabilities = Capabilities(
             averages_later=self.delay > 0,
             allows_compression=not self.is_global,
@@ -118,18 +128,18 @@ class OuterOptimizer(Algorithm):
 
 
 class DiLoCo(OuterOptimizer):
-    """Local SGD with Nesterov's momentum on the mean change of a period.
+    """Local SGD that applies Nesterov momentum to the mean change of the model in each period.
 
     Args:
-        period: steps from one average to the next.
-        outer_lr: eta.
-        outer_momentum: mu.
-        delay: steps behind which the average travels, less than the period.
-        xi: the part of its own model that a replica keeps; without it the steps of the delay are lost.
-        compression: "bf16" or "fp16" rounds the changes `x - theta` and their mean, never a model; or "none".
+        period: the number of steps between averages.
+        outer_lr: the learning rate eta of the outer optimizer.
+        outer_momentum: the momentum mu of the outer optimizer.
+        delay: the number of steps with which the communication overlaps. Must be less than `period`.
+        xi: the weight of a replica's own model in the outer step. With 0, the updates made during the delay are lost.
+        compression: "none", "bf16" or "fp16". Only the changes `x - theta` and their mean are rounded, never the model.
 
     Raises:
-        ValueError: an option out of bounds.
+        ValueError: an option is out of range.
     """
 
     name, is_global = "diloco", True
@@ -162,7 +172,7 @@ class DiLoCo(OuterOptimizer):
 
 
 class NoLoCo(OuterOptimizer):
-    """Periodic gossip with momentum on the way to the neighbors' mean; the paper's graph is `random_matching`.
+    """Periodic gossip with momentum on the step toward the neighbors' mean. The paper uses `random_matching`.
 
     See `DiLoCo` for the arguments.
     """
@@ -182,7 +192,7 @@ class NoLoCo(OuterOptimizer):
             safe = next((mu for mu in lower if not drives_apart(rounds, self.outer_lr, mu)), None)
             warnings.warn(
                 f"algorithm 'noloco' drives replicas apart on graph {schedule.name!r} with outer_momentum = "
-                f"{self.outer_momentum:g}: give {'a lower outer_lr' if safe is None else f'outer_momentum={safe:g}'}",
+                f"{self.outer_momentum:g}. Use {'a lower outer_lr' if safe is None else f'outer_momentum={safe:g}'}.",
                 stacklevel=2,
             )
         return super().prepare(schedule)

@@ -1,11 +1,13 @@
-"""Methods that communicate periodically: gossip, or a global average, in every h-th step.
+"""Algorithms that gossip or take a global average once every h steps.
 
-periodic gossip:            `x <- x + u(x, g)`, and the base method's step when h divides t + 1
-periodic global average:    the base method's step, and `x <- 11^T/n (x + u(x, g))` when h divides t + 1
+Periodic gossip takes the step of the base algorithm if h divides t + 1, and `x <- x + u(x, g)` otherwise.
 
-Local SGD is the periodic global average of replicas that do not gossip; Gossip-PGA is that of D-PSGD. Assumes what the
-base method does. Keeps what the base method does between steps. Sends, for each step and rank, 1/h of what the base
-method does; a global average `2 (n - 1)/n` of the model.
+Periodic global averaging computes `x <- 11^T/n (x + u(x, g))` if h divides t + 1, and takes the step of the base
+algorithm otherwise. Without gossip between the averages, this is local SGD. With D-PSGD as the base, it is Gossip-PGA.
+
+Requirements and memory: as for the base algorithm. Communication per rank: periodic gossip sends 1/h as much as the
+base algorithm, and each global average sends `2 (n - 1)/n` times the model size.
+
 Sources: Stich, Local SGD Converges Fast and Communicates Little (2018), arXiv:1805.09767; Chen et al., Accelerating
 Gossip SGD with Periodic Global Averaging (2021), arXiv:2105.09080.
 """
@@ -24,22 +26,22 @@ __all__ = ["PeriodicGlobalAverage", "PeriodicGossip"]
 
 
 class Periodic(Algorithm):
-    """The common part of both wrappers.
+    """The base class of the periodic wrappers.
 
     Args:
-        period: h in steps, at least 1.
-        base: the wrapped method, one whose steps may be plain local updates.
+        period: the period h in steps, at least 1.
+        base: the algorithm to wrap. It must allow plain local updates in place of its steps.
 
     Raises:
-        ValueError: a period below 1, or a method that cannot be wrapped.
+        ValueError: `period` is less than 1, or `base` cannot be wrapped.
     """
 
     def __init__(self, period: int, base: Algorithm) -> None:
         self.period, self.base = check_integer("period", period, algorithm=self.name), base
         if not base.capabilities.allows_local_steps:
             raise ValueError(
-                f"algorithm {self.name!r} cannot wrap {base.name!r}, which carries state from each step to the next: "
-                "expected dpsgd, dsgd_ac, choco, solo, or a wrapper of them"
+                f"algorithm {self.name!r} cannot wrap {base.name!r}, which carries state from each step to the next. "
+                "Use dpsgd, dsgd_ac, choco, solo, or a wrapper around one of them as the base."
             )
         self.requirements = base.requirements
         self.capabilities = dataclasses.replace(base.capabilities, overlaps_backward=False, overlaps_forward=False)
@@ -65,7 +67,7 @@ class Periodic(Algorithm):
 
 
 class PeriodicGossip(Periodic):
-    """The base method in every h-th step, local updates between."""
+    """Run the base algorithm once every h steps, with local updates in between."""
 
     name = "periodic_gossip"
 
@@ -81,7 +83,7 @@ class PeriodicGossip(Periodic):
 
 
 class PeriodicGlobalAverage(Periodic):
-    """The base method, replaced by the average over all replicas in every h-th step."""
+    """Run the base algorithm, but average over all replicas instead once every h steps."""
 
     name = "periodic_global_average"
 

@@ -1,12 +1,15 @@
-"""Push-DIGing: gradient tracking over push-sum, exact on any strongly connected graph, directed or changing.
+"""Push-DIGing: gradient tracking with push-sum, exact on any strongly connected directed or time-varying graph.
 
-`y <- P y + g(t) - g(t-1)`, from y = g(0);  then, with y in place of the gradient,
-`z <- P (z + u(x, y))`,  `w <- P w`,  `x = z/w`, from w = 1
+`y <- P y + g(t) - g(t-1)`, starting from y = g(0)
 
-P is push-sum's column-stochastic matrix, so the sum of all y is that of all g at any time. For plain SGD this is
-`z <- P (z - lr y)`.
-Keeps two copies of the gradient between steps. Sends, for each step and rank, twice the model and 8 bytes to each
+`z <- P (z + u(x, y))`, `w <- P w`, `x = z/w`, starting from w = 1
+
+P is the column-stochastic matrix of push-sum, so the sum of y always equals the sum of g. The update uses y instead of
+the gradient. For plain SGD, it is `z <- P (z - lr y)`.
+
+Memory: two copies of the gradient. Communication per rank and step: twice the model size plus 8 bytes to each
 out-neighbor.
+
 Source: Nedić, Olshevsky and Shi, Achieving Geometric Convergence for Distributed Optimization over Time-Varying Graphs
 (2016), arXiv:1607.03218 (algorithm 2).
 """
@@ -37,7 +40,7 @@ class State(NamedTuple):
 
 
 class PushDIGing(Algorithm):
-    """Stochastic gradient push along a tracked sum of gradients."""
+    """Stochastic gradient push with gradient tracking."""
 
     name = "push_diging"
     capabilities = Capabilities(uses_gradient=True, allows_compression=False)

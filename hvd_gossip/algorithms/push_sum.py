@@ -1,16 +1,21 @@
-"""Stochastic gradient push: replicas push shares to their out-neighbors, and a weight corrects for uneven sums.
+"""Stochastic gradient push: replicas push shares of their models to out-neighbors, and a weight removes the bias.
 
-`z <- P (z + u(x, g))`,  `w <- P w`,  `x = z/w`, from w = 1
+`z <- P (z + u(x, g))`, `w <- P w`, `x = z/w`, starting from w = 1
 
-P is column-stochastic: replica j keeps a share 1/(e_j + 1) of what it has and pushes as much to each of its e_j
-out-neighbors, so sums over all replicas are kept on any graph, directed, uneven or changing; rows need not sum to 1,
-and the graph's own weights do not matter. Where all degrees are equal w stays 1, and this is D-PSGD.
+P is column-stochastic: replica j keeps the share 1/(e_j + 1) of its value and pushes an equal share to each of its e_j
+out-neighbors. This preserves the sum over all replicas, even on directed, irregular or time-varying graphs. Rows need
+not sum to 1, and the graph's own weights are ignored. If all degrees are equal, w stays 1 and the algorithm reduces to
+D-PSGD.
 
-With stale pushes, what was pushed arrives one step later: `z(t+1) = P_ii h(t) + sum_j P_ij h_j(t-1)`, h = z + u, and w
-alike; what is on its way belongs to the sum. Gradients and optimizer see the model x; u is added to z, as in the paper.
+With `stale=True`, pushed values arrive one step later: `z(t+1) = P_ii h(t) + sum_j P_ij h_j(t-1)` with h = z + u, and
+likewise for w. Values in flight count toward the sum. The gradient and the optimizer use the model x, and u is added to
+z, as in the paper.
 
-Needs a strongly connected graph. Keeps w, and with stale pushes one copy of the model, between steps. Sends, for each
-step and rank, the model and 8 bytes to each out-neighbor.
+Requires a strongly connected graph.
+
+Memory: w, plus one copy of the model with `stale=True`. Communication per rank and step: the model plus 8 bytes to each
+out-neighbor.
+
 Source: Assran, Loizou, Ballas and Rabbat, Stochastic Gradient Push for Distributed Deep Learning (2018),
 arXiv:1811.10792.
 """
@@ -48,13 +53,13 @@ class State(NamedTuple):
 
 
 class PushSum(Algorithm):
-    """Stochastic gradient push (SGP), on the edges of any graph.
+    """Stochastic gradient push (SGP), which works on the edges of any graph.
 
     Args:
-        stale: whether what is pushed arrives one step later.
+        stale: whether pushed values arrive one step later.
 
     Raises:
-        ValueError: stale is neither true nor false.
+        ValueError: `stale` is not a bool.
     """
 
     name = "push_sum"

@@ -1,11 +1,14 @@
-"""Quasi-global momentum: momentum along the way that replicas really went, averages included.
+"""Quasi-global momentum: momentum computed from the actual change of the model, including averaging.
 
 `m = mu v + g`,  `x' = W (x + u(x, g + mu m))` (Nesterov) or `W (x + u(x, m))`,  `v <- a v + (1 - a) (x - x')/lr`
 
-from v = 0, with u = -lr (…) of an SGD without momentum; other optimizers see the same direction. Where the rate is 0,
-v stays. Our reading of the authors' code: a = 0.9 there; their weight decay enters m, ours is the optimizer's own and
-does not. Assumes W doubly stochastic. Keeps one copy of the model between steps. Sends, for each step and rank, the
-model once to each out-neighbor.
+v starts at 0. For SGD without momentum, u is -lr times the given direction, and other optimizers receive the same
+direction. If the learning rate is 0, v is left unchanged. The equations are our interpretation of the authors' code,
+which uses a = 0.9. That code includes weight decay in m, whereas here the optimizer applies it. Assumes that W is
+doubly stochastic.
+
+Memory: one copy of the model. Communication per rank and step: the model to each out-neighbor.
+
 Source: Lin, Karimireddy, Stich and Jaggi, Quasi-Global Momentum: Accelerating Decentralized Deep Learning on
 Heterogeneous Data (2021), arXiv:2102.04761.
 """
@@ -40,12 +43,12 @@ class QuasiGlobal(Algorithm):
     """D-PSGD with a momentum that follows the averaged model.
 
     Args:
-        momentum: mu, from 0 to 1.
-        nesterov: Nesterov's form.
-        decay: a, the part of v that is kept in a step.
+        momentum: the momentum factor mu, from 0 to 1.
+        nesterov: whether to use Nesterov momentum.
+        decay: the fraction a of v that is kept in each step.
 
     Raises:
-        ValueError: an option out of bounds.
+        ValueError: an option is out of range.
     """
 
     name = "quasi_global"

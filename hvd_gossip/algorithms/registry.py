@@ -92,14 +92,15 @@ ALGORITHMS = TableWithOldKeys(ALGORITHMS)
 
 
 def algorithm(name: str | Algorithm) -> Algorithm:
-    """Return the algorithm that a user's `algorithm` argument means.
+    """Return the algorithm that an `algorithm` argument specifies.
 
     Args:
-        name: a name with options, as `"dpsgd"` or `"dpsgd:order=awc"`, or an `Algorithm`, which is returned as it is.
-            Every algorithm has the option `gain`; see `Algorithm.uses_gain`. "auto" is the default, "adaptive_groups".
+        name: a spec string such as `"dpsgd"` or `"dpsgd:order=awc"`, or an `Algorithm`, which is returned unchanged.
+            Every algorithm accepts the option `gain` (see `Algorithm.uses_gain`). "auto" selects the default,
+            "adaptive_groups".
 
     Raises:
-        ValueError: unknown name, option or value.
+        ValueError: the name, an option or a value is invalid.
 
     Example:
         >>> algorithm("dpsgd:order=awc").order
@@ -108,7 +109,9 @@ def algorithm(name: str | Algorithm) -> Algorithm:
         0.3
     """
     if isinstance(name, type) and issubclass(name, Algorithm):
-        raise ValueError(f"got the class {name.__name__}: expected an instance, for example {name.__name__}()")
+        raise ValueError(
+            f"algorithm must be an instance, but got the class {name.__name__}. Pass {name.__name__}() instead."
+        )
     if isinstance(name, Algorithm):
         return name
     spec = choose_algorithm() if is_auto(name) else current_spec("algorithm", name)
@@ -124,5 +127,5 @@ def algorithm(name: str | Algorithm) -> Algorithm:
     elif isinstance(base := getattr(built, "base", None), Algorithm):
         attributes["uses_gain"] = base.uses_gain
     if built.uses_gain and built.centralized:
-        raise ValueError(f"algorithm {key!r} steps with the mean gradient and needs no gain: remove gain=true")
+        raise ValueError(f"algorithm {key!r} uses the mean gradient and needs no gain. Remove gain=true.")
     return built

@@ -1,8 +1,9 @@
-"""Every replica for itself: no communication, the opposite of the complete graph.
+"""Independent training: the replicas never communicate.
 
 `x <- x + u(x, g)`
 
-Keeps nothing between steps. Sends nothing.
+Memory: no extra copies. Communication: none.
+
 Source: Vogels, Hendrikx and Jaggi, Beyond Spectral Gap: The Role of the Topology in Decentralized Learning (2022),
 arXiv:2206.03093 (the baseline "solo").
 """
@@ -17,7 +18,7 @@ __all__ = ["Solo"]
 
 
 class Solo(Algorithm):
-    """The local update alone."""
+    """Apply only the local update."""
 
     name = "solo"
     capabilities = Capabilities(allows_local_steps=True, mixes_parameters=True)

@@ -97,12 +97,17 @@ def momentum_of(schedule: Schedule, rate: float = 1.0) -> Momentum:
         True
     """
     if schedule.n > MAX_REPLICAS:
-        raise ValueError(f"graph {schedule.name!r}: got {schedule.n} replicas, expected at most {MAX_REPLICAS}")
+        raise ValueError(
+            f"graph {schedule.name!r}: algorithm 'a2cid2' supports at most {MAX_REPLICAS} replicas, but got "
+            f"{schedule.n}."
+        )
     rates = rates_of_pairs(schedule, rate)
     laplacian = np.diag(rates.sum(axis=1)) - rates
     connectivity = np.linalg.eigvalsh(laplacian)[1]
     if connectivity < 1e-12:
-        raise ValueError(f"graph {schedule.name!r} does not connect all replicas: algorithm 'a2cid2' needs that")
+        raise ValueError(
+            f"algorithm 'a2cid2' requires a connected graph, but graph {schedule.name!r} does not connect all replicas."
+        )
     inverse = np.linalg.pinv(laplacian, hermitian=True)
     diagonal = np.diag(inverse)
     resistance = (diagonal[:, None] + diagonal[None, :] - 2 * inverse)[rates > 0].max()

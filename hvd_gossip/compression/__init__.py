@@ -1,7 +1,7 @@
-"""Compressors of vectors, for algorithms that send compressed differences, and error feedback.
+"""Vector compressors and error feedback, for algorithms that send compressed differences.
 
-A compressor C encodes a vector x as bytes and decodes them as C(x), a vector of the same length and dtype. The number
-of bytes depends on the length and dtype alone, so that all ranks send equally many.
+A compressor C encodes a vector x as bytes and decodes them as C(x), a vector of the same length and dtype. The payload
+size depends only on the length and dtype, so all ranks send the same number of bytes.
 
 Error feedback and CHOCO-SGD require a contraction: `||x - C(x)||^2 <= (1 - delta) ||x||^2`. All compressors here are
 contractions, except for `RandomK` with `unbiased=True`.

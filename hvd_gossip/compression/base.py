@@ -32,12 +32,12 @@ CHUNK_LENGTH = 1 << 16
 class Compressor(ABC):
     """A compressor C, which encodes a vector x as bytes and decodes them as C(x).
 
-    `||x - C(x)||^2 <= (1 - delta) ||x||^2` with a delta from 0 to 1 that each subclass documents. If x contains a NaN
-    or an infinity, so does C(x).
+    It satisfies `||x - C(x)||^2 <= (1 - delta) ||x||^2`, where each subclass documents its delta between 0 and 1. If x
+    contains a NaN or an infinity, so does C(x).
 
-    Vectors are contiguous and in main memory. A complex vector is compressed as a real vector of twice the length, in
-    which real and imaginary parts alternate. Subclasses implement `_nbytes`, `_encode` and `_decode`, which are called
-    for real vectors of at least one entry only.
+    Vectors must be contiguous and on the CPU. A complex vector is compressed as a real vector of twice the length, with
+    interleaved real and imaginary parts. Subclasses implement `_nbytes`, `_encode` and `_decode`, which are only called
+    for nonempty real vectors.
 
     Attributes:
         is_contraction: whether the inequality holds.
@@ -46,7 +46,7 @@ class Compressor(ABC):
     is_contraction: bool = True
 
     def nbytes(self, length: int, dtype: torch.dtype) -> int:
-        """Return the size in bytes of the payload of a vector.
+        """Return the payload size of a vector in bytes.
 
         Args:
             length: the number of entries, at least 0.
@@ -56,7 +56,7 @@ class Compressor(ABC):
             ValueError: the length is negative, or the dtype is not supported.
         """
         if length < 0:
-            raise ValueError(f"got length = {length}: expected at least 0")
+            raise ValueError(f"length must be at least 0, but got {length}.")
         check_dtype(dtype)
         return self._nbytes(length * (2 if dtype.is_complex else 1), dtype.to_real()) if length else 0
 
@@ -64,15 +64,15 @@ class Compressor(ABC):
         """Return the payload: the bytes from which `decode` computes C(x).
 
         Args:
-            x: a vector `[d]` of one of `DTYPES`, d >= 0; it is not changed.
-            seed: the seed of random compressors, an integer of at least 0; the same on all ranks, and a different one
-                for each round and buffer.
+            x: a vector of shape `[d]` with a dtype from `DTYPES`. It may be empty and is not modified.
+            seed: a nonnegative integer that seeds random compressors. Use the same seed on all ranks, and a different
+                seed for each round and buffer.
 
         Returns:
             A new uint8 vector of `nbytes(d, x.dtype)` bytes, which shares no memory with x.
 
         Raises:
-            ValueError: x is not a contiguous vector in main memory, its dtype is not supported, or the seed is not an
+            ValueError: x is not a contiguous vector on the CPU, its dtype is not supported, or the seed is not an
                 integer of at least 0.
         """
         check_vector(x)
@@ -83,20 +83,21 @@ class Compressor(ABC):
         """Write C(x) to `out`, and return `out`.
 
         Args:
-            payload: the uint8 vector that `encode` returned for x; it is not changed.
-            out: a vector of the length and dtype of x.
+            payload: the uint8 vector that `encode` returned for x. It is not modified.
+            out: a vector with the same length and dtype as x.
             seed: the seed that `encode` was called with.
 
         Raises:
-            ValueError: `out` is not a contiguous vector in main memory, its dtype is not supported, or the size of the
+            ValueError: `out` is not a contiguous vector on the CPU, its dtype is not supported, or the size of the
                 payload does not match it.
         """
         check_vector(out)
         nbytes = self.nbytes(len(out), out.dtype)
         if payload.dtype != torch.uint8 or tuple(payload.shape) != (nbytes,):
             raise ValueError(
-                f"got a payload of shape {tuple(payload.shape)} and {payload.dtype}: expected {nbytes} bytes for "
-                f"{len(out)} entries of {out.dtype}; give `out` the length and dtype of the encoded vector"
+                f"expected {nbytes} bytes for {len(out)} entries of {out.dtype}, but got a payload of shape "
+                f"{tuple(payload.shape)} and {payload.dtype}. `out` must have the length and dtype of the encoded "
+                "vector."
             )
         if len(out):
             self._decode(payload, as_real(out.detach()), seed)
@@ -118,7 +119,7 @@ class Compressor(ABC):
 def check_dtype(dtype: torch.dtype) -> None:
     """Raise a ValueError if vectors of this dtype cannot be compressed."""
     if dtype not in DTYPES:
-        raise ValueError(f"got {dtype}: expected one of {', '.join(map(str, DTYPES))}")
+        raise ValueError(f"dtype must be one of {', '.join(map(str, DTYPES))}, but got {dtype}.")
 
 
 def check_seed(seed: int) -> None:
@@ -132,8 +133,8 @@ def check_vector(x: Tensor) -> None:
     check_dtype(x.dtype)
     if x.dim() != 1 or not x.is_contiguous() or x.device.type != "cpu":
         raise ValueError(
-            f"got a tensor of shape {tuple(x.shape)} and strides {x.stride()} on {x.device}: "
-            "expected a contiguous vector in main memory; use x.cpu().contiguous().view(-1)"
+            f"expected a contiguous vector on the CPU, but got a tensor of shape {tuple(x.shape)} and strides "
+            f"{x.stride()} on {x.device}. Use x.cpu().contiguous().view(-1)."
         )
 
 

@@ -15,20 +15,21 @@ __all__ = ["ErrorFeedback"]
 
 
 class ErrorFeedback:
-    """A compressor C with a residual e, which collects what C leaves out.
+    """A compressor C with a residual e that accumulates the compression error.
 
-    `p = x + e`, send C(p), `e <- p - C(p)`, starting from e = 0. Nothing is lost: after any number of vectors,
-    `sum_t x_t = sum_t C(p_t) + e` up to rounding.
+    Each call computes `p = x + e`, sends C(p) and sets `e <- p - C(p)`, starting from e = 0. No information is lost:
+    `sum_t x_t = sum_t C(p_t) + e` holds at all times, up to rounding.
 
-    Use one instance for each buffer: all its vectors have the same length and dtype. The residual of 16-bit vectors is
-    in float32 and includes the error of rounding p to 16 bits. A NaN or an infinity stays in the residual for good.
+    Use one instance per buffer, because all vectors must have the same length and dtype. For 16-bit vectors, the
+    residual is stored in float32 and includes the error of rounding p to 16 bits. A NaN or an infinity stays in the
+    residual permanently.
 
     Args:
         spec: a compressor or its spec string. It must be a contraction, otherwise e grows without bound.
 
     Attributes:
-        compressor: C; its `decode` computes C(p) from what `encode` returns.
-        residual: e `[d]`, or None before the first vector.
+        compressor: the compressor C. Its `decode` method computes C(p) from the result of `encode`.
+        residual: the residual e of shape `[d]`, or None before the first call to `encode`.
 
     Raises:
         ValueError: the name, an option or a value is unknown, or the compressor is not a contraction.
@@ -49,23 +50,24 @@ class ErrorFeedback:
         self.compressor = compressor(spec)
         if not self.compressor.is_contraction:
             raise ValueError(
-                f"got {spec!r}: expected a contraction, because the residual of other compressors grows without bound"
+                f"error feedback requires a compressor that is a contraction, but got {spec!r}. Its residual would "
+                "grow without bound."
             )
         self.residual: Tensor | None = None
 
     def encode(self, x: Tensor, seed: int) -> Tensor:
-        """Return the payload of x + e, and update e; if an error is raised, e stays as it is.
+        """Return the payload of x + e and update e. If an error is raised, e is left unchanged.
 
         Args:
-            x: a vector `[d]` that `Compressor.encode` accepts; it is not changed.
+            x: a vector of shape `[d]` that `Compressor.encode` accepts. It is not modified.
             seed: the seed for `Compressor.encode`.
 
         Returns:
             A uint8 vector of `compressor.nbytes(d, x.dtype)` bytes.
 
         Raises:
-            ValueError: `Compressor.encode` does not accept x or the seed, or x does not fit the residual in length or
-                dtype.
+            ValueError: `Compressor.encode` rejects x or the seed, or the length or dtype of x does not match the
+                residual.
         """
         check_vector(x)
         corrected = self._residual_for(x) + x.detach()
@@ -82,8 +84,8 @@ class ErrorFeedback:
         residual = torch.zeros(len(x), dtype=dtype) if self.residual is None else self.residual
         if (len(residual), residual.dtype) != (len(x), dtype):
             raise ValueError(
-                f"got {len(x)} entries of {x.dtype}: expected {len(residual)} entries with a residual in "
-                f"{residual.dtype}, as before; use one ErrorFeedback for each buffer"
+                f"expected {len(residual)} entries to match the residual in {residual.dtype}, but got {len(x)} "
+                f"entries of {x.dtype}. Use one ErrorFeedback for each buffer."
             )
         return residual
 
@@ -92,16 +94,18 @@ class ErrorFeedback:
         return {} if self.residual is None else {"residual": self.residual.clone()}
 
     def load_state_dict(self, state_dict: Mapping[str, Tensor]) -> None:
-        """Continue exactly where `state_dict` was taken; the tensors are copied.
+        """Restore the state from a copy of the tensors in `state_dict`.
 
         Args:
-            state_dict: what `state_dict` returned.
+            state_dict: the result of an earlier call to `state_dict`.
 
         Raises:
             ValueError: there are unknown keys, or the residual is not a vector.
         """
         if set(state_dict) - {"residual"}:
-            raise ValueError(f"got keys {sorted(state_dict)}: expected 'residual' or none")
+            raise ValueError(
+                f"state_dict must be empty or have only the key 'residual', but got keys {sorted(state_dict)}."
+            )
         residual = state_dict.get("residual")
         if residual is not None:
             check_vector(residual)

@@ -16,7 +16,7 @@ __all__ = ["LowRank"]
 
 
 class LowRank(Compressor):
-    """A compressor that approximates the vector, reshaped to a matrix M, by one of low rank.
+    """A compressor that reshapes the vector into a matrix M and sends a low-rank approximation of M.
 
     One step of power iteration from a random Gaussian Q_0 gives the factors: `P = orth(M Q_0)`, `Q = M^T P`,
     `C(M) = P Q^T`. This is a projection with `delta = ||P^T M||^2 / ||M||^2`, which is above 0 with probability 1. If
@@ -26,8 +26,8 @@ class LowRank(Compressor):
     or in float64 for float64 vectors. If x contains a NaN or an infinity, all entries of C(x) are NaN. The last bits
     of C(x) may differ between builds of the linear algebra library, in `decode` too.
 
-    PowerSGD starts from the Q of the previous step and averages P and Q over the workers. Here Q_0 is drawn anew from
-    the seed, and each replica compresses its own vector.
+    Unlike PowerSGD, which starts from the previous step's Q and averages P and Q over the workers, this compressor
+    draws a new Q_0 from the seed, and each replica compresses its own vector.
 
     Args:
         rank: the rank of C(M), at least 1; a rank above min(rows, columns) has no further effect.

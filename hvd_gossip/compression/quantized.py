@@ -24,19 +24,19 @@ BITS = (torch.arange(256)[:, None] >> torch.arange(8)) % 2 == 1
 
 
 class Rounding(Compressor):
-    """A compressor that rounds each entry to the nearest number of a shorter floating-point format.
+    """A compressor that rounds each entry to a lower-precision floating-point format.
 
     `delta >= 1 - eps^2/4` if all entries are in the normal range of the format, where eps is its relative spacing: 2^-7
     for bfloat16, 2^-10 for float16. Otherwise delta >= 0: entries that are too large become the largest number of the
-    format, and entries that are too small become 0. NaN and infinities stay as they are.
+    format, and entries that are too small become 0. NaN and infinities are unchanged.
 
-    Vectors whose dtype is not longer than the format are sent unchanged, with delta = 1.
+    Vectors whose dtype is no wider than the format are sent unchanged, with delta = 1.
 
     Args:
-        dtype: the shorter format, torch.bfloat16 or torch.float16, or None to send all vectors unchanged.
+        dtype: the target format, torch.bfloat16 or torch.float16, or None to send all vectors unchanged.
 
     Raises:
-        ValueError: the dtype is none of these.
+        ValueError: the dtype is not supported.
 
     Example:
         >>> fp16, x = Rounding(torch.float16), torch.tensor([0.1, 1e6])
@@ -48,7 +48,7 @@ class Rounding(Compressor):
 
     def __init__(self, dtype: torch.dtype | None = None) -> None:
         if dtype not in (None, torch.bfloat16, torch.float16):
-            raise ValueError(f"got dtype = {dtype}: expected torch.bfloat16, torch.float16 or None")
+            raise ValueError(f"dtype must be torch.bfloat16, torch.float16 or None, but got {dtype}.")
         self._dtype = dtype
 
     def _nbytes(self, length: int, dtype: torch.dtype) -> int:

@@ -30,8 +30,7 @@ def compressor(spec: str | Compressor) -> Compressor:
     """Return the compressor that a spec string describes.
 
     Args:
-        spec: a name with options, such as `"sign"` or `"top_k:fraction=0.01"`, or a `Compressor`, which is returned as
-            it is.
+        spec: a spec string such as `"sign"` or `"top_k:fraction=0.01"`, or a `Compressor`, which is returned unchanged.
 
     Raises:
         ValueError: the name, an option or a value is unknown.

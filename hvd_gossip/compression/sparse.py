@@ -80,10 +80,10 @@ class TopK(SparseCompressor):
 
 
 class RandomK(SparseCompressor):
-    """A compressor that sends k random entries; their indices follow from the seed and are not sent.
+    """A compressor that sends k random entries. Their indices are derived from the seed and are not sent.
 
     Entries are drawn without replacement: `E ||x - C(x)||^2 = (1 - k/d) ||x||^2` with `k = max(1, ceil(fraction d))`,
-    thus delta = k/d on average.
+    so delta = k/d on average.
 
     With `unbiased`, the entries are multiplied by d/k: `E C(x) = x` and `E ||x - C(x)||^2 = (d/k - 1) ||x||^2`, which
     is not a contraction.

@@ -76,30 +76,30 @@ def _pair(name: str, n: int, pair: Sequence[int]) -> tuple[int, int]:
         i, j = map(operator.index, pair)
         if 0 <= i < n and 0 <= j < n:
             return i, j
-    raise ValueError(f"graph {name!r}: got the edge {pair!r}, expected a pair of ranks from 0 to {n - 1}")
+    raise ValueError(f"graph {name!r}: an edge must be a pair of ranks from 0 to {n - 1}, but got {pair!r}.")
 
 
 def from_networkx(graph: nx.Graph, weights: str | None = None, name: str | None = None) -> Topology:
     r"""Return the topology of a networkx graph.
 
-    An edge j -> i means that i receives from j, and an undirected edge means both directions. With `weights="given"`,
-    the attribute `weight` of an edge is W[i, j] and that of a loop is W[i, i]; a replica without a loop keeps what is
-    missing to a sum of 1. With a rule, loops are ignored and parallel edges count once.
+    An edge j -> i means that i receives from j. An undirected edge stands for both directions. With `weights="given"`,
+    the `weight` attribute of an edge is W[i, j], and the weight of a self-loop is W[i, i]. Without a self-loop, W[i, i]
+    is chosen so that the row sums to 1. With a weight rule, self-loops are ignored and parallel edges count once.
 
     Args:
-        graph: any networkx graph. Its nodes are the replicas, in ascending order if they are 0 to n - 1, as numbers
-            or as the text that networkx reads from files; else in the order of the graph.
-        weights: "given", or a rule of `reweight` (default: "given" if an edge has a weight, else "metropolis", or
-            "uniform" for a directed graph).
-        name: a name for the topology (default: that of the graph, or "networkx").
+        graph: any networkx graph. If its nodes are 0 to n - 1 (as numbers, or as the strings that networkx reads from
+            files), they are used as ranks. Otherwise, ranks are assigned in the graph's node order.
+        weights: "given", or a weight rule of `reweight` (default: "given" if an edge has a weight, else
+            "metropolis", or "uniform" for a directed graph).
+        name: a name for the topology (default: the graph's name, or "networkx").
 
     Raises:
         ValueError: the graph is empty or not connected; given weights are missing, negative, not finite, or sum to more
-            than 1; or the rule needs a symmetric graph and this one is directed.
+            than 1; or the rule requires a symmetric graph and this graph is directed.
 
     Warns:
-        UserWarning: W is not doubly stochastic; the message tells what the replicas converge to. Or the nodes are
-            other numbers than 0 to n - 1, and the order of the graph is not theirs.
+        UserWarning: W is not doubly stochastic (the message says what the replicas converge to), or the nodes are
+            numbers other than 0 to n - 1 and are not in ascending order.
 
     Example:
         >>> import networkx as nx
@@ -109,7 +109,7 @@ def from_networkx(graph: nx.Graph, weights: str | None = None, name: str | None 
     import networkx as nx
 
     if not isinstance(graph, nx.Graph):
-        raise ValueError(f"got {graph!r}: expected a networkx graph")
+        raise ValueError(f"expected a networkx graph, but got {graph!r}.")
     name = name or graph.name or "networkx"
     n = check_replicas(name, graph.number_of_nodes())
     ranks = _ranks(name, list(graph.nodes))
@@ -128,8 +128,8 @@ def _ranks(name: str, nodes: list[Any]) -> dict[Any, int]:
         return dict(zip(nodes, map(int, numbers), strict=True))
     if numbers != sorted(numbers):
         warnings.warn(
-            f"graph {name!r}: the nodes are numbers, but not 0 to {len(nodes) - 1}, so that ranks follow the order of "
-            f"the graph, from node {nodes[0]!r} on; number the nodes from 0 to choose their ranks",
+            f"graph {name!r}: the nodes are numbers, but not 0 to {len(nodes) - 1}, so ranks are assigned in the "
+            f"graph's node order, starting with node {nodes[0]!r}. Number the nodes from 0 to choose their ranks.",
             stacklevel=3,
         )
     return {node: rank for rank, node in enumerate(nodes)}
@@ -194,8 +194,8 @@ def _with_given_weights(name: str, n: int, edges: Edges) -> Topology:
     rows, columns, values, _ = edges
     if (missing := np.isnan(values)).any():
         raise ValueError(
-            f"graph {name!r}: got weights='given', but some edge has no weight{edges.where(missing)}; give a rule or "
-            "all weights"
+            f"graph {name!r}: weights='given' requires a weight on every edge, but an edge has no "
+            f"weight{edges.where(missing)}. Add the missing weights, or choose a weight rule."
         )
     sums = np.bincount(rows, weights=values, minlength=n)
     has_loop = np.bincount(rows[rows == columns], minlength=n) > 0
@@ -206,9 +206,10 @@ def _with_given_weights(name: str, n: int, edges: Edges) -> Topology:
     if (matrix := undo_rounding(scipy.sparse.coo_array((values, (rows, columns)), shape=(n, n)), has_loop)) is not None:
         return MatrixTopology(name, matrix)
     worst = int(np.argmax(excess))
-    expected = "exactly 1 with its loop" if has_loop[worst] else "at most 1"
+    expected = "exactly 1 including its self-loop" if has_loop[worst] else "at most 1"
     raise ValueError(
-        f"graph {name!r}: the weights of what replica {worst} receives sum to {sums[worst]:.12g}, expected {expected}"
-        f"{edges.where(rows == worst)}; {'if they are rounded, write more digits; ' if excess[worst] < 0.1 else ''}"
-        "if they are no mixing weights, give weights=metropolis"
+        f"graph {name!r}: the incoming weights of replica {worst} sum to {sums[worst]:.12g}, expected "
+        f"{expected}{edges.where(rows == worst)}. "
+        f"{'If they are rounded, write more digits. ' if excess[worst] < 0.1 else ''}If they are not mixing weights, "
+        "set weights=metropolis."
     )

@@ -24,11 +24,11 @@ MAX_NUMBERED_REPLICAS = 48
 
 
 def draw_topology(topology: Topology, path: str | Path) -> Path:
-    """Draw a graph on a circle beside its matrix W, into a PNG file.
+    """Save a PNG image that shows a graph in a circular layout next to its mixing matrix W.
 
     Args:
         topology: the graph.
-        path: the PNG file; its folder is created if it is missing.
+        path: the path of the PNG file. Missing directories are created.
 
     Returns:
         The path of the file.

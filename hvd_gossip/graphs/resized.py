@@ -53,10 +53,13 @@ def resized(
         except ValueError:
             continue
         if is_lazy:
-            warnings.warn(f"the algorithm needs other weights for {n} replicas: {result.name!r} is used", stacklevel=2)
+            warnings.warn(
+                f"the algorithm requires different weights for {n} replicas. Using {result.name!r} instead.",
+                stacklevel=2,
+            )
         elif candidate != graph.name and not isinstance(result(0), GroupMeans):
             warnings.warn(
-                f"graph {graph.name!r} does not exist for {n} replicas: {result.name!r} is used", stacklevel=2
+                f"graph {graph.name!r} does not exist for {n} replicas. Using {result.name!r} instead.", stacklevel=2
             )
         return result
     raise ValueError(f"no graph exists for {n} replicas")

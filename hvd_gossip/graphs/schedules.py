@@ -39,7 +39,7 @@ PROBED_ROUNDS = 8
 
 
 class Schedule(Protocol):
-    """A function from the round and the epoch to a graph of n replicas; a round is an optimizer step that communicates.
+    """A function that maps a round and an epoch to a graph. A round is an optimizer step that communicates.
 
     Attributes:
         name: the name or spec string of the schedule.
@@ -131,20 +131,22 @@ class StaticSchedule:
 
 
 class FunctionSchedule:
-    """A schedule given by a function of round and epoch, such as one that a user writes.
+    """A schedule defined by a function of the round and the epoch. Use it to write a custom schedule.
 
     Args:
-        name: a name, equal on all ranks and different from that of other schedules.
+        name: a unique name for the schedule, which must be the same on all ranks.
         n: the number of replicas.
-        function: from (round, epoch) to a `Topology` of n replicas. It must be a pure function, so that all ranks agree
-            and a resumed run continues exactly. With a period, it is called for rounds below the period and epoch 0.
-        period: the number of rounds after which the graphs repeat, whatever the epoch; None if they do not.
+        function: maps (round, epoch) to a `Topology` of n replicas. It must be pure, so that all ranks agree and a
+            resumed run is reproducible. If `period` is set, it is called only with epoch 0 and rounds less than the
+            period.
+        period: the number of rounds after which the graphs repeat regardless of the epoch, or None.
         degree: the largest in-degree or out-degree of a replica in any round, or None if it is not known.
-        random: whether the rounds are drawn at random, independently of each other.
-        second_moment: the second eigenvalue of E[W^T W] of a random schedule, where it has a closed form.
+        random: whether the graph of each round is sampled independently.
+        second_moment: the second eigenvalue of E[W^T W] for a random schedule, if known in closed form.
 
     Raises:
-        ValueError: period, degree or second_moment is out of range; when called, the function returns no graph for n.
+        ValueError: `period`, `degree` or `second_moment` is out of range. Calling the schedule also raises this error
+            if the function does not return a graph of n replicas.
 
     Example:
         >>> from hvd_gossip.graphs import complete, ring
@@ -169,7 +171,9 @@ class FunctionSchedule:
         self.period = None if period is None else check_integer("period", period, graph=name)
         self.degree = None if degree is None else check_integer("degree", degree, minimum=0, graph=name)
         if self.degree is not None and self.degree > max(0, self.n - 1):
-            raise ValueError(f"graph {name!r}: got degree = {degree!r}, expected at most {self.n - 1} for {n} replicas")
+            raise ValueError(
+                f"graph {name!r}: degree must be at most {self.n - 1} for {n} replicas, but got {degree!r}."
+            )
         self.random = check_flag("random", random, graph=name)
         self.second_moment = None
         if second_moment is not None:
@@ -185,8 +189,8 @@ class FunctionSchedule:
         topology = self._function(round, epoch) if self.period is None else self._function(round % self.period, 0)
         if not isinstance(topology, Topology) or topology.n != self.n:
             raise ValueError(
-                f"graph {self.name!r}: round {round}, epoch {epoch} gave {topology!r}, expected a Topology of {self.n} "
-                "replicas"
+                f"graph {self.name!r}: the function must return a Topology of {self.n} replicas, but returned "
+                f"{topology!r} for round {round}, epoch {epoch}."
             )
         return topology
 

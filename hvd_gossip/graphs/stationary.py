@@ -28,8 +28,8 @@ MAX_PRODUCT_REPLICAS = 1_000
 def limit_weights(topology: Topology) -> np.ndarray:
     r"""Return the weight of each replica in the mean that all replicas converge to: `pi W = pi`, `sum_j pi_j = 1`.
 
-    Since `W^t -> 1 pi`, all values converge to `sum_j pi_j x_j(0)`. W is doubly stochastic exactly if all weights are
-    1/n.
+    Since `W^t -> 1 pi`, all values converge to `sum_j pi_j x_j(0)`. W is doubly stochastic if and only if all of these
+    weights are 1/n.
 
     Args:
         topology: the graph, used in every round.
@@ -94,13 +94,13 @@ def check_consensus(topology: Topology) -> None:
     roots = closed_classes(topology)
     if len(roots) > 1:
         raise ValueError(
-            f"graph {topology.name!r} is not connected: replicas {roots[0]} and {roots[1]} never exchange information, "
-            f"not even through others ({len(roots)} separate groups); add edges that connect all replicas"
+            f"graph {topology.name!r} is not connected: replicas {roots[0]} and {roots[1]} never exchange "
+            f"information, not even indirectly ({len(roots)} separate groups). Add edges that connect all replicas."
         )
     if topology.n > 1 and (period := periodicity(topology, roots[0])) != 1:
         raise ValueError(
             f"graph {topology.name!r}: the replicas never reach consensus, because W is periodic and their values "
-            f"return after {period} rounds; use weights=lazy, so that each replica keeps a part of its own value"
+            f"repeat after {period} rounds. Use weights=lazy, so that each replica keeps part of its own value."
         )
 
 
@@ -178,12 +178,12 @@ def drift_message(topology: Topology, name: str, where: str = "") -> str:
         where: " in 'NAME'", the round of a schedule that causes it.
     """
     start = f"graph {name!r}: W is not doubly stochastic{where}, so the replicas do not converge to their mean"
-    advice = "weights=metropolis keeps the mean if every edge has both directions"
+    advice = "To preserve the mean, use weights=metropolis on an undirected graph."
     weights = limit_weights_or_none(topology)
     if weights is None:
-        return f"{start}; {advice}"
+        return f"{start}. {advice}"
     largest, smallest = int(np.argmax(weights)), int(np.argmin(weights))
     return (
-        f"{start} but to a weighted one, in which replica {largest} counts {weights[largest]:.3g} and replica "
-        f"{smallest} {weights[smallest]:.3g} (equal weights: {1 / topology.n:.3g}); {advice}"
+        f"{start} but to a weighted mean, in which replica {largest} has weight {weights[largest]:.3g} and replica "
+        f"{smallest} has {weights[smallest]:.3g} (equal weights: {1 / topology.n:.3g}). {advice}"
     )

@@ -60,19 +60,19 @@ MAX_FASTEST_REPLICAS = 100
 
 
 def reweight(topology: Topology, rule: str) -> Topology:
-    r"""Return a graph with the same edges and the weights of a rule.
+    r"""Return a graph with the same edges, weighted according to a rule.
 
     Args:
-        topology: any graph; its own weights matter to the rule "lazy" alone.
-        rule: "uniform", "metropolis", "max_degree", "lazy", "1/n" or "fastest"; `hvd_gossip.graphs.weights` has the
+        topology: any graph. Only the rule "lazy" uses its existing weights.
+        rule: "uniform", "metropolis", "max_degree", "lazy", "1/n" or "fastest". See `hvd_gossip.graphs.weights` for the
             formulas.
 
     Raises:
-        ValueError: the rule is unknown, or needs a symmetric graph and this one is directed; "fastest" without cvxpy,
-            or with more than 100 replicas.
+        ValueError: the rule is unknown, the rule requires a symmetric graph and this graph is directed, or "fastest" is
+            used without cvxpy or with more than 100 replicas.
 
     Warns:
-        UserWarning: the new W is not doubly stochastic; the message tells what the replicas converge to.
+        UserWarning: the new W is not doubly stochastic. The message says what the replicas converge to.
 
     Example:
         >>> from hvd_gossip.graphs import ring
@@ -93,8 +93,8 @@ def reweight(topology: Topology, rule: str) -> Topology:
     if rule in SYMMETRIC_RULES and not topology.symmetric and (edge := find_one_way_edge(topology)) is not None:
         i, j = edge
         raise ValueError(
-            f"weights {rule!r} need a symmetric graph, but {topology.name!r} is directed: replica {i} receives from "
-            f"{j}, but {j} not from {i}; use uniform, max_degree or lazy"
+            f"weights {rule!r} require a symmetric graph, but {topology.name!r} is directed: replica {i} receives "
+            f"from {j}, but {j} does not receive from {i}. Use uniform, max_degree or lazy."
         )
     if rule == "fastest":
         return MatrixTopology(name, fastest(topology.full_matrix()))
@@ -112,10 +112,14 @@ def reweight_schedule(schedule: Schedule, rule: str) -> Schedule:
         UserWarning: W is not doubly stochastic in some round; the message tells what the replicas converge to.
     """
     if needs_feedback(schedule):
-        raise ValueError(f"graph {schedule.name!r} depends on measurements: expected no weights, got {rule!r}")
+        raise ValueError(
+            f"graph {schedule.name!r} depends on measurements and does not support the option weights, but got "
+            f"{rule!r}."
+        )
     if rule == "fastest" and schedule.period is None:
         raise ValueError(
-            f"graph {schedule.name!r} has no period: weights 'fastest' would solve a program in every round"
+            f"graph {schedule.name!r} has no period, so weights 'fastest' would have to be optimized in every round. "
+            "Use another weight rule."
         )
 
     @lru_cache(maxsize=schedule.period or 4)
@@ -315,7 +319,7 @@ def fastest(matrix: scipy.sparse.csr_array) -> scipy.sparse.csr_array:
     n = matrix.shape[0]
     if n > MAX_FASTEST_REPLICAS:
         raise ValueError(
-            f"weights 'fastest' solve a dense program: got {n} replicas, expected at most {MAX_FASTEST_REPLICAS}"
+            f"weights 'fastest' support at most {MAX_FASTEST_REPLICAS} replicas, but got {n}. Use another weight rule."
         )
     upper = scipy.sparse.triu(matrix, k=1).tocoo()
     weights = _solve(n, tuple(upper.row.tolist()), tuple(upper.col.tolist()))
@@ -331,7 +335,7 @@ def _solve(n: int, rows: tuple[int, ...], columns: tuple[int, ...]) -> np.ndarra
     try:
         import cvxpy as cp
     except ImportError as error:
-        raise ValueError("weights 'fastest' need cvxpy: pip install cvxpy") from error
+        raise ValueError("weights 'fastest' require cvxpy. Install it with `pip install cvxpy`.") from error
     if not rows:
         return np.zeros(0)
     edges = range(len(rows))

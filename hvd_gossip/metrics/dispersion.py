@@ -131,7 +131,9 @@ def centered(values: ArrayLike, axis: int) -> tuple[np.ndarray, np.ndarray]:
     """Return `values - mean` with the replicas along the last axis, and the mean; NaN where a value is not finite."""
     v = np.moveaxis(np.asarray(values, dtype=np.float64), axis, -1)
     if not v.shape[-1]:
-        raise ValueError(f"got values of shape {np.shape(values)}, without replicas along axis {axis}: expected some")
+        raise ValueError(
+            f"expected at least one replica along axis {axis}, but got values of shape {np.shape(values)}."
+        )
     finite = np.isfinite(v).all(axis=-1, keepdims=True)
     v = np.where(finite, v, np.nan)
     # Differences from the first replica are exact near consensus, where a plain mean would round them away.

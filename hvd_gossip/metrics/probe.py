@@ -15,12 +15,13 @@ __all__ = ["Probe", "compute_probe"]
 
 
 class Probe(NamedTuple):
-    """State of decentralized SGD at one step, computed over all replicas.
+    """Diagnostics of decentralized SGD at one step, computed over all replicas.
 
     Attributes:
         consensus_distance: `sqrt((1/n) sum_i ||w_i - w_a||^2)`, with w_a the mean of all replicas w_i.
         effective_rate: `lr <g_a, g>/||g||^2`, the effective learning rate; NaN where g = 0.
-        noise: `||-lr g_a + effective_rate g||^2`, the squared part of the update that is not along the gradient.
+        noise: `||-lr g_a + effective_rate g||^2`, the squared norm of the update's component orthogonal to the
+            gradient.
     """
 
     consensus_distance: float

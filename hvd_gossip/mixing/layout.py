@@ -125,9 +125,12 @@ def check_tensors(tensors: Sequence[Tensor]) -> None:
     spans: dict[int, list[tuple[int, int, tuple[int, ...], tuple[int, ...]]]] = {}
     for tensor in tensors:
         if isinstance(tensor, UninitializedParameter):
-            raise ValueError("got a lazy parameter without a shape: run the model on one batch before wrapping")
+            raise ValueError(
+                "the model has an uninitialized lazy parameter. Run the model on one batch before wrapping the "
+                "optimizer."
+            )
         if tensor.layout != torch.strided:
-            raise ValueError(f"got a parameter of layout {tensor.layout}: expected dense parameters")
+            raise ValueError(f"only dense parameters are supported, but got a parameter of layout {tensor.layout}.")
         if tensor.numel():
             length = sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True)) + 1
             start = tensor.data_ptr()
@@ -137,5 +140,5 @@ def check_tensors(tensors: Sequence[Tensor]) -> None:
         ordered = sorted(set(storage))
         if any(first[1] > second[0] for first, second in itertools.pairwise(ordered)):
             raise ValueError(
-                "two parameters share a part of their memory: tie whole parameters, or give each its own memory"
+                "two parameters share a part of their memory. Tie whole parameters, or give each its own memory."
             )

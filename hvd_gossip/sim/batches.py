@@ -63,7 +63,8 @@ def check_sizes(sizes: list[int], n: int) -> None:
     """
     if any(size != n for size in sizes) or not sizes:
         raise ValueError(
-            f"got batches for {sizes} replicas, expected {n}: a tuple of tensors [{n}, …], or a list of {n} tuples"
+            f"expected batches for {n} replicas, but got {sizes}. Pass a tuple of tensors of shape [{n}, …], or a "
+            f"list of {n} tuples."
         )
 
 

@@ -112,7 +112,7 @@ class ComputeTimes:
         for text in stragglers:
             rank = spec_string.parse(text)[1].get("rank", 0)
             if int(rank) >= n:
-                raise ValueError(f"got straggler {text!r} with {n} replicas: expected a rank from 0 to {n - 1}")
+                raise ValueError(f"straggler {text!r}: rank must be between 0 and {n - 1} for {n} replicas.")
         # Replicas of different speed ask for times of different steps in turn.
         self._of_step = lru_cache(maxsize=256)(self._draw)
 
@@ -153,7 +153,7 @@ def read_times(path: str) -> np.ndarray:
     """
     times = array("d", (_seconds(line, cell) for line, cells in _cells(path) for cell in cells))
     if not times:
-        raise ValueError("the file has no times, expected a number of seconds on each line")
+        raise ValueError("the file has no times. Write one duration in seconds on each line.")
     return np.asarray(times)
 
 
@@ -167,7 +167,9 @@ def _cells(path: str) -> Iterator[tuple[Line, list[str]]]:
         # 1,5 can be two times or one.
         is_row = index == 0 and ("," not in line.text.partition("#")[0] or all("." in cell for cell in cells))
         if line.attributes or (len(cells) != 1 and not (is_row and next(lines, None) is None)):
-            raise line.error("expected one number; several columns or decimal commas need a header that names seconds")
+            raise line.error(
+                "expected one number; several columns or decimal commas require a header with a column named seconds"
+            )
         yield line, cells
 
 
@@ -176,7 +178,7 @@ def _time_column(path: str, header: Header) -> list[int]:
     if len(columns) != 1:
         raise header.error("expected a number, or a header with one column named seconds; put # before a title")
     if columns[0] in header.columns(OTHER_UNITS) or RATE.search(header.cells[columns[0]]):
-        raise header.error("expected times in seconds: convert them")
+        raise header.error("expected times in seconds, not in another unit")
     if not header.columns(TIME):
         warnings.warn(f"{path}, line {header.number}: {header.cells[columns[0]]!r} is read as seconds", stacklevel=2)
     header.warn_of_others(path, columns)

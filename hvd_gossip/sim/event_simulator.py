@@ -49,25 +49,26 @@ class NewestMixer(DelegatingMixer):
 
 
 class EventSimulator:
-    """n replicas that run AD-PSGD on virtual time.
+    """Simulate n replicas that run AD-PSGD in virtual time.
 
-    A replica copies its x and computes a gradient there, which takes its compute time. Then the local optimizer's
-    update is added to what exchanges have made of x meanwhile, and the next gradient begins at once, while the
-    exchanges of this step go on.
+    Each replica computes a gradient on a copy of its model, which takes its compute time. The local optimizer's update
+    is then added to the current model, which exchanges may have changed in the meantime. The next gradient computation
+    starts immediately and overlaps with the exchanges of this step.
 
     Args:
-        sim: the replicas, with algorithm "adpsgd" and `uneven=True`, which gives each an optimizer of its own.
-        next_batch: return the next batch of a replica; None for one without data, which takes part in exchanges only.
+        sim: a `Simulator` with algorithm "adpsgd" and `uneven=True`, which gives each replica its own optimizer.
+        next_batch: a function that returns the next batch of a replica. It returns None for a replica without data,
+            which then only takes part in exchanges.
         compute_times: how long each step takes.
-        machine: nodes and links.
-        seed: of the choice among several neighbors.
+        machine: the simulated nodes and network links.
+        seed: the seed for choosing among several neighbors.
 
     Attributes:
-        steps: of each replica, int64 `[n]`.
-        pace: what each replica has done since the last record.
+        steps: the step count of each replica, as an int64 array of shape `[n]`.
+        pace: the progress of each replica since the last record.
 
     Raises:
-        ValueError: the simulator has another algorithm, groups, or an optimizer that several replicas share.
+        ValueError: the simulator uses a different algorithm, groups, or an optimizer shared by several replicas.
 
     Example:
         >>> from torch import nn
@@ -91,11 +92,15 @@ class EventSimulator:
         seed: int = 0,
     ) -> None:
         if not isinstance(sim.mixer, MatrixMixer):
-            raise ValueError("got groups of replicas, which exchange nothing asynchronously: leave group_size out")
+            raise ValueError("asynchronous simulation does not support groups of replicas. Remove `group_size`.")
         if sim.n > 1 and not sim.algorithm.asynchronous:
-            raise ValueError(f"got algorithm {sim.algorithm.name!r}, whose steps need all replicas: use adpsgd")
+            raise ValueError(
+                f"EventSimulator requires an asynchronous algorithm, but got {sim.algorithm.name!r}. Use adpsgd."
+            )
         if sim.optimizers.stacked:
-            raise ValueError("got a simulator whose replicas share an optimizer: create it with uneven=True")
+            raise ValueError(
+                "EventSimulator requires one optimizer per replica. Create the Simulator with uneven=True."
+            )
         # One replica has nobody to exchange with and runs plain steps.
         method = sim.algorithm if sim.algorithm.asynchronous else ADPSGD()
         self.sim, self.method, self._next_batch, self._compute_times = sim, method, next_batch, compute_times
@@ -118,17 +123,17 @@ class EventSimulator:
 
     @property
     def seconds(self) -> float:
-        """The virtual time."""
+        """The current virtual time in seconds."""
         return to_seconds(self.queue.now)
 
     def run(self, steps: int) -> list[StepLoss]:
-        """Go on until all replicas together have taken so many more steps, and return their losses in order."""
+        """Run `steps` more steps, counted over all replicas together, and return their losses in order."""
         if not self._has_begun:
             self._has_begun = True
             for rank in range(self.sim.n):
                 self._begin(rank)
             if not self._is_training.any():
-                raise ValueError("got no batch for any replica: expected data for at least one")
+                raise ValueError("no replica has a batch. At least one replica must have data.")
         losses: list[StepLoss] = []
         while len(losses) < steps:
             if (ready := self._next_ready()) is None:
@@ -206,7 +211,7 @@ class EventSimulator:
         return self._partners[rank].choose(round, epoch, is_free)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return everything that changes, between two calls of `run`."""
+        """Return the state of the simulation. Call this method between calls to `run`."""
         gradients = self.sim.gradients
         return {
             "simulator": self.sim.state_dict(),
@@ -222,7 +227,7 @@ class EventSimulator:
 
     @torch.no_grad()
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue where `state_dict` was taken, bit for bit."""
+        """Restore a state returned by `state_dict`. The simulation then continues bit for bit."""
         for name, part in (("simulator", self.sim), ("queue", self.queue), ("pace", self.pace)):
             part.load_state_dict(state[name])
         self.momentum.load_state_dict(state["momentum"])

@@ -123,10 +123,10 @@ class Gradients:
     def _advice(self, error: str) -> str:
         if "randomness" in error and self.randomness == "ranks":
             return (
-                "the model draws random numbers: use chunk = 1, which gives every replica those of its rank, or "
-                "randomness = 'different', which is faster and gives others"
+                "the model draws random numbers. Use chunk=1 to give each replica the random numbers of its rank, or "
+                "randomness='different', which is faster but draws different numbers."
             )
-        return f"replicas of this model cannot be computed together, use chunk = 1 (torch.func.vmap: {error})"
+        return f"replicas of this model cannot be computed together. Use chunk=1 (torch.func.vmap: {error})"
 
     def _loss(self, point: dict[str, Tensor], state: dict[str, Tensor], *batch: Any) -> Tensor:
         return self.loss(lambda *inputs: self.stack.call(point, state, *inputs), *batch)
@@ -149,4 +149,4 @@ def check_scalar(loss: Tensor) -> None:
         ValueError: it is not.
     """
     if loss.numel() != 1:
-        raise ValueError(f"got a loss of shape {tuple(loss.shape)} for each replica: expected one number, a mean, say")
+        raise ValueError(f"the loss of a replica must be a scalar, such as a mean, but got shape {tuple(loss.shape)}.")

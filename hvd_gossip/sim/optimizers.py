@@ -78,8 +78,9 @@ class LocalOptimizers:
         self.stacked = type(optimizer) in ELEMENTWISE and not separate
         if shared and not self.stacked:
             raise ValueError(
-                f"the state of {type(optimizer).__name__} cannot be averaged where each replica has an optimizer of "
-                "its own, as uneven shards and optimizers that use norms of whole tensors need: leave average_state out"
+                f"the state of {type(optimizer).__name__} cannot be averaged when each replica has its own optimizer, "
+                "as is the case with uneven shards and with optimizers that use per-tensor norms. Remove "
+                "average_state."
             )
         # Small blocks keep the temporaries of an update in the cache.
         length = (stack.n if shared else block_rows(stack)) if self.stacked else 1
@@ -146,8 +147,8 @@ class LocalOptimizers:
         for (parameter, gradient), any_, all_ in zip(pairs, some, every, strict=True):
             if any_ and not all_:
                 raise ValueError(
-                    "some replicas have no gradient in this step and others have: create the simulator with "
-                    "uneven = True, which gives each replica an optimizer of its own"
+                    "only some replicas have a gradient in this step. Create the simulator with uneven=True, which "
+                    "gives each replica its own optimizer."
                 )
             parameter.grad = gradient if any_ else None
 
@@ -177,7 +178,7 @@ class LocalOptimizers:
     def load_state_dict(self, saved: list[dict[str, Any]]) -> None:
         """Continue where `state_dict` was taken."""
         if len(saved) != len(self.all):
-            raise ValueError(f"got the state of {len(saved)} optimizers, expected that of {len(self.all)}")
+            raise ValueError(f"expected the state of {len(self.all)} optimizers, but got the state of {len(saved)}.")
         for optimizer, kept, state in zip(self.all, self._kept_weights, saved, strict=True):
             optimizer.load_state_dict(state)
             if "kept_weights" in state:
@@ -208,18 +209,18 @@ def check_optimizer(optimizer: Any, parameters: list[nn.Parameter]) -> None:
     """
     if not isinstance(optimizer, optim.Optimizer):
         raise ValueError(
-            f"got {type(optimizer).__name__} from optimizer(parameters): expected a torch.optim.Optimizer, give a "
-            "function such as lambda parameters: torch.optim.SGD(parameters, lr=0.1)"
+            f"optimizer(parameters) must return a torch.optim.Optimizer, but returned {type(optimizer).__name__}. "
+            "Pass a function such as `lambda parameters: torch.optim.SGD(parameters, lr=0.1)`."
         )
     closure: Mapping[str, inspect.Parameter] = inspect.signature(type(optimizer).step).parameters
     if "closure" in closure and closure["closure"].default is inspect.Parameter.empty:
         raise ValueError(
-            f"{type(optimizer).__name__} evaluates the loss several times in a step, which a simulated replica cannot: "
-            "use another optimizer"
+            f"{type(optimizer).__name__} evaluates the loss several times in a step, which the simulator does not "
+            "support. Use another optimizer."
         )
     given = {id(p) for group in optimizer.param_groups for p in group["params"]}
     if given != {id(p) for p in parameters}:
         raise ValueError(
-            f"the optimizer has {len(given)} parameters, expected the {len(parameters)} that it was given: freeze "
-            "those that shall not be trained by requires_grad_(False)"
+            f"the optimizer must hold all {len(parameters)} parameters that it was given, but has {len(given)}. To "
+            "exclude a parameter from training, freeze it with requires_grad_(False)."
         )

@@ -19,17 +19,17 @@ __all__ = ["probe"]
 def probe(sim: Simulator, batches: Batch | Sequence[Batch | None], lr: float) -> Probe:
     """Compute the consensus distance, and the effective learning rate and noise strength of decentralized SGD.
 
-    Costs two more passes; the simulator is left as it was, random numbers and BatchNorm included.
-    Memory: one copy of the stacked parameters.
+    This costs two extra passes and the memory for one copy of the stacked parameters. The simulator is left unchanged,
+    including its random number generators and BatchNorm statistics.
 
     Args:
-        sim: before its step on these batches.
-        batches: of the step.
+        sim: the simulator, before it takes a step on `batches`.
+        batches: the batches of that step.
         lr: the learning rate.
 
     Sources: Zhang et al., Loss Landscape Dependent Self-Adjusting Learning Rates in Decentralized Stochastic Gradient
-    Descent (2021), arXiv:2112.01433 (rate and noise); Kong et al., Consensus Control for Decentralized Deep Learning
-    (2021), arXiv:2102.04828 (consensus distance).
+    Descent (2021), arXiv:2112.01433 (effective learning rate and noise); Kong et al., Consensus Control for
+    Decentralized Deep Learning (2021), arXiv:2102.04828 (consensus distance).
     """
     distance = sim.stack.consensus_distance()
     with restored(sim):

@@ -40,33 +40,34 @@ RANDOMNESS = ("ranks", "different")
 
 
 class Simulator(Runner):
-    """n replicas of a model that train together in one process.
+    """Train n replicas of a model together in a single process.
 
     Args:
-        model: what every replica is at the start; in training mode.
+        model: the initial model of every replica, in training mode.
         n: the number of replicas.
-        optimizer: return the local optimizer of a list of parameters: `lambda p: torch.optim.SGD(p, lr=0.1)`. See
-            `hvd_gossip.sim.optimizers` for what it is given.
-        loss: `loss(model, *batch)`, a number (default: the cross entropy of inputs and labels).
-        graph: a name with options, as "ring", a `Topology`, or a `Schedule`; "auto" is "exponential" for algorithms
+        optimizer: a function that creates the local optimizer from a list of parameters, such as
+            `lambda p: torch.optim.SGD(p, lr=0.1)`. See `hvd_gossip.sim.optimizers` for the parameters that it receives.
+        loss: a function `loss(model, *batch)` that returns a scalar (default: cross entropy on inputs and labels).
+        graph: a spec string such as "ring", a `Topology`, or a `Schedule`. "auto" selects "exponential" for algorithms
             that need a graph.
-        algorithm: a name of `hvd_gossip.algorithms`, or an `Algorithm`. "auto" is "adaptive_groups", or "dpsgd" if a
-            graph or a group size is given, or if a state of "dpsgd" is loaded.
+        algorithm: a spec string (see `hvd_gossip.algorithms`) or an `Algorithm`. "auto" selects "adaptive_groups", or
+            "dpsgd" if a graph or group size is given or a "dpsgd" checkpoint is loaded.
         compression: the dtype that exchanged values are rounded to: torch.bfloat16, torch.float16, or None.
-        group_size: replicas that follow each other and hold the mean of their group, while groups gossip with groups
-            on the graph, which is one of groups then; None for no groups.
-        chunk: replicas computed together (default: as many as have 1,024 samples; 1 for models with dropout or
-            recurrence).
-        randomness: "ranks" gives a replica the random numbers of its rank, "different" others, at any chunk.
-        uneven: some replicas have no batch in some steps.
-        seed: of the replicas' random numbers.
+        group_size: the number of consecutive replicas that form a group, or None for no groups. The replicas of a group
+            hold their mean, and the graph connects groups instead of replicas.
+        chunk: the number of replicas that are computed together (default: enough for 1,024 samples, or 1 for models
+            with dropout or recurrent layers).
+        randomness: "ranks" gives each replica the random numbers that its rank would draw. "different" draws other
+            numbers, but works with any `chunk`.
+        uneven: whether a replica may have no batch in some steps.
+        seed: the seed of the replicas' random number generators.
 
     Attributes:
         stack: the replicas.
-        optimizer: where schedulers set learning rates.
+        optimizer: the optimizer to pass to learning rate schedulers.
 
     Raises:
-        ValueError: an argument that is impossible, or arguments that contradict each other.
+        ValueError: an argument is invalid, or two arguments conflict.
 
     Example:
         >>> sim = Simulator(nn.Linear(2, 2), 4, lambda parameters: torch.optim.SGD(parameters, lr=0.1), graph="ring")
@@ -130,17 +131,18 @@ class Simulator(Runner):
         return self.optimizers.state_tensors()
 
     def step(self, batches: Batch | Sequence[Batch | None]) -> Tensor:
-        """Take one step of all replicas.
+        """Take one training step on all replicas.
 
         Args:
-            batches: a tuple of tensors `[n, …]`, or for batches of different sizes a list with a tuple of tensors for
-                each replica; None for a replica that takes part in the average only (needs `uneven`).
+            batches: a tuple of tensors of shape `[n, …]`. If batch sizes differ, pass a list with one tuple of tensors
+                per replica. An entry of None means that the replica only takes part in averaging, which requires
+                `uneven`.
 
         Returns:
-            The losses before the step, `[n]`, NaN where a replica had no batch.
+            The losses before the step, of shape `[n]`, with NaN for replicas without a batch.
 
         Raises:
-            ValueError: there is not one batch for each replica, or the model cannot be computed so.
+            ValueError: there is not exactly one batch per replica, or the model cannot be run with these settings.
         """
         losses = self.gradients.compute(batches)
         with torch.no_grad():
@@ -155,11 +157,11 @@ class Simulator(Runner):
         return losses
 
     def keep(self, rows: Sequence[int], mixer: Mixer) -> None:
-        """Go on with some of the replicas, which average by another mixer; the algorithm's state is made anew.
+        """Continue with a subset of the replicas and a new mixer. The state of the algorithm is reset.
 
         Args:
-            rows: their present numbers.
-            mixer: for so many replicas.
+            rows: the current indices of the replicas to keep.
+            mixer: a mixer for the new number of replicas.
         """
         self.stack.keep(rows)
         self.gradients.keep(rows)
@@ -178,7 +180,7 @@ class Simulator(Runner):
             present[row, number] = bool(self.gradients.views[number][row].any())
 
     def state_dict(self) -> dict[str, Any]:
-        """Return everything that changes in training."""
+        """Return the complete training state, for a checkpoint."""
         return {
             **self.stack.state_dict(),
             **super().state_dict(),
@@ -188,10 +190,10 @@ class Simulator(Runner):
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue where `state_dict` was taken, bit for bit.
+        """Restore a state returned by `state_dict`. Training then continues bit for bit.
 
         Raises:
-            ValueError: the state is of another model, number of replicas, optimizer or algorithm.
+            ValueError: the state was saved with a different model, number of replicas, optimizer or algorithm.
         """
         self.stack.load_state_dict(state)
         self.optimizers.load_state_dict(state["optimizers"])
@@ -227,8 +229,8 @@ def build_mixer(
     """
     if method.centralized and compression is not None:
         raise ValueError(
-            f"got compression = {compression} with algorithm {method.name!r}: the rounding of an allreduce depends on "
-            "its backend and is not simulated, leave compression out"
+            f"compression = {compression} cannot be simulated with algorithm {method.name!r}, because the rounding of "
+            "an allreduce depends on its backend. Remove `compression`."
         )
     if method.centralized:
         return ExactMeanMixer(sum(groups))
@@ -244,7 +246,9 @@ def equal_groups(n: int, group_size: int | None) -> list[int]:
     """
     size = 1 if group_size is None else group_size
     if isinstance(size, bool) or not isinstance(size, int) or size < 1 or n % size:
-        raise ValueError(f"got group_size = {group_size!r} for {n} replicas: expected a divisor of {n}, or None")
+        raise ValueError(
+            f"group_size must be None or a divisor of the number of replicas, {n}, but got {group_size!r}."
+        )
     return [size] * (n // size)
 
 
@@ -256,17 +260,17 @@ def choose_chunk(chunk: int | None, randomness: str, model: nn.Module) -> int | 
             ranks.
     """
     if chunk is not None and (isinstance(chunk, bool) or not isinstance(chunk, int) or chunk < 1):
-        raise ValueError(f"got chunk = {chunk!r}: expected an integer of at least 1, or None")
+        raise ValueError(f"chunk must be None or an integer of at least 1, but got {chunk!r}.")
     if randomness == "ranks" and (name := random_module(model)):
         if chunk not in (None, 1):
             raise ValueError(
-                f"got chunk = {chunk} for a model that draws random numbers in {name!r}: use chunk = 1, or "
-                "randomness = 'different'"
+                f"chunk={chunk} is not supported for a model that draws random numbers in {name!r}. Use chunk=1 or "
+                "randomness='different'."
             )
         return 1
     recurrent = recurrent_module(model)
     if recurrent and chunk not in (None, 1):
-        raise ValueError(f"got chunk = {chunk}, but {recurrent!r} is recurrent: its replicas need chunk = 1")
+        raise ValueError(f"chunk={chunk} is not supported, because {recurrent!r} is recurrent. Use chunk=1.")
     return 1 if recurrent else chunk
 
 

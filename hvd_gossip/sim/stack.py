@@ -22,22 +22,22 @@ Rows: TypeAlias = slice | Tensor
 
 
 class Stack:
-    """n replicas that start as copies of a model.
+    """The stacked parameters and buffers of n replicas, which start as copies of one model.
 
-    A row of a buffer is laid out as the flat buffer of a rank is, so that compressors see the same vector. Trained
-    parameters and module buffers such as BatchNorm's statistics belong to each replica; frozen parameters are shared.
+    Each row of a buffer has the same layout as a rank's flat buffer, so compressors see the same vector. Each replica
+    has its own trainable parameters and module buffers, such as BatchNorm statistics. Frozen parameters are shared.
 
     Args:
-        model: what every replica is at the start; it is kept as a template, and does not change.
+        model: the initial model of every replica. It is kept as a template and is not modified.
         n: the number of replicas.
 
     Attributes:
-        buffers: the parameters, `[n, d]` for each dtype and device; gaps between parameters hold zeros.
-        parameters: views `[n, *shape]` of them by name.
-        module_buffers: buffers of the modules `[n, *shape]` by name.
+        buffers: the parameters, as one `[n, d]` tensor per dtype and device. Gaps between parameters are zero.
+        parameters: views into `buffers` of shape `[n, *shape]`, by name.
+        module_buffers: the module buffers of shape `[n, *shape]`, by name.
 
     Raises:
-        ValueError: no replica, or nothing to train.
+        ValueError: n is less than 1, or the model has no trainable parameters.
 
     Example:
         >>> stack = Stack(nn.Linear(2, 1), 3)
@@ -47,10 +47,10 @@ class Stack:
 
     def __init__(self, model: nn.Module, n: int) -> None:
         if isinstance(n, bool) or not isinstance(n, int) or n < 1:
-            raise ValueError(f"got n = {n!r}: expected a number of replicas of at least 1")
+            raise ValueError(f"n must be a number of replicas of at least 1, but got {n!r}.")
         trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
         if not trained:
-            raise ValueError(f"got a model of type {type(model).__name__} without a parameter to train")
+            raise ValueError(f"the model of type {type(model).__name__} has no trainable parameters.")
         self.model, self.n = model, n
         self.layout = Layout(list(trained.values()))
         self.buffers = self.allocate()
@@ -61,45 +61,45 @@ class Stack:
             self.parameters[name].copy_(parameter.detach().expand_as(self.parameters[name]))
 
     def keep(self, rows: Sequence[int]) -> None:
-        """Go on with some of the replicas; the others are gone."""
+        """Keep the given replicas and discard the others."""
         self.n = len(rows)
         self.buffers = [buffer[rows] for buffer in self.buffers]
         self.parameters = dict(zip(self.parameters, self.views(self.buffers), strict=True))
         self.module_buffers = self.module_buffers_of(torch.tensor(rows))
 
     def allocate(self) -> list[Tensor]:
-        """Return buffers like those of the parameters, filled with zeros."""
+        """Return zero-filled buffers with the same layout as the parameter buffers."""
         pairs = zip(self.layout.kinds, self.layout.lengths, strict=True)
         return [torch.zeros(self.n, length, dtype=dtype, device=device) for (dtype, device), length in pairs]
 
     def views(self, buffers: Sequence[Tensor]) -> list[Tensor]:
-        """Return the parameters' views of such buffers, or of some rows of them: `[rows, *shape]` each."""
+        """Return one view of shape `[rows, *shape]` per parameter into the given buffers, which may omit rows."""
         return [stacked_view(slot, buffers) for slot in self.layout.slots]
 
     def pulled(self) -> Stack:
-        """Return replicas with parameters of their own, equal to these, that share all module buffers with these."""
+        """Return a stack that has a copy of the parameters and shares the module buffers with this stack."""
         stack = copy.copy(self)
         stack.buffers = [buffer.clone() for buffer in self.buffers]
         stack.parameters = dict(zip(self.parameters, self.views(stack.buffers), strict=True))
         return stack
 
     def module_buffers_of(self, rows: Rows | int) -> dict[str, Tensor]:
-        """Return the module buffers of some replicas, by name."""
+        """Return the module buffers of the given replicas, by name."""
         return {name: value[rows] for name, value in self.module_buffers.items()}
 
     def write_module_buffers(self, rows: Rows, state: Mapping[str, Tensor]) -> None:
-        """Write module buffers back where `module_buffers_of` returned copies."""
+        """Write back module buffers if `module_buffers_of` returned copies rather than views."""
         if isinstance(rows, Tensor):
             for name, value in state.items():
                 self.module_buffers[name][rows] = value
 
     def call(self, parameters: Mapping[str, Tensor], state: Mapping[str, Tensor], *inputs: Any) -> Any:
-        """Return the output of the model's forward pass with these tensors in place of its own."""
+        """Run the model's forward pass with the given tensors in place of its own, and return the output."""
         return functional_call(self.model, {**parameters, **state, **self.frozen}, inputs)
 
     @torch.no_grad()
     def outputs(self, rows: slice, inputs: Tensor) -> Tensor:
-        """Return the outputs of some replicas for the same inputs, `[rows, …]`."""
+        """Run the given replicas on the same inputs, and return their outputs of shape `[rows, …]`."""
         if recurrent_module(self.model):
             return torch.stack(
                 [self.call(self.point(i), self.module_buffers_of(i), inputs) for i in range(self.n)[rows]]
@@ -108,19 +108,19 @@ class Stack:
             return vmap(lambda p, s: self.call(p, s, inputs))(self.point(rows), self.module_buffers_of(rows))
 
     def batched_attention(self) -> AbstractContextManager[Any]:
-        """Return a context for vmap, which would warn of the fused attention of CPUs, and take replicas one by one."""
+        """Return a context that avoids fused CPU attention, for which vmap would warn and loop over the replicas."""
         return sdpa_kernel(SDPBackend.MATH) if self.buffers[0].is_cpu else nullcontext()
 
     def point(self, rows: Rows | int) -> dict[str, Tensor]:
-        """Return the parameters of some replicas, by name."""
+        """Return the parameters of the given replicas, by name."""
         return {name: value[rows] for name, value in self.parameters.items()}
 
     def replica(self, index: int) -> nn.Module:
-        """Return one replica as a module of its own."""
+        """Return one replica as a standalone module."""
         return self._module({**self.point(index), **self.module_buffers_of(index)})
 
     def averaged(self) -> nn.Module:
-        """Return the mean of all replicas as a module; counters are those of the first replica, as on rank 0."""
+        """Return the mean of all replicas as a module. Counters are taken from the first replica, as on rank 0."""
         return self._module(
             {name: mean(value) for name, value in (*self.parameters.items(), *self.module_buffers.items())}
         )
@@ -149,15 +149,15 @@ class Stack:
         return {"parameters": self.buffers, "state": self.module_buffers}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Load what `state_dict` returned.
+        """Restore a state returned by `state_dict`.
 
         Raises:
-            ValueError: it is of other replicas or of another model.
+            ValueError: the state was saved with a different model or number of replicas.
         """
         tensors = [*self.buffers, *self.module_buffers.values()]
         values = [*saved["parameters"], *saved["state"].values()]
         if [t.shape for t in tensors] != [v.shape for v in values] or list(self.module_buffers) != list(saved["state"]):
-            raise ValueError("got the state of another model, or of another number of replicas")
+            raise ValueError("the state was saved for another model or another number of replicas.")
         for tensor, value in zip(tensors, values, strict=True):
             tensor.copy_(value)
 

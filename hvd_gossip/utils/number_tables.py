@@ -77,7 +77,7 @@ class Header(Line):
     def warn_of_others(self, path: str, used: Collection[int]) -> None:
         """Warn of the columns that are not read."""
         if others := [repr(self.cells[column]) for column in self.columns() if column not in used]:
-            warnings.warn(f"{path}, line {self.number}: columns that are not read: {', '.join(others)}", stacklevel=2)
+            warnings.warn(f"{path}, line {self.number}: ignoring the columns {', '.join(others)}", stacklevel=2)
 
     def select(self, line: Line, columns: Collection[int]) -> list[str]:
         """Return the cells of a line in some columns.
@@ -204,12 +204,12 @@ def _blocks(path: Path) -> Iterator[bytes]:
     try:
         if path.exists() and not path.is_file():
             # Only one rank would receive the lines from a pipe, and a device might never end.
-            raise OSError(f"{path} is no regular file")
+            raise OSError(f"{path} is not a regular file")
         with open_bytes(path) as file:
             for block in iter(partial(file.read, BLOCK), b""):
                 size, lines = size + len(block), lines + (block.count(b"\n") or block.count(b"\r"))
                 if size > MAX_BYTES or lines > MAX_LINES:
-                    raise OSError(f"it is beyond the limit of {MAX_BYTES // 10**6} MB and {MAX_LINES:,} lines")
+                    raise OSError(f"it exceeds the limit of {MAX_BYTES // 10**6} MB or {MAX_LINES:,} lines")
                 yield block
     except Exception as error:  # each compression has errors of its own
         raise ValueError(f"the file cannot be read: {getattr(error, 'strerror', None) or error}") from error

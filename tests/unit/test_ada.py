@@ -116,8 +116,8 @@ def test_ada_has_no_period_and_is_not_random() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"k0": 1}, r"got k0 = 1, expected at least k_min = 2"),
-        ({"k0": 4, "k_min": 6}, r"got k0 = 4, expected at least k_min = 6"),
+        ({"k0": 1}, r"k0 must be at least k_min = 2, but got 1"),
+        ({"k0": 4, "k_min": 6}, r"k0 must be at least k_min = 6, but got 4"),
         ({"k0": 2.5}, r"got k0 = 2\.5, expected an integer of at least 1"),
         ({"k0": True}, r"got k0 = True, expected an integer"),
         ({"k_min": 1}, r"got k_min = 1, expected an integer of at least 2"),
@@ -157,7 +157,7 @@ def test_the_reverse_order_has_the_same_graphs(n, length):
 
 
 def test_the_reverse_order_needs_the_length():
-    with pytest.raises(ValueError, match="got reverse without over"):
+    with pytest.raises(ValueError, match="`reverse` requires `over`"):
         ada(24, reverse=True)
 
 

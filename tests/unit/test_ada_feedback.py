@@ -61,7 +61,7 @@ def test_a_resumed_run_continues_exactly(measured, cut):
 
 def test_an_epoch_is_decided_only_once():
     schedule = decided_schedule([2.0, 2.0])
-    with pytest.raises(ValueError, match="k has been decided up to epoch 2, got epoch 2"):
+    with pytest.raises(ValueError, match="k has already been decided up to epoch 2, but got epoch 2"):
         schedule.decide(2, 1.0)
 
 
@@ -106,9 +106,9 @@ def test_options_change_the_fingerprint():
         ("target=1,measure=ginny", "did you mean 'gini'"),
         ("target=1,hysteresis=-1", "expected a number of at least 0"),
         ("target=1,k_min=1", "expected an integer of at least 2"),
-        ("target=1,k0=1", "k0 = 1, expected from 2 to 11"),
-        ("target=1,k_max=4,k0=6", "k0 = 6, expected from 2 to 4"),
-        ("target=1,weights=lazy", "depends on measurements: expected no weights, got 'lazy'"),
+        ("target=1,k0=1", "k0 must be between 2 and 11, but got 1"),
+        ("target=1,k_max=4,k0=6", "k0 must be between 2 and 4, but got 6"),
+        ("target=1,weights=lazy", "depends on measurements and does not support the option weights, but got 'lazy'"),
     ],
 )
 def test_invalid_options_are_refused(options, message):

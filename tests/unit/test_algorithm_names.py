@@ -25,13 +25,13 @@ from hvd_gossip.sim import Simulator
         ("periodic_gossip:period=2,base=d2", "cannot wrap 'd2'"),
         ("periodic_gossip:period=2,base=(choco:gama=1)", "did you mean 'gamma'"),
         ("periodic_gossip:period=2,base=(choco", "matching parentheses"),
-        ("choco:compressor=(random_k:fraction=0.1,unbiased=true)", "needs a contraction"),
+        ("choco:compressor=(random_k:fraction=0.1,unbiased=true)", "requires a compressor that is a contraction"),
         ("choco:gamma=0", "got gamma = 0"),
         ("choco:compressor=topk", "did you mean 'top_k'"),
         ("push_sum:stale=1", "expected true or false"),
-        ("dasgd:period=2,delay=2", "expected less"),
-        ("diloco:period=2,delay=2", "expected less"),
-        ("noloco:outer_momentum=1", "got outer_momentum = 1, expected a number of at least 0, below 1"),
+        ("dasgd:period=2,delay=2", "delay must be less than period"),
+        ("diloco:period=2,delay=2", "delay must be less than period"),
+        ("noloco:outer_momentum=1", "got outer_momentum = 1, expected a number of at least 0 and below 1"),
         ("delayed:average=all", "expected one of global, neighbors"),
         ("quasi_global:momentum=2", "expected a number from 0 to 1"),
         ("", "expected NAME"),
@@ -43,7 +43,7 @@ def test_mistakes_are_told(name, message):
 
 
 def test_an_algorithm_is_an_instance_and_returns_its_state():
-    with pytest.raises(ValueError, match=r"got the class GradientTracking: expected an instance"):
+    with pytest.raises(ValueError, match=r"must be an instance, but got the class GradientTracking"):
         algorithm(GradientTracking)
 
     class Forgetful(GradientTracking):

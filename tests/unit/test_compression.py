@@ -210,17 +210,17 @@ def test_invalid_spec_raises(spec: str, message: str) -> None:
 def test_invalid_arguments_raise() -> None:
     c = compressor("bf16")
     for x in (torch.zeros(2, 2), torch.zeros(4)[::2]):
-        with pytest.raises(ValueError, match="expected a contiguous vector in main memory"):
+        with pytest.raises(ValueError, match="expected a contiguous vector on the CPU"):
             c.encode(x, 0)
-    with pytest.raises(ValueError, match=r"got torch.int64: expected one of torch.float16"):
+    with pytest.raises(ValueError, match=r"dtype must be one of torch.float16.*, but got torch.int64"):
         c.encode(torch.zeros(2, dtype=torch.int64), 0)
-    with pytest.raises(ValueError, match=r"shape \(3,\) and torch.uint8: expected 4 bytes for 2 entries"):
+    with pytest.raises(ValueError, match=r"expected 4 bytes for 2 entries.* shape \(3,\) and torch.uint8"):
         c.decode(torch.zeros(3, dtype=torch.uint8), torch.zeros(2), 0)
-    with pytest.raises(ValueError, match="got length = -1"):
+    with pytest.raises(ValueError, match="length must be at least 0, but got -1"):
         c.nbytes(-1, torch.float32)
     with pytest.raises(ValueError, match="got seed = -1"):
         RandomK().encode(torch.zeros(2), -1)
-    with pytest.raises(ValueError, match="got dtype = torch.float64"):
+    with pytest.raises(ValueError, match="dtype must be .*, but got torch.float64"):
         Rounding(torch.float64)
     with pytest.raises(ValueError, match="got fraction = nan"):
         TopK(math.nan)

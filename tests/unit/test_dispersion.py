@@ -110,5 +110,5 @@ def test_replicas_may_lie_along_any_axis(name):
 
 @each
 def test_no_replicas(name):
-    with pytest.raises(ValueError, match="without replicas along axis -1"):
+    with pytest.raises(ValueError, match="at least one replica along axis -1"):
         MEASURES[name](np.zeros((3, 0)))

@@ -137,7 +137,7 @@ def test_a_schedule_that_does_not_keep_the_mean_gives_one_warning_with_its_limit
         graphs.schedule(schedule, 2)
     assert len(caught) == 1
     # pi P = pi of P = R U by hand: both rows of P are the mean row of U.
-    assert "replica 1 counts 0.625 and replica 0 0.375" in str(caught[0].message)
+    assert "replica 1 has weight 0.625 and replica 0 has 0.375" in str(caught[0].message)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         graphs.schedule(schedule, 2)
@@ -161,7 +161,7 @@ def test_a_topology_can_be_given_as_a_schedule() -> None:
 
 @pytest.mark.parametrize("function", [spectral_gap, contraction, lambda graph: gossip_cost(graph, 1e6, Machine())])
 def test_a_schedule_is_refused_as_a_topology(function: Any) -> None:
-    with pytest.raises(ValueError, match=r"expected a Topology; of a schedule pass one round, schedule\(round\)"):
+    with pytest.raises(ValueError, match=r"expected a Topology, .* For a schedule, pass one round: schedule\(round\)"):
         function(alternating(12))
 
 

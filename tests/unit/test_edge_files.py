@@ -76,7 +76,7 @@ def test_an_edge_with_two_weights_is_refused(write_edges: Any, line: str) -> Non
 
 
 def test_weights_on_some_lines_alone_are_refused(write_edges: Any) -> None:
-    with pytest.raises(ValueError, match="some edge has no weight"):
+    with pytest.raises(ValueError, match="an edge has no weight"):
         graphs.schedule(write_edges("0 1 0.25", "1 2"), 3)
 
 
@@ -89,12 +89,12 @@ def test_weights_on_some_lines_alone_are_refused(write_edges: Any) -> None:
         (("0 1 25 %",), 2, "line 1 is '0 1 25 %'"),
         (("0 one",), 2, "line 1 is '0 one', expected SOURCE DESTINATION [WEIGHT]"),
         (("0 1 0.5 x",), 2, "line 1 is '0 1 0.5 x', expected SOURCE DESTINATION [WEIGHT]"),
-        (("0 0.5",), 2, "line 1 is '0 0.5', expected SOURCE DESTINATION [WEIGHT] with whole numbers"),
+        (("0 0.5",), 2, "line 1 is '0 0.5', expected SOURCE DESTINATION [WEIGHT] with integer ranks"),
         (("0 1 nan",), 2, "line 1 is '0 1 nan', expected a weight that is a finite number of at least 0"),
         (("0 1 -0.5",), 2, "line 1 is '0 1 -0.5', expected a weight"),
-        (("1 2", "2 3", "never read"), 3, "line 2 is '2 3', which names rank 3: numbers start at 0"),
-        (("0 1", "-1 1"), 3, "names rank -1"),
-        (("1 2",), 3, "rank 0 is not connected, since no line names it"),
+        (("1 2", "2 3", "never read"), 3, "line 2 is '2 3', but rank 3 does not exist. Ranks are numbered from 0"),
+        (("0 1", "-1 1"), 3, "rank -1 does not exist"),
+        (("1 2",), 3, "rank 0 is not connected, because it appears in no line"),
         (("0 1", "2 3"), 4, "is not connected: replicas 0 and 2 never exchange information"),
         ((",0,1", "0,0,1"), 2, "line 2 is '0,0,1', expected SOURCE DESTINATION [WEIGHT] in the same columns"),
         (("0,1", "#REF!,1"), 2, "line 2 is '#REF!,1'"),
@@ -104,9 +104,13 @@ def test_weights_on_some_lines_alone_are_refused(write_edges: Any) -> None:
         (("0 1 {'weight': sqrt(0.25)}",), 2, "line 1 is"),
         (("0 1 " + "{" * 5000,), 2, "line 1 is"),
         (("0 " * 6000,), 2, "line 1 is longer than the limit"),
-        (("0 1 0.25", "1 0 0.5"), 2, "0.25 (line 1) and 0.5 (line 2); a line counts both ways: give directed=true"),
+        (
+            ("0 1 0.25", "1 0 0.5"),
+            2,
+            "0.25 (line 1) and 0.5 (line 2). Each line is an undirected edge. Set directed=true",
+        ),
         ((), 2, "the file has no edges"),
-        (("0 1 0.9", "1 2 0.9"), 3, "what replica 1 receives sum to 1.8, expected at most 1 (lines 1, 2)"),
+        (("0 1 0.9", "1 2 0.9"), 3, "incoming weights of replica 1 sum to 1.8, expected at most 1 (lines 1, 2)"),
     ],
 )
 def test_invalid_files_are_refused(write_edges: Any, lines: tuple[str, ...], n: int, message: str) -> None:
@@ -160,14 +164,14 @@ def test_a_path_that_looks_like_options_needs_parentheses(tmp_path: Path) -> Non
 
 
 def test_columns_that_are_not_read_are_named(write_edges: Any) -> None:
-    with pytest.warns(UserWarning, match="line 1: columns that are not read: 'Id'"):
+    with pytest.warns(UserWarning, match="line 1: ignoring the columns 'Id'"):
         assert read(write_edges("Source,Target,Id", "0,1,0"), 2)[0, 1] == 0.5
 
 
 def test_a_directed_file_is_told_its_option(write_edges: Any) -> None:
     graph = graphs.exponential(8)
     spec = write_edges(*nx.generate_edgelist(graph.to_networkx()))
-    with pytest.raises(ValueError, match=r"\); a line counts both ways: give directed=true"):
+    with pytest.raises(ValueError, match=r"\)\. Each line is an undirected edge\. Set directed=true"):
         read(spec, 8)
     with pytest.warns(UserWarning, match="directed=true"):
         read(f"{spec},weights=metropolis", 8)
@@ -188,12 +192,12 @@ def test_weights_that_fit_are_kept_to_the_bit(write_edges: Any) -> None:
 @pytest.mark.parametrize("limit", ["MAX_BYTES", "MAX_LINES"])
 def test_limits_come_before_any_line(write_edges: Any, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
     monkeypatch.setattr(number_tables, limit, 10)
-    with pytest.raises(ValueError, match="beyond the limit"):
+    with pytest.raises(ValueError, match="exceeds the limit"):
         read(write_edges(*["0 9"] * 20), 2)
 
 
 def test_attributes_that_are_not_read_are_named(write_edges: Any) -> None:
-    with pytest.warns(UserWarning, match="line 1: attributes that are not read: 'color', 'w'"):
+    with pytest.warns(UserWarning, match="line 1: ignoring the attributes 'color', 'w'"):
         assert read(write_edges("0 1 {'color': '#f00', 'w': 3, 'weight': 0.25}"), 2)[0, 1] == 0.25
 
 

@@ -89,13 +89,13 @@ def test_saved_state_does_not_change() -> None:
 def test_invalid_arguments_raise() -> None:
     feedback = ErrorFeedback("sign")
     feedback.encode(random_vector(5), 0)
-    with pytest.raises(ValueError, match="got 6 entries of torch.float32: expected 5 entries"):
+    with pytest.raises(ValueError, match="expected 5 entries .*, but got 6 entries of torch.float32"):
         feedback.encode(random_vector(6), 0)
-    with pytest.raises(ValueError, match="torch.float64: expected 5 entries with a residual in torch.float32"):
+    with pytest.raises(ValueError, match="expected 5 entries to match the residual in torch.float32, .* torch.float64"):
         feedback.encode(random_vector(5).double(), 0)
     with pytest.raises(ValueError, match="got keys"):
         feedback.load_state_dict({"memory": random_vector(5)})
-    with pytest.raises(ValueError, match="expected a contraction"):
+    with pytest.raises(ValueError, match="requires a compressor that is a contraction"):
         ErrorFeedback("random_k:unbiased=true")
 
 

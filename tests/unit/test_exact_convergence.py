@@ -218,7 +218,9 @@ def test_momentum_multiplies_the_bias_of_dpsgd_and_not_that_of_decentlam() -> No
 def test_d2_refuses_the_even_ring_and_takes_its_lazy_form() -> None:
     """A ring of 4 has the eigenvalue -1/3; on one just below it the method diverges."""
     d2 = algorithm("d2")
-    with pytest.raises(ValueError, match=r"algorithm 'd2' needs the smallest eigenvalue of W above -1/3, got -0\.3333"):
+    with pytest.raises(
+        ValueError, match=r"algorithm 'd2' requires the smallest eigenvalue of W to be above -1/3, but it is -0\.3333"
+    ):
         d2.prepare(schedule("ring", 4))
     assert d2.prepare(schedule("ring:weights=lazy", 4))(0).symmetric
     w = TASK.dense(torch.from_numpy(schedule("ring", N)(0).matrix().toarray()))

@@ -162,7 +162,7 @@ def test_a_hyper_hypercube_with_few_neighbors_has_the_fewest_rounds(k: int) -> N
 
 
 def test_a_hyper_hypercube_with_too_few_neighbors_is_refused() -> None:
-    message = r"14 replicas have the prime factor 7: expected k of at least 6, or use base_k"
+    message = r"k must be at least 6, because n = 14 has the prime factor 7\. Increase k, or use base_k"
     with pytest.raises(ValueError, match=message):
         hyper_hypercube(14, k=5)
     assert hyper_hypercube(14, k=6).period == 2

@@ -71,7 +71,10 @@ def test_attributes_of_a_schedule() -> None:
 @pytest.mark.parametrize("period", [None, 2])
 def test_a_function_that_returns_no_topology_is_refused(value: Any, period: int | None) -> None:
     schedule = FunctionSchedule("custom", 8, lambda round, epoch: value, period=period)
-    message = f"graph 'custom': round 5, epoch 2 gave {value!r}, expected a Topology of 8 replicas"
+    message = (
+        f"graph 'custom': the function must return a Topology of 8 replicas, but returned {value!r} "
+        "for round 5, epoch 2"
+    )
     with pytest.raises(ValueError, match=re.escape(message)):
         schedule(5, 2)
 
@@ -79,7 +82,7 @@ def test_a_function_that_returns_no_topology_is_refused(value: Any, period: int 
 def test_a_topology_of_another_size_is_refused() -> None:
     schedule = FunctionSchedule("custom", 8, lambda round, epoch: ring(8 if round < 3 else 9))
     assert schedule(2).n == 8
-    with pytest.raises(ValueError, match=r"graph 'custom': round 3, epoch 0 gave .*n=9\), expected a Topology of 8"):
+    with pytest.raises(ValueError, match=r"graph 'custom': .* Topology of 8 .*n=9\) for round 3, epoch 0"):
         schedule(3)
 
 
@@ -99,7 +102,9 @@ def test_an_invalid_period_is_refused(period: Any) -> None:
 
 @pytest.mark.parametrize("degree", [-1, 2.5, True, "2", 8])
 def test_an_invalid_degree_is_refused(degree: Any) -> None:
-    with pytest.raises(ValueError, match=f"graph 'custom': got degree = {degree!r}, expected"):
+    with pytest.raises(
+        ValueError, match=f"graph 'custom': (got degree = {degree!r}, expected|degree must be .*, but got {degree!r})"
+    ):
         FunctionSchedule("custom", 8, ring_then_complete, degree=degree)
 
 

@@ -107,12 +107,12 @@ def test_lengths_of_a_torus_are_integers_from_1(shape: Any) -> None:
 
 @pytest.mark.timeout(20, method="signal")
 def test_too_many_dimensions_are_refused_quickly() -> None:
-    with pytest.raises(ValueError, match="12 replicas make no torus of 64 dimensions"):
+    with pytest.raises(ValueError, match="12 replicas cannot form a torus with 64 dimensions"):
         torus(12, dimensions=64)
 
 
 def test_the_error_for_a_prime_number_of_replicas_names_alternatives() -> None:
-    with pytest.raises(ValueError, match="97 replicas make no torus of 2 dimensions") as caught:
+    with pytest.raises(ValueError, match="97 replicas cannot form a torus with 2 dimensions") as caught:
         torus(97)
     for alternative in ("96 or 98", "shape=1x97", "exponential", "ring_lattice", "base_k"):
         assert alternative in str(caught.value)
@@ -120,8 +120,8 @@ def test_the_error_for_a_prime_number_of_replicas_names_alternatives() -> None:
 
 def test_the_alternatives_to_a_prime_number_of_replicas_exist() -> None:
     for n in (2, 3, 5, 7, 11, 13, 97, 10_007):
-        with pytest.raises(ValueError, match="make no torus") as caught:
+        with pytest.raises(ValueError, match="cannot form a torus") as caught:
             torus(n)
-        for size in re.findall(r"\d+", re.search(r"take ([\d or]+) replicas", str(caught.value)).group(1)):  # type: ignore[union-attr]
+        for size in re.findall(r"\d+", re.search(r"Use ([\d or]+) replicas", str(caught.value)).group(1)):  # type: ignore[union-attr]
             assert min(torus(int(size)).shape) > 1  # type: ignore[attr-defined]
         np.testing.assert_array_equal(torus(n, shape=f"1x{n}").degrees()[0], min(2, n - 1))

@@ -249,7 +249,7 @@ def test_a_row_of_many_replicas_needs_little_memory_and_agrees_with_its_sources(
 @pytest.mark.parametrize("topology", [ring(4), MatrixTopology("custom", np.eye(4))])
 @pytest.mark.parametrize("rank", [-1, 4])
 def test_a_rank_that_does_not_exist_is_refused(topology: Topology, rank: int) -> None:
-    with pytest.raises(ValueError, match=f"got rank {rank}, expected 0 to 3"):
+    with pytest.raises(ValueError, match=f"rank must be between 0 and 3, but got {rank}"):
         topology.row(rank)
 
 

@@ -195,16 +195,16 @@ def test_few_replicas(n: int) -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"budget": 0}, "got budget = 0, expected a fraction above 0, at most 1"),
+        ({"budget": 0}, "got budget = 0, expected a fraction above 0 and at most 1"),
         ({"budget": -0.5}, r"got budget = -0\.5, expected a fraction"),
         ({"budget": 1.01}, r"got budget = 1\.01, expected a fraction"),
         ({"budget": float("nan")}, "got budget = nan, expected a fraction"),
         ({"budget": "much"}, "got budget = 'much', expected a fraction"),
         ({"budget": True}, "got budget = True, expected a fraction"),
         ({"base": "rign"}, "unknown graph 'rign': .*did you mean 'ring'"),
-        ({"base": "random_ring"}, "graph 'random_ring' changes from round to round: expected one that stays the same"),
-        ({"base": "ring_lattice:k=3"}, "got k = 3"),
-        ({"n": 2001}, "got 2001 replicas, expected at most 2000: it solves dense problems"),
+        ({"base": "random_ring"}, "graph 'random_ring' changes from round to round, but a static graph is required"),
+        ({"base": "ring_lattice:k=3"}, "must be even, but got 3"),
+        ({"n": 2001}, "at most 2000 replicas, because it uses dense matrices, but got 2001"),
     ],
 )
 def test_invalid_options_are_refused(options: dict[str, Any], message: str) -> None:
@@ -218,4 +218,4 @@ def test_a_directed_base_is_refused(base: str) -> None:
         matcha(8, base=base)
     assert "matcha" in str(caught.value)
     assert "weights 'matcha'" not in str(caught.value)
-    assert "use uniform" not in str(caught.value)
+    assert "Use uniform" not in str(caught.value)

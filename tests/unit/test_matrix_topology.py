@@ -25,12 +25,12 @@ def weighted(mask: list[bool], seed: int) -> np.ndarray:
 @pytest.mark.parametrize(
     ("matrix", "message"),
     [
-        (np.full((2, 3), 1 / 3), r"graph 'custom': got a matrix of shape \(2, 3\), expected a square one"),
-        (np.array([1.0]), "expected a square one"),
+        (np.full((2, 3), 1 / 3), r"graph 'custom': the matrix must be square, but got shape \(2, 3\)"),
+        (np.array([1.0]), "the matrix must be square"),
         (np.array([[1.5, -0.5], [0, 1]]), "graph 'custom': weights must be finite and not negative"),
         (np.array([[np.nan, 1], [0, 1]]), "weights must be finite"),
         (np.array([[1, 0], [0, np.inf]]), "weights must be finite"),
-        (np.array([[1, 0], [0.25, 0.5]]), r"graph 'custom': row 1 sums to 0\.75, expected 1; W\[i, j\] is"),
+        (np.array([[1, 0], [0.25, 0.5]]), r"graph 'custom': row 1 sums to 0\.75, expected 1\. W\[i, j\] is"),
         (np.array([[0.5, 0.5], [0, 0]]), r"row 1 sums to 0\.0, expected 1"),
         (np.array([[0.5, 1], [0.5, 0]]), r"row 0 sums to 1\.5, expected 1"),
         (np.zeros((0, 0)), "got n = 0, expected an integer number of replicas of at least 1"),

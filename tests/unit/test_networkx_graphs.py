@@ -75,17 +75,21 @@ def weighted(*edges: tuple[int, int, float]) -> nx.DiGraph:
         (nx.Graph([(0, 1), (2, 3)]), {}, "is not connected: replicas 0 and 2"),
         (weighted((0, 1, -0.1), (1, 0, 0.1)), {}, "edge 0 -> 1 has the weight -0.1, expected a finite number"),
         (weighted((0, 1, float("nan")), (1, 0, 0.1)), {}, "edge 0 -> 1 has the weight nan"),
-        (weighted((0, 1, 17), (1, 0, 0.5)), {}, "what replica 1 receives sum to 17, expected at most 1; if they"),
+        (weighted((0, 1, 17), (1, 0, 0.5)), {}, "incoming weights of replica 1 sum to 17, expected at most 1. If they"),
         (
             weighted((0, 1, 0.5), (1, 0, 0.5), (1, 1, 0.2)),
             {},
-            "replica 1 receives sum to 0.7, expected exactly 1",
+            "incoming weights of replica 1 sum to 0.7, expected exactly 1",
         ),
-        (nx.path_graph(3), {"weights": "given"}, "got weights='given', but some edge has no weight"),
+        (
+            nx.path_graph(3),
+            {"weights": "given"},
+            "weights='given' requires a weight on every edge, but an edge has no weight",
+        ),
         (nx.path_graph(3), {"weights": "metropolys"}, "unknown rule for weights 'metropolys'"),
         (nx.DiGraph([(0, 1), (1, 2), (2, 0)]), {"weights": "metropolis"}, "is directed: replica 0 receives from 2"),
         (weighted((0, 1, float("inf")), (1, 0, 0.1)), {}, "edge 0 -> 1 has the weight inf"),
-        (weighted((0, 1, 1.001), (1, 0, 0.5)), {}, "what replica 1 receives sum to 1.001, expected at most 1"),
+        (weighted((0, 1, 1.001), (1, 0, 0.5)), {}, "incoming weights of replica 1 sum to 1.001, expected at most 1"),
         (weighted((0, 1, 0.0), (1, 0, 0.0)), {}, "is not connected: replicas 0 and 1"),
         (nx.Graph([(0, 1, {"weight": "much"})]), {}, "graph 'networkx': edge 0 -> 1 has the weight 'much'"),
         ([(0, 1)], {}, "expected a networkx graph"),
@@ -146,5 +150,5 @@ def test_nodes_that_networkx_reads_as_text_keep_their_ranks(tmp_path: Path, kind
 
 
 def test_other_numbers_out_of_order_give_a_warning() -> None:
-    with pytest.warns(UserWarning, match="not 0 to 2, so that ranks follow the order of the graph"):
+    with pytest.warns(UserWarning, match="not 0 to 2, so ranks are assigned in the graph's node order"):
         np.testing.assert_array_equal(dense(nx.Graph([(3, 1), (3, 2)])), dense(nx.star_graph(2)))

@@ -172,7 +172,7 @@ def test_ou_equidyn_draws_all_shifts_and_starts_equally(n: int) -> None:
 @pytest.mark.parametrize("factory", [od_equidyn, ou_equidyn])
 @pytest.mark.parametrize("eta", [0, -0.5, 1.01, float("nan"), float("inf"), "big", True])
 def test_an_invalid_eta_is_refused(factory: Any, eta: Any) -> None:
-    with pytest.raises(ValueError, match=f"got eta = {eta!r}, expected a number above 0, at most 1"):
+    with pytest.raises(ValueError, match=f"got eta = {eta!r}, expected a number above 0 and at most 1"):
         factory(8, eta=eta)
 
 

@@ -26,7 +26,7 @@ def test_every_graph_goes_on_with_fewer_replicas(text: str) -> None:
 
 
 def test_another_graph_is_told_once() -> None:
-    with pytest.warns(UserWarning, match="graph 'torus' does not exist for 5 replicas: 'ring_lattice:k=4' is used"):
+    with pytest.warns(UserWarning, match="graph 'torus' does not exist for 5 replicas. Using 'ring_lattice:k=4'"):
         resized(graphs.schedule("torus", 6), range(5))
 
 
@@ -42,6 +42,6 @@ def test_a_graph_from_a_file_keeps_the_edges_that_are_left(tmp_path: Path) -> No
 
 def test_weights_become_lazy_where_the_algorithm_needs_that() -> None:
     """D² takes a ring of five, but not one of four."""
-    with pytest.warns(UserWarning, match="needs other weights for 4 replicas"):
+    with pytest.warns(UserWarning, match="requires different weights for 4 replicas"):
         schedule = resized(graphs.schedule("ring", 5), range(4), check=D2().prepare)
     assert schedule(0).row(0).self_weight == pytest.approx(2 / 3)

@@ -260,5 +260,5 @@ def test_a_rule_changes_only_the_weights(spec: str, rule: str) -> None:
 def test_an_invalid_rule_is_refused_when_the_schedule_is_built() -> None:
     with pytest.raises(ValueError, match="unknown rule for weights 'metropolos'.*did you mean 'metropolis'"):
         graphs.schedule("random_ring:weights=metropolos", N)
-    with pytest.raises(ValueError, match="weights 'metropolis' need a symmetric graph, but .* is directed"):
+    with pytest.raises(ValueError, match="weights 'metropolis' require a symmetric graph, but .* is directed"):
         graphs.schedule("od_equidyn:weights=metropolis", N)

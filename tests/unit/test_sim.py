@@ -259,13 +259,13 @@ def test_optimizers_called_elementwise_are(kind):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"n": 0}, "n = 0"),
-        ({"chunk": 0}, "chunk = 0"),
+        ({"n": 0}, "n must be .*, but got 0"),
+        ({"chunk": 0}, "chunk must be .*, but got 0"),
         ({"graph": "rng"}, "did you mean 'ring'"),
         ({"algorithm": "dpsg"}, "did you mean 'dpsgd'"),
         ({"algorithm": "quasi_global"}, "momentum of its own"),
         ({"algorithm": "d2", "graph": "ring:directed=true"}, "symmetric"),
-        ({"algorithm": "allreduce", "compression": torch.bfloat16}, "is not simulated"),
+        ({"algorithm": "allreduce", "compression": torch.bfloat16}, "cannot be simulated"),
         ({"algorithm": "average_state", "uneven": True}, "cannot be averaged"),
         ({"randomness": "none"}, "unknown randomness"),
     ],
@@ -278,14 +278,14 @@ def test_mistakes_are_told(options, message):
 
 def test_batches_for_another_number_of_replicas_are_refused():
     sim = Simulator(network(), N, sgd)
-    with pytest.raises(ValueError, match="expected 5"):
+    with pytest.raises(ValueError, match="expected batches for 5 replicas"):
         sim.step(batches(0, n=4))
     with pytest.raises(ValueError, match="uneven"):
         sim.step([(batches(0)[0][i], batches(0)[1][i]) if i else None for i in range(N)])
 
 
 def test_nothing_to_train():
-    with pytest.raises(ValueError, match="without a parameter to train"):
+    with pytest.raises(ValueError, match="has no trainable parameters"):
         Stack(nn.ReLU(), 2)
 
 

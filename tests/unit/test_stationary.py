@@ -68,7 +68,7 @@ def test_a_user_graph_that_is_not_connected_is_refused(graph: Any) -> None:
     ids=["matrix", "static", "subclass"],
 )
 def test_a_user_graph_that_does_not_keep_the_mean_gives_a_warning(graph: Any) -> None:
-    with pytest.warns(UserWarning, match="graph 'custom': W is not doubly stochastic.*replica . counts"):
+    with pytest.warns(UserWarning, match="graph 'custom': W is not doubly stochastic.*replica . has weight"):
         graphs.schedule(graph, graph.n)
 
 
@@ -132,21 +132,21 @@ def uniform_star(n: int) -> Topology:
 def test_the_warning_names_the_largest_and_smallest_limit_weight_and_a_remedy() -> None:
     message = drift_message(uniform_star(5), "s")
     assert message.startswith("graph 's': W is not doubly stochastic")
-    assert "replica 0 counts 0.385 and replica " in message
-    assert " 0.154 (equal weights: 0.2); weights=metropolis keeps the mean if every edge has both directions" in message
+    assert "replica 0 has weight 0.385 and replica " in message
+    assert " 0.154 (equal weights: 0.2). To preserve the mean, use weights=metropolis on an undirected graph" in message
 
 
 def test_the_warning_has_no_limit_weights_for_many_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
     topology = uniform_star(5)
     monkeypatch.setattr(stationary, "MAX_REPLICAS", 4)
     message = drift_message(topology, "s")
-    assert "do not converge to their mean; weights=metropolis" in message
+    assert "do not converge to their mean. To preserve the mean, use weights=metropolis" in message
     assert "counts" not in message
 
 
 def test_the_warning_has_no_limit_weights_without_consensus() -> None:
     apart = MatrixTopology("apart", np.kron(np.eye(2), UNEVEN))
-    assert "do not converge to their mean; weights=metropolis" in drift_message(apart, "s")
+    assert "do not converge to their mean. To preserve the mean, use weights=metropolis" in drift_message(apart, "s")
 
 
 def test_a_doubly_stochastic_graph_gives_no_warning() -> None:

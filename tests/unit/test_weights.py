@@ -111,7 +111,7 @@ def test_the_rule_is_an_option_of_every_graph_and_part_of_its_name() -> None:
 def test_a_symmetric_rule_refuses_a_directed_graph_and_names_an_edge(rule: str, spec: str) -> None:
     topology = graphs.schedule(spec, 9)(0)
     with pytest.raises(
-        ValueError, match=f"weights '{rule}' need a symmetric graph, but '{spec}.*' is directed"
+        ValueError, match=f"weights '{rule}' require a symmetric graph, but '{spec}.*' is directed"
     ) as caught:
         reweight(topology, rule)
     i, j = map(int, re.search(r"replica (\d+) receives from (\d+), but", str(caught.value)).groups())  # type: ignore[union-attr]
@@ -150,13 +150,15 @@ def test_fastest_ring_is_the_optimum_of_circulants(n: int) -> None:
 
 
 def test_fastest_is_refused_for_many_replicas() -> None:
-    with pytest.raises(ValueError, match="weights 'fastest' solve a dense program: got 101 replicas, expected at most"):
+    with pytest.raises(ValueError, match="weights 'fastest' support at most 100 replicas, but got 101"):
         reweight(ring(101), "fastest")
 
 
 def test_fastest_names_the_missing_package(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cvxpy", None)
-    with pytest.raises(ValueError, match=re.escape("weights 'fastest' need cvxpy: pip install cvxpy")):
+    with pytest.raises(
+        ValueError, match=re.escape("weights 'fastest' require cvxpy. Install it with `pip install cvxpy`")
+    ):
         reweight(ring(97), "fastest")
 
 
@@ -172,7 +174,7 @@ def test_fastest_is_no_slower_than_any_other_rule(spec: str) -> None:
 
 
 def test_uniform_weights_on_a_star_give_a_warning_with_the_limit_weights() -> None:
-    with pytest.warns(UserWarning, match="replica 0 counts 0.385 and replica . 0.154 .*metropolis"):
+    with pytest.warns(UserWarning, match="replica 0 has weight 0.385 and replica . has 0.154 .*metropolis"):
         reweighted = reweight(star(5), "uniform")
     assert not reweighted.doubly_stochastic
     np.testing.assert_allclose(limit_weights(reweighted), np.array([5, 2, 2, 2, 2]) / 13)

@@ -104,21 +104,21 @@ class Sampling(NamedTuple):
 
 
 class Feedback:
-    """Measures the replicas, scales their updates by the gain, and lets a controller choose their groups.
+    """Measure the replicas, scale their updates by the gain, and let a controller choose their groups.
 
-    A runner calls `before_update` and `after_update` around the step of each optimizer, `correct_momentum` when the
-    average has arrived, and `end_step`.
+    A runner calls `before_update` and `after_update` around each optimizer's step, `correct_momentum` once the average
+    has arrived, and finally `end_step`.
 
     Args:
         size: the number of replicas.
-        means: takes the means of the samples.
-        algorithm: says whether the gain is used, and whether replicas take their steps at their own pace. If they do, a
-            measurement is used when it has arrived, and only then does the next one begin.
-        controller: None to apply only the gain.
+        means: the object that averages the samples across replicas.
+        algorithm: determines whether the gain is used and whether the replicas run asynchronously. If they do, each
+            measurement is used when it arrives, and the next measurement starts only then.
+        controller: the controller that chooses the groups, or None to apply only the gain.
 
     Attributes:
-        traffic: what one rank has sent for the measurements.
-        trained_ids: of the parameters that are averaged, unless they are those that require a gradient.
+        traffic: the data that one rank has sent for measurements.
+        trained_ids: the ids of the averaged parameters, if these differ from the parameters that require a gradient.
     """
 
     def __init__(self, size: int, means: BackgroundMeans, algorithm: Algorithm, controller: Controller | None) -> None:
@@ -143,22 +143,22 @@ class Feedback:
 
     @property
     def gain(self) -> float:
-        """The factor by which updates are lengthened, as the mean over the trained tensors."""
+        """The factor by which updates are scaled, averaged over the trained tensors."""
         return self.gains.mean * self.clipping.gain
 
     @property
     def excess_loss(self) -> float:
-        """The last estimate of how far the mean loss of the replicas is above the loss of their mean."""
+        """The latest estimate of how much the replicas' mean loss exceeds the loss of the averaged model."""
         return self.state.excess
 
     @property
     def group_size(self) -> int | None:
-        """The number of ranks that average as a group, or None if the algorithm has a graph of its own."""
+        """The number of ranks in each averaging group, or None if the algorithm uses its own graph."""
         return self.controller.group_size if self.controller else None
 
     @property
     def period(self) -> int:
-        """The number of steps from one average to the next."""
+        """The number of steps between averages."""
         return self.controller.period if self.controller else 1
 
     @property

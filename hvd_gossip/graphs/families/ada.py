@@ -38,25 +38,25 @@ def ada(
     over: int | None = None,
     reverse: bool = False,
 ) -> FunctionSchedule:
-    r"""Return the schedule of Ada: a ring lattice of k neighbors, where k falls with the epoch or the round.
+    r"""Return the Ada schedule: a ring lattice whose number of neighbors k decreases with the epoch or round.
 
     `k(e) = max(k0 - int(gamma e), k_min)`. Odd values are rounded down to even ones, and n - 1 or more means the
     complete graph.
 
     Args:
         n: the number of replicas, at least 1.
-        k0: the number of neighbors at the start, on both sides together (default: n/9, but at least k_min; this is 112
-            for 1008 replicas).
+        k0: the initial number of neighbors, counting both sides (default: n/9 but at least k_min, which gives 112 for
+            1008 replicas).
         gamma: the number of neighbors that are removed per epoch or round (default: k_min is reached after 100).
-        k_min: the number of neighbors at the end, at least 2.
-        by: "epoch" or "round".
-        over: in place of gamma, the number of epochs or rounds in the last of which k_min is reached; k0 is then at
-            least 2 log2(n) by default. `hvd-gossip train --graph ada` gives the length of its run.
-        reverse: with `over`, the same graphs in the opposite order, so that the densest one comes last.
+        k_min: the final number of neighbors, at least 2.
+        by: whether k decreases with the "epoch" or the "round".
+        over: an alternative to gamma. k reaches k_min in the last of this many epochs or rounds, and the default k0 is
+            at least 2 log2(n). `hvd-gossip train --graph ada` sets it to the length of the run.
+        reverse: whether to use the graphs in reverse order, ending with the densest. Requires `over`.
 
     Raises:
-        ValueError: k0 is below k_min, k_min is below 2, gamma is negative or given with `over`, `reverse` is given
-            without it, or `by` is unknown.
+        ValueError: k0 is less than k_min, k_min is less than 2, gamma is negative or combined with `over`, `reverse` is
+            set without `over`, or `by` is invalid.
 
     Example:
         >>> schedule = ada(96, k0=10, gamma=0.02)
@@ -67,7 +67,7 @@ def ada(
         >>> [ada(24, over=5, reverse=True)(round=0, epoch=epoch).degree for epoch in range(6)]
         [2, 4, 6, 8, 10, 10]
 
-    Source: Xie et al. (2025), arXiv:2509.12213; our reading.
+    Source: Xie et al. (2025), arXiv:2509.12213. The schedule is our interpretation of the paper.
     """
     name = spec_string.label(
         "ada",
@@ -87,13 +87,15 @@ def ada(
     rate = (start - k_min) / 100 if gamma is None else gamma
     if over is not None:
         if gamma is not None:
-            raise ValueError(f"graph {name!r}: got gamma and over, expected one of them")
+            raise ValueError(f"graph {name!r}: `gamma` cannot be combined with `over`. Remove one of them.")
         # Rounded up, or the last step down could be missed.
         rate = (start - k_min) / (check_integer("over", over, 2, graph=name) - 1) * (1 + 1e-12)
     elif reverse:
-        raise ValueError(f"graph {name!r}: got reverse without over: give the length of the run, as over=20")
+        raise ValueError(
+            f"graph {name!r}: `reverse` requires `over`. Set it to the length of the run, such as over=20."
+        )
     if start < k_min:
-        raise ValueError(f"graph {name!r}: got k0 = {start}, expected at least k_min = {k_min}")
+        raise ValueError(f"graph {name!r}: k0 must be at least k_min = {k_min}, but got {start}.")
     rate = check_number("gamma", rate, lambda rate: 0 <= rate < float("inf"), "a number of at least 0", graph=name)
 
     lattice = _lattices(n)
@@ -127,19 +129,19 @@ def _lattices(n: int) -> Callable[[int], Topology]:
 
 
 class AdaFeedback:
-    """A schedule of ring lattices whose number of neighbors is chosen by `decide`; `ada_feedback` builds it.
+    """A schedule of ring lattices whose number of neighbors is chosen by `decide`. Create it with `ada_feedback`.
 
     Args:
         name: the spec string of the schedule.
         n: the number of replicas.
         measure: the quantity that is measured, one of `QUANTITIES`.
-        target: its target, in its own unit.
-        hysteresis: the fraction of the target within which k does not change.
-        bounds: k at the start, and its smallest and largest value.
+        target: the target value of the measured quantity.
+        hysteresis: the relative tolerance around the target within which k does not change.
+        bounds: the initial, minimum and maximum values of k.
 
     Attributes:
-        decisions: all decisions so far; the first one is for epoch 0.
-        degree: the largest number of neighbors that is possible.
+        decisions: all decisions so far, starting with the decision for epoch 0.
+        degree: the maximum number of neighbors.
         validated: whether `hvd_gossip.graphs.schedules` has checked the schedule.
     """
 
@@ -158,7 +160,7 @@ class AdaFeedback:
         self._lattice = _lattices(n)
 
     def neighbors(self, epoch: int) -> int:
-        """Return the number of neighbors in an epoch, by the last decision for it or an earlier one."""
+        """Return the number of neighbors in an epoch, according to the latest decision that applies to it."""
         decided = [decision.k for decision in self.decisions if decision.epoch <= epoch]
         return round_to_lattice(self.n, decided[-1])
 
@@ -167,23 +169,25 @@ class AdaFeedback:
         return self._lattice(self.neighbors(epoch))
 
     def decide(self, epoch: int, measured: float) -> Decision:
-        """Choose the number of neighbors from an epoch on.
+        """Choose the number of neighbors for the given epoch and later epochs.
 
         All ranks must pass the same value, so that they make the same decision.
 
         Args:
-            epoch: the next epoch to begin, later than that of the last decision.
+            epoch: the epoch that is about to start. It must be later than the epoch of the previous decision.
             measured: the value of `measure` at the end of the previous epoch. NaN and infinity count as too large.
 
         Returns:
-            The new decision, which `decisions` holds too.
+            The new decision, which is also appended to `decisions`.
 
         Raises:
-            ValueError: there is a decision for this epoch or a later one already.
+            ValueError: a decision has already been made for this epoch or a later one.
         """
         last = self.decisions[-1]
         if epoch <= last.epoch:
-            raise ValueError(f"graph {self.name!r}: k has been decided up to epoch {last.epoch}, got epoch {epoch}")
+            raise ValueError(
+                f"graph {self.name!r}: k has already been decided up to epoch {last.epoch}, but got epoch {epoch}."
+            )
         k, reason = self._choose(last.k, measured)
         self.decisions.append(Decision(epoch, k, measured, reason))
         return self.decisions[-1]
@@ -223,17 +227,17 @@ def ada_feedback(
 
     Args:
         n: the number of replicas, at least 1.
-        target: the target of the measured quantity, in its unit.
-        measure: "consensus_distance"; or "gini", "coefficient_of_variation", "index_of_dispersion" or
-            "quartile_coefficient", the mean over all tensors of this dispersion of their norms across replicas.
-        hysteresis: the fraction of the target within which k does not change.
-        k0: the number of neighbors at the start (default: n/9 as for Ada, within the bounds).
-        k_min: the smallest number of neighbors, at least 2.
-        k_max: the largest number of neighbors (default: n - 1).
+        target: the target value of the measured quantity.
+        measure: "consensus_distance", or a measure of how much a tensor's norm varies across replicas, averaged over
+            all tensors: "gini", "coefficient_of_variation", "index_of_dispersion" or "quartile_coefficient".
+        hysteresis: the relative tolerance around the target within which k does not change.
+        k0: the initial number of neighbors (default: n/9 as for Ada, clamped to the bounds).
+        k_min: the minimum number of neighbors, at least 2.
+        k_max: the maximum number of neighbors (default: n - 1).
 
     Raises:
         ValueError: the measure is unknown, the target is not positive, the hysteresis is negative, or k0 is out of
-            bounds.
+            range.
 
     Example:
         >>> schedule = ada_feedback(96, target=0.01)
@@ -258,7 +262,7 @@ def ada_feedback(
     spec_string.check_choice("measure", measure, QUANTITIES)
     start = min(max(n // 9, k_min), largest) if k0 is None else check_integer("k0", k0, graph=name)
     if not k_min <= start <= largest:
-        raise ValueError(f"graph {name!r}: got k0 = {start}, expected from {k_min} to {largest}")
+        raise ValueError(f"graph {name!r}: k0 must be between {k_min} and {largest}, but got {start}.")
     target = check_number("target", target, lambda x: 0 < x < math.inf, "a positive number", graph=name)
     hysteresis = check_number(
         "hysteresis", hysteresis, lambda x: 0 <= x < math.inf, "a number of at least 0", graph=name

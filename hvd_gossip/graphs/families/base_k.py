@@ -27,15 +27,15 @@ __all__ = ["base_k", "hyper_hypercube", "simple_base"]
 
 @register
 def hyper_hypercube(n: int, k: int | None = None) -> FunctionSchedule:
-    r"""Return the hyper-hypercube: one round for each factor of n, which together average exactly.
+    r"""Return the hyper-hypercube, which reaches the exact average in one round per factor of n.
 
-    With `n = f_1 f_2 …`, the numbers of the ranks have digits of base f_1, f_2, …; in round l the f_l ranks that differ
-    in digit l alone average, `W[i, j] = 1/f_l`.
+    With `n = f_1 f_2 …`, each rank is written as a mixed-radix number with the bases f_1, f_2, …. In round l, the f_l
+    ranks that differ only in digit l average with `W[i, j] = 1/f_l`.
 
     Args:
         n: the number of replicas.
-        k: the largest number of neighbors in a round. The factors are then as few as possible, and at most k + 1
-            (default: the prime factors of n).
+        k: the maximum number of neighbors per round. If set, n is split into as few factors of at most k + 1 as
+            possible. By default, the prime factors of n are used.
 
     Raises:
         ValueError: n has a prime factor above k + 1.
@@ -51,8 +51,8 @@ def hyper_hypercube(n: int, k: int | None = None) -> FunctionSchedule:
     largest = max(_prime_factors(n), default=1)
     if k is not None and check_integer("k", k, graph=name) + 1 < largest:
         raise ValueError(
-            f"graph {name!r}: {n} replicas have the prime factor {largest}: expected k of at least {largest - 1}, or "
-            "use base_k, which fits any number"
+            f"graph {name!r}: k must be at least {largest - 1}, because n = {n} has the prime factor {largest}. "
+            "Increase k, or use base_k, which supports any number of replicas."
         )
     factors = _prime_factors(n) if k is None else _fewest_factors(n, k + 1)
     return rounds_schedule(name, n, factor_rounds(n, factors))
@@ -60,19 +60,18 @@ def hyper_hypercube(n: int, k: int | None = None) -> FunctionSchedule:
 
 @register
 def simple_base(n: int, k: int = 1) -> FunctionSchedule:
-    r"""Return the simple base-(k+1) graph, whose period averages exactly for any n.
+    r"""Return the simple base-(k+1) graph, which reaches the exact average in one period for any n.
 
-    `n = sum_l a_l (k+1)^{p_l}` with `1 <= a_l <= k`. The replicas are split into parts of these sizes. They average
-    inside each part, exchange between the parts, and average inside the parts again. A period has at most
-    `2 log_{k+1}(n) + 2` rounds. It must begin at a multiple of its length; from any other round on, two periods average
-    exactly.
+    The replicas are split into parts according to `n = sum_l a_l (k+1)^{p_l}` with `1 <= a_l <= k`. They average within
+    each part, exchange between the parts, and average within each part again. A period has at most `2 log_{k+1}(n) + 2`
+    rounds and must start at a multiple of its length. From any other round, the exact average takes two periods.
 
     Args:
         n: the number of replicas.
-        k: the largest number of neighbors in a round, at least 1.
+        k: the maximum number of neighbors per round, at least 1.
 
     Raises:
-        ValueError: k is no integer of at least 1.
+        ValueError: k is not an integer of at least 1.
 
     Example:
         >>> simple_base(7, k=1).period
@@ -87,19 +86,19 @@ def simple_base(n: int, k: int = 1) -> FunctionSchedule:
 
 @register
 def base_k(n: int, k: int = 1) -> FunctionSchedule:
-    r"""Return the base-(k+1) graph, whose period averages exactly for any n and is no longer than that of simple_base.
+    r"""Return the base-(k+1) graph, which reaches the exact average for any n in no more rounds than `simple_base`.
 
-    `n = p q`, where p is the product of all prime factors up to k + 1. Simple base-(k+1) graphs of q ranks run side by
-    side, then a hyper-hypercube over the p of them. If the simple base-(k+1) graph of all n ranks has no more rounds,
-    it is used instead. A period must begin at a multiple of its length; from any other round on, two periods average
-    exactly.
+    Let `n = p q`, where p is the product of all prime factors up to k + 1. First, p simple base-(k+1) graphs of q ranks
+    each run in parallel, and then a hyper-hypercube connects them. The simple base-(k+1) graph of all n ranks is used
+    instead if it needs no more rounds. A period must start at a multiple of its length. From any other round, the exact
+    average takes two periods.
 
     Args:
         n: the number of replicas.
-        k: the largest number of neighbors in a round, at least 1.
+        k: the maximum number of neighbors per round, at least 1.
 
     Raises:
-        ValueError: k is no integer of at least 1.
+        ValueError: k is not an integer of at least 1.
 
     Example:
         >>> [base_k(n, k=2).period for n in (12, 24, 48, 96)]

@@ -25,16 +25,16 @@ MAX_ROUNDS_AHEAD, MAX_NUMBERS_AHEAD = 64, 1 << 16
 
 @register
 def one_peer_exponential(n: int) -> FunctionSchedule:
-    r"""Return the schedule in which replica i receives from i - 2^(t mod ceil(log2 n)) alone in round t.
+    r"""Return the schedule in which replica i receives only from i - 2^(t mod ceil(log2 n)) in round t.
 
-    `W(t)[i, i] = W(t)[i, i - 2^s mod n] = 1/2` with `s = t mod ceil(log2 n)`. The graphs are directed. The rounds of a
-    period average exactly if and only if n is a power of two.
+    `W(t)[i, i] = W(t)[i, i - 2^s mod n] = 1/2` with `s = t mod ceil(log2 n)`. The graphs are directed. One period gives
+    the exact average if and only if n is a power of two.
 
     Args:
         n: the number of replicas, at least 1.
 
     Raises:
-        ValueError: n is no integer of at least 1.
+        ValueError: n is not an integer of at least 1.
 
     Example:
         >>> [one_peer_exponential(8)(round).row(0).sources.tolist() for round in range(4)]
@@ -95,7 +95,7 @@ def _second_moment(base: Topology) -> float:
 
 @register
 def random_ring(n: int, seed: int = 0) -> FunctionSchedule:
-    r"""Return the random ring: in each round the replicas stand on a ring in random order.
+    r"""Return the random ring, which arranges the replicas on a ring in a new random order in each round.
 
     `W(t) = P_t^T R P_t` with the matrix R of the ring and a random permutation P_t. The second eigenvalue of
     `E[W^T W]` is `(n - 3)/(3 (n - 1))`, which hardly depends on n.
@@ -105,7 +105,7 @@ def random_ring(n: int, seed: int = 0) -> FunctionSchedule:
         seed: the seed of the permutations.
 
     Raises:
-        ValueError: n is no integer of at least 1, or seed no integer of at least 0.
+        ValueError: n is not an integer of at least 1, or seed is not an integer of at least 0.
 
     Example:
         >>> round(1 - random_ring(16).second_moment, 4)
@@ -119,7 +119,7 @@ def random_ring(n: int, seed: int = 0) -> FunctionSchedule:
 
 @register
 def random_matching(n: int, seed: int = 0) -> FunctionSchedule:
-    r"""Return random pairs: in each round every replica averages with one other, except one if n is odd.
+    r"""Return a schedule that averages random pairs of replicas in each round. If n is odd, one replica is left out.
 
     `W(t)[i, i] = W(t)[i, j] = 1/2` for a pair. The second eigenvalue of `E[W^T W]` is `(n - 2)/(2 (n - 1))` for even n.
 
@@ -128,7 +128,7 @@ def random_matching(n: int, seed: int = 0) -> FunctionSchedule:
         seed: the seed of the pairs.
 
     Raises:
-        ValueError: n is no integer of at least 1, or seed no integer of at least 0.
+        ValueError: n is not an integer of at least 1, or seed is not an integer of at least 0.
 
     Example:
         >>> random_matching(8, seed=1)(round=0).row(0).source_weights.tolist()

@@ -29,19 +29,20 @@ Factory = Callable[[int], Topology]
 
 @register
 def hierarchical(n: int, groups: int | None = None, outer: str | Factory = "ring", seed: int = 0) -> Topology:
-    r"""Return groups of consecutive ranks, complete inside, with a graph between ranks of equal position.
+    r"""Return fully connected groups of consecutive ranks, with an outer graph connecting the groups.
 
-    `W = a (I x 11^T/g) + (1 - a) (W_outer x I)` with the Kronecker product x, g ranks in a group and
-    `a = g/(g + degree of the outer graph + 1)`.
+    The outer graph connects ranks at the same position in their groups: `W = a (I x 11^T/g) + (1 - a) (W_outer x I)`,
+    where x is the Kronecker product, g is the group size, and `a = g/(g + degree of the outer graph + 1)`.
 
     Args:
         n: the number of replicas.
-        groups: the number of groups, a divisor of n (default: the smallest divisor that is at least the square root).
+        groups: the number of groups, a divisor of n (default: the smallest divisor that is at least the square root of
+            n).
         outer: the graph between the groups: the spec string of a static graph, or a function of the number of groups.
-        seed: the seed of a random outer graph whose spec string gives none.
+        seed: the seed of a random outer graph whose spec string has no seed.
 
     Raises:
-        ValueError: groups does not divide n, or the outer graph is unknown or does not fit the number of groups.
+        ValueError: groups does not divide n, or the outer graph is unknown or does not support the number of groups.
 
     Example:
         >>> hierarchical(12, groups=3).row(0).sources.tolist()
@@ -57,19 +58,21 @@ def hierarchical(n: int, groups: int | None = None, outer: str | Factory = "ring
 def alternating(
     n: int, groups: int | None = None, outer: str | Factory = "exponential", seed: int = 0
 ) -> FunctionSchedule:
-    r"""Return a schedule that averages inside groups in even rounds and mixes between the groups in odd ones.
+    r"""Return a schedule that averages within groups in even rounds and between groups in odd rounds.
 
-    `W(0) = I x 11^T/g` and `W(1) = W_outer x I` with the Kronecker product x and g ranks in a group. The period is 2.
+    `W(0) = I x 11^T/g` and `W(1) = W_outer x I`, where x is the Kronecker product and g is the group size. The period
+    is 2.
 
     Args:
         n: the number of replicas.
-        groups: the number of groups, a divisor of n (default: the smallest divisor that is at least the square root).
-        outer: the graph between ranks of equal position in their groups: the spec string of a static graph, or a
+        groups: the number of groups, a divisor of n (default: the smallest divisor that is at least the square root of
+            n).
+        outer: the graph between ranks at the same position in their groups: the spec string of a static graph, or a
             function of the number of groups.
-        seed: the seed of a random outer graph whose spec string gives none.
+        seed: the seed of a random outer graph whose spec string has no seed.
 
     Raises:
-        ValueError: groups does not divide n, or the outer graph is unknown or does not fit the number of groups.
+        ValueError: groups does not divide n, or the outer graph is unknown or does not support the number of groups.
 
     Example:
         >>> schedule = alternating(12, groups=4)
@@ -88,18 +91,18 @@ def alternating(
 
 @register
 def periodic(n: int, period: int = 10, base: str | Factory = "exponential", seed: int = 0) -> FunctionSchedule:
-    r"""Return a schedule that uses a static graph, and averages all replicas exactly in the last round of each period.
+    r"""Return a schedule that uses a static graph, with an exact global average in the last round of each period.
 
-    `W(t) = 11^T/n` if `(t + 1) mod period = 0`, else W of the static graph.
+    `W(t) = 11^T/n` if `(t + 1) mod period = 0`. Otherwise, W(t) is the matrix of the static graph.
 
     Args:
         n: the number of replicas.
-        period: the number of rounds from one global average to the next, at least 1.
+        period: the number of rounds between global averages, at least 1.
         base: the graph of the other rounds: the spec string of a static graph, or a function of the number of replicas.
-        seed: the seed of a random base graph whose spec string gives none.
+        seed: the seed of a random base graph whose spec string has no seed.
 
     Raises:
-        ValueError: period is no integer of at least 1, or the base graph is unknown.
+        ValueError: period is not an integer of at least 1, or the base graph is unknown.
 
     Example:
         >>> [periodic(8, period=3)(round).name for round in range(4)]
@@ -156,7 +159,7 @@ def _build_inner(name: str, graph: str | Factory, n: int, what: str, seed: int) 
     generator(name, seed)  # refuses a seed that is no integer, also where the inner graph is not random
     topology = build_static(graph, n, seed) if isinstance(graph, str) else graph(n)
     if not isinstance(topology, Topology) or topology.n != n:
-        raise ValueError(f"graph {name!r}: got {topology!r} as its inner graph, expected a Topology of {n} {what}")
+        raise ValueError(f"graph {name!r}: the inner graph must be a Topology of {n} {what}, but got {topology!r}.")
     return topology
 
 
@@ -177,5 +180,7 @@ def _split(name: str, n: int, groups: int | None) -> tuple[int, int]:
         groups = next(number for number in range(isqrt(n - 1) + 1 if n > 1 else 1, n + 1) if n % number == 0)
     elif n % check_integer("groups", groups, graph=name):
         divisors = ", ".join(str(number) for number in range(1, n + 1) if n % number == 0)
-        raise ValueError(f"graph {name!r}: {n} replicas make no {groups} equal groups, expected one of {divisors}")
+        raise ValueError(
+            f"graph {name!r}: {n} replicas cannot be split into {groups} equal groups. Set groups to one of {divisors}."
+        )
     return n, groups

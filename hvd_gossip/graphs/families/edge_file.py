@@ -21,7 +21,7 @@ from hvd_gossip.utils.option_checks import check_flag
 
 __all__ = ["file"]
 
-ONE_WAY = "a line counts both ways: give directed=true if it means SOURCE -> DESTINATION alone"
+ONE_WAY = "Each line is an undirected edge. Set directed=true if it means SOURCE -> DESTINATION only."
 MAX_LINE = 10_000
 EXPECTED = "expected SOURCE DESTINATION [WEIGHT]"
 EXPECTED_WEIGHT = "expected a weight that is a finite number of at least 0"
@@ -33,26 +33,26 @@ INDEX = "if the first column is the index of pandas, write the table with header
 
 @register
 def file(n: int, path: str, directed: bool = False, weights: str | None = None) -> Topology:
-    r"""Return the graph of a text file with one edge per line: `SOURCE DESTINATION [WEIGHT]`, ranks from 0 to n - 1.
+    r"""Read a graph from a text file with one edge per line, in the format `SOURCE DESTINATION [WEIGHT]`.
 
-    A line counts both ways, unless the graph is `directed`. WEIGHT is W[DESTINATION, SOURCE]. A comment starts with
-    `#`, `%` or `//`. Edge lists are read as networkx, NumPy, pandas and spreadsheets write them, up to 256 MB and
-    20,000,000 lines.
+    Ranks are numbered from 0 to n - 1, and WEIGHT is W[DESTINATION, SOURCE]. Edges are undirected unless `directed` is
+    set. Comments start with `#`, `%` or `//`. Edge lists written by networkx, NumPy, pandas and spreadsheets are
+    supported, up to 256 MB and 20,000,000 lines.
 
     Args:
         n: the number of replicas.
         path: the path of the file.
-        directed: whether a line stands for SOURCE -> DESTINATION alone, and not for both directions.
-        weights: "given", or a rule of `reweight` (default: "given" if there is a third column, else "metropolis", or
-            "uniform" for a directed graph).
+        directed: whether a line means only SOURCE -> DESTINATION rather than both directions.
+        weights: "given", or a weight rule of `reweight` (default: "given" if there is a third column, else
+            "metropolis", or "uniform" for a directed graph).
 
     Raises:
-        ValueError: the file cannot be read, has a line that is no edge, or names other ranks; or `from_networkx` would
-            refuse the graph.
+        ValueError: the file cannot be read, a line is not a valid edge, the ranks are not 0 to n - 1, or
+            `from_networkx` would reject the graph.
 
     Warns:
-        UserWarning: W is not doubly stochastic; the message tells what the replicas converge to. Or a column is
-            not read, or the file looks like that of a directed graph.
+        UserWarning: W is not doubly stochastic (the message says what the replicas converge to), a column is ignored,
+            or the file appears to describe a directed graph.
 
     Example:
         >>> import tempfile
@@ -83,8 +83,8 @@ def _check_ranks(edges: Edges, n: int) -> None:
     if n > 1 and len(ranks) < n:
         missing = np.count_nonzero(ranks == np.arange(len(ranks)))
         raise ValueError(
-            f"rank {missing} is not connected, since no line names it: numbers start at 0, expected all ranks from 0 "
-            f"to {n - 1}"
+            f"rank {missing} is not connected, because it appears in no line. The file must contain all ranks from 0 "
+            f"to {n - 1}."
         )
 
 
@@ -103,8 +103,8 @@ def _merge_repeated(listed: Edges, n: int, directed: bool) -> Edges:
         later = np.argmin(is_equal)
         earlier = first[inverse[later]]
         both = " and ".join(f"{weights[at]} (line {lines[at]})".replace("nan", "none") for at in (earlier, later))
-        advice = "give it once" if listed.rows[earlier] == listed.rows[later] else ONE_WAY
-        raise ValueError(f"edge {columns[later]} - {rows[later]} has the weights {both}; {advice}")
+        advice = "List it only once." if listed.rows[earlier] == listed.rows[later] else ONE_WAY
+        raise ValueError(f"edge {columns[later]} - {rows[later]} has the weights {both}. {advice}")
     return Edges(rows, columns, weights, lines).take(np.sort(first))
 
 
@@ -116,11 +116,11 @@ def _undirected_in_doubt(name: str, n: int, edges: Edges, one_way: Edges, weight
         if not _is_valid_if_directed(n, one_way, weights):
             raise
         # Its advice, other weights, would give another graph.
-        cause = str(error).removeprefix(f"graph {name!r}: ").partition("; ")[0]
-        raise ValueError(f"graph {name!r}: {cause}; {ONE_WAY}") from error
+        cause = str(error).removeprefix(f"graph {name!r}: ").partition(". ")[0].removesuffix(".")
+        raise ValueError(f"graph {name!r}: {cause}. {ONE_WAY}") from error
     if len(edges.rows) < len(one_way.rows) < len(edges.both_ways().rows):
         where = one_way.where(~np.isin(one_way.lines, edges.lines))
-        warnings.warn(f"graph {name!r}: only some edges are listed in both directions{where}; {ONE_WAY}", stacklevel=2)
+        warnings.warn(f"graph {name!r}: only some edges are listed in both directions{where}. {ONE_WAY}", stacklevel=2)
     return topology
 
 
@@ -161,7 +161,7 @@ def read_edges(path: str, n: int, directed: bool, needs_weights: bool) -> Edges:
         weights.append(math.nan if weight is None else weight)
         numbers.append(line.number)
         if line.attributes and not has_warned and (others := _attributes(line.attributes)[1]):
-            warnings.warn(f"{path}, line {line.number}: attributes that are not read: {others}", stacklevel=2)
+            warnings.warn(f"{path}, line {line.number}: ignoring the attributes {others}", stacklevel=2)
             has_warned = True
     # A column that is empty throughout is no column.
     if needs_weights and first_empty and not np.isnan(weights).all():
@@ -223,7 +223,7 @@ def _named_columns(header: Header, directed: bool) -> list[int]:
 def _numbers(line: Line, cells: list[str]) -> tuple[float, float, float | None]:
     if len(cells) > 3:
         advice = f"; {INDEX}" if len(cells) == 4 else ""
-        raise line.error(f"{EXPECTED}; more columns need a header, and a matrix needs MatrixTopology{advice}")
+        raise line.error(f"{EXPECTED}; use a header for more columns, or MatrixTopology for a matrix{advice}")
     try:
         source, destination, weight = cells if len(cells) == 3 else (*cells, "")
         if line.attributes:
@@ -250,7 +250,7 @@ def _attributes(text: str) -> tuple[str, str]:
 
 def _rank(line: Line, value: float, n: int) -> int:
     if not value.is_integer():
-        raise line.error(f"{EXPECTED} with whole numbers as ranks; a matrix needs MatrixTopology")
+        raise line.error(f"{EXPECTED} with integer ranks; use MatrixTopology for a matrix")
     if not 0 <= value < n:
-        raise line.error(f"which names rank {value:.15g}: numbers start at 0, expected ranks from 0 to {n - 1}")
+        raise line.error(f"but rank {value:.15g} does not exist. Ranks are numbered from 0 to {n - 1}.")
     return int(value)

@@ -41,13 +41,13 @@ def d_equistatic(n: int, m: int | None = None, seed: int = 0) -> Topology:
         seed: the seed of the shifts.
 
     Raises:
-        ValueError: m is no integer from 1 to n - 1.
+        ValueError: m is not an integer from 1 to n - 1.
 
     Example:
         >>> len(d_equistatic(16, m=3, seed=1).row(0).sources)
         3
 
-    Source: Song et al. (2022), arXiv:2210.07881. That the shifts are distinct is our reading.
+    Source: Song et al. (2022), arXiv:2210.07881. We interpret the shifts as distinct.
     """
     name = label("d_equistatic", m=m, seed=seed)
     shifts = _draw_shifts(name, n, m, seed)
@@ -67,13 +67,13 @@ def u_equistatic(n: int, m: int | None = None, seed: int = 0) -> Topology:
         seed: the seed of the shifts.
 
     Raises:
-        ValueError: m is no integer from 1 to n/2.
+        ValueError: m is not an integer from 1 to n/2.
 
     Example:
         >>> u_equistatic(16, m=2, seed=1).symmetric
         True
 
-    Source: Song et al. (2022), arXiv:2210.07881. That the shifts are distinct is our reading.
+    Source: Song et al. (2022), arXiv:2210.07881. We interpret the shifts as distinct.
     """
     name = label("u_equistatic", m=m, seed=seed)
     shifts = _draw_shifts(name, n, m, seed, half=True)
@@ -89,7 +89,7 @@ def _draw_shifts(name: str, n: int, m: int | None, seed: int, half: bool = False
         degree = (n - 1).bit_length()
         m = min(largest, (degree + 1) // 2 if half else degree)
     elif check_integer("m", m, graph=name) > largest and n > 1:
-        raise ValueError(f"graph {name!r}: got m = {m} for {n} replicas, expected at most {largest} shifts")
+        raise ValueError(f"graph {name!r}: m must be at most {largest} for {n} replicas, but got {m}.")
     purpose = name.partition(":")[0]
     generator(purpose, seed)
     if n == 1:
@@ -101,13 +101,13 @@ def _draw_shifts(name: str, n: int, m: int | None, seed: int, half: bool = False
 
 @register
 def od_equidyn(n: int, eta: float = DEFAULT_ETA, seed: int = 0) -> FunctionSchedule:
-    r"""Return OD-EquiDyn, one random cyclic shift per round: each replica receives from a single one.
+    r"""Return OD-EquiDyn, which applies one random cyclic shift per round, so each replica receives from one peer.
 
-    `W(t) = (1 - eta) I + eta A_a` with `A_a = (n - 1)/n P_a + I/n`, a uniform in 1 … n - 1.
+    `W(t) = (1 - eta) I + eta A_a` with `A_a = (n - 1)/n P_a + I/n`, where a is drawn uniformly from 1 to n - 1.
 
     Args:
         n: the number of replicas.
-        eta: the step towards A_a, above 0, at most 1.
+        eta: the step size toward A_a, in (0, 1].
         seed: the seed of the shifts.
 
     Raises:
@@ -137,14 +137,14 @@ def od_equidyn(n: int, eta: float = DEFAULT_ETA, seed: int = 0) -> FunctionSched
 
 @register
 def ou_equidyn(n: int, eta: float = DEFAULT_ETA, seed: int = 0) -> FunctionSchedule:
-    r"""Return OU-EquiDyn, random pairs at one cyclic distance per round: symmetric, with one peer or none.
+    r"""Return OU-EquiDyn, a symmetric schedule that pairs replicas at one random cyclic distance per round.
 
-    `W(t) = (1 - eta) I + eta A` with `A = (n - 1)/n M + I/n`. M exchanges every second replica along each cycle of a
-    random shift a with the next one, from a random start on; in a cycle of odd length one replica has no peer.
+    `W(t) = (1 - eta) I + eta A` with `A = (n - 1)/n M + I/n`. M swaps consecutive pairs of replicas along each cycle of
+    a random shift a, starting at a random position. In a cycle of odd length, one replica has no peer.
 
     Args:
         n: the number of replicas.
-        eta: the step towards A, above 0, at most 1.
+        eta: the step size toward A, in (0, 1].
         seed: the seed of shifts and starts.
 
     Raises:
@@ -212,4 +212,6 @@ def matching_of_shift(name: str, n: int, a: int, start: int, weight: float) -> T
 
 def _peer_weight(name: str, n: int, eta: float) -> float:
     """Return the weight of a single peer, eta (n - 1)/n, after checking eta."""
-    return check_number("eta", eta, lambda eta: 0 < eta <= 1, "a number above 0, at most 1", graph=name) * (n - 1) / n
+    return (
+        check_number("eta", eta, lambda eta: 0 < eta <= 1, "a number above 0 and at most 1", graph=name) * (n - 1) / n
+    )

@@ -18,7 +18,7 @@ __all__ = ["binary_tree", "margulis", "star"]
 
 @register
 def star(n: int) -> Topology:
-    r"""Return the star: replica 0 is connected to all others, and they are connected to it alone.
+    r"""Return the star, in which every other replica is connected only to replica 0.
 
     `W[0, j] = W[j, 0] = 1/n`, `W[0, 0] = 1/n` and `W[j, j] = 1 - 1/n`, the Metropolis weights. The spectral gap is
     `1/n` for n >= 3.
@@ -27,7 +27,7 @@ def star(n: int) -> Topology:
         n: the number of replicas, at least 1.
 
     Raises:
-        ValueError: n is no integer of at least 1.
+        ValueError: n is not an integer of at least 1.
 
     Example:
         >>> star(4).row(2).sources.tolist()
@@ -50,7 +50,7 @@ def binary_tree(n: int) -> Topology:
         n: the number of replicas, at least 1.
 
     Raises:
-        ValueError: n is no integer of at least 1.
+        ValueError: n is not an integer of at least 1.
 
     Example:
         >>> binary_tree(6).row(1).sources.tolist()
@@ -79,8 +79,8 @@ def margulis(n: int) -> Topology:
     r"""Return the expander of Margulis, Gabber and Galil on an m x m torus, n = m^2.
 
     Replica (x, y) is connected to (x ± 2y, y), (x ± (2y + 1), y), (x, y ± 2x) and (x, y ± (2x + 1)) modulo m. Each of
-    the eight has the weight 1/9, and weights of coinciding ones are added. The spectral gap is bounded from below for
-    all n.
+    the eight edges has weight 1/9, and the weights of coinciding edges are added. The spectral gap has a lower bound
+    that is independent of n.
 
     Args:
         n: the number of replicas, a square.
@@ -98,7 +98,7 @@ def margulis(n: int) -> Topology:
     n = check_replicas("margulis", n)
     m = isqrt(n)
     if m * m != n:
-        raise ValueError(f"graph 'margulis': got n = {n}, expected a square: {m * m} or {(m + 1) ** 2}")
+        raise ValueError(f"graph 'margulis': n must be a square, such as {m * m} or {(m + 1) ** 2}, but got {n}.")
 
     def neighbors(ranks: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         x, y = ranks // m, ranks % m

@@ -54,11 +54,12 @@ class ActivationPlan(NamedTuple):
 
 @register
 def matcha(n: int, base: str = "ring", budget: float = 0.5, seed: int = 0) -> FunctionSchedule:
-    r"""Return the schedule that uses matching j of a base graph in a round with probability p_j, under a budget.
+    r"""Return the MATCHA schedule, which activates random matchings of a base graph under a communication budget.
 
-    `W(t) = I - a sum_{j used} L_j`, L_j the Laplacian of matching j. The probabilities maximize
-    `lambda_2(sum_j p_j L_j)` subject to `sum_j p_j <= budget M` and `0 <= p_j <= 1`, with M matchings. The step size a
-    minimizes `||E[W^T W] - 11^T/n||_2` among those that leave no weight negative; this bound is ours.
+    In each round, matching j is used with probability p_j, and `W(t) = I - a sum_{j used} L_j`, where L_j is the
+    Laplacian of matching j. For M matchings, the probabilities maximize `lambda_2(sum_j p_j L_j)` subject to
+    `sum_j p_j <= budget M` and `0 <= p_j <= 1`. The step size a minimizes `||E[W^T W] - 11^T/n||_2`, with our
+    additional constraint that no weight is negative.
 
     Args:
         n: the number of replicas, at most 2,000.
@@ -78,9 +79,13 @@ def matcha(n: int, base: str = "ring", budget: float = 0.5, seed: int = 0) -> Fu
     """
     name = label("matcha", base=base, budget=budget, seed=seed)
     n = check_replicas(name, n)
-    budget = check_number("budget", budget, lambda budget: 0 < budget <= 1, "a fraction above 0, at most 1", graph=name)
+    budget = check_number(
+        "budget", budget, lambda budget: 0 < budget <= 1, "a fraction above 0 and at most 1", graph=name
+    )
     if n > MAX_REPLICAS:
-        raise ValueError(f"graph {name!r}: got {n} replicas, expected at most {MAX_REPLICAS}: it solves dense problems")
+        raise ValueError(
+            f"graph {name!r} supports at most {MAX_REPLICAS} replicas, because it uses dense matrices, but got {n}."
+        )
     generator(name, seed)
     if not isinstance(base, str):
         raise ValueError(f"graph {label('matcha', base=base)!r}: expected the spec string of a symmetric static graph")
@@ -117,14 +122,14 @@ def optimize_activation(base: str, n: int, budget: float, seed: int = 0) -> Acti
     if (edge := find_one_way_edge(topology)) is not None:
         i, j = edge
         raise ValueError(
-            f"graph 'matcha' needs a symmetric base, but {base!r} is directed: replica {i} receives from {j}, but {j} "
-            f"not from {i}"
+            f"graph 'matcha' requires a symmetric base, but {base!r} is directed: replica {i} receives from {j}, but "
+            f"{j} does not receive from {i}."
         )
     partners = split_into_matchings(topology)
     if len(partners) > MAX_MATCHINGS or len(partners) * n * n > MAX_LAPLACIAN_ENTRIES:
         raise ValueError(
             f"graph 'matcha': the base {base!r} of {n} replicas has {len(partners)} matchings, too many to optimize "
-            f"(at most {MAX_MATCHINGS}, and fewer for many replicas): take a sparser base"
+            f"(the limit is {MAX_MATCHINGS}, and lower for many replicas). Use a sparser base."
         )
     if not len(partners):
         return ActivationPlan(partners, np.zeros(0), 0.0, 0.0)

@@ -21,19 +21,21 @@ __all__ = ["node_peers", "spec_of_nodes"]
 
 @register
 def node_peers(n: int, ranks_per_node: int | None = None, nodes: str | None = None) -> FunctionSchedule:
-    r"""Return the schedule in which the ranks of a node take their mean, and each node averages with one other.
+    r"""Return a schedule that averages within each node and pairs each node with one other node per round.
 
-    `W(t) = B(t) x 11^T/g` with the Kronecker product x, g ranks on a node, and the base-2 graph B of the nodes. Ranks
-    send a slice each, so that one model leaves a node in a round. A period averages exactly for any number of equal
-    nodes. Between unequal nodes the larger one moves less: the mean of all ranks is kept, and is approached.
+    `W(t) = B(t) x 11^T/g`, where x is the Kronecker product, g is the number of ranks per node, and B is the base-2
+    graph of the nodes. Each rank sends one slice, so a node sends one model per round. With nodes of equal size, one
+    period gives the exact average. With unequal nodes, the larger node of a pair moves less, so the replicas preserve
+    their mean and converge to it.
 
     Args:
         n: the number of replicas.
-        ranks_per_node: so many ranks that follow each other share a node; the last one may have fewer (default: 1).
-        nodes: in its place, the node of each rank, as "0+0+1"; a list that is shorter than n is repeated.
+        ranks_per_node: the number of consecutive ranks on each node (default: 1). The last node may have fewer.
+        nodes: an alternative to `ranks_per_node` that lists the node of each rank, such as "0+0+1". A list shorter than
+            n is repeated.
 
     Raises:
-        ValueError: both options are given, or one has another form.
+        ValueError: both options are given, or an option is malformed.
 
     Example:
         >>> [node_peers(8, ranks_per_node=2)(round).row(0).sources.tolist() for round in range(2)]

@@ -37,7 +37,7 @@ MAX_BLOCK_PAIRS = 1 << 22
 
 @register
 def random_regular(n: int, d: int, seed: int = 0) -> Topology:
-    r"""Return a random regular graph: every replica has d neighbors, without loops or double edges.
+    r"""Return a random regular graph: every replica has d neighbors, without self-loops or parallel edges.
 
     `W[i, j] = 1/(d + 1)` on edges. For d >= 3 the graph is an expander with high probability, with a spectral gap of
     about `1 - (2 sqrt(d - 1) + 1)/(d + 1)`.
@@ -60,9 +60,11 @@ def random_regular(n: int, d: int, seed: int = 0) -> Topology:
     name = label("random_regular", d=d, seed=seed)
     n, d = check_replicas(name, n), check_integer("d", d, graph=name)
     if d >= n or n * d % 2:
-        raise ValueError(f"graph {name!r}: got d = {d} for {n} replicas, expected less than n, and n d even")
+        raise ValueError(
+            f"graph {name!r}: d must be less than n and n * d must be even, but got d = {d} for {n} replicas."
+        )
     if d == 1 and n > 2:
-        raise ValueError(f"graph {name!r}: pairs alone are not connected, expected d of at least 2 for {n} replicas")
+        raise ValueError(f"graph {name!r}: d must be at least 2 for {n} replicas, or the graph is not connected.")
     return _first_connected(name, seed, lambda random: EdgeList(name, n, *_regular_edges(n, d, random).T))
 
 
@@ -117,13 +119,13 @@ def _add_edges(n: int, edges: np.ndarray, heads: np.ndarray, tails: np.ndarray) 
 
 @register
 def watts_strogatz(n: int, k: int, p: float = 0.1, seed: int = 0) -> Topology:
-    r"""Return a small world: a ring lattice in which each edge is rewired to a random replica with probability p.
+    r"""Return a small-world graph: a ring lattice whose edges are each rewired at random with probability p.
 
     `W[i, j] = 1/(1 + max(d_i, d_j))` on edges. The number of edges is n k/2 for every p.
 
     Args:
         n: the number of replicas.
-        k: the number of neighbors on both sides together before rewiring, even, less than n.
+        k: the number of neighbors before rewiring, counting both sides. Must be even and less than n.
         p: the probability that an edge is rewired, in [0, 1].
         seed: the seed of the graph.
 
@@ -140,7 +142,7 @@ def watts_strogatz(n: int, k: int, p: float = 0.1, seed: int = 0) -> Topology:
     name = label("watts_strogatz", k=k, p=p, seed=seed)
     n, k = check_replicas(name, n), check_integer("k", k, 2, graph=name)
     if k % 2 or k >= n:
-        raise ValueError(f"graph {name!r}: got k = {k} for {n} replicas, expected an even number less than n")
+        raise ValueError(f"graph {name!r}: k must be an even number less than n, but got k = {k} for {n} replicas.")
     p = check_number("p", p, lambda p: 0 <= p <= 1, "a probability from 0 to 1", graph=name)
     return _first_connected(name, seed, lambda random: EdgeList(name, n, *_rewired_edges(n, k, p, random).T))
 
@@ -208,8 +210,8 @@ class ErdosRenyi(MetropolisTopology):
 def erdos_renyi(n: int, p: float | None = None, seed: int = 0) -> Topology:
     r"""Return a random graph in which each pair of replicas is connected with probability p.
 
-    `W[i, j] = 1/(1 + max(d_i, d_j))` on edges. Up to 4,096 replicas, graphs are drawn until one is connected; for more
-    replicas the first one is taken.
+    `W[i, j] = 1/(1 + max(d_i, d_j))` on edges. For up to 4,096 replicas, graphs are sampled until one is connected. For
+    more replicas, the first sample is used.
 
     Args:
         n: the number of replicas.
@@ -217,7 +219,7 @@ def erdos_renyi(n: int, p: float | None = None, seed: int = 0) -> Topology:
         seed: the seed of the graph.
 
     Raises:
-        ValueError: p is not in (0, 1], or so small that no connected graph was found.
+        ValueError: p is not in (0, 1], or is so small that no connected graph was found.
 
     Example:
         >>> erdos_renyi(10, p=0.5, seed=3).symmetric
@@ -229,20 +231,20 @@ def erdos_renyi(n: int, p: float | None = None, seed: int = 0) -> Topology:
     n = check_replicas(name, n)
     if p is None:
         p = min(1.0, 2 * math.log(n) / n) if n > 1 else 1.0
-    p = check_number("p", p, lambda p: 0 < p <= 1, "a probability above 0, at most 1", graph=name)
+    p = check_number("p", p, lambda p: 0 < p <= 1, "a probability above 0 and at most 1", graph=name)
 
     def draw(random: np.random.RandomState) -> Topology:
         low, high = random.randint(0, 2**32, size=2, dtype=np.uint64).tolist()
         return ErdosRenyi(name, n, p, high << 32 | low)
 
-    return _first_connected(name, seed, draw, "give a larger p", MAX_CHECKED_HASHED_REPLICAS)
+    return _first_connected(name, seed, draw, "Use a larger p.", MAX_CHECKED_HASHED_REPLICAS)
 
 
 def _first_connected(
     name: str,
     seed: int,
     draw: Callable[[np.random.RandomState], Topology],
-    advice: str = "ask for more edges",
+    advice: str = "Use a graph with more edges.",
     max_checked: int = MAX_CHECKED_REPLICAS,
 ) -> Topology:
     """Return the first connected graph of a seed, or the very first if it has more than `max_checked` replicas.
@@ -254,4 +256,4 @@ def _first_connected(
         graph = draw(generator(name.partition(":")[0], seed, attempt))
         if graph.n > max_checked or len(stationary.closed_classes(graph)) == 1:
             return graph
-    raise ValueError(f"graph {name!r}: none of {MAX_ATTEMPTS} random graphs is connected: {advice}")
+    raise ValueError(f"graph {name!r}: none of {MAX_ATTEMPTS} random graphs is connected. {advice}")

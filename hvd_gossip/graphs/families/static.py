@@ -20,17 +20,17 @@ __all__ = ["complete", "exponential", "hypercube", "ring", "ring_lattice", "symm
 
 @register
 def ring(n: int, directed: bool = False) -> Topology:
-    r"""Return the ring: each replica receives from its two neighbors, or from the previous one alone.
+    r"""Return the ring, in which each replica receives from its two neighbors, or only from its predecessor.
 
     `W[i, i-1] = W[i, i] = W[i, i+1] = 1/3`, with spectral gap `(2/3)(1 - cos(2 pi / n))` for n >= 3. The directed ring
     has `W[i, i-1] = W[i, i] = 1/2` and the gap `1 - cos(pi / n)`.
 
     Args:
         n: the number of replicas, at least 1.
-        directed: whether each replica receives from the previous one alone.
+        directed: whether each replica receives only from its predecessor.
 
     Raises:
-        ValueError: n is no integer of at least 1.
+        ValueError: n is not an integer of at least 1.
 
     Example:
         >>> ring(4).matrix().toarray()[0].round(3).tolist()
@@ -52,7 +52,7 @@ def ring_lattice(n: int, k: int) -> Topology:
 
     Args:
         n: the number of replicas, at least 3.
-        k: the number of neighbors on both sides together, as in networkx; even, from 2 to n - 1.
+        k: the number of neighbors, counting both sides as in networkx. Must be even and between 2 and n - 1.
 
     Raises:
         ValueError: k is odd, below 2, or not less than n.
@@ -67,10 +67,13 @@ def ring_lattice(n: int, k: int) -> Topology:
     n, k = check_replicas(name, n), check_integer("k", k, 2, graph=name)
     if k % 2:
         raise ValueError(
-            f"graph {name!r}: got k = {k}: k counts the neighbors on both sides together, give {k - 1} or {k + 1}"
+            f"graph {name!r}: k counts the neighbors on both sides and must be even, but got {k}. Use {k - 1} or "
+            f"{k + 1}."
         )
     if k >= n:
-        raise ValueError(f"graph {name!r}: got k = {k} for {n} replicas, expected less than n; use 'complete'")
+        raise ValueError(
+            f"graph {name!r}: k must be less than n, but got k = {k} for {n} replicas. Use 'complete' instead."
+        )
     return Circulant(name, n, (shift for s in range(1, k // 2 + 1) for shift in (-s, s)))
 
 
@@ -82,10 +85,10 @@ def exponential(n: int, base: int = 2) -> Topology:
 
     Args:
         n: the number of replicas, at least 1.
-        base: b, at least 2.
+        base: the base b, at least 2.
 
     Raises:
-        ValueError: n is no integer of at least 1, or base no integer of at least 2.
+        ValueError: n is not an integer of at least 1, or base is not an integer of at least 2.
 
     Example:
         >>> exponential(6).row(0).sources.tolist()
@@ -106,10 +109,10 @@ def symmetric_exponential(n: int, base: int = 2) -> Topology:
 
     Args:
         n: the number of replicas, at least 1.
-        base: b, at least 2.
+        base: the base b, at least 2.
 
     Raises:
-        ValueError: n is no integer of at least 1, or base no integer of at least 2.
+        ValueError: n is not an integer of at least 1, or base is not an integer of at least 2.
 
     Example:
         >>> symmetric_exponential(8).row(0).sources.tolist()
@@ -134,7 +137,7 @@ def _powers(name: str, n: int, base: int) -> list[int]:
 
 @register
 def complete(n: int) -> Topology:
-    r"""Return the complete graph: every replica receives from all others, and one round averages exactly.
+    r"""Return the complete graph, in which all replicas are connected and one round gives the exact average.
 
     `W = 11^T/n`.
 
@@ -142,7 +145,7 @@ def complete(n: int) -> Topology:
         n: the number of replicas, at least 1.
 
     Raises:
-        ValueError: n is no integer of at least 1.
+        ValueError: n is not an integer of at least 1.
 
     Example:
         >>> complete(4).row(2).sources.tolist()
@@ -153,7 +156,7 @@ def complete(n: int) -> Topology:
 
 @register
 def hypercube(n: int) -> Topology:
-    r"""Return the hypercube: replicas are connected if their numbers differ in one binary digit.
+    r"""Return the hypercube, in which two replicas are connected if their ranks differ in exactly one bit.
 
     `W[i, i xor 2^t] = 1/(log2 n + 1)`, with spectral gap `2/(log2 n + 1)` for n >= 4.
 
@@ -174,8 +177,8 @@ def hypercube(n: int) -> Topology:
     dimension = n.bit_length() - 1
     if n != 1 << dimension:
         raise ValueError(
-            f"graph 'hypercube': got n = {n}, expected a power of two: {1 << dimension} or {2 << dimension}; "
-            "hyper_hypercube and base_k take any n"
+            f"graph 'hypercube': n must be a power of two, such as {1 << dimension} or {2 << dimension}, but got {n}. "
+            "hyper_hypercube and base_k support any n."
         )
     units = [tuple(int(axis == other) for other in range(dimension)) for axis in range(dimension)]
     return Cayley("hypercube", (2,) * dimension or (1,), dict.fromkeys(units, 1 / (dimension + 1)))
@@ -183,19 +186,19 @@ def hypercube(n: int) -> Topology:
 
 @register
 def torus(n: int, shape: str | int | tuple[int, ...] | None = None, dimensions: int | None = None) -> Topology:
-    r"""Return the torus: each replica is connected to the next and the previous one along every dimension.
+    r"""Return the torus, in which each replica is connected to its two neighbors along every dimension.
 
     `W[i, i ± e_a] = 1/(2 D + 1)` for the D dimensions longer than 1. Along a dimension of length 2 both neighbors are
     the same replica, whose weight is doubled.
 
     Args:
         n: the number of replicas.
-        shape: the lengths of the dimensions, as (4, 6) or "4x6" (default: lengths that are as equal as possible).
+        shape: the lengths of the dimensions, such as (4, 6) or "4x6" (default: as equal as possible).
         dimensions: the number of dimensions if no shape is given (default: 2).
 
     Raises:
-        ValueError: both shape and dimensions are given; the product of the lengths is not n; or n does not have enough
-            factors for so many dimensions.
+        ValueError: both `shape` and `dimensions` are given, the product of the lengths is not n, or n has too few
+            factors for the number of dimensions.
 
     Example:
         >>> torus(12).row(0).sources.tolist()
@@ -207,7 +210,7 @@ def torus(n: int, shape: str | int | tuple[int, ...] | None = None, dimensions: 
     name = label("torus", shape=shape_text, dimensions=dimensions)
     n = check_replicas(name, n)
     if shape is not None and dimensions is not None:
-        raise ValueError(f"graph {name!r}: got both shape and dimensions, expected one of them")
+        raise ValueError(f"graph {name!r}: `shape` cannot be combined with `dimensions`. Remove one of them.")
     dimensions = 2 if dimensions is None else dimensions
     lengths = _balanced_shape(name, n, dimensions) if shape is None else _parse_shape(name, shape, n)
     wide = [axis for axis, length in enumerate(lengths) if length > 1]
@@ -231,7 +234,7 @@ def _parse_shape(name: str, shape: str | int | tuple[int, ...], n: int) -> tuple
     if not lengths:
         raise ValueError(f"graph {name!r}: got shape = {shape!r}, expected lengths of at least 1, for example 4x6")
     if math.prod(lengths) != n:
-        raise ValueError(f"graph {name!r}: a shape of {shape} has {math.prod(lengths)} replicas, expected {n}")
+        raise ValueError(f"graph {name!r}: shape {shape} has {math.prod(lengths)} replicas, but there are {n}.")
     return lengths
 
 
@@ -247,10 +250,10 @@ def _balanced_shape(name: str, n: int, dimensions: int) -> tuple[int, ...]:
     shape = min(_shapes(n, dimensions, 2), key=sum, default=None)
     if shape is None:
         sizes = " or ".join(map(str, _nearest_sizes(n, dimensions)))
-        advice = f"take {sizes} replicas" if sizes else "take fewer dimensions"
+        advice = f"Use {sizes} replicas" if sizes else "Use fewer dimensions"
         raise ValueError(
-            f"graph {name!r}: {n} replicas make no torus of {dimensions} dimensions longer than 1: {advice}, give "
-            f"shape=1x{n} (a ring), or take a graph that fits any number (exponential, ring_lattice, base_k)"
+            f"graph {name!r}: {n} replicas cannot form a torus with {dimensions} dimensions longer than 1. {advice}, "
+            f"set shape=1x{n} (a ring), or choose a graph that supports any size (exponential, ring_lattice, base_k)."
         )
     return shape
 

@@ -44,13 +44,13 @@ MAX_WEIGHTS = 20_000_000
 
 
 class Row(NamedTuple):
-    """One row of W: all that a rank has to know of the graph.
+    """One row of W, which is all that a rank needs to know about the graph.
 
     Attributes:
         self_weight: the weight that the rank gives to its own value.
-        sources: the ranks that it receives from, int64, ascending.
-        source_weights: the weights that it gives to what they send, float64, in the order of `sources`.
-        destinations: the ranks that it sends to, int64, ascending.
+        sources: the ranks that it receives from, as a sorted int64 array.
+        source_weights: the weights of the received values, as a float64 array in the order of `sources`.
+        destinations: the ranks that it sends to, as a sorted int64 array.
     """
 
     self_weight: float
@@ -68,7 +68,9 @@ def check_replicas(name: str, n: int) -> int:
     if isinstance(n, bool) or not isinstance(n, int | np.integer) or n < 1:
         raise ValueError(f"graph {name!r}: got n = {n!r}, expected an integer number of replicas of at least 1")
     if n > MAX_REPLICAS:
-        raise ValueError(f"graph {name!r}: got n = {n}, expected at most {MAX_REPLICAS}, the largest MPI job")
+        raise ValueError(
+            f"graph {name!r}: n must be at most {MAX_REPLICAS}, the size of the largest MPI job, but got {n}."
+        )
     return int(n)
 
 
@@ -86,20 +88,20 @@ def check_topology(value: object) -> None:
     """
     if not isinstance(value, Topology):
         raise ValueError(
-            f"got {stable_repr(value)}: expected a Topology; of a schedule pass one round, schedule(round)"
+            f"expected a Topology, but got {stable_repr(value)}. For a schedule, pass one round: schedule(round)."
         )
 
 
 class Topology(ABC):
     r"""The mixing matrix W of n replicas, `x_i <- W[i, i] x_i + sum_j W[i, j] x_j`.
 
-    A rank asks for its own row and never builds the rest. Subclasses implement `row` and `edge_key`, and override other
-    methods where there is a faster way than row by row.
+    Each rank computes only its own row. Subclasses must implement `row` and `edge_key`, and may override other methods
+    that can be computed faster than row by row.
 
     Attributes:
         name: the name or spec string of the graph.
         n: the number of replicas, at least 1.
-        is_allreduce: whether ranks apply W by an allreduce, which is never compressed.
+        is_allreduce: whether W is applied with an allreduce, which is never compressed.
 
     Source: Lian et al., Can Decentralized Algorithms Outperform Centralized Algorithms? A Case Study for Decentralized
     Parallel Stochastic Gradient Descent (2017), arXiv:1705.09056.
@@ -116,13 +118,13 @@ class Topology(ABC):
         """Return the row of W that belongs to a rank.
 
         Raises:
-            ValueError: the rank is not one of 0 to n - 1.
+            ValueError: the rank is not between 0 and n - 1.
         """
 
     @property
     @abstractmethod
     def edge_key(self) -> Hashable:
-        """A key of the edge set, equal on all ranks, and equal for graphs that differ in their weights alone."""
+        """A key that identifies the edge set. It is the same on all ranks and does not depend on the weights."""
 
     def matrix(self) -> scipy.sparse.csr_array:
         """Return W as a float64 CSR array of shape [n, n]."""
@@ -135,12 +137,12 @@ class Topology(ABC):
         return matrix
 
     def coordinates(self) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Return the row, the column and the value of each weight that `matrix` holds."""
+        """Return the row index, column index and value of each weight stored in `matrix`."""
         entries = self.matrix().tocoo()
         return entries.row, entries.col, entries.data
 
     def max_nnz(self) -> int:
-        """Return an upper bound of the number of nonzero weights of W, without building W."""
+        """Return an upper bound on the number of nonzero weights of W, without building W."""
         rows = (self.row(rank) for rank in range(self.n))
         return sum(len(row.sources) + 1 for row in rows)
 
@@ -152,8 +154,8 @@ class Topology(ABC):
         """
         if (size := self.max_nnz()) > MAX_WEIGHTS:
             raise ValueError(
-                f"graph {self.name!r}: the matrix W of {self.n:,} replicas has {size:,} weights, expected at most "
-                f"{MAX_WEIGHTS:,}; row(rank) needs no matrix"
+                f"graph {self.name!r}: the matrix W of {self.n:,} replicas has {size:,} weights, but the limit is "
+                f"{MAX_WEIGHTS:,}. Use row(rank), which does not build the matrix."
             )
         return self.matrix()
 
@@ -166,23 +168,23 @@ class Topology(ABC):
         return self.full_matrix().__matmul__
 
     def fingerprint(self) -> bytes:
-        """Return a digest of edges and weights, the same on all ranks and machines.
+        """Return a digest of the edges and weights that is the same on all ranks and machines.
 
-        The name is part of the digest and stands for the weights, except where they do not follow from it.
+        If the name determines the weights, the digest uses the name in their place.
         """
         return hashlib.blake2b(repr((self.name, self.n, self.edge_key)).encode(), digest_size=16).digest()
 
     @cached_property
     def short_fingerprint(self) -> int:
-        """63 bits that tell this graph from others in the same job."""
+        """A 63-bit value that distinguishes this graph from other graphs in the same job."""
         return int.from_bytes(self.fingerprint()[:8], "little") >> 1
 
     def in_degrees(self, ranks: np.ndarray) -> np.ndarray:
-        """Return the number of in-neighbors of each of the ranks, an int64 array of the same shape [m]."""
+        """Return the in-degree of each given rank, as an int64 array of shape [m] like `ranks`."""
         return np.array([len(self.row(int(rank)).sources) for rank in ranks], dtype=np.int64)
 
     def degrees(self) -> tuple[np.ndarray, np.ndarray]:
-        """Return the numbers of in-neighbors and of out-neighbors of all ranks, two int64 arrays of shape [n]."""
+        """Return the in-degrees and out-degrees of all ranks, as two int64 arrays of shape [n]."""
         rows, columns = edges_of(self.full_matrix())
         return np.bincount(rows, minlength=self.n), np.bincount(columns, minlength=self.n)
 
@@ -193,7 +195,7 @@ class Topology(ABC):
 
     @cached_property
     def cliques(self) -> Cliques | None:
-        """The components of the graph if all are cliques and one has more than two members, or else None."""
+        """The connected components if they are all cliques and at least one has more than two members, else None."""
         return self._find_cliques()
 
     def _find_cliques(self) -> Cliques | None:
@@ -213,11 +215,11 @@ class Topology(ABC):
 
     @property
     def doubly_stochastic(self) -> bool:
-        """Whether the columns of W sum to 1 too, up to rounding; mixing then keeps the mean of the replicas."""
+        """Whether the columns of W also sum to 1, up to rounding. If so, mixing preserves the mean of the replicas."""
         return bool(np.abs(self.full_matrix().sum(axis=0) - 1).max() <= 1e-12 * self.n)
 
     def to_networkx(self) -> nx.DiGraph:
-        """Return a directed networkx graph without loops; the attribute `weight` of an edge j -> i is W[i, j]."""
+        """Return a directed networkx graph without self-loops, in which edge j -> i has the `weight` W[i, j]."""
         import networkx as nx
 
         graph = nx.DiGraph(name=self.name)
@@ -231,13 +233,13 @@ class Topology(ABC):
         return graph
 
     def check_rank(self, rank: int) -> None:
-        """Check that a rank is one of 0 to n - 1.
+        """Check that a rank is between 0 and n - 1.
 
         Raises:
             ValueError: the rank does not exist.
         """
         if not 0 <= rank < self.n:
-            raise ValueError(f"graph {self.name!r}: got rank {rank}, expected 0 to {self.n - 1}")
+            raise ValueError(f"graph {self.name!r}: rank must be between 0 and {self.n - 1}, but got {rank}.")
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r}, n={self.n})"

@@ -22,16 +22,16 @@ MAX_DENSE_REPLICAS = 128
 
 
 class Cayley(Topology):
-    r"""W of a Cayley graph of the group `Z_a x Z_b x …`: rank i receives from i + s with weight w(s), for each shift s.
+    r"""A Cayley graph of the group `Z_a x Z_b x …`: for each shift s, rank i receives from i + s with weight w(s).
 
-    Ranks are numbered with the last coordinate running fastest. W is doubly stochastic and normal for all weights, and
-    its eigenvalues are the Fourier transform of w.
+    Ranks are numbered in row-major order. W is doubly stochastic and normal for any weights, and its eigenvalues are
+    the Fourier transform of w.
 
     Args:
         name: the name or spec string of the graph.
-        shape: a, b, …; their product is the number of replicas.
-        weights: w by shift, with one coordinate for each dimension, taken modulo the shape. The weights of shifts that
-            coincide are added, and each rank keeps what is missing to a sum of 1.
+        shape: the lengths a, b, …, whose product is the number of replicas.
+        weights: maps each shift s to w(s). A shift has one coordinate per dimension, taken modulo the shape. The
+            weights of coinciding shifts are added, and the self-weight is chosen so that each row sums to 1.
 
     Raises:
         ValueError: a weight is negative or not finite, or they sum to more than 1.
@@ -131,7 +131,7 @@ class Cayley(Topology):
         return kernel.reshape(self.shape)
 
     def eigenvalues(self) -> np.ndarray:
-        """Return all n eigenvalues of W, a complex array in the shape of the group whose first entry is 1."""
+        """Return all n eigenvalues of W as a complex array with the shape of the group. The first entry is 1."""
         return np.conj(np.fft.fftn(self._kernel()))
 
     def mixing_function(self) -> Callable[[np.ndarray], np.ndarray]:
@@ -151,12 +151,12 @@ class Cayley(Topology):
         return mix
 
     def with_weights(self, name: str, weight: float | None = None, scale: float = 1.0) -> Cayley:
-        """Return a graph with the same edges and other weights.
+        """Return a graph with the same edges and different weights.
 
         Args:
             name: the name or spec string of the new graph.
-            weight: the weight of every edge (default: the present weights).
-            scale: a factor for all weights.
+            weight: the weight of every edge (default: the current weights).
+            scale: a factor by which all weights are multiplied.
         """
         weights = self._weights if weight is None else np.full(len(self._weights), weight)
         pairs = zip(self._shifts.tolist(), weights.tolist(), strict=True)
@@ -169,7 +169,7 @@ class Circulant(Cayley):
     Args:
         name: the name or spec string of the graph.
         n: the number of replicas.
-        shifts: the sources of rank 0, taken modulo n; 0 and repetitions are dropped.
+        shifts: the sources of rank 0, taken modulo n. Zeros and duplicates are ignored.
 
     Example:
         >>> Circulant("ring", 4, (-1, 1)).row(0).sources.tolist()

@@ -34,10 +34,10 @@ class Permuted(Topology):
     Args:
         name: the name or spec string of the new graph.
         base: the graph to permute.
-        permutation: p, an int64 array of shape [n].
+        permutation: the permutation p, an int64 array of shape [n].
 
     Raises:
-        ValueError: p is no permutation of 0 to n - 1.
+        ValueError: p is not a permutation of 0 to n - 1.
 
     Example:
         >>> from hvd_gossip.graphs import ring

@@ -38,8 +38,8 @@ class MatrixTopology(Topology):
 
     Args:
         name: a name for the graph.
-        matrix: W, anything that scipy converts to a CSR array of shape [n, n]; finite, not negative, rows sum to 1.
-            Weights that miss this sum because they were rounded, as 0.333 or in float32, are corrected.
+        matrix: W, in any form that SciPy can convert to a CSR array of shape [n, n]. Weights must be finite and
+            nonnegative, and each row must sum to 1. Rounding errors, as in 0.333 or float32 values, are corrected.
         key: the edge key of another topology that has the same edges (default: a digest of the edges).
 
     Raises:
@@ -55,7 +55,7 @@ class MatrixTopology(Topology):
     ) -> None:
         weights = scipy.sparse.csr_array(matrix)
         if weights.dtype.kind not in "biuf":
-            raise ValueError(f"graph {name!r}: got weights of type {weights.dtype}, expected real numbers")
+            raise ValueError(f"graph {name!r}: weights must be real numbers, but got type {weights.dtype}.")
         self._matrix = scipy.sparse.csr_array(weights, dtype=np.float64, copy=True)
         super().__init__(name, self._matrix.shape[0])
         self._check()
@@ -68,7 +68,7 @@ class MatrixTopology(Topology):
 
     def _check(self) -> None:
         if self._matrix.shape != (self.n, self.n):
-            raise ValueError(f"graph {self.name!r}: got a matrix of shape {self._matrix.shape}, expected a square one")
+            raise ValueError(f"graph {self.name!r}: the matrix must be square, but got shape {self._matrix.shape}.")
         if not np.all(np.isfinite(self._matrix.data)) or np.any(self._matrix.data < 0):
             raise ValueError(f"graph {self.name!r}: weights must be finite and not negative")
 
@@ -80,8 +80,8 @@ class MatrixTopology(Topology):
         corrected = undo_rounding(self._matrix, np.ones(self.n, dtype=bool))
         if corrected is None:
             raise ValueError(
-                f"graph {self.name!r}: row {worst} sums to {float(sums[worst])!r}, expected 1; W[i, j] is the weight "
-                "that i gives to what it receives from j"
+                f"graph {self.name!r}: row {worst} sums to {float(sums[worst])!r}, expected 1. W[i, j] is the weight "
+                "that replica i gives to the value from replica j."
             )
         self._matrix = corrected
 
@@ -133,15 +133,15 @@ class SymmetricTopology(Topology):
 
 
 class LocalTopology(SymmetricTopology):
-    """A graph whose rows come from a function, so that a rank computes its own row without those of others.
+    """A graph whose rows are computed by a function, so that each rank computes only its own row.
 
     Args:
         name: the name or spec string of the graph.
         n: the number of replicas.
-        key: distinguishes this edge set from all others with n replicas.
-        neighbors: from ranks, int64 of shape [m], to sources and float64 weights, both of shape [m, d]. The weights of
-            a source that occurs several times are added. Unused entries name the rank itself with weight 0, and each
-            rank keeps what is missing to a sum of 1. Both ends of an edge must give it the same weight.
+        key: a key that distinguishes this edge set from all other edge sets of n replicas.
+        neighbors: maps an int64 array of ranks of shape [m] to their sources and float64 weights, both of shape [m, d].
+            The weights of a repeated source are added. Unused entries must hold the rank itself with weight 0. The
+            self-weight is chosen so that each row sums to 1. Both ends of an edge must give it the same weight.
 
     Example:
         >>> neighbors = lambda ranks: ((ranks ^ 1)[:, None], np.full((len(ranks), 1), 0.5))
@@ -231,13 +231,13 @@ class MetropolisTopology(SymmetricTopology):
 
 
 class EdgeList(MetropolisTopology):
-    r"""An undirected graph with Metropolis weights: `W[i, j] = 1/(1 + max(d_i, d_j))` on edges, d the degrees.
+    r"""An undirected graph with Metropolis weights, `W[i, j] = 1/(1 + max(d_i, d_j))` for the degrees d.
 
     Args:
         name: the name or spec string of the graph.
         n: the number of replicas.
-        heads: one end of each edge, int64 of shape [m]; without loops, and each edge once.
-        tails: the other end of each edge, int64 of shape [m].
+        heads: one end of each edge, as an int64 array of shape [m]. Self-loops and duplicates are not allowed.
+        tails: the other end of each edge, as an int64 array of shape [m].
 
     Example:
         >>> EdgeList("path", 3, np.array([0, 1]), np.array([1, 2])).row(1).sources.tolist()

@@ -14,53 +14,53 @@ PATHS = ("shared", "messages", "gloo")
 
 @dataclass
 class BenchConfig:
-    """Times of exchanges, of training steps and to a target, beside those of PyTorch, Horovod and MPI."""
+    """Communication time, step time and time to accuracy, compared with PyTorch, Horovod and MPI."""
 
     sizes: list[str] = field(default_factory=lambda: ["4KB", "64KB", "1MB", "10MB", "100MB"])
-    """Sizes of the float32 buffers to exchange, in bytes; [] for none."""
+    """Sizes of the float32 buffers to exchange, in bytes. Pass [] to skip them."""
     shapes: list[str] = field(default_factory=list)
-    """Models whose lists of parameter tensors are exchanged as well: resnet50."""
+    """Also exchange tensors with the parameter shapes of these models: resnet50."""
     graphs: list[str] = field(default_factory=lambda: ["ring", "random_ring", "one_peer_exponential"])
     """Graphs to measure, as NAME:option=value,…"""
     paths: list[str] = field(default_factory=lambda: list(PATHS[:2]))
-    """How parameters reach neighbors: shared (memory on the same node), messages (of MPI), gloo."""
+    """Transports to measure: shared (shared memory within a node), messages (MPI messages), gloo."""
     compressions: list[str] = field(default_factory=lambda: ["none"])
-    """What parameters are rounded to before they are sent: none, bf16, fp16."""
+    """Precisions in which parameters are sent: none, bf16, fp16."""
     model: str | None = None
-    """Model whose whole training step is measured as well, on random images, such as mlp; or a model of the task."""
+    """Also time a full training step of this model on random images, e.g. mlp. With task, the model to train."""
     batch_size: PositiveInt = 32
-    """Samples for each rank in that training step."""
+    """Batch size per rank."""
     seconds: PositiveFloat = 10.0
-    """Time for each size in seconds; every candidate takes at least five turns. With a task, of each method."""
+    """Time budget in seconds per size, or per method with task. Each method is timed at least five times per size."""
     latency: NonNegativeFloat = 0.0
-    """Latency of a message between neighbors in seconds, for a comparison with theory."""
+    """Message latency between neighbors in seconds, used for the theoretical estimate."""
     bandwidth: NonNegativeFloat = 0.0
-    """Bandwidth of a link in each direction in bytes per second, for a comparison with theory; 0 for no comparison."""
+    """Link bandwidth in bytes per second in each direction, used for the theoretical estimate; 0 omits the estimate."""
     json: str | None = None
     """JSON file to write all times to."""
     plot: str | None = None
     """PNG file to plot the times to."""
     task: str | None = None
-    """Task that all methods train to its target, a name or a Python file as for train."""
+    """Measure time to accuracy on this task, given as a name or a Python file as in train."""
     folder: str | None = None
-    """Folder with the data of that task."""
+    """Folder with the task's data."""
     target: float | None = None
-    """Value of its metric to reach, such as 0.86 (default: that of the task)."""
+    """Target value of the task's metric, such as 0.86 (default: the task's target)."""
     lr: PositiveFloat | None = None
-    """Constant learning rate of all methods on that task (default: that of its recipe for one replica)."""
+    """Constant learning rate for all methods (default: the single-replica learning rate of the task's recipe)."""
     seeds: PositiveInt = 1
-    """How often the methods train it, each time with the next seed."""
+    """Number of consecutive seeds to train each method with."""
     methods: list[str] = field(default_factory=list)
-    """Parts of the names of the methods that train it, as [DDP,fit_to_link] (default: all methods)."""
+    """Train only the methods whose names contain one of these strings, e.g. [DDP,fit_to_link] (default: all)."""
     periods: list[PositiveInt] = field(default_factory=lambda: [25])
-    """Steps from one average to the next, for PyTorch's local SGD and for ours; each is a method of its own."""
+    """Steps between averages for PyTorch's local SGD and the periodic methods. Each value is measured separately."""
     dirichlet: PositiveFloat | None = None
-    """Concentration of Dirichlet-skewed shards, e.g. 0.1, with which ranks cannot do without communication."""
+    """Dirichlet concentration for non-IID data, e.g. 0.1, so that ranks must communicate to learn the task."""
     slow_rank: PositiveFloat = 1.0
-    """Rank 0 sleeps in each step of that task, so that its computation takes so many times as long."""
+    """Make rank 0 a straggler on the task: it sleeps so that its computation takes this many times as long."""
     seed: NonNegativeInt = 1
     """The first seed."""
     low_ranks: list[PositiveInt] = field(default_factory=lambda: [4])
-    """Ranks of PowerSGD's matrices; each is a method of its own."""
+    """Matrix approximation ranks for PowerSGD. Each value is measured separately."""
     validation: OpenUnitInterval | None = None
-    """Part of the training samples that is held out and evaluated in place of the test set, to choose settings."""
+    """Fraction of the training set to hold out and evaluate on instead of the test set, for tuning."""

@@ -54,8 +54,8 @@ def make_parser(command: str | None = None) -> Parser:
 def train_parser() -> Parser:
     """Return the parser of `train`."""
     parser = Parser(
-        description="Train on all ranks of the job, for example mpirun -n 4 hvd-gossip train --graph ring. Options on "
-        "the command line override those of the --config file.",
+        description="Train a model on all ranks of an MPI job, for example: mpirun -n 4 hvd-gossip train --graph "
+        "ring. Command-line options override those in the --config file.",
     )
     add_config_option(parser, "train", TrainConfig)
     parser.add_dataclass(TrainConfig)
@@ -65,32 +65,34 @@ def train_parser() -> Parser:
 def launch_parser() -> Parser:
     """Return the parser of `launch`."""
     parser = Parser(
-        description="Start ranks by the launcher of the batch job, for example hvd-gossip launch -n 8 train --graph "
-        "ring. The launcher is srun in a job of Slurm, jsrun in one of LSF on IBM's machines, flux in one of Flux, and "
-        "mpirun elsewhere.",
+        description="Start a job with the scheduler's launcher, for example: hvd-gossip launch -n 8 train --graph "
+        "ring. Uses srun under Slurm, jsrun under LSF on IBM machines, flux under Flux, and mpirun otherwise.",
     )
-    parser.add_option("--dry_run", action="store_true", help="print the command and start nothing")
+    parser.add_option("--dry_run", action="store_true", help="print the command without running it")
     parser.add_option("-n", "--n", type=PositiveInt | None, default=None, help="number of ranks (default: all slots)")
-    parser.add_option("--ranks_per_node", type=PositiveInt | None, default=None, help="ranks on each node")
-    parser.add_option("--cores_per_rank", type=PositiveInt | None, default=None, help="cores of each rank")
+    parser.add_option("--ranks_per_node", type=PositiveInt | None, default=None, help="number of ranks per node")
+    parser.add_option("--cores_per_rank", type=PositiveInt | None, default=None, help="number of cores per rank")
     parser.add_option(
-        "--gpus_per_rank", type=NonNegativeInt | None, default=None, help="GPUs of each rank; mpirun shows it all GPUs"
+        "--gpus_per_rank",
+        type=NonNegativeInt | None,
+        default=None,
+        help="number of GPUs per rank; with mpirun, every rank sees all GPUs",
     )
-    parser.add_option("--launcher", choices=tuple(LAUNCHERS), default=None, help="launcher to use instead")
+    parser.add_option("--launcher", choices=tuple(LAUNCHERS), default=None, help="override the detected launcher")
     parser.add_option(
-        "--hostfile", type=str | None, default=None, help="hosts for mpirun, one a line, for example host1 slots=4"
+        "--hostfile", type=str | None, default=None, help="host file for mpirun, with lines such as host1 slots=4"
     )
     parser.add_option(
         "--max_restarts",
         type=NonNegativeInt,
         default=0,
-        help="how often the program is started again after a rank or a host has died, on the hosts that are left; "
-        "train then goes on from its last checkpoint",
+        help="maximum number of restarts on the remaining hosts after a rank or host fails; train resumes from its "
+        "last checkpoint",
     )
     parser.add_option(
         "program",
         nargs=argparse.REMAINDER,
-        help=f"{', '.join(RANK_COMMANDS)}, or any program, with its arguments; options of launch come before it",
+        help=f"{', '.join(RANK_COMMANDS)}, or any other program, with its arguments; put launch options first",
     )
     return parser
 
@@ -98,9 +100,9 @@ def launch_parser() -> Parser:
 def simulate_parser() -> Parser:
     """Return the parser of `simulate`."""
     parser = Parser(
-        description="Train n replicas in one process, without MPI. Each replica has the data, model, graph and "
-        "algorithm that a rank of train has with the same options; overlap changes modelled times only, and group_size "
-        "is a number. The options of the clock say how long computation and messages would take.",
+        description="Train n replicas in one process, without MPI. Each replica uses the same data, model, graph and "
+        "algorithm as a rank of train with the same options. Here overlap only affects the simulated time, and "
+        "group_size must be a number. The clock options set the simulated computation and communication times.",
     )
     add_config_option(parser, "train", TrainConfig)
     parser.add_option("-n", "--n", type=PositiveInt | None, default=None, help="number of replicas (required)")
@@ -114,22 +116,22 @@ def graph_parser() -> Parser:
     from hvd_gossip.graphs.registry import help_text
 
     parser = Parser(
-        description="Show degree, spectral gap, rounds to consensus and cost of graphs. A graph that changes with the "
-        "round is measured over its period, or over 32 rounds. Edges are directed: an edge in both directions counts "
-        f"twice. Graphs with their options: {help_text()}. Options are given as NAME:option=value,…; those with =… are "
-        "required. Every graph takes weights=RULE. file:PATH reads a graph with one edge SOURCE DESTINATION [WEIGHT] "
-        "on each line, which counts both ways unless directed=true.",
+        description="Show the degree, spectral gap, rounds to consensus and communication cost of graphs "
+        "(topologies). A time-varying graph is measured over its period, or over 32 rounds. Edges are directed, so a "
+        f"two-way edge counts twice. Available graphs and their options: {help_text()}. Write options as "
+        "NAME:option=value,…; those shown with =… are required. Every graph accepts weights=RULE. file:PATH reads an "
+        "edge list with one SOURCE DESTINATION [WEIGHT] per line; its edges are two-way unless directed=true.",
     )
-    parser.add_option("graphs", nargs="+", type=str, help="spec strings, for example ring torus base_k:k=2")
-    parser.add_option("--round", type=NonNegativeInt | None, default=None, help="measure the graph of this round only")
-    parser.add_option("--epoch", type=NonNegativeInt, default=0, help="epoch, for graphs that change with it")
+    parser.add_option("graphs", nargs="+", type=str, help="graphs to show, for example ring torus base_k:k=2")
+    parser.add_option("--round", type=NonNegativeInt | None, default=None, help="measure only this round's graph")
+    parser.add_option("--epoch", type=NonNegativeInt, default=0, help="epoch, for graphs that depend on it")
     parser.add_option("--seed", type=NonNegativeInt, default=0, help="seed of random graphs")
-    parser.add_option("--weights", type=str | None, default=None, help=f"rule for weights: {', '.join(RULES)}")
+    parser.add_option("--weights", type=str | None, default=None, help=f"mixing weight rule: {', '.join(RULES)}")
     parser.add_option(
         "--plot",
         type=str | None,
         default=None,
-        help="draw the graph, or how fast several reach consensus, to this file",
+        help="save a drawing of the graph to this file; for several graphs, plot how fast they reach consensus",
     )
     add_graph_options(parser)
     return parser
@@ -140,43 +142,39 @@ def recommend_parser() -> Parser:
     from hvd_gossip.graphs.analysis.recommend import MAX_STEPS
 
     parser = Parser(
-        description="Rank graphs, and allreduce, by the duration of a training step. Graphs with which replicas need "
-        "more than --max_steps to reach consensus come last. With the results of an experiment, rank its "
-        "implementations by the time to a target. The default links are assumptions, not measurements: shared memory "
-        "of 20 GB/s within a node, and a network of 100 Gb/s.",
+        description="Rank graphs and allreduce by estimated time per training step. Graphs that need more than "
+        "--max_steps steps to reach consensus are listed last. Given the results of an experiment, rank its "
+        "implementations by time to accuracy. The default links are assumptions, not measurements: 20 GB/s shared "
+        "memory within a node and a 100 Gb/s network.",
     )
-    parser.add_option("graphs", nargs="*", type=str, default=[], help="spec strings (default: all graphs that fit n)")
+    parser.add_option("graphs", nargs="*", type=str, default=[], help="graphs to rank (default: all that support n)")
     parser.add_option(
         "--runs",
         type=str | None,
         default=None,
-        help="a run folder, whose computation, model and replicas count where no option gives others; or the folder of "
-        "an experiment with several implementations",
+        help="a run folder that provides defaults for the compute time, model size and number of replicas, or the "
+        "folder of an experiment with several implementations",
     )
     add_target_option(parser)
-    parser.add_option(
-        "--ranks_per_node", type=PositiveInt | None, default=None, help="replicas on each node (default: 1)"
-    )
-    parser.add_option(
-        "--slowdown", type=PositiveFloat | None, default=None, help="one replica computes so many times as long"
-    )
+    parser.add_option("--ranks_per_node", type=PositiveInt | None, default=None, help="replicas per node (default: 1)")
+    parser.add_option("--slowdown", type=PositiveFloat | None, default=None, help="slowdown factor of one straggler")
     parser.add_option(
         "--compute",
         type=NonNegativeFloat | None,
         default=None,
-        help="seconds that a replica computes for a step, behind which exchanges can hide (default: 0)",
+        help="compute time per step in seconds, which communication can overlap with (default: 0)",
     )
     parser.add_option(
-        "--max_steps", type=PositiveFloat, default=MAX_STEPS, help="steps to consensus that are soon enough"
+        "--max_steps", type=PositiveFloat, default=MAX_STEPS, help="maximum acceptable number of steps to consensus"
     )
     parser.add_option(
         "--link",
         type=str,
         action="append",
         default=[],
-        help="intra_node:… or inter_node:… with latency (s), bandwidth (bytes/s in each direction; within a node it is "
-        "that of each rank, between nodes all ranks of a node share it) and overhead (s per message), for example "
-        "inter_node:latency=1.5e-6,bandwidth=25e9; may be given once for each of the two links",
+        help="intra_node:… or inter_node:… with latency (s), bandwidth (bytes/s in each direction; per rank within a "
+        "node, shared by a node's ranks between nodes) and overhead (s per message), for example "
+        "inter_node:latency=1.5e-6,bandwidth=25e9; can be passed once for each link",
     )
     parser.add_option("--seed", type=NonNegativeInt, default=0, help="seed of random graphs")
     parser.add_option("--plot", type=str | None, default=None, help="write a bar chart of the times to this file")
@@ -192,28 +190,29 @@ def add_graph_options(parser: Parser, parameters: float | None = 25.6e6) -> None
         "--parameters",
         type=PositiveFloat if parameters else PositiveFloat | None,
         default=parameters,
-        help="parameters of the model (default: those of ResNet50)",
+        help="number of model parameters (default: the size of ResNet50)",
     )
+    parser.add_option("--bytes_per_parameter", type=PositiveFloat, default=4.0, help="bytes sent per parameter")
     parser.add_option(
-        "--bytes_per_parameter", type=PositiveFloat, default=4.0, help="bytes that are sent for each parameter"
-    )
-    parser.add_option(
-        "--epsilon", type=PositiveFloat, default=1e-3, help="fraction of the disagreement that is left at consensus"
+        "--epsilon",
+        type=PositiveFloat,
+        default=1e-3,
+        help="fraction of the initial disagreement that counts as consensus",
     )
 
 
 def dbench_parser() -> Parser:
     """Return the parser of `dbench`."""
     parser = Parser(
-        description="Run an experiment: every combination of implementations, scales, seeds and learning "
-        "rates. Finished runs are skipped and interrupted ones are resumed. Start it without mpirun: the "
-        "experiment says how each run is launched.",
+        description="Run an experiment over every combination of implementations, scales, seeds and learning rates. "
+        "Finished runs are skipped and interrupted runs are resumed. Start it without mpirun, because the experiment "
+        "file specifies how to launch each run.",
     )
-    parser.add_option("experiment", type=str, help="YAML file of the experiment, see docs/dbench.rst")
+    parser.add_option("experiment", type=str, help="experiment file in YAML; see docs/dbench.rst")
     parser.add_option(
         "--dry_run",
         action="store_true",
-        help="print the commands of unfinished runs with their time and disk, and start none",
+        help="print the commands of unfinished runs with their estimated time and disk usage, without running them",
     )
     return parser
 
@@ -221,9 +220,9 @@ def dbench_parser() -> Parser:
 def report_parser() -> Parser:
     """Return the parser of `report`."""
     parser = Parser(
-        description="Tell which implementation reaches a target soonest, and compare runs in tables, a plot or an HTML "
-        "report. Simulations have modelled times. With options of the clock, all runs are timed for that machine, "
-        "without training anything again.",
+        description="Compare runs by time to accuracy in tables, a plot or an HTML report. Simulated runs use modeled "
+        "times. With the clock options, the times of all runs are estimated for the machine they describe, without "
+        "retraining.",
     )
     parser.add_option("runs", nargs="+", type=str, help="run folders, or the folder of an experiment")
     parser.add_option("--plot", type=str, default=None, help="plot the learning curves to this PNG, SVG or PDF file")
@@ -231,20 +230,21 @@ def report_parser() -> Parser:
         "--out",
         type=str,
         default=None,
-        help="write report.html to this folder: tables and plots by implementation, scale and seed, each also as a PNG "
-        "and a CSV file",
+        help="write report.html to this folder, with tables and plots by implementation, scale and seed, which are "
+        "also saved as CSV and PNG files",
     )
-    parser.add_option("--format", choices=FORMATS, default="png", help="write the plots of --out in this format too")
+    parser.add_option("--format", choices=FORMATS, default="png", help="additional format for the plots in --out")
     add_target_option(parser)
     parser.add_option(
         "--margin",
         type=PositiveFloat | None,
         default=None,
-        help="difference from the baseline that does not matter (default: 0.5 points, or 1 percent of another metric)",
+        help="largest difference from the baseline that is considered negligible (default: 0.5 percentage points, or "
+        "1 percent for other metrics)",
     )
     for name, hint in option_types(ClockConfig).items():
         parser.add_option(
-            f"--clock.{name}", type=hint | None, default=None, help="as for simulate (default: the run's)"
+            f"--clock.{name}", type=hint | None, default=None, help="see simulate (default: the run's value)"
         )
     return parser
 
@@ -255,16 +255,16 @@ def add_target_option(parser: Parser) -> None:
         "--target",
         type=float | None,
         default=None,
-        help="value of the metric to reach, such as 0.86 (default: the task's; if no implementation reaches that, "
-        "nearly the best of the baseline)",
+        help="target value of the metric, such as 0.86 (default: the task's target or, if no implementation reaches "
+        "it, a value close to the baseline's best)",
     )
 
 
 def bench_parser() -> Parser:
     """Return the parser of `bench`."""
     parser = Parser(
-        description="Measure exchanges and training steps on all ranks of the job, for example mpirun -n 4 hvd-gossip "
-        "bench. The candidates take turns, so that other load on the machine affects all of them alike.",
+        description="Benchmark communication and training steps on all ranks of an MPI job, for example: mpirun -n 4 "
+        "hvd-gossip bench. The methods take turns, so background load affects all of them equally.",
     )
     add_config_option(parser, "bench", BenchConfig)
     parser.add_dataclass(BenchConfig)
@@ -274,14 +274,14 @@ def bench_parser() -> Parser:
 def doctor_parser() -> Parser:
     """Return the parser of `doctor`."""
     parser = Parser(
-        description="Show versions of MPI, launcher, PyTorch and Horovod, and find what does not fit. Start it like "
-        "the training, for example mpirun -n 4 hvd-gossip doctor.",
+        description="Show the versions of MPI, the launcher, PyTorch and Horovod, and diagnose setup problems. Start "
+        "it the same way as a training job, for example: mpirun -n 4 hvd-gossip doctor.",
     )
     parser.add_option(
         "--network",
         action="store_true",
-        help="instead, measure latency and bandwidth inside a node and between nodes, and the step of a small GPT, and "
-        "print them as --link and other options of `hvd-gossip recommend`",
+        help="measure latency and bandwidth within and between nodes and the step time of a small GPT instead, and "
+        "print them as --link and other options for `hvd-gossip recommend`",
     )
     return parser
 
@@ -358,14 +358,14 @@ class ConfigFile(ActionConfigFile):
 
 
 SUBCOMMANDS: dict[str, tuple[Callable[[], Parser], str]] = {
-    "train": (train_parser, "train on all ranks of the job"),
-    "launch": (launch_parser, "start ranks by the launcher of the batch job: Slurm, LSF, PBS, Flux or none"),
+    "train": (train_parser, "train a model on all ranks of an MPI job"),
+    "launch": (launch_parser, "start a job under Slurm, LSF, PBS or Flux, or without a scheduler"),
     "simulate": (simulate_parser, "train n replicas in one process, without MPI"),
-    "graph": (graph_parser, "show degree, spectral gap and cost of graphs"),
-    "recommend": (recommend_parser, "rank methods for a machine, by a step or by the time to a target"),
-    "dbench": (dbench_parser, "run an experiment of many training runs"),
-    "report": (report_parser, "tell which runs reach a target soonest, with tables and plots"),
-    "bench": (bench_parser, "measure gossip beside PyTorch, Horovod and MPI"),
-    "doctor": (doctor_parser, "check the installation of MPI and Horovod"),
+    "graph": (graph_parser, "show the degree, spectral gap and cost of graphs"),
+    "recommend": (recommend_parser, "rank methods for a machine by step time or time to accuracy"),
+    "dbench": (dbench_parser, "run an experiment with many training runs"),
+    "report": (report_parser, "compare runs by time to accuracy, with tables and plots"),
+    "bench": (bench_parser, "benchmark gossip against PyTorch, Horovod and MPI"),
+    "doctor": (doctor_parser, "check the MPI and Horovod installation"),
 }
 """For each subcommand the function that builds its parser, and its help."""

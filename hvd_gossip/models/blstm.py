@@ -1,7 +1,7 @@
 """Acoustic models: bidirectional LSTMs with a bottleneck that classify each frame of a window of speech.
 
 Source: Zhang et al., Improving Efficiency in Large-Scale Decentralized Distributed Training (2020), arXiv:2002.01119;
-the sizes are our reading.
+the sizes are our interpretation of the paper.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ class AcousticBLSTM(nn.Module):
     """A frame classifier: `logits = V (U BLSTM(x) + b) + c`, without a nonlinearity between the matrices U and V.
 
     Args:
-        features: features of one frame.
+        features: number of features per frame.
         classes: number of classes.
         layers: number of bidirectional LSTM layers.
-        cells: cells of a layer in each direction.
-        bottleneck: outputs of U; fewer than `2 cells` save parameters where there are many classes.
+        cells: hidden size of each layer, per direction.
+        bottleneck: output size of U. A value below `2 * cells` saves parameters when there are many classes.
 
     Example:
         >>> import torch
@@ -50,7 +50,7 @@ def blstm(features: int, classes: int) -> nn.Module:
     With 260 features and 32,000 classes, as for 2,000 hours of telephone speech, it has 43 million parameters.
 
     Args:
-        features: features of one frame.
+        features: number of features per frame.
         classes: number of classes.
 
     Example:
@@ -58,16 +58,16 @@ def blstm(features: int, classes: int) -> nn.Module:
         43154944
 
     Source: Zhang et al., Improving Efficiency in Large-Scale Decentralized Distributed Training (2020),
-    arXiv:2002.01119; the sizes are our reading.
+    arXiv:2002.01119; the sizes are our interpretation of the paper.
     """
     return AcousticBLSTM(features, classes, layers=6, cells=512, bottleneck=256)
 
 
 def blstm_small(features: int, classes: int) -> nn.Module:
-    """Build a small acoustic model, which trains on one processor core: 2 layers with 48 cells in each direction.
+    """Build a small acoustic model, which trains on one CPU core: 2 layers with 48 cells in each direction.
 
     Args:
-        features: features of one frame.
+        features: number of features per frame.
         classes: number of classes.
 
     Example:

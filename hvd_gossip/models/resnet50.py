@@ -76,7 +76,7 @@ class ResNet(nn.Module):
 
 
 def resnet50(shape: tuple[int, int, int], classes: int) -> nn.Module:
-    """Build ResNet50 for photographs, which has 25.6 million parameters.
+    """Build ResNet50 for ImageNet-sized images, which has 25.6 million parameters.
 
     Args:
         shape: (channels, height, width) of one image.

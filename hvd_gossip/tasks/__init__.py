@@ -49,11 +49,11 @@ OPTIMIZERS = {"characters": CHARACTERS_RECIPE.optimizer}
 
 
 def load(name: str, folder: str | None = None) -> Task:
-    """Load a task with its data.
+    """Load a task and its data.
 
     Args:
         name: one of `TASKS`, or the path of a Python file whose function `task(folder)` returns a `Task`.
-        folder: the folder with the task's files; bundled tasks need none.
+        folder: the folder with the task's data. Bundled tasks do not need one.
 
     Raises:
         ValueError: the name is unknown, or data is missing or damaged.
@@ -75,10 +75,10 @@ def check_name(name: str) -> None:
     """Check that a task exists, without reading its data.
 
     Args:
-        name: as in `load`.
+        name: a task name or the path of a Python file, as in `load`.
 
     Raises:
-        ValueError: the name is unknown, or there is no such file.
+        ValueError: the name is unknown, or the file does not exist.
     """
     if is_user_task(name):
         user_task.check_file(name)

@@ -12,84 +12,84 @@ __all__ = ["ClockConfig", "DataConfig", "LRScheduleConfig", "OptimizerConfig", "
 
 @dataclass
 class DataConfig:
-    """Where data lies and how it reaches the replicas."""
+    """Data loading and sharding."""
 
     folder: str | None = None
-    """Folder with the task's files; not needed for acoustic, characters, digits and python_topics."""
+    """Folder with the task's data. Not needed for acoustic, characters, digits and python_topics."""
     batch_size: PositiveInt | None = None
-    """Samples for each replica and step (default: the task's recipe)."""
+    """Batch size per replica (default: from the task's recipe)."""
     dirichlet: PositiveFloat | None = None
-    """Concentration of Dirichlet-skewed shards, e.g. 0.1 for strong skew (default: equal, unskewed shards)."""
+    """Dirichlet concentration for non-IID data, e.g. 0.1 for strong label skew (default: equal IID shards)."""
     sharding: Literal["static", "dynamic"] = "static"
-    """Whether each replica has a shard of its own, or takes batches from an order that all share, so that fast replicas
-    do more (for adpsgd)."""
+    """With static, each replica has its own shard. With dynamic (for adpsgd), replicas draw batches from a shared
+    order, so faster replicas process more data."""
     on_failure: Literal["deal", "drop"] = "deal"
-    """Whether the samples that a dead replica has left in an epoch are dealt to the others, or left out."""
+    """Whether a failed replica's remaining samples in the epoch are redistributed (deal) or skipped (drop)."""
     validation: OpenUnitInterval | None = None
-    """Part of the training samples that is held out, for example 0.1, and on which the models are evaluated in place of
-    the test set: to choose hyper-parameters (default: none)."""
+    """Fraction of the training set to hold out and evaluate on instead of the test set, e.g. 0.1. Use it to tune
+    hyperparameters (default: none)."""
     workers: NonNegativeInt = 0
-    """Data-loader processes for each replica; 0 loads in the training process."""
+    """Number of data loader workers per replica. With 0, data is loaded in the training process."""
     fraction: OpenUnitInterval | None = None
-    """Part of the training samples that is used, below 1; the same ones for every seed (default: all)."""
+    """Fraction of the training set to use, below 1. The subset is the same for every seed (default: all)."""
 
 
 @dataclass
 class OptimizerConfig:
-    """The local optimizer of every replica."""
+    """The local optimizer of each replica."""
 
     name: str | None = None
-    """An optimizer of torch.optim in small letters, such as sgd, adamw, rmsprop or muon (default: the task's recipe,
-    adamw for characters and else sgd)."""
+    """Lowercase name of a torch.optim optimizer, such as sgd, adamw, rmsprop or muon (default: from the task's recipe,
+    which is adamw for characters and sgd otherwise)."""
     momentum: NonNegativeFloat = 0.9
-    """Momentum of sgd."""
+    """Momentum factor for sgd."""
     nesterov: bool = False
-    """Nesterov's form of momentum, for sgd."""
+    """Whether sgd uses Nesterov momentum."""
     weight_decay: NonNegativeFloat | None = None
-    """Weight decay (default: the task's recipe)."""
+    """Weight decay (default: from the task's recipe)."""
 
 
 @dataclass
 class LRScheduleConfig:
-    """The learning rate over the run."""
+    """The learning rate schedule."""
 
     base: PositiveFloat | None = None
-    """Learning rate of one replica (default: the task's recipe, which is meant for its optimizer)."""
+    """Learning rate for a single replica (default: from the task's recipe, which assumes the recipe's optimizer)."""
     scaling: Literal["linear", "sqrt", "none"] = "linear"
-    """The rate is multiplied by n, by the square root of n, or not, for n replicas."""
+    """How to scale the learning rate for n replicas: by n, by the square root of n, or not at all."""
     warmup_epochs: NonNegativeFloat | None = None
-    """Epochs in which the rate rises evenly from the base to the scaled rate (default: the task's recipe)."""
+    """Epochs of linear warmup from the base to the scaled learning rate (default: from the task's recipe)."""
     decay: Literal["cosine", "step", "none"] = "cosine"
-    """How the rate falls after the warm-up: to zero along a cosine, at milestones, or not."""
+    """Learning rate decay after warmup: cosine annealing to zero, step decay at the milestones, or none."""
     milestones: list[PositiveFloat] = field(default_factory=lambda: [0.5, 0.75])
-    """Fractions of the run after which the step decay multiplies the rate by factor."""
+    """Fractions of the run at which step decay multiplies the learning rate by factor."""
     factor: PositiveFloat = 0.1
-    """What the step decay multiplies the rate by."""
+    """Multiplicative factor of step decay."""
     progress: Literal["own", "global"] = "own"
-    """Whose steps the schedule follows where replicas have their own pace (adpsgd): each its own, or the mean of all,
-    which data.sharding=dynamic always takes."""
+    """Whether the schedule of an asynchronous replica (adpsgd) follows its own step count or the mean over all
+    replicas. With data.sharding=dynamic, it always follows the mean."""
     on_failure: Literal["keep", "rescale"] = "keep"
-    """Whether the rate stays as it is when replicas die, or is scaled for the number that is left."""
+    """Whether to keep the learning rate when replicas fail or rescale it for the remaining replicas."""
 
 
 @dataclass
 class ClockConfig:
-    """Virtual time of simulate, which any of these options or the algorithm adpsgd turns on; no effect on train."""
+    """Simulated time for simulate, enabled by any of these options or by adpsgd. Ignored by train."""
 
     compute_time: str | None = None
-    """Seconds that a replica computes for a step: constant:seconds=0.1 (the default), lognormal:mean=0.1,sigma=0.3,
-    exponential:mean=0.1, or trace:path=FILE with one measured time on each line."""
+    """Compute time per step in seconds: constant:seconds=0.1 (the default), lognormal:mean=0.1,sigma=0.3,
+    exponential:mean=0.1, or trace:path=FILE with one measured time per line."""
     stragglers: list[str] | str = field(default_factory=list)
-    """Delays: slow:rank=3,factor=10 or pause:probability=0.01,seconds=5 (with rank=3 of this replica only), or a list
-    of them."""
+    """Stragglers to simulate: slow:rank=3,factor=10, pause:probability=0.01,seconds=5 (add rank=3 to pause only that
+    replica), or a list of these."""
     link: list[str] | str = field(default_factory=list)
-    """intra_node:… or inter_node:… with latency, bandwidth and overhead, as for hvd-gossip recommend, or a list of
-    both."""
+    """Latency, bandwidth and overhead of a link, written as intra_node:… or inter_node:… as in hvd-gossip recommend, or
+    a list of both."""
     ranks_per_node: PositiveInt = 1
-    """Replicas on each node, which share its link to the network."""
+    """Number of replicas per node. They share the node's network link."""
     parameters: PositiveFloat | None = None
-    """Parameters of the model that messages are timed for, such as 124e6 while a small model stands in for a large one
-    (default: those of the model that is trained)."""
+    """Number of parameters used to time messages, e.g. 124e6 when a small model stands in for a large one (default: the
+    size of the trained model)."""
 
 
 @dataclass
@@ -97,88 +97,90 @@ class TrainConfig:
     """Decentralized or centralized training of one model on one task."""
 
     task: str = "digits"
-    """What is learned: acoustic, characters, digits or python_topics, all bundled; cifar10, fashion_mnist, imagenet,
-    wikitext2, or again acoustic or characters, from files in data.folder; or a Python file of your own, FILE.py, with a
-    function task(folder): see docs/tasks.rst."""
+    """The task to train on. acoustic, characters, digits and python_topics are bundled. cifar10, fashion_mnist,
+    imagenet and wikitext2 read files from data.folder, as acoustic and characters can too. For a custom task, pass a
+    FILE.py that defines task(folder); see docs/tasks.rst."""
     model: str | None = None
-    """The model: cnn, mlp, resnet20, densenet100 or resnet50 for images, lstm or gpt for text, blstm or blstm_small
-    for speech (default: the task's own)."""
+    """The model: cnn, mlp, resnet20, densenet100 or resnet50 for images, lstm or gpt for text, blstm or blstm_small for
+    speech (default: the task's default model)."""
     graph: str = "auto"
-    """Who averages with whom, as NAME:option=value,…: see hvd-gossip graph --help; random ones follow the seed. auto
-    leaves the groups to adaptive_groups. For other algorithms it is exponential on one node, and sends one model from
-    each node in a step where there are several; a run that is resumed keeps its graph."""
+    """The communication graph (topology), as NAME:option=value,…; see hvd-gossip graph --help. Random graphs use the
+    seed. With auto, adaptive_groups chooses its own groups; other algorithms use exponential on a single node, and on
+    several nodes a graph that sends one model per node and step. A resumed run keeps its graph."""
     algorithm: str = "auto"
-    """The training method, as NAME:option=value,…. auto is adaptive_groups, which follows allreduce, or dpsgd if graph,
-    group_size or fit_to_link is given; a run that is resumed keeps its method. The others are dpsgd (update, then mix),
-    dpsgd:order=awc (mix, then update), allreduce (centralized), adpsgd and a2cid2 (asynchronous), adaptive_period,
-    average_state, choco, d2, dasgd, decentlam, delayed, diloco, dsgd_ac, exact_diffusion, gossip_pga,
+    """The training algorithm, as NAME:option=value,…. auto selects adaptive_groups, which tracks allreduce, or dpsgd if
+    graph, group_size or fit_to_link is set. A resumed run keeps its algorithm. The choices are dpsgd (update, then
+    mix), dpsgd:order=awc (mix, then update), allreduce (centralized), adpsgd and a2cid2 (asynchronous),
+    adaptive_period, average_state, choco, d2, dasgd, decentlam, delayed, diloco, dsgd_ac, exact_diffusion, gossip_pga,
     gradient_tracking, local_sgd, noloco, periodic_global_average, periodic_gossip, push_diging, push_sum, quasi_global,
-    and solo (no communication). Add gain=true to make their steps with Adam as long as those of allreduce."""
+    and solo (no communication). With Adam, add gain=true to match the step size of allreduce."""
     allreduce_backend: str = "horovod"
-    """Who carries the algorithm allreduce: horovod, mpi where Horovod is not installed, nccl or gloo. On GPUs, nccl
-    takes the place of a Horovod that is not built with NCCL."""
+    """Backend of the allreduce algorithm: horovod, mpi (if Horovod is not installed), nccl or gloo. On GPUs, nccl is
+    used instead of Horovod if Horovod was built without NCCL."""
     compression: Literal["none", "bf16", "fp16"] = "none"
-    """What numbers are rounded to while they travel: parameters, or with allreduce gradients (fp16 only)."""
+    """Reduced precision for communication. Applies to parameters, or to gradients with allreduce (fp16 only)."""
     overlap: bool = False
-    """Whether averages go on behind the passes of the model; no result changes."""
+    """Whether to overlap communication with the forward and backward passes. Results do not change."""
     group_size: str | None = None
-    """Ranks that hold the mean of their group, while groups gossip on the graph: a number, or node (default: none)."""
+    """Number of ranks per group, or node for one group per node. Ranks average exactly within a group, and the groups
+    gossip over the graph (default: no groups)."""
     on_failure: Literal["abort", "continue", "replace"] = "abort"
-    """What the other ranks do when one dies: end too, train on without it, or do so until the next epoch, before which
-    another one takes its place; see docs/failures.rst."""
+    """Fault tolerance. When a rank fails, abort the job, continue without the rank, or continue and replace the rank
+    before the next epoch. See docs/failures.rst."""
     on_divergence: Literal["stop", "continue"] = "stop"
-    """Whether the run ends, with status 76, when a loss or a parameter is no longer finite, or only tells it."""
+    """Whether to stop with exit status 76 or only warn when a loss or parameter becomes NaN or infinite."""
     failures: str | None = None
-    """Ranks that die on purpose, as RANK@STEP,…; others go on with on_failure=continue, and always in simulate."""
+    """Rank failures to inject, as RANK@STEP,…. The other ranks continue if on_failure=continue, and always in
+    simulate."""
     placement: Literal["auto", "none"] = "auto"
-    """Whether replicas are dealt to nodes so that few messages leave a node; no result changes."""
+    """Whether to assign replicas to nodes so as to reduce inter-node traffic. Results do not change."""
     norms_every: NonNegativeInt = 0
-    """Steps from one record of the norms of all parameter tensors and gradients, taken before they are averaged, to the
-    next; the last step of each epoch is always recorded."""
+    """Record the norms of all parameter tensors and gradients, before averaging, every this many steps. The last step
+    of each epoch is always recorded."""
     probe_every: NonNegativeInt = 0
-    """Steps from one probe of consensus distance, effective learning rate and noise to the next; 0 for none. A probe
-    costs two more passes and changes no result."""
+    """Measure consensus distance, effective learning rate and noise every this many steps; 0 disables it. Each probe
+    costs two extra passes and does not change results."""
     evaluate_every: PositiveInt = 1
-    """Epochs from one evaluation to the next; the last epoch is always evaluated."""
+    """Number of epochs between evaluations. The last epoch is always evaluated."""
     init_from: str | None = None
-    """Folder of another run, with any number of replicas, graph, algorithm or task: all start from the mean of its
-    replicas, momenta included; tensors of another shape start anew."""
+    """Initialize from the mean of the replicas in this run folder, including momentum. That run may have any number of
+    replicas, graph, algorithm or task. Tensors whose shapes differ are newly initialized."""
     keep_epochs: bool = False
-    """Whether the epochs that init_from has done count as epochs of this run."""
+    """Whether the epochs completed by the init_from run count toward this run."""
     elastic: bool = False
-    """Whether the run goes on when the number of ranks is another one than before: in the folder RUN-part2, then
-    RUN-part3 and so on, from the mean of all replicas."""
+    """Whether to allow resuming with a different number of ranks. Training continues from the mean of all replicas in
+    the folder RUN-part2, then RUN-part3, and so on."""
     checkpoint_every: str | None = None
-    """Time from one checkpoint within an epoch to the next: a number of steps, as 500, or of minutes, as 10min
-    (default: at the ends of epochs only, and when SIGTERM or SIGUSR1 stops the run)."""
+    """Checkpoint interval within an epoch, in steps (500) or minutes (10min) (default: only at the end of each epoch,
+    and when SIGTERM or SIGUSR1 stops the run)."""
     merge: bool = False
-    """Whether one last global average of all replicas, with BatchNorm's statistics taken anew from the training data,
-    ends the run: merged.pt and merged.json in the run folder."""
+    """Whether to average all replicas at the end and recompute BatchNorm statistics on the training data. Writes
+    merged.pt and merged.json to the run folder."""
     epochs: PositiveInt | None = None
-    """Passes over the data (default: the task's recipe)."""
+    """Number of epochs (default: from the task's recipe)."""
     n: PositiveInt | None = None
-    """Number of replicas: that of the job's ranks, which is refused when it is another (default: not checked)."""
+    """Expected number of replicas. A job with a different number of ranks is rejected (default: not checked)."""
     seed: NonNegativeInt = 1
-    """Everything random follows from it: initial model, order of data, skew, augmentation, dropout."""
+    """Random seed for model initialization, data order, non-IID sharding, augmentation and dropout."""
     run: str | None = None
-    """Run folder (default: runs/TASK-GRAPH-ALGORITHM-nN-sSEED). The same command run again resumes from it."""
+    """Run folder (default: runs/TASK-GRAPH-ALGORITHM-nN-sSEED). Running the same command again resumes the run."""
     device: Literal["cpu", "cuda", "auto"] = "auto"
-    """Where the model lives; auto takes cuda where it is available, and ranks may then share a device."""
+    """Device to train on. auto uses cuda if it is available and allows ranks to share a GPU."""
     progress: Literal["auto", "bar", "lines", "none"] = "auto"
-    """What rank 0 shows: a bar on a terminal and plain lines otherwise, or one of them."""
+    """Progress display on rank 0. auto shows a bar on a terminal and plain lines otherwise."""
     data: DataConfig = field(default_factory=DataConfig)
     optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
     lr: LRScheduleConfig = field(default_factory=LRScheduleConfig)
     clock: ClockConfig = field(default_factory=ClockConfig)
     fit_recipe: bool | None = None
-    """Whether learning rate, batch size and epochs of the task's recipe are fitted to the number of replicas; values
-    that you give stay (default: true, but a run that is resumed keeps what it began with)."""
+    """Whether to adapt the recipe's learning rate, batch size and epochs to the number of replicas. Values that you set
+    are not changed (default: true; a resumed run keeps its original setting)."""
     fit_to_link: bool = False
-    """For slow links, with dpsgd: whether neighbors exchange behind the computation, as much of the model as their link
-    carries meanwhile; results then depend on measured times."""
+    """For dpsgd on slow networks: overlap communication with computation and exchange only as much of the model as the
+    bandwidth allows in that time. Results then depend on timing."""
     transport: Literal["auto", "mpi", "nccl", "gloo"] = "auto"
-    """Who carries gossip; auto takes mpi on CPUs, and on GPUs nccl if a first exchange succeeds."""
+    """Communication backend for gossip. auto uses mpi on CPUs, and nccl on GPUs if a trial exchange succeeds."""
     evaluate: Literal["all", "averaged"] = "all"
-    """Whether each replica is evaluated beside their mean, or only the mean, which is quicker."""
+    """Whether to evaluate every replica and the averaged model, or only the averaged model, which is faster."""
     keep_checkpoints: NonNegativeInt = 2
-    """Newest checkpoints that are kept; with 0 there is one until the run is done, and none afterwards."""
+    """Number of recent checkpoints to keep. With 0, one is kept during training and deleted at the end."""

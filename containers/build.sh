@@ -45,7 +45,7 @@ build_sif() {
       options+=(--build-arg=bootstrap=localimage)
       argument=base=$(realpath -- "${argument#base=}")
     elif [[ $argument == base=[./]* || $argument == base=*.sif ]]; then
-      fail "got $argument: there is no such file or folder"
+      fail "$argument: no such file or folder"
     fi
     options+=("--build-arg=$argument")
   done
@@ -74,7 +74,7 @@ main() {
     case $1 in
       --output) output=${2:?--output needs a name}; shift 2 ;;
       # The definition puts the values between single quotes.
-      *\'*) fail "got $1: expected no single quote" ;;
+      *\'*) fail "arguments must not contain a single quote, but got $1" ;;
       [a-z]*=*) arguments+=("$1"); shift ;;
       *) fail "unknown argument '$1': expected --output NAME or ARGUMENT=VALUE" ;;
     esac

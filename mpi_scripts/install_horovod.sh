@@ -110,7 +110,7 @@ build() {
   env "${settings[@]}" "$venv/bin/pip" wheel --quiet --no-build-isolation --no-deps --no-cache-dir \
     --no-binary horovod -w "$1" "horovod==$horovod" >"$log" 2>&1 && return
   grep -E -m 8 'error:|Error |ERROR' "$log" >&2 || true
-  fail "Horovod did not build (its first errors are above); the whole log is $log"
+  fail "Horovod did not build (its first errors are above); the full log is $log"
 }
 
 main() {
@@ -129,7 +129,7 @@ main() {
   pip_install cffi cloudpickle packaging psutil pyyaml
   pip_install --no-deps --force-reinstall "$folder"/horovod-"$horovod"-*.whl
   problem=$("$venv/bin/python" -c 'from horovod.torch import init' 2>&1) ||
-    fail "Horovod from $folder does not load (${problem##*$'\n'}); without this folder it is built again"
+    fail "Horovod from $folder does not load (${problem##*$'\n'}). Delete this folder to rebuild it."
 }
 
 main "$@"

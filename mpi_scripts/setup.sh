@@ -63,7 +63,7 @@ choose_mpi() {
 }
 
 fail_if_horovod_is_required() {
-  [ "$horovod" = auto ] || fail "HVD_GOSSIP_HOROVOD=1 requires Horovod; HVD_GOSSIP_HOROVOD=0 goes without it"
+  [ "$horovod" = auto ] || fail "HVD_GOSSIP_HOROVOD=1 requires Horovod; set HVD_GOSSIP_HOROVOD=0 to skip it"
 }
 
 install_horovod() {
@@ -93,7 +93,8 @@ add_mpi_to_base() {
   local packages='import sysconfig; print(sysconfig.get_path("purelib"))' wheel=${mpi}_wheel
   # Python reads the line as code: the path is quoted for it.
   local line='import sysconfig; print("import site; site.addsitedir(%r)" % sysconfig.get_path("purelib"))'
-  line=$("$HVD_GOSSIP_BASE/bin/python" -c "$line") || fail "HVD_GOSSIP_BASE=$HVD_GOSSIP_BASE is no environment"
+  line=$("$HVD_GOSSIP_BASE/bin/python" -c "$line") ||
+    fail "HVD_GOSSIP_BASE=$HVD_GOSSIP_BASE is not a virtual environment"
   [ "$mpi" != system ] || fail "HVD_GOSSIP_BASE needs HVD_GOSSIP_MPI=openmpi or mpich"
   say "environment: $venv, with the packages of $HVD_GOSSIP_BASE; MPI: $mpi"
   "$HVD_GOSSIP_BASE/bin/python" -m venv --without-pip "$venv"
@@ -114,7 +115,7 @@ fingerprint() {
 main() {
   [ -n "${HOME:-}" ] || export HOME=$root
   [ "${1:-}" != --fresh ] || { say "removing $venv"; rm -rf "$venv"; }
-  [ -z "${1:-}" ] || [ "$1" = --fresh ] || fail "unknown argument '$1'; only --fresh is known"
+  [ -z "${1:-}" ] || [ "$1" = --fresh ] || fail "unknown argument '$1'; the only option is --fresh"
   case $horovod in auto|0|1) ;; *) fail "HVD_GOSSIP_HOROVOD=$horovod: expected auto, 1 or 0" ;; esac
   local mpi; mpi=$(choose_mpi)
   local stamp; stamp=$venv/.complete-$(fingerprint)
@@ -128,7 +129,7 @@ main() {
   # Report missing tools before a download of several hundred MB.
   [ "$horovod" = 0 ] || bash "$here/install_horovod.sh" --tools "$python" || fail_if_horovod_is_required
   local before; before=$(cat "$venv/.mpi" 2>/dev/null || echo "$mpi")
-  [ "$before" = "$mpi" ] || fail "$venv was made for MPI '$before', now '$mpi' is asked for: run setup.sh --fresh," \
+  [ "$before" = "$mpi" ] || fail "$venv was made for MPI '$before', but '$mpi' was requested: run setup.sh --fresh," \
     "or name another folder in HVD_GOSSIP_VENV"
   [ -x "$venv/bin/python" ] || "$python" -m venv "$venv"
   echo "$mpi" >"$venv/.mpi"

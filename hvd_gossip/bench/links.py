@@ -41,7 +41,7 @@ def network_report() -> str:
     worlds.start()
     ranks = worlds.current()
     if ranks.size == 1:
-        return "one rank has no link to measure: start several, for example mpirun -n 4 hvd-gossip doctor --network"
+        return "Measuring the network requires at least two ranks, for example: mpirun -n 4 hvd-gossip doctor --network"
     links = measure_links(ranks)
     parameters, seconds = measure_computation(ranks)
     usual = statistics.median_low(seconds)
@@ -49,8 +49,8 @@ def network_report() -> str:
     model += f" --slowdown {max(seconds) / usual:.2g}" * (max(seconds) > NOTICED_SLOWDOWN * usual)
     command = f"hvd-gossip recommend -n {ranks.size} --ranks_per_node {ranks.local_size} {link_options(links)} {model}"
     computation = (
-        f"a step of a small GPT takes {1e3 * usual:.3g} ms, on the slowest rank {1e3 * max(seconds):.3g}; for your own "
-        "model give --runs FOLDER in place of --parameters and --compute"
+        f"A training step of a small GPT takes {1e3 * usual:.3g} ms ({1e3 * max(seconds):.3g} ms on the slowest rank). "
+        "For your own model, pass --runs FOLDER instead of --parameters and --compute."
     )
     return f"{link_table(links)}\n{computation}\n\n{command}"
 

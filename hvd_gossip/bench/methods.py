@@ -202,7 +202,9 @@ def start_gloo(world: World) -> bool:
     host = "127.0.0.1" if on_one_node else own_address()
     if not on_one_node and any(world.allgather(host.startswith("127."))):
         if world.rank == 0:
-            warn_user("Gloo is left out, for a host's name tells no address to reach it at: set GLOO_SOCKET_IFNAME")
+            warn_user(
+                "Skipping Gloo because a host name does not resolve to a reachable address. Set GLOO_SOCKET_IFNAME."
+            )
         return False
     store = None
     if world.rank == 0:

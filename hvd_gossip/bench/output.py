@@ -69,9 +69,9 @@ def race_table(race: Race, seed: int, n: int) -> Table:
         rows.append(
             {
                 "": name,
-                "ms a step": f"{1e3 * curve.seconds[-1] / curve.steps[-1]:.4g}",
+                "ms per step": f"{1e3 * curve.seconds[-1] / curve.steps[-1]:.4g}",
                 "seconds": f"{reached:.1f}" if reached else f"over {curve.seconds[-1]:.1f}",
-                "/ best rival": f"{reached / best:.2f}" if reached and best else "",
+                "/ best baseline": f"{reached / best:.2f}" if reached and best else "",
                 f"last {metric.name}": metric.text(curve.values[-1]),
             }
         )
@@ -146,7 +146,7 @@ def draw(results: list[Result], n: int, path: Path, race: Race | None = None) ->
         draw_bars(next(axes), result)
     if race:
         draw_race(next(axes), race)
-    figure.suptitle(counted(n, "rank") + ": medians, in bars with quartiles" * bool(results))
+    figure.suptitle(counted(n, "rank") + ": medians (error bars show quartiles)" * bool(results))
     return plotting.save(figure, path)
 
 

@@ -86,11 +86,13 @@ class Race:
         self.model, self.lr = config.model or self.task.model, float(config.lr or self.task.recipe.lr)
         spec_string.check_choice("model", self.model, self.task.models)
         if (target := self.task.target if config.target is None else config.target) is None:
-            raise ValueError(f"task {self.task.name!r} has no target: give --target")
+            raise ValueError(f"Task {self.task.name!r} has no target. Set one with --target.")
         if self.task.metric.unit == "%" and not 0 <= target <= 1:
-            raise ValueError(f"got target = {target:g}, expected a fraction of 1, such as 0.86 for 86 %")
+            raise ValueError(f"--target must be between 0 and 1 (0.86 means 86 %), but got {target:g}.")
         if len(self.task.train) < world.size * config.batch_size:
-            raise ValueError(f"task {self.task.name!r} has no batch for each rank: give a smaller batch_size")
+            raise ValueError(
+                f"Task {self.task.name!r} has too few samples for one batch per rank. Reduce --batch_size."
+            )
         if config.dirichlet:
             skew_labels(self.task)
         self.target, self._sleep = target, 0.0
@@ -181,7 +183,9 @@ class Race:
         """
         world, concentration = self._world, float(self._config.dirichlet or 0)
         shard = DirichletSampler(skew_labels(self.task), concentration, world.size, world.rank, seed).indices
-        world.raise_collectively(None if len(shard) else f"dirichlet = {concentration:g} leaves a rank no sample")
+        world.raise_collectively(
+            None if len(shard) else f"--dirichlet {concentration:g} leaves a rank without samples. Increase it."
+        )
         return torch.from_numpy(shard).repeat(-(-len(self.task.train) // len(shard)))
 
     @torch.no_grad()

@@ -89,7 +89,7 @@ def choose_methods(world: World, config: BenchConfig) -> dict[str, methods.Metho
     known |= methods.settings_of_gossip(config.graphs, config.periods)
     unknown = [part for part in config.methods if not any(part in name for name in known)]
     world.raise_collectively(
-        f"no method has {unknown[0]!r} in its name: there are {'; '.join(known)}" if unknown else None
+        f"No method has {unknown[0]!r} in its name. Available methods: {'; '.join(known)}" if unknown else None
     )
     return {name: method for name, method in known.items() if any(part in name for part in config.methods or [""])}
 
@@ -133,12 +133,12 @@ def check(config: BenchConfig, n: int) -> list[tuple[str, list[torch.Size]]]:
         ValueError: a name is unknown, a size cannot be read, or there is nothing to measure.
     """
     if not (config.sizes or config.shapes or config.model or config.task):
-        raise ValueError("got no sizes, no shapes and no model: expected something to measure, for example sizes [1MB]")
+        raise ValueError("There is nothing to measure. Set --sizes (for example [1MB]), --shapes, --model or --task.")
     for option in RACE_OPTIONS:
         if not config.task and getattr(config, option) != getattr(BenchConfig(), option):
-            raise ValueError(f"got {option} without a task: give --task, or leave it out")
+            raise ValueError(f"--{option} requires --task. Add a task or remove the option.")
     if config.slow_rank < 1:
-        raise ValueError(f"got slow_rank = {config.slow_rank:g}, expected at least 1")
+        raise ValueError(f"--slow_rank must be at least 1, but got {config.slow_rank:g}.")
     for what, values, choices in (
         ("path", config.paths, PATHS),
         ("compression", config.compressions, COMPRESSION_DTYPES),
@@ -176,7 +176,7 @@ def parse_size(text: str) -> int:
     except (KeyError, ValueError):
         count = 0
     if count < 1:
-        raise ValueError(f"got size {text!r}: expected bytes, at least 4, for example 4KB, 1MB or 100MiB")
+        raise ValueError(f"A size must be at least 4 bytes, written like 4KB, 1MB or 100MiB, but got {text!r}.")
     return count
 
 

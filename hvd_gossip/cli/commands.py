@@ -69,7 +69,7 @@ def launch(arguments: Any) -> None:
     size = launcher.read_variable(launcher.SIZE)
     if size and size[1] > 1:
         raise ValueError(
-            f"launch is itself started on several ranks ({size[0]}={size[1]}): start it without a launcher"
+            f"launch was itself started on several ranks ({size[0]}={size[1]}). Run it without a launcher."
         )
     ranks = launching.Ranks(
         arguments.n, arguments.ranks_per_node, arguments.cores_per_rank, arguments.gpus_per_rank, arguments.hostfile
@@ -142,7 +142,7 @@ def dbench(arguments: Any) -> None:
     print(f"experiment folder: {folder}")
     print(f"report: hvd-gossip report {shlex.quote(str(folder))} --out report")
     if failed:
-        print(f"hvd-gossip: {len(failed)} runs failed: run the same command again to retry them", file=sys.stderr)
+        print(f"hvd-gossip: {len(failed)} runs failed. Run the same command again to retry them.", file=sys.stderr)
         sys.exit(1)
 
 
@@ -150,7 +150,7 @@ def report(arguments: Any) -> None:
     """Print which implementation reaches the target soonest; plot curves and write the HTML report on request."""
     check_plot(arguments.plot)
     if arguments.format != "png" and not arguments.out:
-        raise ValueError(f"got --format {arguments.format} without --out, whose plots it is for: name a folder")
+        raise ValueError(f"--format {arguments.format} requires --out. Add --out with a folder for the report.")
     with status("reading the runs"):
         from hvd_gossip.dbench import compare, modelled_time, runs
         from hvd_gossip.dbench.report import groups, page, terminal

@@ -142,7 +142,7 @@ def collect() -> Facts:
 def try_transport() -> str:
     """Return what carries gossip in this job, after the first exchange that training would do."""
     if MPI.COMM_WORLD.Get_size() == 1:
-        return "not tried in one process: run doctor by mpirun" if torch.cuda.is_available() else "mpi"
+        return "not tested in a single process (run doctor with mpirun)" if torch.cuda.is_available() else "mpi"
     ranks = world.start()
     choice = TransportChoice(ranks, "auto")
     choice.follow([torch.empty(1, device=device.choose("auto", ranks.local_rank, ranks.local_size))], tells=False)
@@ -210,17 +210,21 @@ def lines(facts: Facts) -> Iterator[tuple[str, str]]:
     if not facts.mpi_problem:
         yield "thread level", THREAD_LEVELS[facts.thread_level]
         yield "--on_failure continue", failures.check_support() or "possible"
-    kernels = "compiled, one pass over memory" if compiled_mean.library() else "PyTorch's, several passes over memory"
+    kernels = (
+        "compiled, one pass over memory"
+        if compiled_mean.library()
+        else "PyTorch operations, several passes over memory"
+    )
     yield "averaging kernels", kernels
     yield "MPI processes", "none" if facts.mpi_problem else str(facts.size)
-    launched = f"{facts.launched[1]} ({facts.launched[0]})" if facts.launched else "none: no launcher is known"
+    launched = f"{facts.launched[1]} ({facts.launched[0]})" if facts.launched else "none (no launcher detected)"
     yield "launched processes", launched + (f", by {facts.launching_mpi}" if facts.launching_mpi else "")
     yield "ranks on this node", f"{facts.ranks}, on {count_cores(facts.cores)}"
-    yield "GPUs of this node", str(facts.gpus)
+    yield "GPUs on this node", str(facts.gpus)
     yield "--device auto", f"cuda, {facts.ranks} ranks on {facts.gpus} GPUs" if facts.gpus else "cpu"
     yield "--transport auto", facts.transport
-    yield "MPI takes GPU memory", "yes" if facts.is_cuda_aware else "no"
-    yield "network", ", ".join(facts.rdma_devices) or "TCP (no device with RDMA)"
+    yield "CUDA-aware MPI", "yes" if facts.is_cuda_aware else "no"
+    yield "network", ", ".join(facts.rdma_devices) or "TCP (no RDMA device)"
     yield "variables", " ".join(f"{name}={value}" for name, value in facts.variables.items()) or "none"
     yield "open files", limit_text(facts.open_files)
     yield "locked memory (bytes)", limit_text(facts.locked_memory)
@@ -259,9 +263,9 @@ def check_launcher(facts: Facts) -> Iterator[str]:
         yield facts.mpi_problem
     elif facts.split_problem and facts.in_container and facts.launching_mpi:
         yield (
-            f"the mpirun of {facts.launching_mpi} started several processes, but the MPI in this container "
-            f"({facts.library}) sees only 1: build the image with an MPI of the same family that is as new as that of "
-            "the host, or newer"
+            f"The mpirun of {facts.launching_mpi} started several processes, but the MPI in this container "
+            f"({facts.library}) sees only 1. Rebuild the image with the same MPI implementation as the host, in the "
+            "same or a newer version."
         )
     elif facts.split_problem:
         yield facts.split_problem
@@ -275,8 +279,8 @@ def check_srun(facts: Facts) -> Iterator[str]:
     """Yield what may end ranks of Open MPI in `MPI_Init` when `srun` starts them on several nodes."""
     if "SLURM_PMIX_FENCE" not in facts.variables:
         yield (
-            "Slurm's default lets ranks end in MPI_Init with a segmentation fault now and then: set "
-            "SLURM_PMIX_FENCE=ring before srun, unless the cluster's mpi.conf has PMIxCollFence=ring"
+            "With Slurm's default settings, ranks occasionally segfault in MPI_Init. Set SLURM_PMIX_FENCE=ring before "
+            "srun, unless the cluster's mpi.conf has PMIxCollFence=ring."
         )
 
 
@@ -284,11 +288,11 @@ def check_mpirun(facts: Facts) -> Iterator[str]:
     """Yield what is wrong with the `mpirun` on the PATH, which has not started this process."""
     library, runner = mpi_family(facts.library), mpi_family(facts.mpirun)
     if runner is None:
-        yield "no known mpirun is on the PATH: source mpi_scripts/env.sh, or load the site's MPI module"
+        yield "No supported mpirun is on the PATH. Source mpi_scripts/env.sh or load your site's MPI module."
     elif library is not None and library != runner:
         yield (
-            f"mpirun is of {runner}, but Python uses {library}: launch with the mpirun of {library}, or set the "
-            "environment up again with HVD_GOSSIP_MPI=system"
+            f"mpirun comes from {runner}, but Python uses {library}. Launch with the mpirun of {library}, or rebuild "
+            "the environment with HVD_GOSSIP_MPI=system."
         )
 
 
@@ -297,11 +301,11 @@ def check_libraries(facts: Facts) -> Iterator[str]:
     if facts.compiled_problem:
         yield facts.compiled_problem
     if not facts.mpi_problem and facts.thread_level < THREAD_MULTIPLE:
-        yield "MPI_THREAD_MULTIPLE is missing: Horovod beside gossip would hang; use an MPI built with thread support"
+        yield "MPI_THREAD_MULTIPLE is missing, so using Horovod with gossip would hang. Use an MPI with thread support."
     if facts.horovod_problem:
-        yield f"{facts.horovod_problem}: run mpi_scripts/setup.sh, or train the baseline with --allreduce_backend mpi"
+        yield f"{facts.horovod_problem}. Run mpi_scripts/setup.sh, or train the baseline with --allreduce_backend mpi."
     if facts.transport.startswith("mpi, staged"):
-        yield f"parameters of GPUs travel by {facts.transport}"
+        yield f"GPU parameters are sent through {facts.transport}"
 
 
 def check_node(facts: Facts) -> Iterator[str]:
@@ -309,24 +313,24 @@ def check_node(facts: Facts) -> Iterator[str]:
     yields = "OMPI_MCA_mpi_yield_when_idle" in facts.variables or mpi_family(facts.library) != "Open MPI"
     if facts.ranks > facts.cores and not yields:
         yield (
-            f"{facts.ranks} ranks share {count_cores(facts.cores)}: start fewer, or set "
-            "OMPI_MCA_mpi_yield_when_idle=1 so that waiting ranks leave the cores to others"
+            f"{facts.ranks} ranks share {count_cores(facts.cores)}. Start fewer ranks, or set "
+            "OMPI_MCA_mpi_yield_when_idle=1 so that waiting ranks yield their cores."
         )
     if facts.has_gpu_driver and not facts.gpus:
         yield (
-            "the node has GPUs, but PyTorch sees none: request them from the batch system, install a PyTorch with "
-            "CUDA, and start containers with --nv"
+            "The node has GPUs, but PyTorch sees none. Request them from the scheduler, install a CUDA build of "
+            "PyTorch, and start containers with --nv."
         )
     if 0 < facts.gpus < facts.ranks:
-        yield f"{facts.ranks} ranks share {facts.gpus} GPUs: start one rank for each GPU, or request more GPUs"
+        yield f"{facts.ranks} ranks share {facts.gpus} GPUs. Start one rank per GPU, or request more GPUs."
     if facts.ranks > 1 and facts.shared_memory[0] < (needed := 2 * MODEL_BYTES * facts.ranks):
         yield (
             f"/dev/shm has {facts.shared_memory[0] / 1e6:,.0f} MB free, but {facts.ranks} ranks need "
-            f"{needed / 1e6:,.0f} MB for ResNet-50, twice the model each, or they send slower messages: delete old "
-            "files there, or start the container with a larger one (--shm-size)"
+            f"{needed / 1e6:,.0f} MB for ResNet-50 (twice the model size each) or fall back to slower messages. "
+            "Delete old files there, or start the container with a larger --shm-size."
         )
     if facts.open_files < MIN_OPEN_FILES:
-        yield f"only {facts.open_files} files may be open at a time: run `ulimit -n 4096` in the batch script"
+        yield f"The limit on open files is only {facts.open_files}. Run `ulimit -n 4096` in the batch script."
 
 
 def check_network(facts: Facts) -> Iterator[str]:
@@ -335,13 +339,13 @@ def check_network(facts: Facts) -> Iterator[str]:
         return
     if facts.is_fault_tolerant:
         yield (
-            f"--with-ft ulfm turns off UCX and all MTLs, so that MPI may use TCP beside {facts.rdma_devices[0]}: "
-            "compare `hvd-gossip bench` with and without it; if it is slower, restart from checkpoints instead"
+            f"--with-ft ulfm disables UCX and all MTLs, so MPI may use TCP instead of {facts.rdma_devices[0]}. "
+            "Compare `hvd-gossip bench` with and without it. If it is slower, restart from checkpoints instead."
         )
     if not math.isinf(facts.locked_memory):
-        yield "locked memory is limited, which networks with RDMA need: run `ulimit -l unlimited` in the batch script"
+        yield "RDMA needs locked memory, which is limited here. Run `ulimit -l unlimited` in the batch script."
     if not facts.is_fork_safe and any(not name.startswith("cxi") for name in facts.rdma_devices):
-        yield "InfiniBand is not set up for data loaders, which fork: set RDMAV_FORK_SAFE=1 in the batch script"
+        yield "InfiniBand is not set up for data loaders that fork. Set RDMAV_FORK_SAFE=1 in the batch script."
     for name, value in facts.variables.items():
         if name in NETWORK_CHOICES and {"tcp", "sockets"} & set(value.split(",")):
-            yield f"{name}={value} lets MPI use TCP beside {', '.join(facts.rdma_devices)}, which is faster: unset it"
+            yield f"{name}={value} lets MPI use TCP instead of the faster {', '.join(facts.rdma_devices)}. Unset it."

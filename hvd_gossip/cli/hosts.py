@@ -57,11 +57,12 @@ def read_hosts(path: Path) -> list[Host]:
         if text := re.split("#|//", line)[0].lstrip("\ufeff").strip():
             if (host := parse_host(text)) is None:
                 raise ValueError(
-                    f"{path}, line {number}: got {text[:80]!r}: expected one host, as node1, node1 slots=4 or node1:4"
+                    f"{path}, line {number}: expected one host (node1, node1 slots=4 or node1:4), but got "
+                    f"{text[:80]!r}."
                 )
             hosts.append(host)
     if not hosts:
-        raise ValueError(f"{path} names no host: expected one on each line, such as node1 slots=4")
+        raise ValueError(f"{path} lists no hosts. Write one host per line, such as node1 slots=4.")
     return hosts
 
 
@@ -109,7 +110,7 @@ def prepare_hostfile(name: str, environment: Mapping[str, str]) -> str:
     """
     path = Path(name).expanduser()
     if not path.is_file():
-        raise ValueError(f"got hostfile = {name}: expected a file with one host on each line")
+        raise ValueError(f"--hostfile must be a file with one host per line, but got {name}.")
     hosts = read_hosts(path)
     if name == batch_hostfile(environment):
         # Open MPI would give a host that stands once as many ranks as it has cores.

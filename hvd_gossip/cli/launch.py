@@ -91,7 +91,7 @@ def command_line(
     """
     words = list(program[1:] if program[:1] == ["--"] else program)
     if not words:
-        raise ValueError(f"the program is missing: give one of {', '.join(RANK_COMMANDS)}, or any program")
+        raise ValueError(f"The program to launch is missing. Specify {', '.join(RANK_COMMANDS)}, or any other program.")
     if words[0] in RANK_COMMANDS:
         words.insert(0, "hvd-gossip")
     name = launcher or choose_launcher(environment)
@@ -130,7 +130,7 @@ def guard_daemons(command: list[str], environment: Mapping[str, str]) -> list[st
     # Neither the loader nor mpirun knows quotes.
     if not re.fullmatch(r"[\w/.+@-]+", path):
         cure = "in a folder without spaces or special characters" if path else "with a C compiler"
-        warnings.warn(f"Open MPI's daemons may crash when new ranks join: install hvd_gossip {cure}", stacklevel=1)
+        warnings.warn(f"Open MPI's daemons may crash when new ranks join. Install hvd_gossip {cure}.", stacklevel=1)
         return command
     preload = "LD_PRELOAD=" + ":".join([*environment.get("LD_PRELOAD", "").split(), path])
     daemon = environment.get("PRTE_MCA_prte_launch_agent", "prted")
@@ -163,7 +163,7 @@ def jsrun(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
         ValueError: the number of ranks is missing.
     """
     if ranks.n is None:
-        raise ValueError("jsrun needs the number of ranks: give -n")
+        raise ValueError("jsrun needs the number of ranks. Set it with -n.")
     gpus = 1 if ranks.gpus is None else ranks.gpus
     options = {"nrs": ranks.n, "rs_per_host": ranks.per_node, "tasks_per_rs": 1, "gpu_per_rs": gpus}
     # Without binding to all its cores, a rank would run its threads on one of them.
@@ -178,7 +178,7 @@ def flux(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
         ValueError: the number of ranks is missing.
     """
     if ranks.n is None:
-        raise ValueError("flux run needs the number of ranks: give -n")
+        raise ValueError("flux run needs the number of ranks. Set it with -n.")
     nodes = -(-ranks.n // ranks.per_node) if ranks.per_node else None
     options = {"nodes": nodes, "ntasks": ranks.n, "cores-per-task": ranks.cores, "gpus-per-task": ranks.gpus}
     return ["flux", "run", *flags(options), *(["-o", "pmi=pmix"] if needs_pmix(environment) else [])]
@@ -224,7 +224,7 @@ def with_hostfile(ranks: Ranks, environment: Mapping[str, str], launcher: str) -
     if launcher == "mpirun" and (path := hostfile(ranks, environment)):
         return replace(ranks, hostfile=prepare_hostfile(path, environment))
     if ranks.hostfile:
-        warnings.warn(f"{launcher} does not read --hostfile: add --launcher mpirun to use it", stacklevel=1)
+        warnings.warn(f"{launcher} ignores --hostfile. Add --launcher mpirun to use it.", stacklevel=1)
     return ranks
 
 
@@ -256,7 +256,7 @@ def check_programs(words: list[str], program: str) -> None:
         ValueError: the launcher or the program is not there.
     """
     if shutil.which(name := launcher_of(words)) is None:
-        raise ValueError(f"{name} is not on the PATH: load its module, or choose another one by --launcher")
+        raise ValueError(f"{name} is not on the PATH. Load its module, or choose another launcher with --launcher.")
     if program not in RANK_COMMANDS and shutil.which(program) is None:
         raise ValueError(f"unknown program '{program}': expected {', '.join(RANK_COMMANDS)}, or a program on the PATH")
 

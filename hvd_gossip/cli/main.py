@@ -67,7 +67,11 @@ def main(argv: Sequence[str] | None = None) -> None:
         size = launcher.read_variable(launcher.SIZE)
         if command not in SINGLE_PROCESS_COMMANDS and size and size[1] > 1:
             raise
-        hint = ": the same command resumes from the last epoch" if command in ("train", "simulate", "dbench") else ""
+        hint = (
+            ". Run the same command again to resume from the last epoch."
+            if command in ("train", "simulate", "dbench")
+            else ""
+        )
         print(f"hvd-gossip: interrupted{hint}", file=sys.stderr)
         sys.exit(128 + signal.SIGINT)
     except OSError as error:

@@ -82,7 +82,7 @@ def run_with_restarts(
     command = partial(command_line, environment=environment, launcher=launcher)
     hosts, count = list_hosts(ranks, environment), ranks.n or int(environment.get("SLURM_NTASKS", 0))
     if hosts and not count:
-        raise ValueError("max_restarts needs the number of ranks: give -n")
+        raise ValueError("--max_restarts needs the number of ranks. Set it with -n.")
     # A job that waits for a rank on a host that hangs would never start again.
     variable = "HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS"
     os.environ[variable] = read_variable(variable, STALL_SHUTDOWN_SECONDS)
@@ -102,7 +102,7 @@ def run_with_restarts(
             count = max(1, count * len(left) // len(hosts))
             ranks, hosts = replace(ranks, n=count, hosts=tuple(left)), left
         places = f" with {count} ranks on {', '.join(hosts)}" if hosts else ""
-        report = f"the ranks ended with status {status}; restart {number} of {limit}{places}"
+        report = f"the ranks exited with status {status}; restart {number} of {limit}{places}"
         print(f"hvd-gossip: {report}", file=sys.stderr, flush=True)
     return status
 

@@ -22,13 +22,13 @@ def check_command(words: list[str]) -> None:
     Raises:
         ValueError: it does not.
     """
-    expected = f"expected a command, one of {', '.join(SUBCOMMANDS)}: see hvd-gossip --help"
+    expected = f"Expected a command, one of {', '.join(SUBCOMMANDS)}. See hvd-gossip --help."
     if not words:
         raise ValueError(expected)
     if not words[0].startswith("-"):
         spec_string.check_choice("command", words[0], SUBCOMMANDS)
     elif words[0] not in ("-h", "--help", "--version"):
-        raise ValueError(f"got {words[0]} before the command: {expected}")
+        raise ValueError(f"The command must come before {words[0]}. {expected}")
 
 
 def check_arguments(command: str, words: list[str]) -> None:
@@ -37,7 +37,7 @@ def check_arguments(command: str, words: list[str]) -> None:
     Raises:
         ValueError: the first mistake, in plain words.
     """
-    advice, parser = f"see hvd-gossip {command} --help", SUBCOMMANDS[command][0]()
+    advice, parser = f"See hvd-gossip {command} --help.", SUBCOMMANDS[command][0]()
     given, unknown = Splitter(parser).parse_known_args(words)
     for name, option in parser.options.items():
         if not option.flags or option.nargs is not None:
@@ -45,7 +45,7 @@ def check_arguments(command: str, words: list[str]) -> None:
         for text in getattr(given, name) or []:
             if text is None:
                 example = f", for example --{name} true" if option.hint is bool else ""
-                raise ValueError(f"the option --{name} needs a value{example}: {advice}")
+                raise ValueError(f"The option --{name} needs a value{example}. {advice}")
             if option.hint is dict:
                 check_group(parser, name, text)
             elif option.hint:
@@ -53,16 +53,18 @@ def check_arguments(command: str, words: list[str]) -> None:
     flag = next((word.partition("=")[0] for word in unknown if word.startswith("-")), None)
     if flag == "-n" and command in RANK_COMMANDS:
         raise ValueError(
-            f"{command} runs on all ranks of a job: start them by mpirun -n N or hvd-gossip launch -n N before it"
+            f"{command} does not start ranks itself. Put mpirun -n N or hvd-gossip launch -n N in front of it."
         )
     if flag:
         flags = [known for option in parser.options.values() for known in option.flags]
         raise ValueError(unknown_option(flag, flags, advice))
     if unknown:
-        raise ValueError(f"got {' '.join(unknown)!r} after {command}, expected options, which begin with --: {advice}")
+        raise ValueError(f"Unexpected argument {' '.join(unknown)!r} after {command}. Options begin with --. {advice}")
     for name, option in parser.options.items():
         if command in EXAMPLES and not option.flags and not getattr(given, name):
-            raise ValueError(f"{name} is missing, as in hvd-gossip {command} {EXAMPLES[command]}: {advice}")
+            raise ValueError(
+                f"The {name} argument is missing. Example: hvd-gossip {command} {EXAMPLES[command]}. {advice}"
+            )
 
 
 def check_group(parser: Parser, group: str, text: str) -> None:
@@ -70,7 +72,7 @@ def check_group(parser: Parser, group: str, text: str) -> None:
     types = {name: option.hint for name, option in parser.options.items() if name.startswith(f"{group}.")}
     if not isinstance(values := load_argument(text), dict):
         examples = " or ".join(f"--{name}" for name in list(types)[:2])
-        raise ValueError(f"got {text} for {group}, which is a group of options: give {examples}, …")
+        raise ValueError(f"{group} is a group of options and cannot be set to {text}. Use {examples}, …")
     for name, value in flatten({group: values}, types).items():
         convert(name, types[name], value)
 

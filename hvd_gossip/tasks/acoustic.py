@@ -86,7 +86,7 @@ def kaldi_speech(folder: Path) -> Task:
     check_subfolders(folder)
     (train, speakers), (test, _) = (read_windows(folder / name) for name in ("train", "test"))
     if (features := test.inputs.shape[2]) != train.inputs.shape[2]:
-        raise ValueError(f"{folder / 'test'} has {features} features for each frame, train has {train.inputs.shape[2]}")
+        raise ValueError(f"{folder / 'test'} has {features} features per frame, but train has {train.inputs.shape[2]}.")
     return speech_task(
         "acoustic",
         train,
@@ -104,9 +104,9 @@ def check_subfolders(folder: Path) -> None:
     train, test = folder / "train", folder / "test"
     for path in (train, test):
         if not path.is_dir():
-            raise ValueError(f"{path} is missing: task 'acoustic' expects feats.scp and ali.scp in it")
+            raise ValueError(f"{path} is missing. Task 'acoustic' expects feats.scp and ali.scp in it.")
     if (train / SPEAKERS).exists() != (test / SPEAKERS).exists():
-        raise ValueError(f"{folder}: only one of train and test has {SPEAKERS}: add it to both, or to none")
+        raise ValueError(f"{folder}: only one of train and test has {SPEAKERS}. Add it to both or to neither.")
 
 
 def read_windows(folder: Path) -> tuple[Windows, Tensor]:

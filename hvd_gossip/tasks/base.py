@@ -32,7 +32,7 @@ class SampleError(ValueError):
 
 
 class Samples(Protocol):
-    """The training set or the test set of a task, a dataset that torch's DataLoader reads in whole batches."""
+    """A task's training or test set: a dataset from which PyTorch's DataLoader fetches whole batches."""
 
     def __len__(self) -> int:
         """Return the number of samples."""
@@ -75,17 +75,17 @@ def take_rows(tensor: Tensor, indices: list[int]) -> Tensor:
 
 @dataclass(frozen=True)
 class Recipe:
-    """Hyper-parameters that training uses where the user gives none.
+    """Default hyperparameters of a task, used for the options that the user does not set.
 
     Attributes:
-        epochs: passes over the data.
-        batch_size: samples for each replica and step.
-        lr: learning rate of one replica, before it is scaled with the number of replicas.
-        weight_decay: factor of the parameters that is added to the gradient.
-        warmup_epochs: epochs in which the learning rate rises from that of one replica to the scaled one.
-        max_lr: the highest scaled learning rate. With it the recipe is fitted to the number of replicas: beside this
-            limit, the last batch of an epoch is no small one, and a run takes at least 40 steps.
-        optimizer: the one that the learning rate is meant for, as `--optimizer.name` names it; sgd has momentum 0.9.
+        epochs: number of epochs.
+        batch_size: batch size per replica.
+        lr: learning rate for a single replica, before it is scaled by the number of replicas.
+        weight_decay: weight decay (L2 penalty).
+        warmup_epochs: number of epochs over which the learning rate rises from `lr` to its scaled value.
+        max_lr: upper limit of the scaled learning rate. Setting it also adapts the recipe to the number of replicas,
+            so that no epoch ends with a small batch and a run has at least 40 steps.
+        optimizer: the optimizer that `lr` was chosen for, named as in `--optimizer.name`. sgd uses momentum 0.9.
     """
 
     epochs: int = 10
@@ -99,15 +99,15 @@ class Recipe:
 
 @dataclass(frozen=True)
 class Metric:
-    """The measure by which models are compared: `finish(mean over the test samples of per_sample)`.
+    """An evaluation metric, computed by applying `finish` to the mean of `per_sample` over the test set.
 
     Attributes:
-        name: its name in records and tables.
-        per_sample: function of outputs and targets that returns one float for each sample, of shape [samples].
-        finish: function of the mean, for example the exponential for a perplexity.
-        higher_is_better: whether a model with a higher value is better.
-        unit: "%" where the metric is a fraction of 1 that is shown in percent.
-        adapt: return the metric for other samples than the test set, where it depends on them.
+        name: the name used in logs and tables.
+        per_sample: a function that maps outputs and targets to one float per sample, with shape [samples].
+        finish: a function applied to the mean, for example the exponential for perplexity.
+        higher_is_better: whether higher values are better.
+        unit: "%" if the metric is a fraction between 0 and 1 that should be shown as a percentage.
+        adapt: for a metric that depends on the evaluation data, a function that returns the metric for another dataset.
     """
 
     name: str
@@ -118,7 +118,7 @@ class Metric:
     adapt: Callable[[Samples], Metric] | None = None
 
     def text(self, value: float) -> str:
-        """Return a value as people read it.
+        """Format a value of the metric for display.
 
         Example:
             >>> ACCURACY.text(0.97222)
@@ -147,29 +147,29 @@ ACCURACY = Metric("accuracy", correct, unit="%")
 
 @dataclass(frozen=True)
 class Task:
-    """A learning problem with everything that training needs to know about it.
+    """A learning problem: datasets, models, a loss, a metric and default hyperparameters.
 
     Attributes:
-        name: its name in records and tables.
-        train: the training set; in a task file also any dataset of torch whose items are pairs (input, target).
+        name: the name used in logs and tables.
+        train: the training set. In a task file, this can be any PyTorch dataset of (input, target) pairs.
         test: the test set.
-        models: constructors by name; the first is the default. The forward pass of a model takes a batch of inputs.
+        models: model constructors by name. The first is the default. Each model is called with a batch of inputs.
         source: where the data and the recipe come from.
-        loss: function of outputs and targets that returns the mean loss of a batch.
-        metric: the measure by which models are compared.
-        target: value of the metric that training should reach, or None.
-        labels: int64 of shape [training samples], from which skewed shards are drawn; None where samples have no label.
-        augment: function of a batch of training inputs and a generator that returns the inputs changed at random, or
-            None.
-        recipe: hyper-parameters that training uses where the user gives none.
-        groups: int64 of shape [training samples]; samples with the same number, such as those of one speaker, are held
-            out for validation together. None where each sample stands for itself.
-        plain: the training samples as the model sees them in an evaluation, where that is not as in `train`.
-        min_batch_size: a last batch with fewer samples joins the one before it. Training raises it to 2 for a model
-            whose BatchNorm has no statistics of a single sample.
-        validation: the validation set, if the data comes with one. `data.validation` then uses it, and holds out no
+        loss: a function that maps outputs and targets to the mean loss of the batch.
+        metric: the evaluation metric.
+        target: the value of the metric that training should reach, or None.
+        labels: int64 labels of shape [training samples], used to create non-IID shards. None for unlabeled data.
+        augment: a function that takes a batch of training inputs and a generator and returns randomly augmented
+            inputs, or None.
+        recipe: the default hyperparameters.
+        groups: int64 group IDs of shape [training samples]. Samples in the same group, such as those of one speaker,
+            are held out for validation together. None if the samples are independent.
+        plain: the training set with evaluation-time preprocessing, if that differs from `train`.
+        min_batch_size: a final batch smaller than this is merged into the previous batch. The trainer raises it to 2
+            if the model's BatchNorm cannot compute statistics from a single sample.
+        validation: the validation set, if the data includes one. `data.validation` then uses it instead of holding out
             training samples.
-        digest: a checksum of the data, by which reports notice runs whose data differ; None if there is none.
+        digest: a checksum of the data, which lets reports detect runs trained on different data, or None.
     """
 
     name: str
@@ -199,8 +199,8 @@ def check_one_for_each(task: Task, name: str) -> None:
     """Check that the `labels` or `groups` of a task, if it has them, are as many as its training samples."""
     if (values := getattr(task, name)) is not None and len(values) != len(task.train):
         raise ValueError(
-            f"task {task.name!r} has {len(values):,} {name} for {len(task.train):,} training samples: expected one for "
-            "each"
+            f"Task {task.name!r} has {len(values):,} {name} for {len(task.train):,} training samples, but needs one "
+            "per sample."
         )
 
 
@@ -212,8 +212,8 @@ def skew_labels(task: Task) -> Tensor:
     """
     if task.labels is None or task.labels.numel() != len(task.labels):
         raise ValueError(
-            f"got data.dirichlet, but task {task.name!r} has no labels to skew shards by: leave it out, or give the "
-            "Task labels, one number for each training sample"
+            f"--data.dirichlet requires labels, but task {task.name!r} has none. Remove the option, or set Task.labels "
+            "to one number per training sample."
         )
     check_one_for_each(task, "labels")
     return task.labels

@@ -82,12 +82,14 @@ def check_lengths(folder: str, texts: dict[str, bytearray]) -> None:
     """Check that there is enough text, and at least one sequence in each split."""
     total = sum(map(len, texts.values()))
     if total < MIN_BYTES:
-        raise ValueError(f"task 'characters': {folder} holds {total:,} bytes of text, expected {MIN_BYTES:,} or more")
+        raise ValueError(
+            f"task 'characters': {folder} contains {total:,} bytes of text, but needs at least {MIN_BYTES:,}."
+        )
     for split, text in texts.items():
         if len(text) <= SEQUENCE_LENGTH:
             raise ValueError(
-                f"task 'characters': the {split} files in {folder} hold {len(text)} bytes of text, expected more than "
-                f"{SEQUENCE_LENGTH}"
+                f"task 'characters': the {split} files in {folder} contain {len(text)} bytes of text, but need more "
+                f"than {SEQUENCE_LENGTH}."
             )
 
 

@@ -61,16 +61,18 @@ def read_batch(path: Path) -> tuple[np.ndarray, np.ndarray]:
         ValueError: the file is missing, is damaged, or holds something else.
     """
     if not path.exists():
-        raise ValueError(f"{path} is missing: expected data_batch_1 … data_batch_5 and test_batch in the folder")
+        raise ValueError(f"{path} is missing. The folder must contain data_batch_1 … data_batch_5 and test_batch.")
     try:
         with path.open("rb") as file:
             batch = ArrayUnpickler(file, encoding="bytes").load()
         pixels, labels = as_images(entry(batch, "data")), entry(batch, "labels").ravel()
         if len(pixels) != len(labels) or not np.isin(labels, range(10)).all():
-            raise ValueError(f"{len(pixels)} images and {len(labels)} labels, expected as many labels of 0 to 9")
+            raise ValueError(
+                f"found {len(pixels)} images and {len(labels)} labels, but expected one label from 0 to 9 per image"
+            )
         return pixels / np.float32(255), labels.astype(np.int64)
     except Exception as error:
-        raise ValueError(f"{path} is not a batch of CIFAR-10 in its Python form: {error}") from error
+        raise ValueError(f"{path} is not a batch of CIFAR-10 (Python version): {error}") from error
 
 
 def entry(batch: object, name: str) -> np.ndarray:
@@ -86,14 +88,14 @@ def entry(batch: object, name: str) -> np.ndarray:
 def as_images(data: np.ndarray) -> np.ndarray:
     """Return the pixels of a batch as uint8 of shape [samples, 3, 32, 32]."""
     if not data.size:
-        raise ValueError("it holds no images")
+        raise ValueError("it contains no images")
     if data.shape[1:] in ((32, 32, 3), (1024, 3)):
         data = np.ascontiguousarray(np.moveaxis(data, -1, 1))
     if data.shape[1:] not in ((3072,), (3, 1024), (3, 32, 32)):
-        raise ValueError(f"got data of shape {data.shape}, expected (N, 3072), (N, 3, 32, 32) or (N, 32, 32, 3)")
+        raise ValueError(f"the data must have shape (N, 3072), (N, 3, 32, 32) or (N, 32, 32, 3), but got {data.shape}")
     if data.dtype != np.uint8 and not np.array_equal(data, data.round().clip(0, 255)):
         raise ValueError(
-            f"got {data.dtype} pixels from {data.min():g} to {data.max():g}, expected integers of 0 to 255"
+            f"pixels must be integers from 0 to 255, but got {data.dtype} values from {data.min():g} to {data.max():g}"
         )
     return data.astype(np.uint8, copy=False).reshape(-1, 3, 32, 32)
 

@@ -38,10 +38,10 @@ def read_corpus(folder: Path) -> dict[str, bytearray]:
         except NoTextError as error:
             refused.append(str(error))
     if refused:
-        reason = refused[0] + f" (further files without text: {len(refused) - 1:,})" * (len(refused) > 1)
+        reason = refused[0] + f" (other files without text: {len(refused) - 1:,})" * (len(refused) > 1)
         if not all(texts.values()):
             raise ValueError(reason)
-        warnings.warn(f"left out: {reason}", stacklevel=2)
+        warnings.warn(f"skipping a file: {reason}", stacklevel=2)
     warn_of(folder, WINDOWS_NOTE, [path for path in splits if files[path].has_windows_bytes])
     return texts
 
@@ -59,7 +59,7 @@ def find_text_files(folder: Path) -> tuple[dict[Path, TextFile], list[str]]:
             files[path.relative_to(folder)] = examine(path)
         except NoTextError as error:
             refused.append(str(error))
-    warn_of(folder, "output files of jobs are left out", logs)
+    warn_of(folder, "skipping job output files", logs)
     return files, refused
 
 
@@ -73,9 +73,9 @@ def assign_splits(folder: Path, paths: list[Path]) -> dict[Path, str]:
     splits = {path: split for path, split in named.items() if split}
     others = [path for path in paths if path not in splits]
     if TRAIN in present:
-        warn_of(folder, "files that are not named train, valid or test are left out", others)
+        warn_of(folder, "skipping files that are not named train, valid or test", others)
     else:
-        warn_of(folder, "files that are named valid or test are not trained on", list(splits))
+        warn_of(folder, "files named valid or test are not used for training", list(splits))
         splits |= dict.fromkeys(others, TRAIN)
     if TEST not in present:
         return {path: TEST if split == VALIDATION else split for path, split in splits.items()}
@@ -115,7 +115,7 @@ def append_document(text: bytearray, pieces: Iterable[str]) -> None:
 def data_files(folder: Path) -> Iterator[Path]:
     """Yield the files in a folder and below it, without the results of runs."""
     if is_run_folder(folder):
-        raise ValueError(f"{folder} is a run folder, not data: name the folder with the text by --data.folder")
+        raise ValueError(f"{folder} is a run folder, not a data folder. Set --data.folder to the folder with the text.")
     return files_in(folder, set())
 
 

@@ -18,14 +18,18 @@ __all__ = ["check_dataset", "fetch"]
 def check_dataset(dataset: Any) -> None:
     """Check that a dataset has samples that can be taken by their index, and try the first ones."""
     if isinstance(dataset, DataLoader):
-        raise SampleError("got a DataLoader: give its dataset, from which each replica takes batches of its own")
+        raise SampleError(
+            "expected a dataset, but got a DataLoader. Pass its dataset; each replica draws its own batches."
+        )
     has_items = hasattr(dataset, "__getitems__") or (
         hasattr(dataset, "__getitem__") and not isinstance(dataset, IterableDataset)
     )
     if not has_items or not hasattr(dataset, "__len__"):
-        raise SampleError(f"got {describe(dataset)}, expected a dataset with __len__, and __getitem__ or __getitems__")
+        raise SampleError(
+            f"expected a dataset with __len__ and either __getitem__ or __getitems__, but got {describe(dataset)}"
+        )
     if not len(dataset):
-        raise SampleError("it is empty, expected at least one sample")
+        raise SampleError("the dataset is empty, but needs at least one sample")
     # Two items could pass for the inputs and targets of a batch.
     fetch(dataset, list(range(min(3, len(dataset)))))
 
@@ -50,7 +54,7 @@ def fetch(dataset: Any, indices: list[int]) -> tuple[Tensor, Tensor]:
     if isinstance(found, list) and len(found) == len(indices) and (len(found) != 2 or all(map(is_item, found))):
         return collate(found, indices)
     if not is_pair(found):
-        raise SampleError(f"a batch is {describe(found)}, expected a pair (inputs, targets)")
+        raise SampleError(f"a batch must be a pair (inputs, targets), but got {describe(found)}")
     # Inputs of other types are for the task's augment or its model to understand.
     inputs, targets = found
     return (
@@ -80,7 +84,7 @@ def collate(items: Sequence[Any], indices: list[int]) -> tuple[Tensor, Tensor]:
     for index, item in zip(indices, items, strict=True):
         if not is_pair(item):
             raise SampleError(
-                f"sample {index} is {describe(item)}, expected a pair (input, target) as of TensorDataset"
+                f"sample {index} must be a pair (input, target) as in TensorDataset, but got {describe(item)}"
             )
     inputs, targets = zip(*items, strict=True)
     return stack(inputs, indices, "input"), stack(targets, indices, "target")
@@ -92,8 +96,8 @@ def stack(values: Sequence[Any], indices: list[int], part: str) -> Tensor:
     for index, tensor in zip(indices, tensors, strict=True):
         if tensor.shape != tensors[0].shape:
             raise SampleError(
-                f"the {part} of sample {index} has the shape {tuple(tensor.shape)}, that of sample {indices[0]} "
-                f"{tuple(tensors[0].shape)}: give all one shape, or pad them in __getitems__"
+                f"the {part} of sample {index} has shape {tuple(tensor.shape)}, but sample {indices[0]} has "
+                f"{tuple(tensors[0].shape)}. Use one shape for all samples, or pad them in __getitems__."
             )
     return torch.stack(tensors)
 
@@ -104,7 +108,7 @@ def as_tensor(value: Any, part: str, owner: str = "a batch") -> Tensor:
         return value
     is_plain = isinstance(value, np.ndarray | np.generic | int | float | list | tuple)
     if not is_plain or (array := np.asarray(value)).dtype.kind not in "biufc":
-        raise SampleError(f"the {part} of {owner} is {describe(value)}, expected a tensor, or numbers that make one")
+        raise SampleError(f"the {part} of {owner} must be a tensor or convertible to one, but got {describe(value)}")
     # The copy serves arrays that torch refuses: flipped, read-only, or of the other byte order.
     tensor = torch.from_numpy(array.astype(array.dtype.newbyteorder("="), order="C"))
     if tensor.is_floating_point():

@@ -29,7 +29,7 @@ def digits(folder: str | None = None) -> Task:
     try:
         from sklearn.datasets import load_digits
     except ModuleNotFoundError as error:
-        raise ValueError("task 'digits' needs scikit-learn: pip install scikit-learn") from error
+        raise ValueError("Task 'digits' requires scikit-learn. Run: pip install scikit-learn") from error
     pixels, labels = load_digits(return_X_y=True)
     order = np.random.Generator(np.random.PCG64(0)).permutation(len(labels))
     pixels, labels = pixels[order].reshape(-1, 1, 8, 8) / 16.0, labels[order]

@@ -48,7 +48,8 @@ def fashion_mnist(folder: str | None = None) -> Task:
     check_pair(path / FILES[2], test_pixels, test_labels)
     if pixels.shape[1:] != test_pixels.shape[1:]:
         raise ValueError(
-            f"{path / FILES[2]} has images of shape {test_pixels.shape[1:]}, the training set of {pixels.shape[1:]}"
+            f"{path / FILES[2]} has images of shape {test_pixels.shape[1:]}, but the training set has "
+            f"{pixels.shape[1:]}."
         )
     train, test = normalize_pair(
         (pixels[:, None] / np.float32(255), labels), (test_pixels[:, None] / np.float32(255), test_labels)
@@ -69,11 +70,11 @@ def check_pair(path: Path, pixels: np.ndarray, labels: np.ndarray) -> None:
         ValueError: the shapes or counts do not fit, or a label is none of the ten classes.
     """
     if not pixels.size:
-        raise ValueError(f"{path} holds no images")
+        raise ValueError(f"{path} contains no images.")
     if pixels.ndim != 3 or labels.ndim != 1 or not labels_are_valid(pixels, labels, 10):
         raise ValueError(
-            f"{path}: got images of shape {pixels.shape} and labels of shape {labels.shape} up to "
-            f"{labels.max(initial=0)}, expected as many labels of 0 to 9 as images"
+            f"{path}: expected one label from 0 to 9 per image, but got images of shape {pixels.shape} and labels of "
+            f"shape {labels.shape} up to {labels.max(initial=0)}."
         )
 
 
@@ -104,7 +105,7 @@ def find_file(path: Path) -> Path:
     for found in (folder / name for folder in (path.parent, path) for name in names):
         if found.is_file():
             return found
-    raise ValueError(f"{path} is missing, also as {path.name}.gz: expected the four IDX files in the folder")
+    raise ValueError(f"{path} is missing, and so is {path.name}.gz. The folder must contain the four IDX files.")
 
 
 def parse_idx(file: BufferedIOBase, path: Path) -> np.ndarray:
@@ -117,8 +118,8 @@ def parse_idx(file: BufferedIOBase, path: Path) -> np.ndarray:
         raise ValueError(f"{path} is truncated inside its header")
     shape = np.frombuffer(header, ">u4").tolist()
     if (size := math.prod(shape)) > MAX_BYTES:
-        raise ValueError(f"{path} announces the shape {shape}, which is more than the limit of {MAX_BYTES:,} bytes")
+        raise ValueError(f"{path} declares the shape {shape}, which exceeds the limit of {MAX_BYTES:,} bytes.")
     if len(data := file.read(size + 1)) != size:
         count = len(data) if len(data) < size else f"more than {size}"
-        raise ValueError(f"{path} is damaged: it holds {count} bytes of data, its header says {size}")
+        raise ValueError(f"{path} is damaged: it contains {count} bytes of data, but its header says {size}.")
     return np.frombuffer(data, np.uint8).reshape(shape)

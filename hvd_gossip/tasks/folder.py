@@ -60,7 +60,7 @@ def check_unused(task: str, folder: str | None) -> None:
         ValueError: there is one.
     """
     if folder is not None:
-        raise ValueError(f"task {task!r} is bundled and reads no files, got data.folder = {folder}: leave it out")
+        raise ValueError(f"Task {task!r} is bundled and reads no files. Remove --data.folder {folder}.")
 
 
 def find_folder(task: str, folder: str | None, content: str) -> Path:
@@ -75,11 +75,11 @@ def find_folder(task: str, folder: str | None, content: str) -> Path:
         ValueError: no folder was named, or it is a file or does not exist.
     """
     if folder is None:
-        raise ValueError(f"task {task!r} reads files: name the folder with {content} by --data.folder")
+        raise ValueError(f"Task {task!r} reads its data from files. Set --data.folder to the folder with {content}.")
     path = Path(folder).expanduser()
     if path.exists() and not path.is_dir():
-        advice = "unpack it, and name" if path.name.endswith(ARCHIVES) else "name"
-        raise ValueError(f"task {task!r}: {folder} is a file, not a folder: {advice} the folder with {content}")
+        advice = "Unpack it and specify" if path.name.endswith(ARCHIVES) else "Specify"
+        raise ValueError(f"task {task!r}: {folder} is a file, not a folder. {advice} the folder with {content}.")
     if not path.is_dir():
         raise ValueError(f"task {task!r}: folder {folder} does not exist; expected {content}")
     return path
@@ -100,7 +100,7 @@ def find_place(folder: Path, places: Sequence[str], files: str) -> Path:
         parents = {path.parent for path in folder.glob(str(Path(place, files))) if path.is_file()}
         found = sorted(path for path in parents if not any(map(is_litter, path.relative_to(folder).parts)))
         if len(found) > 1:
-            raise ValueError(f"both {found[0]} and {found[1]} hold data: name one of them by --data.folder")
+            raise ValueError(f"Both {found[0]} and {found[1]} contain data. Choose one with --data.folder.")
         if found:
             return found[0]
     return folder

@@ -30,7 +30,7 @@ def image_suffixes() -> dict[str, str]:
     try:
         from PIL.Image import registered_extensions
     except ImportError as error:
-        raise ValueError("task 'imagenet' needs Pillow: pip install pillow") from error
+        raise ValueError("Task 'imagenet' requires Pillow. Run: pip install pillow") from error
     return {suffix: name for suffix, name in registered_extensions().items() if name in FORMATS}
 
 
@@ -49,11 +49,11 @@ def open_image(path: Path) -> Iterator[Image]:
                 yield image
     except PIL.Image.DecompressionBombError as error:
         limit = 2 * (PIL.Image.MAX_IMAGE_PIXELS or 0)
-        raise SampleError(f"{path} has more than the limit of {limit:,} pixels: scale it down") from error
+        raise SampleError(f"{path} exceeds the limit of {limit:,} pixels. Scale it down.") from error
     except PIL.UnidentifiedImageError as error:
-        raise SampleError(f"{path} is not an image that can be read: expected one of {', '.join(formats)}") from error
+        raise SampleError(f"{path} is not a readable image. Supported formats: {', '.join(formats)}") from error
     except Exception as error:
-        raise SampleError(f"{path} is not an image that can be read: {error}") from error
+        raise SampleError(f"{path} is not a readable image: {error}") from error
 
 
 def check_header(path: Path) -> None:
@@ -92,6 +92,6 @@ def with_8_bits(image: Image, is_tiff: bool) -> Image:
     if image.mode == "F" and values.min() >= 0 and values.max() <= 1:
         return fromarray(np.rint(255 * values).astype(np.uint8))
     raise ValueError(
-        f"its {values.dtype} values from {values.min():g} to {values.max():g} do not tell what white is: save it with "
-        "8 or 16 bits without a sign, or with floats from 0 to 1"
+        f"its {values.dtype} values from {values.min():g} to {values.max():g} have no known white level. Save it with "
+        "unsigned 8-bit or 16-bit integers, or with floats from 0 to 1."
     )

@@ -53,7 +53,7 @@ def imagenet(folder: str | None = None) -> Task:
     and the target are those of Goyal et al., Accurate, Large Minibatch SGD: Training ImageNet in 1 Hour (2017),
     arXiv:1706.02677.
     """
-    path = find_folder("imagenet", folder, "train and val, each with one folder for each class")
+    path = find_folder("imagenet", folder, "train and val, each with one folder per class")
     check_subfolders(path)
     classes = find_classes(path)
     train, test = (
@@ -122,21 +122,21 @@ def find_photographs(folder: Path, classes: list[str], side: int) -> Photographs
     empty = [name for name in sorted(folders.keys() - classes) if not has_image(folders[name])]
     folders = {name: path for name, path in folders.items() if name not in empty}
     if differing := sorted(folders.keys() ^ set(classes)):
-        raise ValueError(f"{folder} has {len(folders)} classes, train has {len(classes)}; only in one: {differing[:5]}")
+        raise ValueError(
+            f"{folder} has {len(folders)} classes and train has {len(classes)}. Not in both: {differing[:5]}"
+        )
     files = [(path, label) for label, name in enumerate(classes) for path in files_below(folders[name])]
     images = [(path, label) for path, label in files if path.suffix.lower() in suffixes]
     if not images:
-        raise ValueError(f"{folder} holds no image: expected files such as CLASS/1.jpg or CLASS/2.png in it")
+        raise ValueError(f"{folder} contains no images. Expected files such as CLASS/1.jpg or CLASS/2.png.")
     paths, labels = [path for path, _ in images], [label for _, label in images]
     for path in paths[:CHECKED_FILES]:
         check_header(path)
     others = [path.relative_to(folder) for path, _ in files if path.suffix.lower() not in suffixes]
-    warn_of(folder, "files that are left out, as their suffix is of no format that is read", others)
-    warn_of(
-        folder, "files that are left out, as they are in no class", [e.name for e in entries(folder) if e.is_file()]
-    )
-    warn_of(folder, "folders that are left out, as they hold no image", empty)
-    warn_of(folder, "classes without an image", [classes[i] for i in np.setdiff1d(range(len(classes)), labels)])
+    warn_of(folder, "skipping files with an unsupported extension", others)
+    warn_of(folder, "skipping files outside the class folders", [e.name for e in entries(folder) if e.is_file()])
+    warn_of(folder, "skipping folders without images", empty)
+    warn_of(folder, "classes without images", [classes[i] for i in np.setdiff1d(range(len(classes)), labels)])
     return Photographs(paths, torch.tensor(labels), side)
 
 
@@ -151,20 +151,20 @@ def class_folders(folder: Path) -> dict[str, Path]:
     folders: dict[str, Path] = {}
     for path in (Path(entry) for entry in entries(folder) if entry.is_dir()):
         if folders.setdefault(unicodedata.normalize("NFC", path.name), path) != path:
-            raise ValueError(f"{path} is there twice, with two encodings of its accents: join the folders")
+            raise ValueError(f"{path} exists twice, with different Unicode encodings of its name. Merge the folders.")
     return folders
 
 
 def files_below(folder: Path, depth: int = 0) -> Iterator[Path]:
     """Yield the files in a folder and in all folders below it; links are followed."""
     if depth > MAX_DEPTH:
-        raise ValueError(f"{folder} is deeper than the limit of {MAX_DEPTH} folders within a class")
+        raise ValueError(f"{folder} is nested deeper than the limit of {MAX_DEPTH} folders within a class.")
     for entry in entries(folder):
         path = folder / entry.name
         if not entry.is_dir():
             yield path
         elif entry.is_symlink() and folder.resolve().is_relative_to(path.resolve()):
-            raise ValueError(f"{path} is a link to a folder that holds it: move the link out of the data")
+            raise ValueError(f"{path} links to one of its parent folders. Move the link out of the data folder.")
         else:
             yield from files_below(path, depth + 1)
 
@@ -173,7 +173,7 @@ def check_subfolders(folder: Path) -> None:
     """Check that the folders of training and test images exist."""
     for path in (folder / "train", folder / "val"):
         if not path.is_dir():
-            raise ValueError(f"{path} is missing: task 'imagenet' expects one folder for each class in it")
+            raise ValueError(f"{path} is missing. Task 'imagenet' expects it to contain one folder per class.")
 
 
 def center_crop(path: Path, side: int) -> Tensor:

@@ -61,8 +61,8 @@ def read_documents(file: TextFile) -> Iterator[str]:
     names = ", ".join(repr(name[:40]) for name in islice(fields, MAX_FIELDS)) or "none"
     if not found:
         error = ValueError if format_suffix(file.path) in LINES_SUFFIXES else NoTextError
-        raise error(f"{file.path} has no string in a field {FIELD!r} (fields found: {names}): put the text there")
-    message = f"{missing:,} of {found + missing:,} records have no string in the field {FIELD!r} and are left out"
+        raise error(f"{file.path} has no string field {FIELD!r} (fields found: {names}). Put the text in that field.")
+    message = f"skipping {missing:,} of {found + missing:,} records that have no string field {FIELD!r}"
     warnings.warn(f"{file.path}: {message} (their fields: {names})", stacklevel=2)
 
 

@@ -59,9 +59,9 @@ def read_utterances(folder: Path) -> list[Utterance]:
             utterances.append(Utterance(features, alignments[name], speakers.get(name, name)))
     if not utterances:
         raise ValueError(f"{folder}: no utterance of {FEATURES} has an alignment in {ALIGNMENTS}")
-    warn_of(folder, "utterances that are left out for lack of an alignment", [n for n in names if n not in alignments])
-    warn_of(folder, "alignments that are left out for lack of features", [n for n in alignments if n not in names])
-    warn_of(folder, f"utterances that are in {FEATURES} more than once", [n for n in names if names[n] > 1])
+    warn_of(folder, "skipping utterances without an alignment", [n for n in names if n not in alignments])
+    warn_of(folder, "skipping alignments without features", [n for n in alignments if n not in names])
+    warn_of(folder, f"utterances listed in {FEATURES} more than once", [n for n in names if names[n] > 1])
     return utterances
 
 
@@ -84,23 +84,23 @@ def check_utterance(name: str, features: np.ndarray, labels: np.ndarray, others:
     """
     if features.ndim != 2 or labels.ndim != 1 or not np.issubdtype(labels.dtype, np.integer):
         raise ValueError(
-            f"{name} has features of shape {features.shape} and {labels.dtype} labels of shape {labels.shape}: "
-            "expected a matrix and a vector of integers"
+            f"{name} has features of shape {features.shape} and {labels.dtype} labels of shape {labels.shape}, but "
+            "needs a matrix and a vector of integers."
         )
     if len(features) != len(labels):
         raise ValueError(f"{name} has {len(features)} frames of features, but {len(labels)} labels")
     if labels.min(initial=0) < 0:
-        raise ValueError(f"{name} has the label {labels.min()}: expected numbers from 0")
+        raise ValueError(f"{name} has the label {labels.min()}, but labels must not be negative.")
     if labels.max(initial=0) >= MAX_CLASSES:
-        raise ValueError(f"{name} has the label {labels.max()}: the limit is {MAX_CLASSES:,} classes")
+        raise ValueError(f"{name} has the label {labels.max()}, but the limit is {MAX_CLASSES:,} classes.")
     if not (is_finite := abs(features) <= np.finfo(np.float32).max).all():
         frame, column = np.argwhere(~is_finite)[0]
         raise ValueError(
-            f"{name} has {features[frame, column]} in frame {frame} of {FEATURES}: expected finite numbers"
+            f"{name} has {features[frame, column]} in frame {frame} of {FEATURES}, but features must be finite."
         )
     if others and features.shape[1] != others[0].features.shape[1]:
         raise ValueError(
-            f"{name} has {features.shape[1]} features for each frame, others have {others[0].features.shape[1]}"
+            f"{name} has {features.shape[1]} features per frame, but others have {others[0].features.shape[1]}."
         )
 
 
@@ -113,11 +113,11 @@ def read_speakers(path: Path) -> dict[str, str]:
     speakers: dict[str, str] = {}
     for number, line in read_rows(path) if path.exists() else ():
         if len(words := line.split()) != 2:
-            raise ValueError(f"{path}, line {number}: got the line {line[:200]!r}, expected UTTERANCE SPEAKER")
+            raise ValueError(f"{path}, line {number}: expected UTTERANCE SPEAKER, but got {line[:200]!r}.")
         if speakers.setdefault(words[0], words[1]) != words[1]:
-            raise ValueError(f"{path}, line {number}: utterance {words[0]} has another speaker further up")
+            raise ValueError(f"{path}, line {number}: utterance {words[0]} already has a different speaker.")
     if path.exists() and not speakers:
-        warnings.warn(f"{path} is empty: each utterance counts as a speaker of its own", stacklevel=2)
+        warnings.warn(f"{path} is empty, so each utterance counts as a separate speaker.", stacklevel=2)
     return speakers
 
 

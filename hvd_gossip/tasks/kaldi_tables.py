@@ -40,12 +40,12 @@ def read_archive(folder: Path, name: str) -> Iterator[tuple[str, np.ndarray]]:
     try:
         import kaldiio  # noqa: F401
     except ImportError as error:
-        raise ValueError("speech in Kaldi's files needs kaldiio: pip install kaldiio") from error
+        raise ValueError("Reading Kaldi files requires kaldiio. Run: pip install kaldiio") from error
     index, archive = folder / f"{name}.scp", folder / f"{name}.ark"
     if index.exists():
         return read_index(index)
     if not archive.exists():
-        raise ValueError(f"{index} is missing, also as {archive.name}")
+        raise ValueError(f"{index} is missing, and so is {archive.name}.")
     return read_binary(archive) if is_binary(archive) else read_text(archive)
 
 
@@ -63,8 +63,8 @@ def reading(path: Path, place: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        cause = str(error) or "the array is cut short or has a wrong header"
-        raise ValueError(f"{path} is damaged, or not in Kaldi's form: {cause} ({place})") from error
+        cause = str(error) or "the array is truncated or has an invalid header"
+        raise ValueError(f"{path} is damaged or not in Kaldi format: {cause} ({place})") from error
 
 
 def read_index(path: Path) -> Iterator[tuple[str, np.ndarray]]:
@@ -74,7 +74,7 @@ def read_index(path: Path) -> Iterator[tuple[str, np.ndarray]]:
         with reading(path, f"line {number}"):
             name, *rest = line.split(maxsplit=1)
             if not rest or line.endswith("|") or not (found := LOCATION.fullmatch(rest[0])):
-                raise ValueError(f"got {line[:200]!r}: expected UTTERANCE FILE:OFFSET, as copy-feats writes it")
+                raise ValueError(f"expected UTTERANCE FILE:OFFSET as written by copy-feats, but got {line[:200]!r}")
             # Segments of a recording follow each other, and must not read all of it each time.
             if (place := (found["file"], int(found["offset"] or 0))) != last:
                 last, array = place, read_at(path.parent, *place)
@@ -85,7 +85,7 @@ def read_at(folder: Path, name: str, offset: int) -> np.ndarray:
     """Read one array of an archive that an index in this folder names."""
     archive = Path(name) if Path(name).exists() else folder / name
     if not archive.is_file():
-        raise ValueError(f"the archive {name!r} is found neither from the current folder nor from {folder}")
+        raise ValueError(f"the archive {name!r} was not found relative to the working directory or to {folder}")
     if offset >= archive.stat().st_size:
         raise ValueError(f"{archive} ends before byte {offset}")
     with archive.open("rb") as file:
@@ -109,7 +109,7 @@ def select(array: np.ndarray, ranges: str) -> np.ndarray:
             if first < length and first <= last < length + beyond:
                 slices.append(slice(first, last + 1))
     if len(slices) != len(parts):
-        raise ValueError(f"got the range [{ranges}]: expected [FIRST:LAST] within the shape {array.shape}")
+        raise ValueError(f"expected [FIRST:LAST] within the shape {array.shape}, but got the range [{ranges}]")
     return array[tuple(slices)].copy()
 
 
@@ -118,7 +118,7 @@ def is_binary(path: Path) -> bool:
     with reading(path, "byte 0"), path.open("rb") as file:
         start = file.read(MAX_NAME)
         if start.startswith(b"\x1f\x8b"):
-            raise ValueError("it is compressed: unpack it with gunzip")
+            raise ValueError("it is compressed and must be unpacked with gunzip")
     return re.match(rb"\s*\S+\s(\0B|NPY|PKL)", start) is not None
 
 
@@ -153,7 +153,7 @@ def read_array(file: BinaryIO) -> np.ndarray:
     file.seek(start)
     # kaldiio would unpickle such an entry, and a data file must not run code.
     if head == b"PKL":
-        raise ValueError("it holds a pickled object")
+        raise ValueError("it contains a pickled object")
     if head.startswith((b"\0B", b"NPY")):
         return read_kaldi(file)
     lines = (line.decode(errors="replace").strip() for line in iter(partial(file.readline, MAX_LINE), b""))
@@ -176,7 +176,7 @@ def parse_array(first: str, others: Iterator[str]) -> np.ndarray:
         if len(row := parse_numbers(line.removesuffix("]"))):
             rows.append(row)
             if len(row) != len(rows[0]):
-                raise ValueError(f"row {len(rows)} has {len(row)} numbers, the first has {len(rows[0])}")
+                raise ValueError(f"row {len(rows)} has {len(row)} numbers, but the first has {len(rows[0])}")
         if line.endswith("]"):
             return np.array(rows, np.float32)
     raise ValueError("a matrix lacks its closing ]")

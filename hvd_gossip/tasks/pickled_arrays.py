@@ -29,7 +29,7 @@ class PickledType:
     def read(self, data: bytes) -> np.ndarray:
         """Return the numbers that these bytes stand for."""
         if not re.fullmatch(r"[<>|=][uif][1248]", code := self._order + self._code):
-            raise ValueError(f"got an array of the type {code}, expected numbers")
+            raise ValueError(f"expected a numeric array, but got the type {code}")
         return np.frombuffer(data, code)
 
 
@@ -83,5 +83,5 @@ class ArrayUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         """Return what stands for an allowed class or function, and refuse all others."""
         if (key := (module.replace("._core.", ".core."), name)) not in ALLOWED:
-            raise pickle.UnpicklingError(f"it asks for {module}.{name}")
+            raise pickle.UnpicklingError(f"loading {module}.{name} is not allowed")
         return ALLOWED[key]

@@ -54,5 +54,5 @@ def read_topics(task: str) -> list[str]:
     try:
         from pydoc_data.topics import topics
     except ImportError as error:
-        raise ValueError(f"task {task!r} needs pydoc_data, which this Python lacks: use another one") from error
+        raise ValueError(f"Task {task!r} requires pydoc_data. Use a Python installation that includes it.") from error
     return [topics[name] for name in sorted(topics)]

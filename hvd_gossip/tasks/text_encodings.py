@@ -79,7 +79,7 @@ def examine(path: Path) -> TextFile:
     for piece in TextFile(path, encoding).pieces():
         if "\0" in piece:
             line += piece.count("\n", 0, piece.index("\0"))
-            raise NoTextError(f"{path}, line {line} is binary data: expected text, which may be .gz, .bz2 or .xz")
+            raise NoTextError(f"{path}, line {line} is binary data. Expected plain text or text in .gz, .bz2 or .xz.")
         line += piece.count("\n")
         length += len(piece)
         if not piece.isascii():
@@ -90,7 +90,7 @@ def examine(path: Path) -> TextFile:
     if not undecoded:
         return TextFile(path, encoding)
     if undecoded > MAX_ACCENTED * length or control > MAX_CONTROL * length:
-        raise NoTextError(f"{path} is not text in UTF-8, UTF-16 or Windows-1252: save the file as UTF-8")
+        raise NoTextError(f"{path} is not text in UTF-8, UTF-16 or Windows-1252. Save the file as UTF-8.")
     # A few pairs of Windows-1252, such as the German ß“, happen to be valid UTF-8, so the majority decides.
     is_windows = undecoded > multibyte and not marked_encoding(start)
     return TextFile(path, "cp1252" if is_windows else encoding, has_windows_bytes=True)
@@ -120,6 +120,6 @@ def explained_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except UnicodeError as error:
-        raise NoTextError(f"{path} is not text ({error}): save the file as UTF-8") from error
+        raise NoTextError(f"{path} is not text ({error}). Save the file as UTF-8.") from error
     except Exception as error:  # each compression has errors of its own
         raise ValueError(f"{path} cannot be read: {getattr(error, 'strerror', None) or error}") from error

@@ -80,7 +80,7 @@ def import_file(path: Path) -> ModuleType:
     is_free = "." not in path.stem and not is_taken(names[0], root)
     spec = importlib.util.spec_from_file_location(".".join(names) if is_free else f"hvd_gossip_task_{names[-1]}", path)
     if not spec or not spec.loader:
-        raise ImportError(f"{path} is no Python file")
+        raise ImportError(f"{path} is not a Python file")
     if spec.parent:
         importlib.import_module(spec.parent)
     # Dataclasses and pickle look for the module here.

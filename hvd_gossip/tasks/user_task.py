@@ -53,7 +53,7 @@ def load(name: str, folder: str | None = None) -> Task:
 
 def explained_loss(name: str, loss: Callable[[Tensor, Tensor], Tensor], outputs: Tensor, targets: Tensor) -> Tensor:
     """Return the loss of a task file, which is where a wrong label shows."""
-    with explained(f"the loss of task {name} cannot compare outputs and targets"):
+    with explained(f"the loss function of task {name} failed"):
         return loss(outputs, targets)
 
 
@@ -74,11 +74,13 @@ def call_file(name: str, path: Path, folder: str | None) -> Task:
         with explained(f"task {name} cannot be imported"):
             module = import_file(path)
         if not callable(function := getattr(module, "task", None)):
-            raise ValueError(f"task {name} has no function task(folder): it should return an hvd_gossip.tasks.Task")
+            raise ValueError(f"task {name} must define a function task(folder) that returns an hvd_gossip.tasks.Task.")
         with explained(f"task {name}: task(folder) failed"):
             task = function(folder)
     if not isinstance(task, Task):
-        raise ValueError(f"task {name}: task(folder) returned {type(task).__name__}, expected an hvd_gossip.tasks.Task")
+        raise ValueError(
+            f"task {name}: task(folder) must return an hvd_gossip.tasks.Task, but got {type(task).__name__}."
+        )
     return task
 
 
@@ -86,13 +88,13 @@ def check_kinds(task: Task) -> None:
     """Check that models, metric and recipe are what a `Task` holds."""
     models = list(task.models.values()) if isinstance(task.models, Mapping) else []
     if not models or any(isinstance(model, nn.Module) or not callable(model) for model in models):
-        raise SampleError("expected models as functions that build them, by name: {'linear': lambda: nn.Linear(1, 1)}")
+        raise SampleError("models must map names to functions that build a model: {'linear': lambda: nn.Linear(1, 1)}")
     for name, kind in (("metric", Metric), ("recipe", Recipe)):
         if not isinstance(value := getattr(task, name), kind):
-            raise SampleError(f"got a {type(value).__name__} as {name}, expected an hvd_gossip.tasks.{kind.__name__}")
+            raise SampleError(f"{name} must be an hvd_gossip.tasks.{kind.__name__}, but got {type(value).__name__}.")
     for name in ("epochs", "batch_size"):
         if not isinstance(value := getattr(task.recipe, name), int | np.integer) or value < 1:
-            raise SampleError(f"got a recipe with {name} = {value!r}, expected an integer of at least 1")
+            raise SampleError(f"recipe.{name} must be a positive integer, but got {value!r}.")
 
 
 def with_plain_values(task: Task) -> Task:

@@ -35,17 +35,17 @@ class SelectedSamples:
 
 
 def hold_out(task: Task, part: float, seed: int) -> Task:
-    """Return the task with a part of its training samples in place of the test set, and trained on the others.
+    """Split off a validation set, and return a task that is evaluated on it and trains on the remaining samples.
 
-    A task that has a validation set of its own is evaluated on that set, and keeps all training samples.
+    A task that already has a validation set is evaluated on that set and keeps all its training samples.
 
     Args:
-        task: any task.
-        part: of the training samples, between 0 and 1.
-        seed: determines the samples, together with the task alone: all ranks hold out the same ones.
+        task: the task to split.
+        part: the fraction of the training samples to hold out, between 0 and 1.
+        seed: the seed of the split. All ranks hold out the same samples for a given task and seed.
 
     Raises:
-        ValueError: all samples belong together, or labels or groups are not one for each sample.
+        ValueError: all samples are in one group, or there is not exactly one label or group ID per sample.
 
     Example:
         >>> from hvd_gossip.tasks import load
@@ -102,8 +102,8 @@ def choose_validation(task: Task, part: float, seed: int) -> np.ndarray:
     _, numbers, sizes = np.unique(groups, return_inverse=True, return_counts=True)
     if len(sizes) < 2:
         raise ValueError(
-            f"got data.validation = {part} for task {task.name!r}, whose training samples all belong together: leave "
-            "it out, or give the task more groups"
+            f"--data.validation {part} cannot split task {task.name!r}, because all its training samples are in one "
+            "group. Remove the option, or give the task more groups."
         )
     order = np.random.Generator(np.random.PCG64([seed, 3])).permutation(len(sizes))
     count = 1 + int(np.searchsorted(sizes[order].cumsum(), part * len(groups)))

@@ -42,7 +42,7 @@ def wikitext2(folder: str | None = None) -> Task:
     suffix = next((end for end in ("tokens", "raw") if find_file(path / f"wiki.train.{end}").exists()), "tokens")
     paths = [find_file(path / f"wiki.{split}.{suffix}") for split in ("train", "test")]
     if missing := [file for file in paths if not file.is_file()]:
-        raise ValueError(f"{missing[0]} is missing: expected {FILES} in the folder")
+        raise ValueError(f"{missing[0]} is missing. The folder must contain {FILES}.")
     train, test = map(examine, paths)
     warn_of(path, WINDOWS_NOTE, [file.path.name for file in (train, test) if file.has_windows_bytes])
     # The text is read twice, because a list of its words would take many times the size of the file.
@@ -75,7 +75,7 @@ def read_sequences(file: TextFile, numbers: dict[str, int]) -> Tokens:
     sequences = split_sequences(encode(chain.from_iterable(read_words(file)), numbers), SEQUENCE_LENGTH)
     if not len(sequences):
         count = sum(map(len, read_words(file)))
-        raise ValueError(f"{file.path} holds {count} words, expected more than {SEQUENCE_LENGTH}")
+        raise ValueError(f"{file.path} contains {count} words, but needs more than {SEQUENCE_LENGTH}.")
     return sequences
 
 
@@ -87,7 +87,7 @@ def read_words(file: TextFile) -> Iterator[list[str]]:
         words, last = (rest + LINE_END.sub(f" {END} ", piece)).split(), piece[-1]
         if rest and len(words[0]) > PIECE_LENGTH:
             raise ValueError(
-                f"{file.path}, line {line} has a word of more than the limit of {PIECE_LENGTH:,} characters"
+                f"{file.path}, line {line} has a word longer than the limit of {PIECE_LENGTH:,} characters."
             )
         line += piece.count("\n")
         rest = "" if last.isspace() else words.pop()

@@ -38,6 +38,6 @@ def warn_if_constant(config: TrainConfig, method: Algorithm, graph: Schedule, st
     if method.centralized or config.graph.partition(":")[0].strip() != ADA:
         return
     if (degree := graph(0, 0).degree) == graph(method.round_of(steps - 1), config.epochs - 1).degree:
-        advice = "it takes 4 replicas to have fewer" if graph.n < 4 else "in a new run, ada without options adapts"
-        text = f"graph {config.graph!r} never changes in this run, each replica keeps {degree} neighbors: {advice}"
+        advice = "Ada needs at least 4 replicas" if graph.n < 4 else "Use ada without options in a new run"
+        text = f"graph {config.graph!r} never changes in this run, so each replica keeps {degree} neighbors. {advice}."
         warnings.warn(text, stacklevel=2)

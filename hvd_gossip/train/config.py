@@ -91,21 +91,21 @@ def check_values(config: TrainConfig, n: int) -> None:
     spec_string.check_choice("allreduce_backend", config.allreduce_backend, ALLREDUCE_BACKENDS)
     if config.n not in (None, n):
         ranks = "1 rank" if n == 1 else f"{n} ranks"
-        raise ValueError(f"got n = {config.n}, but this job has {ranks}: use mpirun -n {config.n}, or leave n out")
+        raise ValueError(f"n is set to {config.n}, but this job has {ranks}. Use mpirun -n {config.n}, or remove n.")
     check_number("seed", config.seed, lambda seed: seed <= MAX_SEED, f"at most {MAX_SEED}")
     for name, value in flat(nested(config)).items():
         if isinstance(value, float):
             check_number(name, value, math.isfinite, "a finite number")
-    expected = f"at most {MAX_CONCENTRATION:.0e}; leave it out for even shards"
+    expected = f"at most {MAX_CONCENTRATION:.0e} (omit it for IID shards)"
     check_number("data.dirichlet", config.data.dirichlet or 0, lambda value: value <= MAX_CONCENTRATION, expected)
     check_optimizer(with_optimizer(config).optimizer)
     if any(milestone >= 1 for milestone in config.lr.milestones):
-        raise ValueError(f"lr.milestones are fractions of the run below 1, got {config.lr.milestones}")
+        raise ValueError(f"--lr.milestones must be fractions of the run below 1, but got {config.lr.milestones}.")
     clock_model(config, n)
     parse_interval(config.checkpoint_every)
     parse_failures(config.failures, n)
     if config.keep_epochs and not config.init_from:
-        raise ValueError("got keep_epochs without init_from: name the run whose epochs are meant")
+        raise ValueError("--keep_epochs requires --init_from. Specify the run whose epochs should count.")
 
 
 def with_optimizer(config: TrainConfig) -> TrainConfig:
@@ -141,11 +141,13 @@ def parse_failures(text: str | None, n: int) -> dict[int, list[int]]:
     for entry in text.split(",") if text else ():
         match = re.fullmatch(r"(\d+)@(\d+)", entry.strip())
         if not match or int(match[1]) >= n:
-            raise ValueError(f"got failures = {text!r}: expected RANK@STEP,… with ranks from 0 to {n - 1}")
+            raise ValueError(f"--failures must be RANK@STEP,… with ranks from 0 to {n - 1}, but got {text!r}.")
         failures[int(match[2])].append(int(match[1]))
     ranks = [rank for dead in failures.values() for rank in dead]
     if len(set(ranks)) < len(ranks) or len(ranks) >= n:
-        raise ValueError(f"got failures = {text!r}: expected each rank once, and at least one of {n} that stays")
+        raise ValueError(
+            f"--failures must list each rank at most once and keep one of the {n} ranks alive, but got {text!r}."
+        )
     return dict(failures)
 
 
@@ -158,7 +160,7 @@ def warn_of_late_failures(failures: dict[int, list[int]], steps: int) -> None:
     if late := remaining_failures(failures, steps):
         named = ", ".join(f"{rank}@{step}" for step, ranks in sorted(late.items()) for rank in ranks)
         warnings.warn(
-            f"got failures {named}, but the run has {steps:,} steps while nobody dies: these ranks may stay alive",
+            f"The failures {named} may never happen, because the run has only {steps:,} steps if no rank fails.",
             stacklevel=2,
         )
 
@@ -199,7 +201,7 @@ def graph_size(config: TrainConfig, n: int) -> int:
     if config.group_size is None:
         return n
     if not config.group_size.isdigit() or int(config.group_size) < 1 or n % int(config.group_size):
-        raise ValueError(f"got group_size = {config.group_size!r} for {n} ranks: expected a divisor of {n}, or node")
+        raise ValueError(f"--group_size must be 'node' or a divisor of the {n} ranks, but got {config.group_size!r}.")
     return n // int(config.group_size)
 
 

@@ -86,10 +86,10 @@ class DivergenceCheck:
         """Return what has happened in an epoch with its likely cause, and what to do about it."""
         task, name = self._setup.task, self._setup.config.task
         if self._may_hold_nan and (sample := find_nan(task.train, "training", self._batch_of(found, epoch))):
-            return f"{found}, and in task {name} {sample}", "mend the data"
+            return f"{found}, and in task {name} {sample}", "Fix the data"
         if found.step == 1 and found.rank is not None:
-            return f"{found}, before any update", "check the data, the model and the loss"
-        return f"{found}, at the learning rate {found.lr:g}", "take a lower lr.base"
+            return f"{found}, before any update", "Check the data, the model and the loss"
+        return f"{found}, at learning rate {found.lr:g}", "Lower --lr.base"
 
     def _batch_of(self, found: Divergence, epoch: int) -> list[list[int]]:
         """Return the batch of the step, as it is where replicas have shards, for a search to begin with."""

@@ -56,9 +56,7 @@ def parse_interval(text: str | None) -> tuple[int, float]:
         return 0, 0.0
     match = re.fullmatch(r"(\d+)|(\d+(?:\.\d+)?)min", text.strip())
     if not match or not float(match[1] or match[2]):
-        raise ValueError(
-            f"got checkpoint_every = {text!r}: expected a number of steps, as 500, or of minutes, as 10min"
-        )
+        raise ValueError(f"--checkpoint_every must be a number of steps (500) or of minutes (10min), but got {text!r}.")
     return int(match[1] or 0), 60 * float(match[2] or 0)
 
 

@@ -178,10 +178,10 @@ def read(folder: str | Path) -> Norms:
     parts = [read_file(path) for path in sorted(Path(folder).glob("epoch_*.h5"))]
     if not parts:
         if not Path(folder).is_dir():
-            raise ValueError(f"there is no folder {folder}: expected 'norms' in the folder of a run that records them")
-        raise ValueError(f"{folder} holds no norms: no epoch is done yet, or the run did not record them")
+            raise ValueError(f"The folder {folder} does not exist. Expected the 'norms' folder of a run.")
+        raise ValueError(f"{folder} contains no norms. Either no epoch has finished, or the run did not record them.")
     if len({(part.names, part.parameters.shape[1:]) for part in parts}) > 1:
-        raise ValueError(f"{folder} holds norms of different models, or of a number of replicas that has changed")
+        raise ValueError(f"{folder} contains norms of different models or different numbers of replicas.")
     return Norms(parts[0].names, *(np.concatenate(values) for values in list(zip(*parts, strict=True))[1:]))
 
 

@@ -14,7 +14,7 @@ from hvd_gossip.utils import spec_string
 
 __all__ = ["check_optimizer", "create_optimizer", "mark_hidden_layers"]
 
-UNFIT = {"lbfgs": "evaluates the loss several times in a step", "sparseadam": "takes sparse gradients only"}
+UNFIT = {"lbfgs": "evaluates the loss several times per step", "sparseadam": "only accepts sparse gradients"}
 IS_HIDDEN = "is_hidden_weight"
 """An attribute of parameters, because an optimizer is given parameters, and does not see the model."""
 NO_LINEAR_MAPS = (nn.Embedding, nn.EmbeddingBag, nn.LayerNorm, nn.RMSNorm)
@@ -117,18 +117,21 @@ def check_optimizer(config: OptimizerConfig) -> None:
     if (name := config.name) is None:
         return
     if name in UNFIT:
-        raise ValueError(f"got optimizer.name {name}, which {UNFIT[name]}: use another one, or a script of your own")
+        raise ValueError(
+            f"Optimizer {name} is not supported because it {UNFIT[name]}. Use another optimizer or your own training "
+            "script."
+        )
     spec_string.check_choice("optimizer.name", name, kinds().keys() - UNFIT.keys())
     if config.nesterov and not (name == "sgd" and config.momentum > 0):
-        raise ValueError("optimizer.nesterov needs optimizer.name sgd and optimizer.momentum above 0")
+        raise ValueError("--optimizer.nesterov requires --optimizer.name sgd and a positive --optimizer.momentum.")
     if name != "sgd" and config.momentum != OptimizerConfig().momentum:
         raise ValueError(
-            f"got optimizer.momentum = {config.momentum} with optimizer.name = {name!r}, which keeps PyTorch's "
-            "defaults: leave it out, or use sgd"
+            f"--optimizer.momentum {config.momentum} only applies to sgd; {name!r} uses PyTorch's defaults. Remove the "
+            "option or use sgd."
         )
     if config.weight_decay and "weight_decay" not in inspect.signature(kinds()[name]).parameters:
         raise ValueError(
-            f"optimizer {name} has no weight decay, got {config.weight_decay:g}: give optimizer.weight_decay 0"
+            f"Optimizer {name} has no weight decay, but got {config.weight_decay:g}. Set --optimizer.weight_decay 0."
         )
 
 

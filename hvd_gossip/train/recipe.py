@@ -126,12 +126,12 @@ def warn_of_limits(given: TrainConfig, config: TrainConfig, task: Task) -> None:
         and config.lr.base > limit / scaled
         and (config.lr.warmup_epochs or 0) * steps < WARMUP_STEPS
     ):
-        doubts.append(f"the learning rate soon rises to {rate:.3g} (give --lr.base {limit / scaled:.2g})")
+        doubts.append(f"the learning rate quickly rises to {rate:.3g} (use --lr.base {limit / scaled:.2g})")
     if given.epochs is None and config.epochs * steps < MIN_STEPS:
-        doubts.append(f"it ends after step {config.epochs * steps} (give --epochs {math.ceil(MIN_STEPS / steps)})")
+        doubts.append(f"training ends after step {config.epochs * steps} (use --epochs {math.ceil(MIN_STEPS / steps)})")
     if given.data.batch_size is None and shard < (needed := SMALL_BATCH * recipe.batch_size):
         most = max(1, int(len(task.train) / needed))
-        doubts.append(f"a batch has the size {shard} (take at most {most:,} replicas, or a task with more samples)")
+        doubts.append(f"the batch size is only {shard} (use at most {most:,} replicas, or a task with more samples)")
     if doubts:
-        text = f"the recipe of task {task.name!r} may not learn on {config.n:,} replicas: {'; '.join(doubts)}"
+        text = f"The recipe of task {task.name!r} may not converge on {config.n:,} replicas: {'; '.join(doubts)}."
         warnings.warn(text, stacklevel=2)

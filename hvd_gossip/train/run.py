@@ -79,7 +79,7 @@ def choose_graph(config: TrainConfig, ranks: World, size: int) -> TrainConfig:
     if is_news and ranks.rank == 0 and config.progress != "none" and not setup.method_of(config).centralized:
         reason = f"for {len(set(nodes))} node{'s' * (len(set(nodes)) > 1)}"
         if (configuration.run_path(chosen, size) / CONFIG).exists():
-            reason = f"as {chosen.run} has begun"
+            reason = f"as stored in {chosen.run}"
         print(f"graph auto is {chosen.graph}, {reason}", flush=True)
     return chosen
 
@@ -96,7 +96,7 @@ def place_replicas(parts: Setup, ranks: World) -> World:
         before, after = (
             placement.count_crossings(parts.schedule, layout) for layout in (nodes, [nodes[rank] for rank in placed])
         )
-        print(f"replicas are placed so that {after:g} messages of a round leave their node, not {before:g}", flush=True)
+        print(f"replica placement reduces inter-node messages per round from {before:g} to {after:g}", flush=True)
     return world.reorder(placed)
 
 
@@ -109,13 +109,13 @@ def simulate(config: TrainConfig) -> Path:
     """
     n = config.n
     if n is None:
-        raise ValueError("the number of replicas is missing: give -n")
+        raise ValueError("The number of replicas is missing. Set it with -n.")
     if config.group_size == "node":
-        raise ValueError("got group_size = 'node', but replicas in one process have no nodes: give a number")
+        raise ValueError("--group_size node is not available in a simulation, which has no nodes. Use a number.")
     if config.fit_to_link:
-        raise ValueError("got fit_to_link, but replicas in one process have no links: leave it out, or train on ranks")
+        raise ValueError("--fit_to_link is not available in a simulation, which has no links. Remove it or use train.")
     if config.transport != "auto":
-        raise ValueError(f"got transport {config.transport}, but replicas in one process send nothing: leave it out")
+        raise ValueError(f"--transport {config.transport} is not available in a simulation. Remove it.")
     if config.elastic:
         config = choose_part(config, n)
     config = setup.keep_algorithm(config, n, SIMULATED)
@@ -127,8 +127,8 @@ def simulate(config: TrainConfig) -> Path:
     parts = setup.build(config, n)
     if config.failures and parts.algorithm.asynchronous:
         raise ValueError(
-            f"got failures with algorithm {parts.algorithm.name!r}, whose simulated replicas all stay alive: leave one "
-            "out, or train on ranks"
+            f"--failures cannot be simulated with algorithm {parts.algorithm.name!r}. Remove it, choose another "
+            "algorithm, or use train."
         )
     backend = AsynchronousSimulation if parts.algorithm.asynchronous else SimulatedBackend
     while (path := Trainer(parts, backend(parts)).run()) is None:

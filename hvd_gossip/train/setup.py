@@ -146,13 +146,13 @@ def check_samples(task: Task, data: DataConfig, n: int) -> None:
     """
     if len(task.train) < n:
         raise ValueError(
-            f"got {n:,} replicas for the {len(task.train):,} training samples of task {task.name!r}: start at most one "
-            "for each sample"
+            f"Cannot train {n:,} replicas on the {len(task.train):,} training samples of task {task.name!r}. Use at "
+            "most one replica per sample."
         )
     shard, has_equal_shards = -(-len(task.train) // n), data.sharding == "static" and data.dirichlet is None
     if has_equal_shards and data.batch_size is not None and data.batch_size > shard:
-        text = f"got data.batch_size = {data.batch_size:,}, but each of {n:,} replicas has at most {shard:,} samples"
-        warnings.warn(f"{text}: it takes a single, smaller batch in each epoch", stacklevel=2)
+        text = f"--data.batch_size is {data.batch_size:,}, but each of {n:,} replicas has at most {shard:,} samples"
+        warnings.warn(f"{text}, so every epoch is a single, smaller batch.", stacklevel=2)
 
 
 def check(config: TrainConfig, n: int) -> None:

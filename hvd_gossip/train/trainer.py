@@ -129,7 +129,7 @@ class Trainer:
         with self._recorder as recorder:
             self._checkpoints = self._open_folder()
             if from_first(self.group, self._is_done_without_checkpoints):
-                recorder.say(f"all {self.epochs} epochs are done already; no checkpoint was kept")
+                recorder.say(f"all {self.epochs} epochs are already done; no checkpoint was kept")
                 return self.folder
             self._resume()
             self.group.run_collectively(lambda: recorder.open(state.epoch))
@@ -178,7 +178,7 @@ class Trainer:
         records = read(self.folder / "metrics.jsonl")
         is_done = len(records) == self.epochs and "diverged" not in records[-1]
         if is_done and self.config.merge and not (self.folder / "merged.pt").exists():
-            raise ValueError(f"got merge, but {self.folder} has kept no checkpoint: train again in another folder")
+            raise ValueError(f"--merge needs a checkpoint, but {self.folder} kept none. Train again in another folder.")
         return is_done
 
     def _take_steps(self, epoch: int) -> Request:
@@ -273,8 +273,8 @@ class Trainer:
         if self.group.rank == 0:
             print(
                 f"{self.folder}: stopped by a signal after {position.epoch} of {self.epochs} epochs and "
-                f"{position.step} steps, saved in {self._checkpoints.reset_seconds():.1f} s; the same command goes on "
-                "from here",
+                f"{position.step} steps, saved in {self._checkpoints.reset_seconds():.1f} s. Run the same command "
+                "again to resume.",
                 flush=True,
             )
         self.group.barrier()
@@ -287,8 +287,8 @@ class Trainer:
         is_ended = self.config.on_divergence == "stop"
         if self.group.rank == 0:
             what, advice = self._divergence.explain(found, epoch)
-            advice = advice if is_ended else "it goes on"
-            print(f"{self.folder}: diverged, {what}: {advice}", file=sys.stderr, flush=True)
+            advice = advice if is_ended else "Training continues"
+            print(f"{self.folder}: diverged, {what}. {advice}.", file=sys.stderr, flush=True)
         if not is_ended:
             return
         self._checkpoints.finish()
@@ -311,7 +311,7 @@ class Trainer:
 
     def _claim_folder(self) -> None:
         self._recorder.claim()
-        self._recorder.say(f"trains on {self.backend.device_text}")
+        self._recorder.say(f"training on {self.backend.device_text}")
         if self.backend.stepper.feedback:
             self._recorder.say(describe_method(self._algorithm, self.backend.optimizer, "--algorithm dpsgd"))
         save_about(self.folder, self.task, self.backend.model, self.config.n or 1, self.backend.is_simulated)
@@ -326,11 +326,11 @@ class Trainer:
                 step = 0
                 state.begin_epoch(epoch)
             within = f", and {step} steps of the next one" if step else ""
-            self._recorder.say(f"{epoch} of {self.epochs} epochs are done already{within}")
+            self._recorder.say(f"{epoch} of {self.epochs} epochs are already done{within}")
         elif self.config.keep_epochs and self.config.init_from:
             run = Path(self.config.init_from).expanduser()
             state.begin_epoch(min(self.epochs, from_first(self.group, lambda: initial_model.newest(run)[0].epoch)))
             if self.group.rank == 0:
                 copy_records(run, self.folder, state.epoch)
-            end = "" if state.epoch < self.epochs else ", which are all"
-            self._recorder.say(f"goes on after {state.epoch} epochs of {run}{end}")
+            end = "" if state.epoch < self.epochs else "; no epochs remain"
+            self._recorder.say(f"continuing after {state.epoch} epochs of {run}{end}")

@@ -50,6 +50,6 @@ def loading_problem() -> str | None:
 def explain(error: OSError) -> str:
     """Return what follows from an error of the loader, such as a C library that is too old, and what to do."""
     return (
-        f"compiled parts of hvd_gossip do not load ({error}), so slower code takes their place: install the package "
-        "from its sources on this machine"
+        f"compiled parts of hvd_gossip failed to load ({error}), so slower code is used instead. Reinstall the package "
+        "from source on this machine."
     )

@@ -35,15 +35,15 @@ Options = TypeVar("Options")
 Rename = Callable[[str], str]
 """A function that returns the dotted name of the option that a given one stands for."""
 EXPECTED: dict[Any, str] = {
-    PositiveInt: "a whole number above 0",
-    NonNegativeInt: "a whole number of at least 0",
-    PositiveFloat: "a number above 0",
-    NonNegativeFloat: "a number of at least 0",
+    PositiveInt: "a positive integer",
+    NonNegativeInt: "a non-negative integer",
+    PositiveFloat: "a positive number",
+    NonNegativeFloat: "a non-negative number",
     OpenUnitInterval: "a number between 0 and 1",
     bool: "true or false",
-    int: "a whole number",
+    int: "an integer",
     float: "a number",
-    str: "text",
+    str: "a string",
 }
 """The types of single values in words."""
 SYNONYMS = {"learning_rate": "lr.base", "topology": "graph"}
@@ -185,7 +185,7 @@ def flatten(values: Mapping[Any, Any], types: Mapping[str, Any], rename: Rename 
     options = {}
     for name, value, line in entries(values, types, rename):
         if name in options:
-            raise ValueError(f"{name!r} is given twice: keep one of the two{line}")
+            raise ValueError(f"{name!r} is given twice. Remove one of them{line}")
         options[name] = plain(value) if takes_text(types[name]) else values_of(value)
     return options
 
@@ -206,7 +206,7 @@ def entries(
             yield from entries(value, types, rename, f"{name}.")
         elif value is not None:
             examples = " or ".join(members[:2])
-            raise ValueError(f"got {value} for {name}, which is a group of options: give {examples}, …{line}")
+            raise ValueError(f"{name} is a group of options and cannot be set to {value}. Use {examples}, …{line}")
 
 
 def takes_text(hint: Any) -> bool:
@@ -248,7 +248,7 @@ def convert(name: str, hint: Any, value: Any) -> Any:
     Example:
         >>> convert("epochs", PositiveInt | None, "many")
         Traceback (most recent call last):
-        ValueError: got many for epochs: expected a whole number above 0
+        ValueError: epochs must be a positive integer, but got many
     """
     parser = Parser()
     parser.add_argument("--value", type=hint)
@@ -259,7 +259,7 @@ def convert(name: str, hint: Any, value: Any) -> Any:
     if get_origin(hint) is list and isinstance(items, list):
         for item in items:
             convert(name, get_args(hint)[0], item)
-    raise ValueError(f"got {value} for {name}: expected {describe_type(hint, str(value))}")
+    raise ValueError(f"{name} must be {describe_type(hint, str(value))}, but got {value}")
 
 
 def first_type(hint: Any) -> Any:
@@ -297,4 +297,4 @@ def unknown_option(name: str, names: Collection[str], advice: str = "") -> str:
     nearest = same or difflib.get_close_matches(name, names, n=1)
     if nearest:
         return f"unknown option {name!r}; did you mean {nearest[0]!r}?"
-    return f"unknown option {name!r}: {advice or 'expected one of ' + ', '.join(names)}"
+    return f"unknown option {name!r}. {advice or 'Expected one of ' + ', '.join(names)}"

@@ -107,7 +107,7 @@ def new_figure(path: Path, width: float, height: float) -> Figure:
         ValueError: the name of the file ends in none of `FORMATS`.
     """
     if path.suffix[1:].lower() not in FORMATS:
-        raise ValueError(f"got {path} for the plot: expected a name that ends in .png, .svg or .pdf")
+        raise ValueError(f"The plot's file name must end in .png, .svg or .pdf, but got {path}.")
     return blank_figure(width, height)
 
 
@@ -116,7 +116,7 @@ def blank_figure(width: float, height: float) -> Figure:
     try:
         from matplotlib.figure import Figure
     except ImportError as error:
-        raise ValueError("plots need matplotlib: pip install matplotlib") from error
+        raise ValueError("Plotting requires matplotlib. Run: pip install matplotlib") from error
     return Figure(figsize=(width, height), layout="constrained")
 
 

@@ -72,11 +72,11 @@ def read_lines(path: Path, max_line: int = MAX_LINE) -> Iterator[tuple[int, str]
             for number, line in enumerate(iter(partial(file.readline, max_line + 1), ""), start=1):
                 line = line.removesuffix("\n")
                 if "\0" in line:
-                    raise ValueError(f"{path}, line {number} is no text: save the file as UTF-8")
+                    raise ValueError(f"{path}, line {number} is not text. Save the file as UTF-8.")
                 if len(line) > max_line:
                     raise ValueError(f"{path}, line {number} is longer than the limit of {max_line:,} characters")
                 yield number, line
     except OSError as error:
         raise ValueError(f"{path} cannot be read: {error.strerror}") from error
     except UnicodeError as error:
-        raise ValueError(f"{path} is no text ({error}): save the file as UTF-8") from error
+        raise ValueError(f"{path} is not text ({error}). Save the file as UTF-8.") from error

@@ -62,7 +62,7 @@ class Loader(yaml.SafeLoader):
         if self._deepest > MAX_DEPTH:
             raise mistake(f"values are nested beyond the limit of {MAX_DEPTH} levels", event)
         if self._count > MAX_VALUES:
-            raise mistake(f"there are more names and values than the limit of {MAX_VALUES:,}", event)
+            raise mistake(f"the number of keys and values exceeds the limit of {MAX_VALUES:,}", event)
         self._depth += 1
         node = super().compose_node(parent, index)
         self._depth -= 1
@@ -77,7 +77,7 @@ class Loader(yaml.SafeLoader):
             if not isinstance(key, yaml.ScalarNode):
                 raise mistake("expected a name before the colon; put text with brackets or braces in quotes", key)
             if key.value in names:
-                raise mistake(f"{key.value!r} is given twice: keep one of the two", key)
+                raise mistake(f"{key.value!r} is given twice. Remove one of them", key)
             names.add(key.value)
             key.tag = f"{TAG}str" if key.tag == f"{TAG}null" else key.tag
         return node
@@ -156,16 +156,16 @@ def parse_mapping(text: str, source: object) -> dict[Any, Any]:
         line = f", line {mark.line + 1}" if mark else ""
         problem = str(error.problem or error.context)
         problem = f"{error.context}, {problem}" if problem.startswith("but ") else problem
-        problem = "found a tab, where YAML takes blanks only" if "'\\t'" in problem else problem
+        problem = "found a tab, but YAML only allows spaces here" if "'\\t'" in problem else problem
         raise ValueError(f"{source}{line}: {problem}") from error
     except yaml.reader.ReaderError as error:
         number = next(n for n, line in enumerate(text.split("\n"), start=1) if chr(error.character) in line)
-        raise ValueError(f"{source}, line {number} has a character that is no text: save it as UTF-8") from error
+        raise ValueError(f"{source}, line {number} contains a non-text character. Save the file as UTF-8.") from error
     except yaml.YAMLError as error:
         raise ValueError(f"{source} cannot be read as YAML: {error}") from error
     if not isinstance(values, dict):
         content = {type(None): "is empty", list: "holds a list"}.get(type(values), "holds a single value")
-        raise ValueError(f"{source} {content}: expected options as NAME: VALUE, one on each line")
+        raise ValueError(f"{source} {content}. Expected one NAME: VALUE option per line.")
     return values
 
 
@@ -176,9 +176,9 @@ def read_mapping(path: Path) -> dict[Any, Any]:
         ValueError: the file cannot be read, or as for `parse_mapping`.
     """
     if not path.exists():
-        raise ValueError(f"there is no file {path}: check its name and the current folder")
+        raise ValueError(f"The file {path} does not exist. Check its name and the working directory.")
     if path.is_dir():
-        raise ValueError(f"{path} is a folder: expected a YAML file")
+        raise ValueError(f"{path} is a folder, but a YAML file was expected.")
     try:
         with open_text(path) as file:
             text = file.read(MAX_CHARACTERS + 1)

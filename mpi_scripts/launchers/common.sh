@@ -81,7 +81,7 @@ start_ranks() {
 requeue_job() {
   local count=${SLURM_RESTART_COUNT:-0}
   if [ "$count" -lt "${requeues:-0}" ]; then
-    echo "$(date '+%F %T') the job goes on after restart $((count + 1)) of at most $requeues"
+    echo "$(date '+%F %T') the job will resume after restart $((count + 1)) of at most $requeues"
     # Slurm then ends this script. Where the job may not start again, it says why.
     scontrol requeue "$SLURM_JOB_ID" || true
   fi

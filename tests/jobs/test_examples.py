@@ -160,5 +160,5 @@ def test_slurm_job_goes_on_after_its_time_limit():
         slurm.output(cluster, "scancel", "--batch", "--signal=USR1", number)
         slurm.wait_for(lambda: not slurm.output(cluster, "squeue", "-h", "-j", number), "the job hangs", LIMIT)
     assert "the time is over: Slurm starts the job again" in log.read_text()
-    assert re.search(r"epochs? (is|are) done already", log.read_text())
+    assert re.search(r"epochs? (is|are) already done", log.read_text())
     assert len(records(run)) == 5

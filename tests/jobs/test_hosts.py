@@ -77,7 +77,7 @@ def test_a_placement_changes_what_leaves_a_host_and_nothing_else(train, tmp_path
             options = ("--graph", "exponential", "--placement", placement, "--epochs", "2", "--data.batch_size", "8")
             job = train(4, *options, "--run", tmp_path / placement, **settings).check()
             sent.append(bytes_between_hosts() - before)
-    assert "replicas are placed so that 4 messages of a round leave their node, not 6" in job.out
+    assert "replica placement reduces inter-node messages per round from 6 to 4" in job.out
     replicas = [[record["loss_replicas"] for record in records(tmp_path / name)] for name in ("none", "auto")]
     assert replicas[0] == replicas[1]
     assert sent[1] < 0.75 * sent[0]
@@ -96,7 +96,7 @@ def test_by_default_one_model_leaves_a_host_in_a_step_and_a_run_keeps_its_graph(
     again = train(4, *options, "--run", tmp_path / "auto").check()
     if algorithm == "dpsgd":
         assert "graph auto is node_peers:ranks_per_node=2, for 2 nodes\n" in job.out
-        assert f"graph auto is node_peers:ranks_per_node=2, as {tmp_path / 'auto'} has begun\n" in again.out
+        assert f"graph auto is node_peers:ranks_per_node=2, as stored in {tmp_path / 'auto'}\n" in again.out
 
 
 def test_unequal_hosts_average_behind_the_computation_and_end_with_averages_under_way(run):

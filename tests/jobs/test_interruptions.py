@@ -37,7 +37,7 @@ def test_a_run_resumed_within_an_epoch_equals_the_undisturbed_one(train, tmp_pat
     shutil.rmtree(newest_checkpoint(run))
     assert "_step_" in newest_checkpoint(run).name
     job = train(3, *options, "--run", run).check()
-    assert "1 of 2 epochs are done already, and 50 steps of the next one" in job.out
+    assert "1 of 2 epochs are already done, and 50 steps of the next one" in job.out
     assert_same_run(run, tmp_path / "whole")
 
 
@@ -93,7 +93,7 @@ def test_a_run_that_is_fitted_to_the_link_goes_on_from_its_own_config(train, tmp
     ).check()
     shutil.rmtree(newest_checkpoint(run))
     job = train(2, "--config", run / "config.yaml").check()
-    assert "1 of 2 epochs are done already, and" in job.out
+    assert "1 of 2 epochs are already done, and" in job.out
     assert len(records(run)) == 2 and records(run)[1]["train_loss"] < records(run)[0]["train_loss"]
 
 
@@ -108,8 +108,8 @@ def test_launch_starts_a_run_again_whose_rank_has_died(train, python, tmp_path):
     (mpirun,) = children_of(process.pid)
     os.kill(children_of(mpirun)[1], signal.SIGKILL)
     job = finish(process).check()
-    assert "hvd-gossip: the ranks ended with status 137; restart 1 of 1\n" in job.err
-    assert "1 of 3 epochs are done already" in job.out
+    assert "hvd-gossip: the ranks exited with status 137; restart 1 of 1\n" in job.err
+    assert "1 of 3 epochs are already done" in job.out
     train(2, *options, "--run", tmp_path / "whole").check()
     assert_same_run(run, tmp_path / "whole")
 
@@ -138,7 +138,7 @@ def test_an_asynchronous_run_uses_every_sample_once_though_it_was_saved_in_betwe
 def test_impossible_intervals_are_refused(commands, tmp_path):
     texts = ["0", "x", "-3", "5h", "0min"]
     job = commands(2, *(["train", f"--checkpoint_every={text}", "--run", tmp_path / "run"] for text in texts))
-    check_refusals(job, [f"got checkpoint_every = '{text}': expected a number of steps" for text in texts])
+    check_refusals(job, [f"must be a number of steps (500) or of minutes (10min), but got '{text}'" for text in texts])
 
 
 def mean_model(run) -> dict[str, torch.Tensor]:
@@ -160,7 +160,7 @@ def test_another_number_of_ranks_goes_on_from_the_mean(train, simulate, of_four_
     """Saved by 4 ranks after 2 of 3 epochs; on ranks and in the simulator."""
     more = ["--graph", "ring", "--seed", "2", "--epochs", "3", "--init_from", of_four_ranks, "--keep_epochs", "true"]
     job = train(n, *more, "--run", tmp_path / "second", OMPI_MCA_rmaps_base_oversubscribe="1").check()
-    assert "goes on after 2 epochs of" in job.out
+    assert "continuing after 2 epochs of" in job.out
     lines = records(tmp_path / "second")
     assert lines[:2] == records(of_four_ranks)
     assert [line["epoch"] for line in lines] == [1, 2, 3] and len(lines[2]["train_loss_replicas"]) == n
@@ -188,7 +188,7 @@ def test_a_run_starts_from_the_mean_of_another(train, of_four_ranks, tmp_path):
         if "running" not in name and "batches" not in name:  # statistics of BatchNorm follow the data
             torch.testing.assert_close(value.double(), expected[name], rtol=1e-5, atol=1e-6)
     job = train(2, "--init_from", tmp_path / "nothing", "--run", tmp_path / "fourth")
-    assert job.status == 2 and "expected a folder that hvd-gossip train has written" in job.err
+    assert job.status == 2 and "Expected a folder written by hvd-gossip train" in job.err
 
 
 @pytest.mark.parametrize(

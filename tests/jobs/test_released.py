@@ -24,7 +24,7 @@ def test_a_stored_run_ends_as_in_its_release(train, tmp_path, monkeypatch, relea
     monkeypatch.chdir(folder)
     expected = json.loads((folder / "expected.json").read_text())["runs"][name]
     job = train(expected["ranks"], *expected["options"].split(), "--run", name).check()
-    assert "2 of 3 epochs are done already" in job.out
+    assert "2 of 3 epochs are already done" in job.out
     assert job.err.count("old spelling") == warnings
     *kept, last = records(folder / name)
     assert all(old.items() <= new.items() for old, new in zip(expected["stored_records"], kept, strict=True))

@@ -72,7 +72,7 @@ def test_a_simulation_is_resumed_bit_for_bit(simulate, tmp_path):
     simulate(*options).check()
     uninterrupted = records(run)
     shutil.rmtree(newest_checkpoint(run))
-    assert "2 of 3 epochs are done already" in simulate(*options).out
+    assert "2 of 3 epochs are already done" in simulate(*options).out
     assert records(run) == uninterrupted
 
 
@@ -104,7 +104,7 @@ def test_an_interrupted_simulation_says_so_and_goes_on(start_cli, tmp_path):
     process.send_signal(signal.SIGINT)
     job = finish(process)
     assert job.status == 130
-    assert job.err.strip() == "hvd-gossip: interrupted: the same command resumes from the last epoch"
+    assert job.err.strip() == "hvd-gossip: interrupted. Run the same command again to resume from the last epoch."
 
 
 def wait_for_an_epoch(run: Path, process) -> None:
@@ -120,17 +120,17 @@ def test_ada_at_96_replicas_has_the_neighbors_of_its_formula(simulate, tmp_path)
     uninterrupted = records(run)
     assert [record["neighbors_per_step"] for record in uninterrupted] == [10, 8, 8, 6, 4, 4, 2]
     shutil.rmtree(newest_checkpoint(run))
-    assert "6 of 7 epochs are done already" in simulate(*options).out
+    assert "6 of 7 epochs are already done" in simulate(*options).out
     assert records(run) == uninterrupted
 
 
 def test_mistakes_are_reported(commands, tmp_path):
     mistakes = {
-        "the number of replicas is missing": ["--graph", "ring"],
+        "The number of replicas is missing": ["--graph", "ring"],
         "did you mean 'ring'": ["-n", 4, "--graph", "rng"],
-        "have no nodes: give a number": ["-n", 4, "--group_size", "node"],
-        "expected a divisor of 4": ["-n", 4, "--group_size", "3"],
-        "got 0 for n: expected a whole number above 0": ["-n", 0],
+        "has no nodes. Use a number": ["-n", 4, "--group_size", "node"],
+        "or a divisor of the 4 ranks": ["-n", 4, "--group_size", "3"],
+        "n must be a positive integer, but got 0": ["-n", 0],
         "symmetric": ["-n", 4, "--algorithm", "d2", "--graph", "ring:directed=true"],
     }
     run = ["--run", tmp_path / "run"]
@@ -160,7 +160,7 @@ def experiment(python, tmp_path):
 @pytest.mark.parametrize(
     ("number", "message"),
     [
-        (signal.SIGINT, "interrupted: the same command resumes from the last epoch"),
+        (signal.SIGINT, "interrupted. Run the same command again to resume from the last epoch."),
         (signal.SIGTERM, "ended by SIGTERM: the same command resumes the experiment"),
         (signal.SIGHUP, "ended by SIGHUP: the same command resumes the experiment"),
     ],

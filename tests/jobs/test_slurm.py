@@ -179,8 +179,8 @@ def test_a_requeued_job_equals_one_that_nobody_interrupts(
     slurm.wait_for(lambda: has_records(run), "the job does not train", LIMIT)
     slurm.output(cluster, "scancel", "--batch", "--signal=USR1", number)
     job = finish(number).check()
-    assert "the job goes on after restart 1 of at most 10" in job.out
-    assert re.search(r"epochs are done already, and \d+ steps of the next one", job.out)
+    assert "the job will resume after restart 1 of at most 10" in job.out
+    assert re.search(r"epochs are already done, and \d+ steps of the next one", job.out)
     assert_same_run(run, undisturbed)
 
 
@@ -191,7 +191,7 @@ def test_a_canceled_job_does_not_come_back(cluster, submit, finish, gossip_train
     slurm.wait_for(lambda: has_records(run), "the job does not train", LIMIT)
     slurm.output(cluster, "scancel", number)
     job = finish(number)
-    assert "stopped by a signal" in job.out and "the job goes on" not in job.out
+    assert "stopped by a signal" in job.out and "the job will resume" not in job.out
 
 
 def test_a_job_starts_again_without_a_node_that_has_died(nodes, submit, finish, gossip_train, tmp_path):

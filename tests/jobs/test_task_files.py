@@ -28,7 +28,7 @@ def test_overlap_changes_no_result_of_a_model_that_does_not_call_its_children(co
 
 def test_mistakes_are_told_once(commands, task, tmp_path):
     line = TASK[: TASK.index("self.x[index]")].count("\n") + 1
-    mistakes = {"has no labels": ["--data.dirichlet", 1], f"my-task.py, line {line}": ["--data.folder", "damaged"]}
+    mistakes = {"requires labels": ["--data.dirichlet", 1], f"my-task.py, line {line}": ["--data.folder", "damaged"]}
     job = commands(2, *(["train", *task, *options, "--run", tmp_path / "run"] for options in mistakes.values()))
     check_refusals(job, list(mistakes))
 

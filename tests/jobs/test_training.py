@@ -23,12 +23,12 @@ MISTAKES = {
     "did you mean 'ring'?": ["--graph", "rng"],
     "epochs": ["--epochs", "-3"],
     "data.batch_sise": ["--data.batch_sise", "3"],
-    "name the folder with data_batch_1": ["--task", "cifar10"],
+    "Set --data.folder to the folder with data_batch_1": ["--task", "cifar10"],
     "expected at most 4294967295": ["--seed", "18446744073709551616"],
     "expected at most 1e+06": ["--data.dirichlet", "1e308"],
     "brings a momentum of its own, got an optimizer with momentum = 0.9": ["--algorithm", "quasi_global"],
     "needs the same graph in every round, got 'random_ring": ["--algorithm", "d2", "--graph", "random_ring"],
-    "needs optimizer.name sgd": ["--optimizer.nesterov", "true", "--optimizer.momentum", "0"],
+    "requires --optimizer.name sgd": ["--optimizer.nesterov", "true", "--optimizer.momentum", "0"],
 }
 """Options that are refused, by what the message says."""
 
@@ -91,7 +91,7 @@ def test_interrupted_and_resumed_it_equals_the_uninterrupted_run_bit_for_bit(tra
     assert finish(process).status != 0
     assert 3 <= len(records(interrupted)) < 10
     job = train(2, *OPTIONS, "--run", interrupted).check()
-    assert re.search(r"interrupted: \d+ of 10 epochs are done already", job.out)
+    assert re.search(r"interrupted: \d+ of 10 epochs are already done", job.out)
     assert records(interrupted) == records(uninterrupted)
     for rank in range(2):
         expected, state = (load_state(run, rank) for run in (uninterrupted, interrupted))
@@ -100,7 +100,7 @@ def test_interrupted_and_resumed_it_equals_the_uninterrupted_run_bit_for_bit(tra
             assert torch.equal(state["model"][name], value), name
     # A run that is complete says so and does nothing more.
     before = newest_checkpoint(interrupted).stat().st_mtime_ns
-    assert "10 of 10 epochs are done already" in train(2, *OPTIONS, "--run", interrupted).out
+    assert "10 of 10 epochs are already done" in train(2, *OPTIONS, "--run", interrupted).out
     assert newest_checkpoint(interrupted).stat().st_mtime_ns == before
 
 
@@ -119,10 +119,10 @@ DAMAGES = {
     "rank_00001.pt is damaged": lambda checkpoint: change_byte(checkpoint / "rank_00001.pt"),
     "rank_00001.pt is missing": lambda checkpoint: (checkpoint / "rank_00001.pt").unlink(),
     "manifest.json is damaged": lambda checkpoint: (checkpoint / "manifest.json").write_text("{"),
-    "is of another run or epoch": lambda checkpoint: (checkpoint / "manifest.json").write_text(
+    "belongs to another run or epoch": lambda checkpoint: (checkpoint / "manifest.json").write_text(
         (checkpoint / "manifest.json").read_text().replace('"epoch": 2', '"epoch": 1')
     ),
-    "metrics.jsonl holds 0 epochs, but the checkpoint is of epoch 2": lambda checkpoint: (
+    "metrics.jsonl contains 0 epochs, but the checkpoint is from epoch 2": lambda checkpoint: (
         checkpoint.parents[1] / "metrics.jsonl"
     ).unlink(),
 }
@@ -140,9 +140,9 @@ def test_damaged_and_foreign_checkpoints_are_refused_and_left_as_they_are(train,
     (tmp_path / "thesis" / "thesis.txt").write_text("mine")
     before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
     refused = [["train", *options, folder] for folder in (*folders, tmp_path / "thesis")]
-    messages = [*DAMAGES, "is not empty and holds no run", "holds another run (seed: 1, now 2)"]
+    messages = [*DAMAGES, "is not empty and is not a run folder", "contains a different run (seed: 1, now 2)"]
     check_refusals(commands(2, *refused, ["train", *options, run, "--seed", "2"]), messages)
-    check_refusals(train(1, *options, run), ["is a run of 2 replicas, got 1"])
+    check_refusals(train(1, *options, run), ["was trained with 2 replicas, but this job has 1"])
     assert {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()} == before
 
 
@@ -188,7 +188,7 @@ def test_the_yaml_file_and_the_flags(train, tmp_path):
     train(1, "--config", run / "config.yaml", "--run", tmp_path / "again").check()
     assert records(tmp_path / "again") == records(run)
     other = train(2, "--config", run / "config.yaml", "--run", tmp_path / "other")
-    assert "got n = 1, but this job has 2 ranks" in other.err
+    assert "n is set to 1, but this job has 2 ranks" in other.err
     assert list((run / "tensorboard").iterdir())
 
 
@@ -247,7 +247,7 @@ def test_a_run_is_not_resumed_with_other_edges_in_its_file(train, tmp_path):
     edges.write_text("0 1 0.4")
     job = train(2, *options, "--epochs", "1")
     assert job.status == 2
-    assert "is of another run or epoch (edges and weights does not fit)" in job.err
+    assert "belongs to another run or epoch (edges and weights does not match)" in job.err
     edges.write_text("0 1 0.5")
     train(2, *options, "--epochs", "1").check()
 
@@ -316,4 +316,4 @@ def test_ranks_evaluate_their_mean_alone_and_keep_no_checkpoint(train, tmp_path)
     for short, whole in zip(records(tmp_path / "mean"), records(tmp_path / "all"), strict=True):
         assert short.items() < whole.items() and short["samples"] == 718
     assert not list((tmp_path / "mean" / "checkpoints").iterdir())
-    assert "all 2 epochs are done already" in train(2, *cheap).check().out
+    assert "all 2 epochs are already done" in train(2, *cheap).check().out

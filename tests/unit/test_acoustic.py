@@ -207,7 +207,7 @@ def test_utterances_without_an_alignment_are_left_out(tmp_path: Path) -> None:
     features, labels = made_up(0)
     del labels["utt1"]
     write(tmp_path, features, labels)
-    with pytest.warns(UserWarning, match=r"for lack of an alignment: 1 \('utt1'\)"):
+    with pytest.warns(UserWarning, match=r"without an alignment: 1 \('utt1'\)"):
         assert [u.speaker for u in read_utterances(tmp_path)] == ["utt0", "utt2", "utt3", "utt4"]
     write(tmp_path, features, {"other": labels["utt0"]})
     with pytest.raises(ValueError, match="no utterance of feats has an alignment in ali"):
@@ -218,12 +218,12 @@ def test_utterances_without_an_alignment_are_left_out(tmp_path: Path) -> None:
 def test_a_missing_file_is_named(folder: Path, name: str) -> None:
     for suffix in ("scp", "ark"):
         (folder / "test" / f"{name}.{suffix}").unlink()
-    with pytest.raises(ValueError, match=rf"test/{name}\.scp is missing, also as {name}\.ark"):
+    with pytest.raises(ValueError, match=rf"test/{name}\.scp is missing, and so is {name}\.ark"):
         load("acoustic", str(folder))
 
 
 def test_a_missing_subfolder_is_named(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="train is missing: task 'acoustic' expects"):
+    with pytest.raises(ValueError, match="train is missing. Task 'acoustic' expects"):
         load("acoustic", str(tmp_path))
 
 
@@ -234,13 +234,13 @@ def test_files_that_do_not_belong_together_are_refused(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=f"utterance utt3 has {frames} frames of features, but {frames - 1} labels"):
         read_utterances(tmp_path)
     write(tmp_path, {**features, "utt3": features["utt3"][:, :2]}, labels)
-    with pytest.raises(ValueError, match="utterance utt3 has 2 features for each frame, others have 4"):
+    with pytest.raises(ValueError, match="utterance utt3 has 2 features per frame, but others have 4"):
         read_utterances(tmp_path)
     write(tmp_path, features, {**labels, "utt3": labels["utt3"] - 9})
     with pytest.raises(ValueError, match="utterance utt3 has the label -"):
         read_utterances(tmp_path)
     write(tmp_path, features, features)
-    with pytest.raises(ValueError, match="expected a matrix and a vector of integers"):
+    with pytest.raises(ValueError, match="needs a matrix and a vector of integers"):
         read_utterances(tmp_path)
 
 
@@ -250,7 +250,7 @@ def test_speakers_have_to_be_complete(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="utterance utt1 has no speaker in utt2spk"):
         read_utterances(tmp_path)
     (tmp_path / "utt2spk").write_text("utt0\n")
-    with pytest.raises(ValueError, match="got the line 'utt0', expected UTTERANCE SPEAKER"):
+    with pytest.raises(ValueError, match="expected UTTERANCE SPEAKER, but got 'utt0'"):
         read_utterances(tmp_path)
 
 
@@ -258,14 +258,14 @@ def test_speakers_have_to_be_complete(tmp_path: Path) -> None:
 def test_a_damaged_index_is_refused_by_name(tmp_path: Path, index: str) -> None:
     write(tmp_path, *made_up(0))
     (tmp_path / "feats.scp").write_text(f"{index}\n")
-    with pytest.raises(ValueError, match=r"feats\.scp is damaged, or not in Kaldi's form: "):
+    with pytest.raises(ValueError, match=r"feats\.scp is damaged or not in Kaldi format: "):
         read_utterances(tmp_path)
 
 
 def test_a_damaged_archive_is_refused_and_runs_no_code(tmp_path: Path) -> None:
     features, labels = made_up(0)
     write(tmp_path, features, labels, "ark", write_function="pickle")
-    with pytest.raises(ValueError, match=r"ali\.ark is damaged, or not in Kaldi's form: it holds a pickled object"):
+    with pytest.raises(ValueError, match=r"ali\.ark is damaged or not in Kaldi format: it contains a pickled object"):
         read_utterances(tmp_path)
     write(tmp_path, features, labels, "ark")
     path = tmp_path / "feats.ark"
@@ -276,7 +276,7 @@ def test_a_damaged_archive_is_refused_and_runs_no_code(tmp_path: Path) -> None:
 
 def test_a_missing_library_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "kaldiio", None)
-    with pytest.raises(ValueError, match=r"needs kaldiio: pip install kaldiio"):
+    with pytest.raises(ValueError, match=r"requires kaldiio. Run: pip install kaldiio"):
         next(read_archive(tmp_path, "feats"))
 
 
@@ -306,7 +306,7 @@ def test_ranges_include_both_ends(tmp_path: Path) -> None:
 def test_speech_that_no_model_can_learn_is_refused(folder: Path) -> None:
     features, labels = made_up(0)
     write(folder / "test", {name: x[:, :3] for name, x in features.items()}, labels)
-    with pytest.raises(ValueError, match="test has 3 features for each frame, train has 4"):
+    with pytest.raises(ValueError, match="test has 3 features per frame, but train has 4"):
         load("acoustic", str(folder))
     features["utt2"][7, 1] = np.nan
     write(folder, features, labels)

@@ -22,7 +22,7 @@ def test_sizes_are_bytes_of_single_precision(text: str, count: int) -> None:
 
 @pytest.mark.parametrize("text", ["", "3", "-4KB", "4TBs", "KB", "1..2MB", "nan"])
 def test_what_is_no_size_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="expected bytes, at least 4"):
+    with pytest.raises(ValueError, match="must be at least 4 bytes"):
         run.parse_size(text)
 
 

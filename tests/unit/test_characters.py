@@ -34,14 +34,14 @@ def test_files_are_one_text_however_they_are_saved(tmp_path):
     (mixed / "image.png").write_bytes(b"\x89PNG\0")
     (mixed / "russian.txt").write_text("привет, мир\n" * 100, "cp1251")
     os.mkfifo(mixed / "pipe")
-    with pytest.warns(UserWarning, match=r"left out: .*image.png, line 1 is binary data.*without text: 2"):
+    with pytest.warns(UserWarning, match=r"skipping a file: .*image.png, line 1 is binary data.*without text: 2"):
         task = load("characters", str(mixed.parent))
     assert torch.equal(task.train.words, load("characters", str(tmp_path / "plain")).train.words)
 
 
 def test_too_little_text_is_refused(tmp_path):
     (tmp_path / "a.txt").write_text("hello")
-    with pytest.raises(ValueError, match="holds 6 bytes of text, expected 10,241 or more"):
+    with pytest.raises(ValueError, match="contains 6 bytes of text, but needs at least 10,241"):
         load("characters", str(tmp_path))
 
 

@@ -108,7 +108,9 @@ def test_a_malicious_pickle_is_refused_and_not_executed(folder: Path, kind: type
     mark = folder / "executed"
     data = pickle.dumps(batch(0) | {place: kind(mark)}, protocol=protocol)
     (folder / "data_batch_3").write_bytes(data)
-    with pytest.raises(ValueError, match="data_batch_3 is not a batch of CIFAR-10 in its Python form: it asks for"):
+    with pytest.raises(
+        ValueError, match=r"data_batch_3 is not a batch of CIFAR-10 \(Python version\): loading .* is not allowed"
+    ):
         load("cifar10", str(folder))
     assert not mark.exists()
     pickle.loads(data)  # an unguarded reader does run it

@@ -67,7 +67,7 @@ def test_what_can_be_trained_passes(graph: str, algorithm: str, n: int) -> None:
         ),
         (
             TrainConfig(group_size="3"),
-            r"got group_size = '3' for 4 ranks: expected a divisor of 4, or node",
+            r"group_size must be 'node' or a divisor of the 4 ranks, but got '3'",
         ),
         (
             TrainConfig(graph="rign"),
@@ -87,15 +87,18 @@ def test_what_can_be_trained_passes(graph: str, algorithm: str, n: int) -> None:
             TrainConfig(allreduce_backend="mpj"),
             "unknown allreduce_backend 'mpj': expected one of gloo, horovod, mpi, nccl; did you mean 'mpi'?",
         ),
-        (TrainConfig(optimizer=OptimizerConfig(nesterov=True, momentum=0.0)), "optimizer.nesterov needs"),
-        (TrainConfig(optimizer=OptimizerConfig(name="adam", momentum=0.5)), "got optimizer.momentum = 0.5 with"),
+        (TrainConfig(optimizer=OptimizerConfig(nesterov=True, momentum=0.0)), "optimizer.nesterov requires"),
+        (
+            TrainConfig(optimizer=OptimizerConfig(name="adam", momentum=0.5)),
+            "optimizer.momentum 0.5 only applies to sgd",
+        ),
         (
             TrainConfig(optimizer=OptimizerConfig(nesterov=True, name="adam")),
-            "optimizer.name sgd and optimizer.momentum",
+            "optimizer.name sgd and a positive --optimizer.momentum",
         ),
         (
             TrainConfig(lr=LRScheduleConfig(milestones=[0.5, 1.0])),
-            "lr.milestones are fractions of the run below 1, got [0.5, 1.0]",
+            "lr.milestones must be fractions of the run below 1, but got [0.5, 1.0]",
         ),
     ],
 )
@@ -117,7 +120,7 @@ def test_what_cannot_be_trained_is_refused(config: TrainConfig, text: str) -> No
         ),
         (
             TrainConfig(graph="ring", algorithm="d2"),
-            "'d2' needs the smallest eigenvalue of W above -1/3, got -0.3333 of",
+            "'d2' requires the smallest eigenvalue of W to be above -1/3, but it is -0.3333 for",
         ),
         (
             TrainConfig(graph="random_ring", algorithm="d2"),

@@ -78,8 +78,8 @@ def test_metadata_and_records_without_text_are_left_out_with_a_warning(tmp_path)
         ({"a.jsonl": LINES[:-5]}, r"a.jsonl, line 300, column \d+ is not valid JSON"),
         ({"a.json": "[" * 100_000}, "cannot be read as JSON"),
         ({"a.gz": gzip.compress(TEXT.encode())[:-20]}, "a.gz cannot be read: Compressed file ended"),
-        ({"a.txt": ("привет, мир\n" * 9).encode("cp1251")}, "save the file as UTF-8"),
-        ({"train.txt": TEXT, "test.txt": "short"}, "the test files in .* hold 6 bytes"),
+        ({"a.txt": ("привет, мир\n" * 9).encode("cp1251")}, "Save the file as UTF-8"),
+        ({"train.txt": TEXT, "test.txt": "short"}, "the test files in .* contain 6 bytes"),
         ({"config.yaml": TEXT, "about.json": "{}"}, "is a run folder"),
     ],
 )
@@ -112,7 +112,7 @@ def test_the_validation_files_serve_validation_or_else_testing(tmp_path):
     write(tmp_path, {"train.txt": TEXT, "valid.txt": "v" * 64})
     assert len(load("characters", str(tmp_path)).test) == 2
     write(tmp_path, {"test.txt": "t" * 96, "README": "about"})
-    with pytest.warns(UserWarning, match=r"not named train, valid or test are left out: 1 \('README'\)"):
+    with pytest.warns(UserWarning, match=r"skipping files that are not named train, valid or test: 1 \('README'\)"):
         task = load("characters", str(tmp_path))
     validated = hold_out(task, 0.1, seed=1)
     assert (len(task.test), len(validated.test)) == (3, 2)

@@ -44,7 +44,7 @@ def test_the_only_visible_device_is_taken(devices: int, name: str) -> None:
 @pytest.mark.parametrize("devices", [0], indirect=True)
 def test_without_cuda_auto_takes_the_cpu_and_cuda_is_refused(devices: int) -> None:
     assert choose("auto", 0, 1) == torch.device("cpu")
-    with pytest.raises(ValueError, match="got device cuda, but torch sees no CUDA device: use device cpu"):
+    with pytest.raises(ValueError, match="cuda was requested, but PyTorch sees no CUDA device. Use --device cpu"):
         choose("cuda", 0, 1)
 
 
@@ -68,7 +68,7 @@ def test_who_shares_a_device_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("devices", [2], indirect=True)
 def test_more_ranks_than_devices_are_refused(devices: int) -> None:
     with pytest.raises(
-        ValueError, match="4 ranks on this node, but 2 CUDA devices are visible: start at most one rank"
+        ValueError, match="4 ranks on this node, but 2 CUDA devices are visible. Start at most one rank"
     ):
         choose("cuda", 2, 4)
 
@@ -76,7 +76,7 @@ def test_more_ranks_than_devices_are_refused(devices: int) -> None:
 def test_ranks_that_all_see_the_same_device_are_refused_if_they_ask_for_one():
     check_not_shared("auto", 4)
     check_not_shared("cuda", 1)
-    with pytest.raises(ValueError, match="4 ranks of this node would share a GPU"):
+    with pytest.raises(ValueError, match="4 ranks on this node would share a GPU"):
         check_not_shared("cuda", 4)
 
 

@@ -27,7 +27,7 @@ def test_a_run_that_diverges_ends_and_tells_where(tmp_path, capsys, options):
     [line] = capsys.readouterr().err.splitlines()
     [record] = log.read(folder / "metrics.jsonl")
     found = record["diverged"]
-    assert f"rank {found['rank']} was not finite in step {found['step']}, at the learning rate 1000" in line
+    assert f"rank {found['rank']} was not finite in step {found['step']}, at learning rate 1000" in line
     assert 1 < found["step"] <= record["step"]
     ended = runs.read(folder)
     assert ended.diverged and ended.finished and ended.final_metric() != ended.final_metric()
@@ -36,5 +36,5 @@ def test_a_run_that_diverges_ends_and_tells_where(tmp_path, capsys, options):
 
 def test_a_run_can_go_on_without_finite_losses(tmp_path, capsys):
     folder = simulate(tmp_path / "run", on_divergence="continue")
-    assert "it goes on" in capsys.readouterr().err
+    assert "Training continues" in capsys.readouterr().err
     assert [record["train_loss"] for record in log.read(folder / "metrics.jsonl")] == [None, None]

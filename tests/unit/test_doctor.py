@@ -145,29 +145,37 @@ def test_no_advice_where_everything_fits(changes: dict[str, object]) -> None:
     [
         (
             {**ALONE, "mpirun": "/usr/bin/mpirun (MPICH 5.0.2)"},
-            "mpirun is of MPICH, but Python uses Open MPI",
-            "launch",
+            "mpirun comes from MPICH, but Python uses Open MPI",
+            "Launch",
         ),
-        ({**ALONE, "mpirun": "no mpirun on the PATH"}, "no known mpirun is on the PATH", "source mpi_scripts/env.sh"),
+        (
+            {**ALONE, "mpirun": "no mpirun on the PATH"},
+            "No supported mpirun is on the PATH",
+            "Source mpi_scripts/env.sh",
+        ),
         (SPLIT, "MPI sees only 1", "--mpi=pmix"),
-        ({"launched": ("SLURM_STEP_NUM_TASKS", 2)}, "end in MPI_Init", "SLURM_PMIX_FENCE=ring"),
+        ({"launched": ("SLURM_STEP_NUM_TASKS", 2)}, "segfault in MPI_Init", "SLURM_PMIX_FENCE=ring"),
         ({**SPLIT, **MPICH, "in_container": True}, "in this container (MPICH Version: 5.0.2) sees only 1", "image"),
-        ({"thread_level": 2}, "MPI_THREAD_MULTIPLE is missing", "use an MPI built with thread support"),
+        ({"thread_level": 2}, "MPI_THREAD_MULTIPLE is missing", "Use an MPI with thread support"),
         ({"horovod_problem": "Horovod is missing"}, "Horovod is missing", "--allreduce_backend mpi"),
         (
             {"transport": "mpi, staged in main memory, since nccl did not start; NCCL_DEBUG=WARN"},
-            "GPUs travel",
+            "GPU parameters are sent",
             "DEBUG",
         ),
-        ({"is_fault_tolerant": True}, "turns off UCX", "restart from checkpoints"),
-        ({"cores": 1}, "2 ranks share 1 core:", "OMPI_MCA_mpi_yield_when_idle=1"),
+        ({"is_fault_tolerant": True}, "disables UCX", "restart from checkpoints"),
+        ({"cores": 1}, "2 ranks share 1 core.", "OMPI_MCA_mpi_yield_when_idle=1"),
         ({"gpus": 0}, "PyTorch sees none", "--nv"),
-        ({"gpus": 1}, "2 ranks share 1 GPUs", "start one rank for each GPU"),
+        ({"gpus": 1}, "2 ranks share 1 GPUs", "Start one rank per GPU"),
         ({"shared_memory": (64 * 10**6, 64 * 10**6)}, "/dev/shm has 64 MB free, but 2 ranks need 409 MB", "--shm-size"),
-        ({"open_files": 64}, "only 64 files may be open", "ulimit -n"),
-        ({"locked_memory": 65536}, "locked memory is limited", "ulimit -l unlimited"),
-        ({"is_fork_safe": False}, "data loaders, which fork", "RDMAV_FORK_SAFE=1"),
-        ({"variables": {"UCX_TLS": "tcp,sm"}}, "UCX_TLS=tcp,sm lets MPI use TCP beside mlx5_0", "unset it"),
+        ({"open_files": 64}, "limit on open files is only 64", "ulimit -n"),
+        ({"locked_memory": 65536}, "locked memory, which is limited", "ulimit -l unlimited"),
+        ({"is_fork_safe": False}, "data loaders that fork", "RDMAV_FORK_SAFE=1"),
+        (
+            {"variables": {"UCX_TLS": "tcp,sm"}},
+            "UCX_TLS=tcp,sm lets MPI use TCP instead of the faster mlx5_0",
+            "Unset it",
+        ),
     ],
 )
 def test_each_problem_has_one_sentence_with_its_cure(changes: dict[str, object], cause: str, cure: str) -> None:
@@ -225,7 +233,7 @@ def test_horovod_for_cpus_is_noticed_on_gpus(monkeypatch: pytest.MonkeyPatch, ha
     monkeypatch.setitem(sys.modules, "horovod.torch", module)
     monkeypatch.setattr(horovod, "installed", lambda: True)
     assert horovod.installation_problem() is None
-    assert ("cannot take tensors of GPUs" in str(horovod.installation_problem(on_gpu=True))) != has_cuda
+    assert ("does not accept GPU tensors" in str(horovod.installation_problem(on_gpu=True))) != has_cuda
 
 
 def test_printed_links_are_options_of_recommend() -> None:

@@ -27,7 +27,7 @@ def test_the_same_run_may_come_back_but_not_while_another_job_is_there(tmp_path)
 def test_another_run_is_refused_and_nothing_changes(tmp_path):
     claim(tmp_path, VALUES).close()
     before = (tmp_path / "config.yaml").read_bytes()
-    with pytest.raises(ValueError, match=r"holds another run \(graph: 'auto', now 'ring'; n: 4, now 2\)"):
+    with pytest.raises(ValueError, match=r"contains a different run \(graph: 'auto', now 'ring'; n: 4, now 2\)"):
         claim(tmp_path, {**VALUES, "n": 2, "graph": "ring"})
     assert (tmp_path / "config.yaml").read_bytes() == before
 
@@ -56,6 +56,6 @@ def test_a_folder_that_cannot_be_made_is_told(tmp_path):
     (tmp_path / "file").write_text("mine")
     with pytest.raises(ValueError, match="cannot be used"):
         claim(tmp_path / "file" / "run", VALUES)
-    with pytest.raises(ValueError, match="file is a file: choose another folder by --run"):
+    with pytest.raises(ValueError, match="file is a file. Choose another folder with --run"):
         claim(tmp_path / "file", VALUES)
     assert (tmp_path / "file").read_text() == "mine"

@@ -63,18 +63,18 @@ def test_mpich_gets_its_own_form(path, monkeypatch):
 @pytest.mark.parametrize("line", ["a b", "a,b", "a slots=four", "a:-1", "a:2 slots=3", "a slot=2", "node[1-4]", "-a"])
 def test_a_line_that_is_no_host_is_named(path, line):
     path.write_text(f"node1\n{line}\n")
-    with pytest.raises(ValueError, match="hosts, line 2: got .* expected one host"):
+    with pytest.raises(ValueError, match="hosts, line 2: expected one host .* but got"):
         prepared(path)
 
 
 def test_a_file_without_hosts_is_refused(path):
     path.write_text("# none\n")
-    with pytest.raises(ValueError, match="names no host"):
+    with pytest.raises(ValueError, match="lists no hosts"):
         prepared(path)
 
 
 def test_a_launcher_that_reads_no_host_file_says_so():
-    with pytest.warns(UserWarning, match="srun does not read --hostfile"):
+    with pytest.warns(UserWarning, match="srun ignores --hostfile"):
         with_hostfile(Ranks(hostfile="hosts"), {}, "srun")
 
 

@@ -62,10 +62,10 @@ def test_crops_depend_on_the_generator_alone_and_stay_inside_the_image() -> None
 
 def test_what_is_missing_or_damaged_is_named(folder: Path) -> None:
     (folder / "val" / "n02" / "0.png").write_bytes(b"no image")
-    with pytest.raises(ValueError, match=r"0\.png is not an image that can be read"):
+    with pytest.raises(ValueError, match=r"0\.png is not a readable image"):
         load("imagenet", str(folder)).test.__getitems__([2])
     photograph(folder / "val" / "n03" / "0.png", 300, 300, (0, 0, 0))
-    with pytest.raises(ValueError, match=r"val has 3 classes, train has 2; only in one: \['n03'\]"):
+    with pytest.raises(ValueError, match=r"val has 3 classes and train has 2\. Not in both: \['n03'\]"):
         load("imagenet", str(folder))
     with pytest.raises(ValueError, match="train is missing"):
         load("imagenet", str(folder / "val"))
@@ -123,19 +123,19 @@ def test_litter_changes_nothing(folder: Path) -> None:
 def test_subfolders_are_read_and_what_is_left_out_is_told(folder: Path) -> None:
     photograph(folder / "train/n01/more/a.webp", 8, 8, (0, 0, 0))
     (folder / "train/n01/b.heic").touch()
-    with pytest.warns(UserWarning, match=r"left out.*: 1 \('n01/b\.heic'\)"):
+    with pytest.warns(UserWarning, match=r"skipping files.*: 1 \('n01/b\.heic'\)"):
         assert load("imagenet", str(folder)).labels.tolist() == [0, 0, 0, 0, 1, 1, 1]
 
 
 def test_limits_are_told_at_the_start(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 45_000)
-    with pytest.raises(ValueError, match=r"n01/2\.png has more than the limit of 90,000 pixels"):
+    with pytest.raises(ValueError, match=r"n01/2\.png exceeds the limit of 90,000 pixels"):
         load("imagenet", str(folder))
     (folder / "train/n02").joinpath(*"a" * 17).mkdir(parents=True)
     with pytest.raises(ValueError, match="deeper than the limit of 16"):
         load("imagenet", str(folder))
     (folder / "train/n01/loop").symlink_to("..")
-    with pytest.raises(ValueError, match="loop is a link to a folder that holds it"):
+    with pytest.raises(ValueError, match="loop links to one of its parent folders"):
         load("imagenet", str(folder))
 
 
@@ -143,6 +143,6 @@ def test_limits_are_told_at_the_start(folder: Path, monkeypatch: pytest.MonkeyPa
 def test_an_empty_folder_in_one_part_is_no_class(folder: Path, parts: list[str]) -> None:
     for part in parts:
         (folder / part / "New folder").mkdir()
-    with pytest.warns(UserWarning, match="left out, as they hold no image.*New folder"):
+    with pytest.warns(UserWarning, match="skipping folders without images.*New folder"):
         task = load("imagenet", str(folder))
     assert (task.labels.tolist(), task.test.labels.tolist()) == ([0, 0, 0, 1, 1, 1], [0, 0, 1, 1])

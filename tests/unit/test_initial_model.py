@@ -50,7 +50,9 @@ def test_another_optimizer_starts_anew(first: Path) -> None:
 
 def test_another_head_starts_anew_and_is_told(first: Path, tmp_path: Path) -> None:
     (tmp_path / "more.py").write_text(MORE_CLASSES)
-    with pytest.warns(UserWarning, match=r"has no .*weight, .*bias of the same shape: they start anew"):
+    with pytest.warns(
+        UserWarning, match=r"has no .*weight, .*bias of the same shape, so these tensors are newly initialized"
+    ):
         sim = started(first, task=str(tmp_path / "more.py")).sim
     *others, _, _ = sim.optimizers.parameters[0]
     assert all("momentum_buffer" in sim.optimizer.state[parameter] for parameter in others)
@@ -58,14 +60,14 @@ def test_another_head_starts_anew_and_is_told(first: Path, tmp_path: Path) -> No
 
 
 def test_another_model_is_refused(first: Path) -> None:
-    with pytest.raises(ValueError, match="holds another model than CifarResNet"):
+    with pytest.raises(ValueError, match="contains a different model than CifarResNet"):
         started(first, model="resnet20")
 
 
 def test_a_run_without_epochs_left_is_refused_before_its_folder_exists(first: Path, tmp_path: Path) -> None:
     folder = tmp_path / "second"
     config = TrainConfig(n=2, epochs=1, run=str(folder), progress="none", init_from=str(first), keep_epochs=True)
-    with pytest.raises(ValueError, match="has done 1 already.*: give --epochs a number above 1"):
+    with pytest.raises(ValueError, match="has already completed 1. Set --epochs above 1"):
         run.simulate(config)
     assert not folder.exists()
 
@@ -73,9 +75,9 @@ def test_a_run_without_epochs_left_is_refused_before_its_folder_exists(first: Pa
 @pytest.mark.parametrize(
     ("record", "reason"),
     [
-        (None, "does not exist: expected a folder that"),
-        ("", "has no complete checkpoint yet: go on with it"),
-        ('{"epoch": 1, "diverged": {"step": 3}}\n', "diverged before its first checkpoint: .* lower lr.base"),
+        (None, "does not exist. Expected a folder written by"),
+        ("", "has no complete checkpoint yet. Resume it"),
+        ('{"epoch": 1, "diverged": {"step": 3}}\n', "diverged before its first checkpoint. .* lower --lr.base"),
     ],
 )
 def test_a_run_without_a_model_is_refused_with_the_reason(tmp_path: Path, record: str | None, reason: str) -> None:

@@ -155,7 +155,7 @@ def test_arguments_survive_a_shell(arguments: list[str], launcher: str) -> None:
     ("launcher", "program"), [("jsrun", ["train"]), ("flux", ["train"]), ("mpirun", []), ("srun", ["--"])]
 )
 def test_what_is_missing_is_named(launcher: str, program: list[str]) -> None:
-    with pytest.raises(ValueError, match="give (-n|one of train)"):
+    with pytest.raises(ValueError, match="Set it with -n|Specify train"):
         command_line(program, Ranks(), {}, launcher)
 
 
@@ -181,9 +181,9 @@ def test_a_dry_run_prints_the_command(capsys: pytest.CaptureFixture) -> None:
     ("arguments", "text"),
     [
         (["--launcher", "jsrun", "-n", "2", "train"], "jsrun is not on the PATH"),
-        (["-n", "2"], "the program is missing"),
-        (["-n", "0", "train"], "got 0 for n: expected a whole number above 0"),
-        (["--launcher", "ssh", "train"], "got ssh for launcher: expected one of"),
+        (["-n", "2"], "The program to launch is missing"),
+        (["-n", "0", "train"], "n must be a positive integer, but got 0"),
+        (["--launcher", "ssh", "train"], "launcher must be one of srun, jsrun, flux, mpirun, but got ssh"),
     ],
 )
 def test_a_mistake_ends_with_status_2(capsys: pytest.CaptureFixture, arguments: list[str], text: str) -> None:
@@ -198,7 +198,7 @@ def test_launch_refuses_to_run_on_several_ranks(monkeypatch: pytest.MonkeyPatch,
     monkeypatch.setenv("OMPI_COMM_WORLD_RANK", "0")
     with pytest.raises(SystemExit):
         cli.main(["launch", "-n", "8", "train"])
-    assert "launch is itself started on several ranks (OMPI_COMM_WORLD_SIZE=4)" in capsys.readouterr().err
+    assert "launch was itself started on several ranks (OMPI_COMM_WORLD_SIZE=4)" in capsys.readouterr().err
 
 
 def test_a_program_that_is_not_there_is_named() -> None:

@@ -32,9 +32,9 @@ def test_older_files_lack_the_norms_after_averaging(tmp_path):
 
 
 def test_what_cannot_be_read_is_told(tmp_path):
-    with pytest.raises(ValueError, match="there is no folder"):
+    with pytest.raises(ValueError, match="The folder .* does not exist"):
         read(tmp_path / "norms")
-    with pytest.raises(ValueError, match="holds no norms"):
+    with pytest.raises(ValueError, match="contains no norms"):
         read(tmp_path)
     save(tmp_path / "norms", made(1))
     save(tmp_path / "norms", made(2, names=("a", "c")))

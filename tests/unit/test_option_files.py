@@ -86,8 +86,8 @@ def test_files_of_other_editors(encoding):
     ("text", "message"),
     [
         ("lr:\n  base: 0.05\nlr.base: 0.1", r"'lr.base' is given twice.*line 3"),
-        ("seed: 1\nepochs: 10:00", r"got 10:00 for epochs.*line 2"),
-        ("lr.milestones: 0.5 0.75", r"for example \[0.5, 0.75\] \(line 1"),
+        ("seed: 1\nepochs: 10:00", r"epochs must be .*, but got 10:00.*line 2"),
+        ("lr.milestones: 0.5 0.75", r"for example \[0.5, 0.75\], but got 0.5 0.75 \(line 1"),
         ("lr:\n\tbase: 1", "line 2: found a tab"),
         ("seed: 1\nrun: größe", "line 2 .* UTF-8"),
         ("seed: 1\n---\nseed: 2", "line 2: expected a single document"),

@@ -34,10 +34,10 @@ def test_what_needs_no_fitting_stays():
 
 def test_doubts_are_told_with_what_to_change():
     with pytest.warns(
-        UserWarning, match=re.escape("(give --lr.base 0.00083); it ends after step 10 (give --epochs 40)")
+        UserWarning, match=re.escape("(use --lr.base 0.00083); training ends after step 10 (use --epochs 40)")
     ):
         setup.build(TrainConfig(fit_recipe=False), 96)
-    with pytest.warns(UserWarning, match="a batch has the size 2 .take at most 179 replicas"):
+    with pytest.warns(UserWarning, match="the batch size is only 2 .use at most 179 replicas"):
         setup.build(TrainConfig(), 1008)
 
 

@@ -87,7 +87,7 @@ def test_the_advice_on_a_damaged_checkpoint_works_and_keeps_it(capsys):
     (place / "rank_00000.pt").write_text("half")
     with pytest.raises(SystemExit):
         simulate()
-    assert f"rename {place} to epoch_00003.damaged to go on from epoch_00002" in capsys.readouterr().err
+    assert f"rename {place} to epoch_00003.damaged to resume from epoch_00002" in capsys.readouterr().err
     kept = place.rename(f"{place}.damaged")
     simulate()
     assert results("run") == whole
@@ -100,7 +100,7 @@ def test_nobody_is_advised_to_give_up_the_only_checkpoint(capsys, file):
     Path("run/checkpoints/epoch_00001", file).write_text("half")
     with pytest.raises(SystemExit):
         simulate(epochs=1)
-    assert capsys.readouterr().err.endswith("restore it from a copy; the run has no other checkpoint\n")
+    assert capsys.readouterr().err.endswith("Restore it from a backup; the run has no other checkpoint.\n")
 
 
 def test_records_whose_checkpoints_are_gone_are_kept(capsys):
@@ -126,7 +126,7 @@ def test_a_file_in_place_of_a_run_is_told_with_its_run(capsys):
     simulate(epochs=1, merge=True)
     with pytest.raises(SystemExit):
         simulate(init_from="run/merged.pt", run="next")
-    assert "is a file: expected a folder that hvd-gossip train has written, such as run" in capsys.readouterr().err
+    assert "is a file. Expected a folder written by hvd-gossip train, such as run" in capsys.readouterr().err
 
 
 def test_a_damaged_last_record_is_not_taken_for_an_interrupted_one():
@@ -142,7 +142,7 @@ def test_a_run_does_not_go_on_with_another_training_set(capsys):
     Path("small.py").write_text(Path("small.py").read_text().replace("384", "1000"))
     with pytest.raises(SystemExit):
         simulate()
-    assert "the number of training samples does not fit" in capsys.readouterr().err
+    assert "the number of training samples does not match" in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -154,8 +154,8 @@ def test_a_run_without_checkpoints_stays_done(capsys):
     assert short["loss"] == whole["loss"] and "loss_replicas" not in short
     before = Path("run/metrics.jsonl").read_bytes()
     simulate(progress="lines")
-    assert "all 3 epochs are done already" in capsys.readouterr().out
+    assert "all 3 epochs are already done" in capsys.readouterr().out
     assert Path("run/metrics.jsonl").read_bytes() == before
     with pytest.raises(SystemExit):
         simulate(merge=True)
-    assert "has kept no checkpoint" in capsys.readouterr().err
+    assert "--merge needs a checkpoint, but run kept none" in capsys.readouterr().err

@@ -178,7 +178,7 @@ def test_a_hostile_checkpoint_is_refused(tmp_path: Path, mark: Path, refusal: Ca
     manifest = {"format": 2, "epoch": 1, "step": 0, "size": 1, "digests": digests, "config": {}}
     (place / "manifest.json").write_text(json.dumps(manifest))
     shown = refusal("simulate", "-n=2", f"--init_from={tmp_path / 'old'}", f"--run={tmp_path / 'new'}")
-    assert "rank_00000.pt is no checkpoint: expected tensors and plain values only" in shown
+    assert "rank_00000.pt is not a valid checkpoint: only tensors and plain values" in shown
 
 
 def test_hostile_norms_are_refused(tmp_path: Path, mark: Path) -> None:
@@ -209,7 +209,7 @@ def test_a_photograph_cannot_start_ghostscript(tmp_path: Path, mark: Path, monke
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     path = tmp_path / "photograph.jpg"
     path.write_bytes(b"%!PS-Adobe-3.0 EPSF-3.0\n%%BoundingBox: 0 0 8 8\n%%EndComments\nshowpage\n%%EOF\n")
-    with pytest.raises(ValueError, match="is not an image that can be read"):
+    with pytest.raises(ValueError, match="is not a readable image"):
         center_crop(path, 224)
     assert not mark.exists()
     with pytest.raises((OSError, subprocess.SubprocessError)), image.open(path) as file:

@@ -121,8 +121,8 @@ def test_idx_files_of_any_shape_are_read(tmp_path: Path) -> None:
 
 
 DAMAGES: dict[str, tuple[Callable[[bytes], bytes], str]] = {
-    "cut data": (lambda data: data[:-1], "holds .* bytes of data, its header says"),
-    "data too long": (lambda data: data + b"\0", "holds .* bytes of data, its header says"),
+    "cut data": (lambda data: data[:-1], "contains .* bytes of data, but its header says"),
+    "data too long": (lambda data: data + b"\0", "contains .* bytes of data, but its header says"),
     "cut header": (lambda data: data[:10], "{name}"),
     "cut in the first bytes": (lambda data: data[:3], "is not an IDX file of unsigned bytes"),
     "empty": (lambda data: b"", "is not an IDX file of unsigned bytes"),
@@ -161,17 +161,19 @@ def test_a_damaged_compressed_file_is_refused_by_name(folder: Path, damage: str)
 @pytest.mark.parametrize("name", FILES)
 def test_a_missing_file_is_named(folder: Path, name: str) -> None:
     (folder / name).unlink()
-    with pytest.raises(ValueError, match=rf"{name} is missing, also as {name}\.gz"):
+    with pytest.raises(ValueError, match=rf"{name} is missing, and so is {name}\.gz"):
         load("fashion_mnist", str(folder))
 
 
 @pytest.mark.parametrize("part", [0, 2], ids=["train", "test"])
-@pytest.mark.parametrize("wrong", ["few labels", "many labels", "label 10", "images for labels", "labels for images"])
+@pytest.mark.parametrize(
+    "wrong", ["few labels", "one label from 0 to 9 per image", "label 10", "images for labels", "labels for images"]
+)
 def test_files_that_do_not_belong_together_are_refused(folder: Path, part: int, wrong: str) -> None:
     images, labels = arrays()[part : part + 2]
     images, labels = {
         "few labels": (images, labels[:-1]),
-        "many labels": (images[:-1], labels),
+        "one label from 0 to 9 per image": (images[:-1], labels),
         "label 10": (images, np.full_like(labels, 10)),
         "images for labels": (images, images),
         "labels for images": (labels, labels),
@@ -184,7 +186,9 @@ def test_files_that_do_not_belong_together_are_refused(folder: Path, part: int, 
 
 @pytest.mark.parametrize("task", ["fashion_mnist", "cifar10"])
 def test_the_folder_has_to_be_named_and_there(task: str, tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=f"task '{task}' reads files: name the folder with .* by --data.folder"):
+    with pytest.raises(
+        ValueError, match=f"Task '{task}' reads its data from files. Set --data.folder to the folder with"
+    ):
         load(task)
     with pytest.raises(ValueError, match=f"task '{task}': folder .*nowhere does not exist; expected "):
         load(task, str(tmp_path / "nowhere"))
@@ -193,7 +197,7 @@ def test_the_folder_has_to_be_named_and_there(task: str, tmp_path: Path) -> None
 @pytest.mark.parametrize("task", ["acoustic", "cifar10", "fashion_mnist", "imagenet", "wikitext2"])
 def test_a_file_in_place_of_the_folder_is_told(task: str, tmp_path: Path) -> None:
     (tmp_path / "data.zip").touch()
-    with pytest.raises(ValueError, match=r"data\.zip is a file, not a folder: unpack it"):
+    with pytest.raises(ValueError, match=r"data\.zip is a file, not a folder. Unpack it"):
         load(task, str(tmp_path / "data.zip"))
 
 
@@ -209,5 +213,5 @@ def test_the_usual_places_of_idx_files_are_found(folder: Path, place: str) -> No
 
 def test_a_header_beyond_the_limit_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"\0\0\x08\x03" + b"\xff" * 12)
-    with pytest.raises(ValueError, match="more than the limit"):
+    with pytest.raises(ValueError, match="exceeds the limit"):
         read_idx(tmp_path / "a")

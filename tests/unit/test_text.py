@@ -85,7 +85,7 @@ def test_files_that_are_missing_or_no_text_are_named(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"wiki\.test\.tokens, line 2 is binary data"):
         load("wikitext2", str(tmp_path))
     (tmp_path / "wiki.test.tokens").write_text("a b")
-    with pytest.raises(ValueError, match="holds 3 words, expected more than 35"):
+    with pytest.raises(ValueError, match="contains 3 words, but needs more than 35"):
         load("wikitext2", str(tmp_path))
     (tmp_path / "wiki.train.tokens").unlink()
     with pytest.raises(ValueError, match=r"wiki\.train\.tokens is missing"):
@@ -102,7 +102,7 @@ def test_words_do_not_depend_on_encoding_or_pieces(tmp_path, monkeypatch, encodi
         words = [word for piece in wikitext.read_words(examine(tmp_path / "text")) for word in piece]
         assert words == [word for line in text.splitlines() for word in (*line.split(), END)]
     monkeypatch.setattr(wikitext, "PIECE_LENGTH", 3)
-    with pytest.raises(ValueError, match="line 1 has a word of more than the limit of 3"):
+    with pytest.raises(ValueError, match="line 1 has a word longer than the limit of 3"):
         list(wikitext.read_words(examine(tmp_path / "text")))
 
 
@@ -130,7 +130,7 @@ def test_of_two_corpora_none_is_guessed(tmp_path: Path) -> None:
     for name in ("wikitext-103", "wikitext-2-raw"):
         (tmp_path / name).mkdir()
         written(tmp_path / name)
-    with pytest.raises(ValueError, match="wikitext-2-raw hold data: name one of them"):
+    with pytest.raises(ValueError, match="wikitext-2-raw contain data. Choose one"):
         load("wikitext2", str(tmp_path))
 
 

@@ -44,11 +44,11 @@ def test_a_user_task_is_trained_and_judged_by_its_own_metric(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("x = 1", r"has no function task\(folder\)"),
+        ("x = 1", r"must define a function task\(folder\)"),
         ("def task(): return 3", r"task\(folder\) failed: TypeError: .*argument"),
         ("def task(folder): raise ValueError('no data')", r"line\.py: task\(folder\) failed: ValueError: no data"),
         (LINE.replace("metric=squares", "judge=squares"), r"task\(folder\) failed: TypeError: .*judge"),
-        ("def task(folder): return 3", r"returned int, expected an hvd_gossip\.tasks\.Task"),
+        ("def task(folder): return 3", r"must return an hvd_gossip\.tasks\.Task, but got int"),
         ("import nothing_like_this", "cannot be imported: ModuleNotFoundError"),
         ("import sys\nsys.exit(3)", r"SystemExit: 3 \(.*line\.py, line 2\)"),
         ("def task(folder:", "cannot be imported: SyntaxError"),
@@ -68,7 +68,7 @@ def test_models_and_shards_that_the_task_does_not_have_are_refused(tmp_path: Pat
     path = written(tmp_path, LINE)
     with pytest.raises(ValueError, match=r"unknown model 'cnn' of task .*: expected one of linear"):
         simulate(TrainConfig(task=path, model="cnn", n=2, run=str(tmp_path / "run"), progress="none"))
-    with pytest.raises(ValueError, match="task 'line' has no labels to skew shards by: leave it out"):
+    with pytest.raises(ValueError, match="requires labels, but task 'line' has none. Remove the option"):
         simulate(
             TrainConfig(task=path, n=2, run=str(tmp_path / "run"), progress="none", data=DataConfig(dirichlet=0.1))
         )
@@ -103,20 +103,20 @@ def test_any_dataset_of_torch_gives_the_same_batches(tmp_path: Path, dataset: st
 @pytest.mark.parametrize(
     ("parts", "message"),
     [
-        ("test=[]", "test set: it is empty"),
-        ("test=None", "test set: got a NoneType"),
-        ("train=Subset(data, [])", "training set: it is empty"),
-        ("train=DataLoader(data)", "give its dataset"),
+        ("test=[]", "test set: the dataset is empty"),
+        ("test=None", "test set: expected a dataset .* but got a NoneType"),
+        ("train=Subset(data, [])", "training set: the dataset is empty"),
+        ("train=DataLoader(data)", "Pass its dataset"),
         ("train=ChainDataset([])", "expected a dataset with __len__"),
-        ("train=(x, y)", "sample 0 is a Tensor, expected a pair"),
-        ("train=StackDataset(x=x, y=y)", "sample 0 is a dict"),
+        ("train=(x, y)", "sample 0 must be a pair .* but got a Tensor"),
+        ("train=StackDataset(x=x, y=y)", "sample 0 must be a pair .* but got a dict"),
         ("train=TensorDataset(x, y, y)", "a tuple of 3"),
-        ("train=[(x[0], 'cat')]", "the target of sample 0 is a str"),
-        ("train=[(x[0], 0), (x, 1)]", r"sample 1 has the shape \(20, 2\)"),
-        ("models=dict(a=nn.Linear(2, 2))", "functions that build them"),
+        ("train=[(x[0], 'cat')]", "the target of sample 0 must be a tensor .* but got a str"),
+        ("train=[(x[0], 0), (x, 1)]", r"sample 1 has shape \(20, 2\)"),
+        ("models=dict(a=nn.Linear(2, 2))", "functions that build a model"),
         ("models=dict(a=lambda: Branching(3, 2))", r"first test samples: RuntimeError.*line\.py, line 19"),
-        ("metric=len", "as metric, expected"),
-        ("metric=Metric('seconds', None)", "the name 'seconds' of the metric is taken"),
+        ("metric=len", "metric must be an hvd_gossip"),
+        ("metric=Metric('seconds', None)", "the metric name 'seconds' is already used"),
         ("recipe=Recipe(epochs=0)", "epochs"),
     ],
 )
@@ -150,7 +150,7 @@ def test_a_metric_may_be_named_loss_and_all_other_entries_are_known(tmp_path: Pa
 
 
 def test_a_metric_that_is_a_mean_already_is_told(tmp_path: Path) -> None:
-    with pytest.warns(UserWarning, match=r"the shape \(\) for 20 samples"):
+    with pytest.warns(UserWarning, match=r"returned shape \(\) for 20 samples"):
         trained(tmp_path, "metric=Metric('error', nn.functional.cross_entropy)")
 
 
@@ -163,7 +163,7 @@ def test_nan_in_the_data_is_not_blamed_on_the_learning_rate(tmp_path, capsys, op
 
 
 def test_a_label_without_a_class_is_told(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=r"^the loss of task .*line\.py .* 7 is out of bounds"):
+    with pytest.raises(ValueError, match=r"^the loss function of task .*line\.py .* 7 is out of bounds"):
         trained(tmp_path, "train=data + [(x[0], 7)]")
 
 

@@ -59,7 +59,7 @@ def test_the_seed_decides() -> None:
 
 
 def test_samples_that_all_belong_together_are_refused() -> None:
-    with pytest.raises(ValueError, match="task 'numbers', whose training samples all belong together"):
+    with pytest.raises(ValueError, match="task 'numbers', because all its training samples are in one group"):
         hold_out(numbered(5, [7] * 5), 0.1, seed=1)
 
 

@@ -32,7 +32,9 @@ def choose(device: str, local_rank: int, local_size: int) -> torch.device:
     if device == "auto":
         return torch.device("cuda", local_rank % torch.cuda.device_count())
     if not torch.cuda.is_available():
-        raise ValueError("got device cuda, but torch sees no CUDA device: use device cpu, or a torch built for CUDA")
+        raise ValueError(
+            "--device cuda was requested, but PyTorch sees no CUDA device. Use --device cpu or a CUDA build of PyTorch."
+        )
     return torch.device("cuda", device_index(torch.cuda.device_count(), local_rank, local_size))
 
 
@@ -48,8 +50,8 @@ def device_index(visible: int, local_rank: int, local_size: int) -> int:
         return 0
     if local_rank >= visible:
         raise ValueError(
-            f"{local_size} ranks on this node, but {visible} CUDA devices are visible: start at most one rank for "
-            "each device, or let the launcher show each rank its own"
+            f"There are {local_size} ranks on this node, but {visible} CUDA devices are visible. Start at most one "
+            "rank per device, or have the launcher assign a device to each rank."
         )
     return local_rank
 
@@ -62,8 +64,8 @@ def check_not_shared(device: str, ranks: int) -> None:
     """
     if device == "cuda" and ranks > 1:
         raise ValueError(
-            f"got device cuda, but {ranks} ranks of this node would share a GPU: start one rank for each GPU, or use "
-            "device auto, which lets them share"
+            f"With --device cuda, {ranks} ranks on this node would share a GPU. Start one rank per GPU, or use "
+            "--device auto to allow sharing."
         )
 
 
@@ -83,7 +85,7 @@ def describe(device: torch.device, ranks: int) -> str:
     """
     if device.type == "cuda":
         return f"{device} ({torch.cuda.get_device_name(device)})" + f", shared by {ranks} ranks" * (ranks > 1)
-    reason = ", since PyTorch sees no GPU: see hvd-gossip doctor" if GPU_DRIVER.exists() else ""
+    reason = ", because PyTorch sees no GPU (run hvd-gossip doctor)" if GPU_DRIVER.exists() else ""
     cores = count_cores(usable_cores())
     if ranks > 1 and is_bound():
         # The other ranks may be bound to other cores.

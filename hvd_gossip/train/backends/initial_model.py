@@ -37,20 +37,17 @@ def newest(run: Path) -> tuple[Position, Path]:
     if checkpoints := complete_checkpoints(run / "checkpoints"):
         return checkpoints[-1]
     if not (run / run_folder.CONFIG).exists():
-        what = "is no run folder" if run.is_dir() else "is a file" if run.exists() else "does not exist"
+        what = "is not a run folder" if run.is_dir() else "is a file" if run.exists() else "does not exist"
         around = [folder for folder in run.parents if run.exists() and (folder / run_folder.CONFIG).exists()]
         example = f", such as {around[0]}" if around else ""
-        raise ValueError(
-            f"got init_from = {run}, which {what}: expected a folder that hvd-gossip train has written{example}"
-        )
+        raise ValueError(f"--init_from {run} {what}. Expected a folder written by hvd-gossip train{example}.")
     if any("diverged" in record for record in log.read(run / "metrics.jsonl")[-1:]):
         raise ValueError(
-            f"got init_from = {run}, which diverged before its first checkpoint: train it again in a new folder with a "
-            "lower lr.base, or name another run"
+            f"--init_from {run} diverged before its first checkpoint. Retrain it in a new folder with a lower "
+            "--lr.base, or choose another run."
         )
     raise ValueError(
-        f"got init_from = {run}, which has no complete checkpoint yet: go on with it by the command that started it, "
-        "or name another run"
+        f"--init_from {run} has no complete checkpoint yet. Resume it with its original command, or choose another run."
     )
 
 
@@ -69,8 +66,8 @@ def check_epochs_left(config: TrainConfig, done: int) -> None:
         return
     if not complete_checkpoints(Path(config.run or "") / "checkpoints"):
         raise ValueError(
-            f"got keep_epochs with epochs = {config.epochs}, but {config.init_from} has done {done} already, so that "
-            f"none is left: give --epochs a number above {done}, or leave keep_epochs out to train all again"
+            f"--keep_epochs leaves nothing to train: --epochs is {config.epochs}, and {config.init_from} has already "
+            f"completed {done}. Set --epochs above {done}, or remove --keep_epochs to train all epochs again."
         )
 
 
@@ -100,9 +97,13 @@ def load(model: nn.Module, config: TrainConfig) -> OptimizerState:
     kept = {name: value.to(own[name].dtype) for name, value in means.items() if fits(value, own.get(name))}
     new = [name for name in own if name not in kept]
     if 2 * len(new) > len(own):
-        raise ValueError(f"{place} holds another model than {type(model).__name__}: give the same model option")
+        raise ValueError(
+            f"{place} contains a different model than {type(model).__name__}. Use the same --model as that run."
+        )
     if new:
-        warnings.warn(f"{run} has no {', '.join(new)} of the same shape: they start anew", stacklevel=2)
+        warnings.warn(
+            f"{run} has no {', '.join(new)} of the same shape, so these tensors are newly initialized.", stacklevel=2
+        )
     model.load_state_dict({**own, **kept})
     is_same_kind = saved.get("optimizer", {}).get("name") == (config.optimizer.name or "sgd")
     return {name: values for name, values in state.items() if name in kept} if is_same_kind else {}

@@ -41,7 +41,7 @@ def model_of(config: TrainConfig, task: Task, device: torch.device) -> nn.Module
     with explained(title := f"task {config.task}, model {config.model!r}"):
         model = task.models[config.model]()
         if not isinstance(model, nn.Module) or not any(parameter.requires_grad for parameter in model.parameters()):
-            raise SampleError(f"got a {type(model).__name__}, expected a torch.nn.Module with parameters to train")
+            raise SampleError(f"expected a torch.nn.Module with trainable parameters, but got {type(model).__name__}.")
     with kept_random_state(device):
         try_model(model.to(device), task, device, title)
     return model
@@ -57,17 +57,17 @@ def try_model(model: nn.Module, task: Task, device: torch.device, title: str) ->
     """Evaluate the first batch of the test set; this also gives lazy modules their parameters."""
     batch = task.test.__getitems__(next(iter(test_batches(len(task.test)))))
     model.eval()
-    with explained(f"{title} with loss and metric fails on the first test samples"):
+    with explained(f"{title}: the model, loss or metric fails on the first test samples"):
         inputs, targets = (tensor.to(device) for tensor in batch)
         outputs = model(inputs)
         if not isinstance(scores := task.metric.per_sample(outputs, targets), Tensor):
-            raise SampleError(f"the metric returned a {type(scores).__name__}, expected a tensor of shape [samples]")
+            raise SampleError(f"the metric must return a tensor of shape [samples], but got {type(scores).__name__}.")
         batch_totals(task, outputs, targets)
     model.train()
     if scores.numel() != len(targets):
         warnings.warn(
-            f"{title}: the metric returned the shape {tuple(scores.shape)} for {len(targets)} samples, expected one "
-            "number for each: records hold the sum of what it returns, divided by the number of samples",
+            f"{title}: the metric returned shape {tuple(scores.shape)} for {len(targets)} samples instead of one "
+            "number per sample. The logged value is the sum of its output divided by the number of samples.",
             stacklevel=2,
         )
 
@@ -90,7 +90,9 @@ def fit_batches(setup: Setup, model: nn.Module, device: torch.device) -> Setup:
         if len(inputs) in values:
             task = dataclasses.replace(task, min_batch_size=max(2, task.min_batch_size))
     if (size := setup.config.data.batch_size or 1) < task.min_batch_size:
-        raise ValueError(f"got data.batch_size = {size}, but task and model need at least {task.min_batch_size}")
+        raise ValueError(
+            f"--data.batch_size must be at least {task.min_batch_size} for this task and model, but got {size}."
+        )
     return setup._replace(task=task)
 
 

@@ -98,18 +98,18 @@ def read_file(place: Path, rank: int, manifest: Mapping[str, Any]) -> dict[str, 
     """
     path = file_of(place, rank)
     if not path.exists():
-        raise ValueError(f"checkpoint {path} is missing: {advice(place)}")
+        raise ValueError(f"checkpoint {path} is missing. {advice(place)}")
     data = path.read_bytes()
     if digest(data) != manifest["digests"][rank]:
-        raise ValueError(f"checkpoint {path} is damaged (its content does not match {MANIFEST}): {advice(place)}")
+        raise ValueError(f"checkpoint {path} is damaged (its content does not match {MANIFEST}). {advice(place)}")
     try:
         with torch.serialization.safe_globals(PARSER_TYPES):
             state = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
     except Exception as error:
         # The text of torch has many lines, and advises to load the file without `weights_only`.
         raise ValueError(
-            f"{path} is no checkpoint: expected tensors and plain values only. The file is as it was written: if it is "
-            "yours, let your task file allow its other types by torch.serialization.add_safe_globals"
+            f"{path} is not a valid checkpoint: only tensors and plain values are allowed. The file is intact. If you "
+            "trust it, allow its other types with torch.serialization.add_safe_globals in your task file."
         ) from error
     return current_state(state, manifest["format"])
 
@@ -117,8 +117,8 @@ def read_file(place: Path, rank: int, manifest: Mapping[str, Any]) -> dict[str, 
 def advice(place: Path) -> str:
     """Return what to do about a damaged checkpoint, whose other files may be the only copies of their replicas."""
     others = [other for _, other in complete_checkpoints(place.parent) if other != place]
-    rename = f", or rename {place} to {place.name}.damaged to go on from {others[-1].name}" if others else ""
-    return f"restore it{rename or ' from a copy; the run has no other checkpoint'}"
+    rename = f", or rename {place} to {place.name}.damaged to resume from {others[-1].name}" if others else ""
+    return f"Restore it{rename or ' from a backup; the run has no other checkpoint'}."
 
 
 def read_files(place: Path) -> Iterator[dict[str, Any]]:
@@ -148,15 +148,15 @@ def read_manifest(place: Path) -> dict[str, Any]:
         # Nothing else is known about a newer format.
         if (version := manifest["format"]) <= FORMAT:
             if version < 1:
-                raise ValueError(f"there is no format {version}")
+                raise ValueError(f"unknown format {version}")
             manifest = current_manifest(manifest)
             entries = {name: manifest[name] for name in ("format", "epoch", "step", "size", "digests")}
             return {**entries, "config": configuration.stored(dict(manifest["config"]))}
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
-        raise ValueError(f"checkpoint {path} is damaged: {error!r}; {advice(place)}") from error
+        raise ValueError(f"checkpoint {path} is damaged: {error!r}. {advice(place)}") from error
     raise NewerFormatError(
-        f"checkpoint {place} has format {version} of a newer release, this one reads formats up to {FORMAT}: upgrade "
-        "hvd_gossip"
+        f"checkpoint {place} has format {version} from a newer release, but this release only reads formats up to "
+        f"{FORMAT}. Upgrade hvd_gossip."
     )
 
 
@@ -295,14 +295,14 @@ class Checkpoints:
         # Ranks may have died since the run began: as many as then go on from what the others have saved.
         if not 0 < size <= self._size or len(digests) != size:
             raise ValueError(
-                f"checkpoint {place} is of {size} ranks, this job has {self.group.size}: start as many, or use another "
-                "run folder"
+                f"checkpoint {place} was saved by {size} ranks, but this job has {self.group.size}. Start the same "
+                "number of ranks, or use another run folder."
             )
         other = [name for name, value in self.identity.items() if config.get(name, value) != value]
         if other or (manifest["epoch"], manifest["step"]) != position:
             raise ValueError(
-                f"checkpoint {place} is of another run or epoch ({', '.join(other) or MANIFEST} does not fit): choose "
-                f"another folder by --run; to go on from its models, add --init_from {self.folder.parent}"
+                f"checkpoint {place} belongs to another run or epoch ({', '.join(other) or MANIFEST} does not match). "
+                f"Choose another folder with --run. To start from its models, add --init_from {self.folder.parent}"
             )
 
 

@@ -44,11 +44,11 @@ def check_metric(task: str, metric: Metric) -> None:
         ValueError: it has none, or one that is taken.
     """
     if not isinstance(metric.name, str) or not metric.name.strip():
-        raise ValueError(f"task {task}: got {metric.name!r} as the name of the metric, expected a word")
+        raise ValueError(f"task {task}: the metric's name must be a non-empty string, but got {metric.name!r}.")
     if metric.name in ENTRIES:
         raise ValueError(
-            f"task {task}: the name {metric.name!r} of the metric is taken by another entry of metrics.jsonl: choose "
-            f"another one, such as 'test_{metric.name}'"
+            f"task {task}: the metric name {metric.name!r} is already used in metrics.jsonl. Choose another name, such "
+            f"as 'test_{metric.name}'."
         )
 
 

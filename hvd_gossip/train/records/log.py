@@ -64,17 +64,17 @@ def read(path: Path) -> list[dict[str, Any]]:
         except (ValueError, RecursionError) as error:
             is_closed = text.count("}") >= text.count("{") > 0
             if is_closed or epoch < len(filled):
-                raise ValueError(f"{path}, line {number} is damaged: {error}; {advice(path)}") from error
+                raise ValueError(f"{path}, line {number} is damaged: {error}. {advice(path)}") from error
             break
         if not isinstance(record, dict) or record.get("epoch") != epoch:
-            raise ValueError(f"{path}, line {number} is damaged: expected the record of epoch {epoch}; {advice(path)}")
+            raise ValueError(f"{path}, line {number} is damaged: expected the record of epoch {epoch}. {advice(path)}")
         records.append(current_record(record))
     return records
 
 
 def advice(path: Path) -> str:
     """Return what to do about a metrics.jsonl that lacks records."""
-    return f"restore the file, or go on from the models of the run in another folder: --init_from {path.parent} --run …"
+    return f"Restore the file, or start a new run from this run's models with --init_from {path.parent} --run …"
 
 
 def write_records(path: Path, records: list[dict[str, Any]]) -> None:
@@ -109,13 +109,14 @@ class Log:
         records = read(self.path)
         if len(records) < done:
             raise ValueError(
-                f"{self.path} holds {len(records)} epochs, but the checkpoint is of epoch {done}: {advice(self.path)}"
+                f"{self.path} contains {len(records)} epochs, but the checkpoint is from epoch {done}. "
+                f"{advice(self.path)}"
             )
         # An interruption leaves one record without its checkpoint. More of them are results that somebody has kept.
         if len(records) > done + 1:
             copy = next(path for number in count(1) if not (path := folder / f"metrics.{number}.jsonl").exists())
             write_records(copy, records)
-            text = f"epochs {done + 1} to {len(records)} have no checkpoint and are trained again"
+            text = f"epochs {done + 1} to {len(records)} have no checkpoint and will be repeated"
             print(f"{folder}: {text}; their records are kept in {copy.name}", file=sys.stderr, flush=True)
         write_records(self.path, records[:done])
         values = configuration.flat(configuration.nested(config))

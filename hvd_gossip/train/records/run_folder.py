@@ -69,9 +69,9 @@ def claim(folder: Path, values: dict[str, Any]) -> IO[str]:
     if path.exists():
         check_same_run(path, values)
     elif folder.exists() and not folder.is_dir():
-        raise ValueError(f"run folder {folder} is a file: choose another folder by --run")
+        raise ValueError(f"The run folder {folder} is a file. Choose another folder with --run.")
     elif folder.is_dir() and any(not entry.name.startswith(".") for entry in folder.iterdir()):
-        raise ValueError(f"{folder} is not empty and holds no run: choose another folder by --run")
+        raise ValueError(f"{folder} is not empty and is not a run folder. Choose another folder with --run.")
     try:
         folder.mkdir(parents=True, exist_ok=True)
         held = lock(folder)
@@ -95,7 +95,7 @@ def lock(folder: Path) -> IO[str]:
     except BlockingIOError as error:
         held.close()
         raise ValueError(
-            f"{folder} is in use by another job: wait for it, or choose another folder by --run"
+            f"{folder} is in use by another job. Wait for it, or choose another folder with --run."
         ) from error
     except OSError:
         # Some parallel file systems are mounted without locks.
@@ -112,18 +112,18 @@ def check_same_run(path: Path, new: dict[str, Any]) -> None:
     old = configuration.flat(read_config(path))
     if unknown := sorted(old.keys() - configuration.flat(new).keys() - set(configuration.RESUMABLE_OPTIONS)):
         raise ValueError(
-            f"{path} has options that this release does not know ({', '.join(unknown)}): if a newer release has "
-            "written it, upgrade hvd_gossip"
+            f"{path} has options that this release does not know ({', '.join(unknown)}). If a newer release wrote it, "
+            "upgrade hvd_gossip."
         )
     if different := configuration.differences(old, configuration.flat(new)):
         if old.get("n") != new["n"] and len(different) == 1:
             raise ValueError(
-                f"{path.parent} is a run of {old.get('n')} replicas, got {new['n']}: start as many again, or add "
-                f"--elastic true to go on with {new['n']}"
+                f"{path.parent} was trained with {old.get('n')} replicas, but this job has {new['n']}. Use the "
+                f"original number, or add --elastic true to continue with {new['n']}."
             )
         raise ValueError(
-            f"{path.parent} holds another run ({'; '.join(different)}): choose another folder by --run; to go on from "
-            f"its models, add --init_from {path.parent}, and --keep_epochs true if its epochs count"
+            f"{path.parent} contains a different run ({'; '.join(different)}). Choose another folder with --run. To "
+            f"start from its models, add --init_from {path.parent}, and --keep_epochs true to count its epochs."
         )
 
 
@@ -137,7 +137,7 @@ def read_config(path: Path) -> dict[str, Any]:
     try:
         values = values_of(read_mapping(path))
     except ValueError as error:
-        raise ValueError(f"{path} is damaged ({error}): restore it, or choose another run folder") from error
+        raise ValueError(f"{path} is damaged ({error}). Restore it, or choose another run folder.") from error
     return configuration.unflatten(configuration.stored(configuration.flat(values)))
 
 
@@ -164,7 +164,7 @@ def choose_part(config: TrainConfig, n: int) -> TrainConfig:
         ValueError: the name of the run folder is missing.
     """
     if config.run is None:
-        raise ValueError("got elastic without run: name the run folder by --run")
+        raise ValueError("--elastic requires --run. Specify the run folder.")
     first = Path(config.run).expanduser()
     folders = (first.with_name(f"{first.name}-part{number}") for number in itertools.count(2))
     parts = list(itertools.takewhile(lambda part: (part / CONFIG).exists(), itertools.chain([first], folders)))
@@ -255,7 +255,7 @@ def read_about(folder: Path) -> dict[str, Any]:
         values = json.loads(path.read_bytes())
         name, better = values["task"]["metric"]["name"], values["task"]["metric"]["higher_is_better"]
     except (OSError, ValueError, RecursionError, TypeError, KeyError) as error:
-        raise ValueError(f"{path} is missing or damaged ({error}): it holds the task of the run") from error
+        raise ValueError(f"{path} is missing or damaged ({error}). This file describes the run's task.") from error
     if not isinstance(name, str) or not isinstance(better, bool):
         raise ValueError(f"{path} is damaged: got metric {name!r} and higher_is_better {better!r}")
     return values

@@ -79,11 +79,12 @@ class Events:
         for name, value in record.get("dispersion", {}).items():
             self._writer.add_scalar(f"dispersion of parameter norms/{name}", value, epoch)
         for failure in record.get("failures", ()):
-            text = f"Ranks {failure['ranks']} died, {failure['left']} went on after {failure['seconds']:.2f} s."
+            text = f"Ranks {failure['ranks']} failed; {failure['left']} continued after {failure['seconds']:.2f} s."
             self._writer.add_text("failures", text, epoch)
         for entry in record.get("replacements", ()):
             text = (
-                f"New ranks {entry['ranks']} joined after {entry['seconds']:.2f} s, there were {entry['size']} again."
+                f"New ranks {entry['ranks']} joined after {entry['seconds']:.2f} s, bringing the job back to "
+                f"{entry['size']}."
             )
             self._writer.add_text("failures", text, epoch)
         for name, values in record.get("asynchrony", {}).items():

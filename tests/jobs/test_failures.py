@@ -55,7 +55,7 @@ def test_ranks_that_leave_one_after_the_other_are_no_failure(run):
 def test_the_null_communicator_is_refused_and_the_job_ends(run):
     job = run(2, SCRIPTS / "null_communicator.py")
     assert job.status != 0
-    assert "ValueError: got the null communicator" in job.err
+    assert "ValueError: comm is the null communicator" in job.err
 
 
 def test_a_rank_that_waits_long_names_the_missing_rank(run):

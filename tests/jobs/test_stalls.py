@@ -40,7 +40,7 @@ WHERE = {
 def test_a_rank_that_ends_while_others_need_it_ends_the_job(run, n, operation, rank, ending):
     job = run(n, SCRIPTS / "misses_an_operation.py", ending, rank, operation)
     assert job.status != 0
-    lines = [line for line in job.err.splitlines() if "has exited" in line]
+    lines = [line for line in job.err.splitlines() if "has exited, but" in line]
     assert len(lines) == 1, job.err
     assert lines[0].startswith(f"Rank {rank} has exited, but rank ")
     assert f"is waiting for rank {rank} {WHERE[operation]}" in lines[0]

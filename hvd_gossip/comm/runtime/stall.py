@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from hvd_gossip.comm.runtime import job, mpi as MPI, process, shutdown
 from hvd_gossip.compat.spellings import read_variable
 from hvd_gossip.utils.logs import get_logger, with_prefix
+from hvd_gossip.utils.profiling import profiled
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
@@ -104,6 +105,7 @@ def describe(rank: int) -> str:
     return _thread.contexts[-1].describe(rank)
 
 
+@profiled("wait")
 def wait(done: Callable[[], bool], rank: int | None = None, needs_all: bool = True, nap: float = 0.0) -> float:
     """Wait until something is done, and return the seconds that it took.
 

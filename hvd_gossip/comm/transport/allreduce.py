@@ -18,6 +18,7 @@ from hvd_gossip.comm.transport.ring import Ring
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real
 from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.utils.profiling import profiled
 
 __all__ = ["Sums", "mean_", "mean_buffers", "means_", "sum_"]
 
@@ -200,6 +201,7 @@ class Sums:
         values.copy_(total)
 
 
+@profiled("exchange")
 def mean_buffers(
     world: World, buffers: Buffers, traffic: Traffic, reduce: Callable[[Tensor, int], None] | None = None
 ) -> None:

@@ -2,25 +2,23 @@
 
 `x <- W (x + gain u(x, g))`, where W averages within groups, and then `m <- m + share (x_before - x) / lr`
 
-This is Ada in closed loop. The groups grow while the excess loss of the replicas is above a tolerance, and shrink while
-it is below half of it. The gain makes the steps of optimizers such as Adam as long as they are with allreduce, and a
-share of each average is fed back into the momentum m. `hvd_gossip.algorithms.feedback` implements all three.
+This is Ada with feedback control. The groups grow while the excess loss of the replicas is above a tolerance, and
+shrink while it is below half of it. The gain makes the steps of optimizers such as Adam as long as they are with
+allreduce, and a share of each average is fed back into the momentum m.
 
-Keeps one copy of the model between steps. Sends, for each step and rank, `2 (g - 1)/g` of the model in a group of g.
+Keeps one copy of the model between steps. In a group of g ranks, each rank sends `2 (g - 1)/g` of the model per step.
 Source: Xie et al., Scaling Up Data Parallelism in Decentralized Deep Learning (2025), arXiv:2509.12213, for a graph
-that thins out during training; the feedback is our own.
+that becomes sparser during training; the feedback is our own.
 """
 
 from __future__ import annotations
 
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.requirements import Capabilities
-from hvd_gossip.graphs import Schedule
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.utils.option_checks import check_integer, check_number
 
-__all__ = ["AdaptiveGroups", "check_no_graph", "choose_algorithm"]
+__all__ = ["AdaptiveGroups", "choose_algorithm"]
 
 
 class AdaptiveGroups(DPSGD):
@@ -44,27 +42,6 @@ class AdaptiveGroups(DPSGD):
         self.tolerance = check_number("tolerance", tolerance, lambda t: t > 0, "a number above 0", algorithm=self.name)
         self.max_period = check_integer("max_period", max_period, algorithm=self.name)
         self.capabilities = Capabilities(overlaps_forward=True, supports_groups=False)
-
-    def prepare(self, schedule: Schedule) -> Schedule:
-        check_no_graph(self, schedule, None)
-        return schedule
-
-
-def check_no_graph(algorithm: object, graph: object, group_size: object) -> None:
-    """Check that `AdaptiveGroups` is given neither a graph nor a group size.
-
-    Raises:
-        ValueError: it is given one of them.
-    """
-    if not isinstance(algorithm, AdaptiveGroups):
-        return
-    has_graph = not (is_auto(graph) or isinstance(graph, GroupCycle))
-    if has_graph or group_size is not None:
-        option = "a graph" if has_graph else "group_size"
-        raise ValueError(
-            f"algorithm {algorithm.name!r} chooses its own groups and cannot be combined with {option}: remove one of "
-            "them, or use algorithm 'dpsgd:gain=true'"
-        )
 
 
 def choose_algorithm(graph: object = AUTO, group_size: object = None, fit_to_link: bool = False) -> str:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
 from hvd_gossip.algorithms.requirements import Capabilities
-from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.base import Buffers, Mixer, mix_last
 from hvd_gossip.utils import spec_string
 
 __all__ = ["DPSGD"]
@@ -53,5 +53,5 @@ class DPSGD(Algorithm):
             local.update()
         else:
             local.update()
-            mixer.mix(x)
+            mix_last(mixer, x)
         return state

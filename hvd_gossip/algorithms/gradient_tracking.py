@@ -24,7 +24,7 @@ from torch import Tensor
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign
 from hvd_gossip.algorithms.dpsgd import ORDERS
 from hvd_gossip.algorithms.requirements import Capabilities, Requirements
-from hvd_gossip.mixing.base import Average, Buffers, Mixer
+from hvd_gossip.mixing.base import Average, Buffers, Mixer, mix_last
 from hvd_gossip.utils import spec_string
 
 __all__ = ["GradientTracking", "State"]
@@ -81,5 +81,5 @@ class GradientTracking(Algorithm):
             local.update()
         else:
             local.update()
-            mixer.mix(x)
+            mix_last(mixer, x)
         return state

@@ -17,8 +17,9 @@ from __future__ import annotations
 import dataclasses
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
+from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.graphs import Schedule
-from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.base import Buffers, Mixer, mix_last
 from hvd_gossip.mixing.writes import Write
 from hvd_gossip.utils.option_checks import check_integer
 
@@ -44,7 +45,7 @@ class Periodic(Algorithm):
                 "Use dpsgd, dsgd_ac, choco, solo, or a wrapper around one of them as the base."
             )
         self.requirements = base.requirements
-        self.capabilities = dataclasses.replace(base.capabilities, overlaps_backward=False, overlaps_forward=False)
+        self.capabilities = dataclasses.replace(base.capabilities, overlaps_backward=False)
 
     def prepare(self, schedule: Schedule) -> Schedule:
         return self.base.prepare(schedule)
@@ -87,6 +88,12 @@ class PeriodicGlobalAverage(Periodic):
 
     name = "periodic_global_average"
 
+    def __init__(self, period: int, base: Algorithm) -> None:
+        super().__init__(period, base)
+        if isinstance(base, Solo):
+            # The only average of local SGD is the one that ends a step.
+            self.capabilities = dataclasses.replace(self.capabilities, overlaps_forward=True)
+
     def round_of(self, step_index: int) -> int:
         return self.base.round_of(step_index)
 
@@ -94,5 +101,5 @@ class PeriodicGlobalAverage(Periodic):
         if not self.ends_period(local.step_index):
             return self.base.step(x, local, mixer, state)
         local.update()
-        mixer.allreduce_mean(x)
+        mix_last(mixer, x, is_global=True)
         return state

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer, State, copies
+from hvd_gossip.algorithms.compatibility import Options, check_options, is_named
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.loop import Feedback
@@ -27,7 +27,6 @@ __all__ = [
     "Runner",
     "began_with_dpsgd",
     "build_controller",
-    "check_combination",
     "is_finite",
     "needs_feedback_loop",
     "pack_state",
@@ -80,6 +79,11 @@ class Runner(ABC):
         """Return the local optimizer's state; tensors changed in place change the optimizer."""
 
     @property
+    def algorithm_mixer(self) -> Mixer:
+        """The mixer that the algorithm is given."""
+        return self.mixer
+
+    @property
     def traffic(self) -> Traffic:
         """What this process has sent so far."""
         traffic = self.mixer.traffic.plus(self._past_traffic)
@@ -105,9 +109,9 @@ class Runner(ABC):
         if not self._has_state:
             self._make_state()
         if self.feedback and (controller := self.feedback.controller):
-            self.mixer.set_round(controller.state.round, max(0, controller.level))
+            self.algorithm_mixer.set_round(controller.state.round, max(0, controller.level))
         else:
-            self.mixer.set_round(self.algorithm.round_of(self.step_count), self.epoch)
+            self.algorithm_mixer.set_round(self.algorithm.round_of(self.step_count), self.epoch)
 
     def _make_state(self) -> None:
         """Make the algorithm's state, or restore it from what was saved."""
@@ -119,13 +123,13 @@ class Runner(ABC):
     def transform_gradient(self, g: Buffers) -> None:
         """Do the gradient half of the step: replace g by the direction that the local optimizer shall use."""
         local = LocalOptimizer(lambda: None, self.step_count, self.learning_rates, self.state_tensors)
-        self._state = self.algorithm.transform_gradient(self.buffers, g, local, self.mixer, self._state)
+        self._state = self.algorithm.transform_gradient(self.buffers, g, local, self.algorithm_mixer, self._state)
 
     def finish_step(self, update: Callable[[], None], mixer: Mixer | None = None) -> None:
         """Do the other half: the local update and the average.
 
         Args:
-            update: apply the local optimizers' own steps.
+            update: applies the local optimizers' own steps.
             mixer: used in place of the runner's own.
         """
         local = LocalOptimizer(
@@ -138,11 +142,9 @@ class Runner(ABC):
         )
         if self.feedback and self.feedback.controller and not self.feedback.controller.averages:
             mixer = IdentityMixer(self.mixer.size, self.mixer.traffic)
-        state = self.algorithm.step(self.buffers, local, mixer or self.mixer, self._state)
+        state = self.algorithm.step(self.buffers, local, mixer or self.algorithm_mixer, self._state)
         if state is None and self._state is not None:
-            raise ValueError(
-                f"the method step of algorithm {self.algorithm.name!r} returned None: return its new state"
-            )
+            raise ValueError(f"The `step` of algorithm {self.algorithm.name!r} returned None. Return its new state.")
         self._state = state
         self.step_count += 1
         if self.feedback:
@@ -210,6 +212,7 @@ def prepare_schedule(algorithm: Algorithm, graph: str | Topology | Schedule, n: 
     Raises:
         ValueError: the graph does not fit the number of replicas or the algorithm.
     """
+    check_options(algorithm, Options(graph=is_named(graph)))
     if isinstance(algorithm, AdaptiveGroups) and is_auto(graph):
         return GroupCycle([0] * n)
     return algorithm.prepare(schedule(graph, n))
@@ -245,15 +248,15 @@ def unpack_state(template: State, packed: Any, x: Buffers = ()) -> State:
     if isinstance(template, Tensor):
         if not isinstance(packed, Tensor) or packed.shape != template.shape:
             raise ValueError(
-                f"got an algorithm's state with {getattr(packed, 'shape', packed)} where {tuple(template.shape)} was "
-                "expected: it is of other parameters"
+                f"The algorithm's saved state is of other parameters: expected a tensor of shape "
+                f"{tuple(template.shape)}, but got {getattr(packed, 'shape', packed)}."
             )
         return template.copy_(packed)
     if hasattr(template, "_asdict"):
         packed = upgrade_fields(packed, template._fields)
         if not isinstance(packed, dict) or set(packed) != set(template._fields):
             entries = sorted(packed) if isinstance(packed, dict) else packed
-            raise ValueError(f"got an algorithm's state with {entries}, expected {sorted(template._fields)}")
+            raise ValueError(f"The algorithm's saved state has {entries}, expected {sorted(template._fields)}.")
         return type(template)(
             **{name: unpack_state(getattr(template, name), packed[name], x) for name in template._fields}
         )
@@ -262,37 +265,3 @@ def unpack_state(template: State, packed: Any, x: Buffers = ()) -> State:
     if isinstance(packed, list) and len(packed) == len(x) and all(isinstance(saved, Tensor) for saved in packed):
         return [saved.to(buffer.device, copy=True) for saved, buffer in zip(packed, x, strict=True)]
     return packed
-
-
-def check_combination(
-    algorithm: Algorithm,
-    param_groups: Iterable[Mapping[str, Any]],
-    compression: torch.dtype | None,
-    group_size: int | str | None,
-) -> None:
-    """Check that a method can be combined with an optimizer's options, 16-bit exchange and groups.
-
-    Args:
-        algorithm: the method.
-        param_groups: those of the local optimizer.
-        compression: the dtype that exchanged values are rounded to, or None.
-        group_size: replicas in a group, or None.
-
-    Raises:
-        ValueError: names the method and what it cannot be combined with.
-    """
-    name, can = algorithm.name, algorithm.capabilities
-    momenta = [group["momentum"] for group in param_groups if group.get("momentum", 0) > 0]
-    if can.has_own_momentum and momenta:
-        raise ValueError(
-            f"algorithm {name!r} brings a momentum of its own, got an optimizer with momentum = {momenta[0]}: set "
-            f"that to 0 and give {name}:momentum={momenta[0]}"
-        )
-    if compression is not None and not can.allows_compression:
-        if hasattr(algorithm, "compression"):
-            raise ValueError(f"algorithm {name!r} rounds no models, got {compression}: give {name}:compression=bf16")
-        raise ValueError(f"algorithm {name!r} cannot round what it sends, got {compression}: leave compression out")
-    if group_size is not None and algorithm.centralized:
-        raise ValueError(f"algorithm {name!r} averages over all ranks, got group_size = {group_size}: leave it out")
-    if group_size is not None and not can.supports_groups:
-        raise ValueError(f"algorithm {name!r} works between single ranks, got group_size = {group_size}: leave it out")

@@ -13,49 +13,36 @@ from __future__ import annotations
 from typing import Protocol, cast
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
-from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.requirements import Capabilities, Requirements
-from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.base import Average, Buffers, Mixer
 
-__all__ = ["Streaming", "fitted_to_link"]
+__all__ = ["Streaming"]
 
 
 class Stream(Protocol):
-    """A mixer whose `mix` adds what is due."""
+    """A mixer whose averages are partial, and start once in a period that it chooses."""
 
-    def start_mix(self, buffers: Buffers) -> None: ...
+    def apply_if_due(self, x: Buffers) -> bool: ...
 
 
 class Streaming(Algorithm):
-    """The step around a `StreamingMixer`."""
+    """What `fit_to_link` runs in place of D-PSGD.
+
+    Args:
+        base: the D-PSGD that was asked for.
+    """
 
     name = "dpsgd with fit_to_link"
     requirements = Requirements(symmetric=True)
     capabilities = Capabilities(allows_compression=False, supports_groups=False, streams=True)
 
+    def __init__(self, base: Algorithm) -> None:
+        self.uses_gain = base.uses_gain
+        self.built_from = base.built_from
+
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
-        mixer.mix(x)
+        ends_period = cast("Stream", mixer).apply_if_due(x)
         local.update()
-        cast("Stream", mixer).start_mix(x)
+        if ends_period:
+            mixer.start(Average(x), out=x)
         return state
-
-
-def fitted_to_link(
-    algorithm: Algorithm, compression: object, overlap: bool, group_size: object, survives: bool
-) -> Streaming:
-    """Return what `fit_to_link` runs in place of an algorithm with these options.
-
-    Raises:
-        ValueError: one of them says in another way how to exchange.
-    """
-    if type(algorithm) is not DPSGD:
-        raise ValueError(f"got fit_to_link with algorithm {algorithm.name!r}: it is an option of dpsgd, leave one out")
-    for option, value in (("compression", compression), ("overlap", overlap), ("group_size", group_size)):
-        if value:
-            raise ValueError(f"got {option} with fit_to_link, which chooses what is sent and when: leave one out")
-    if survives:
-        raise ValueError("got fit_to_link with on_failure, but its ranks cannot go on without others: leave one out")
-    streaming = Streaming()
-    streaming.uses_gain = algorithm.uses_gain
-    streaming.built_from = algorithm.built_from
-    return streaming

@@ -70,7 +70,7 @@ MIXERS = (
 )
 """The mixers that a user's synchronous algorithm can be given."""
 MIXER_METHODS = {"begin": "set_round", "mean": "allreduce_mean"}
-OVERLAP_METHODS = {"settle": "bind", "start": "start_mix", "arrived": "wait_ready", "forget": "cancel"}
+OVERLAP_METHODS = {"settle": "bind", "arrived": "Work.wait_until", "forget": "Work.discard"}
 """Every mixer had these; they did nothing where no average could run in the background."""
 
 ATTRIBUTES = {

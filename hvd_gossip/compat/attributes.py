@@ -7,14 +7,30 @@ names was written for today, and the old words are its own.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import inspect
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar, cast
 
 from hvd_gossip.compat.api import OVERLAP_METHODS
 from hvd_gossip.compat.warning import warn_renamed
 
-__all__ = ["add_aliases"]
+__all__ = ["add_aliases", "keep_old_start"]
+
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+
+def keep_old_start(start: Method) -> Method:
+    """Let a mixer's `start` ignore plain buffers: they were a hint that a call of `mix` would follow."""
+
+    @functools.wraps(start)
+    def method(mixer: Any, *args: Any, **kwargs: Any) -> Any:
+        if "average" in kwargs or (args and hasattr(args[0], "is_global")):
+            return start(mixer, *args, **kwargs)
+        warn_renamed("start(buffers) of a mixer", "start(Average(buffers)), which returns a Work")
+        return False
+
+    return cast("Method", method)
 
 
 class Alias:

@@ -6,14 +6,16 @@ Over MPI a mixer holds one row of W and x is this rank's flat buffer, `[d]`; in 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, cast
 
 import torch
 from torch import Tensor
 
+from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.mixing.work import Buffers, Work
 
 __all__ = [
     "AsynchronousMixer",
@@ -27,14 +29,13 @@ __all__ = [
     "assign",
     "average_later",
     "copies",
+    "copy_to",
     "finish_later",
     "mean_scalar",
+    "mix_last",
     "require_asynchronous",
     "require_neighborhood",
 ]
-
-Buffers = Sequence[Tensor]
-"""A point in parameter space: one contiguous tensor for each dtype and device."""
 
 
 def copies(x: Buffers) -> list[Tensor]:
@@ -48,12 +49,21 @@ def assign(x: Buffers, values: Buffers) -> None:
         buffer.copy_(value)
 
 
+def copy_to(out: Buffers | None, x: Buffers) -> Buffers:
+    """Return the values of x in `out`, or in new buffers if that is None."""
+    if out is None:
+        return copies(x)
+    if out is not x:
+        assign(out, x)
+    return out
+
+
 class Average(NamedTuple):
-    """A call of a mixer.
+    """A description of an average.
 
     Attributes:
         buffers: what is averaged.
-        is_global: whether it is `allreduce_mean` rather than `mix`.
+        is_global: whether the average is over all replicas, like `allreduce_mean`, or over neighbors, like `mix`.
     """
 
     buffers: Buffers
@@ -61,7 +71,10 @@ class Average(NamedTuple):
 
 
 class Mixer(Protocol):
-    """Averaging with the neighbors of the current round.
+    """Averages buffers with the neighbors of the current round.
+
+    `mix` and `allreduce_mean` always block, and `start` is the only way to average in the background. Sums are taken in
+    float32 or better and rounded once.
 
     Attributes:
         size: the number of replicas.
@@ -72,13 +85,34 @@ class Mixer(Protocol):
     traffic: Traffic
 
     def set_round(self, round: int, epoch: int) -> None:
-        """Make W(t) the mixing matrix of this round; schedules keep no clock of their own."""
+        """Make W(t) the mixing matrix of this round; schedules do not count rounds themselves."""
 
     def mix(self, buffers: Buffers) -> None:
-        """Replace x by `W(t) x` in place, for each buffer; sums in float32 or better, rounded once."""
+        """Replace each buffer x by `W(t) x`, in place."""
 
     def allreduce_mean(self, buffers: Buffers) -> None:
-        """Replace x by `11^T/n x` in place, whatever the graph; sums in float32 or better, rounded once."""
+        """Replace each buffer by its mean over all replicas, in place, regardless of the graph."""
+
+    def can_overlap(self, average: Average) -> bool:
+        """Return whether `start` would run this average in the background."""
+        return False
+
+    @keep_old_start
+    def start(self, average: Average, out: Buffers | None = None) -> Work:
+        """Start an average. A mixer that cannot run it in the background completes it before it returns.
+
+        Args:
+            average: what to average. An average with neighbors is completed at the end of its round at the latest.
+            out: where the result goes; this may be `average.buffers`. Until the `Work` has been awaited, do not use
+                `out` and do not change `average.buffers`. By default the mixer takes a copy, so that the buffers may
+                be changed at once. The result is then valid until the next call with the same buffers.
+        """
+        result = copy_to(out, average.buffers)
+        average_now(self, average._replace(buffers=result))
+        return Work(result, result)
+
+    def wait_all(self) -> None:
+        """Wait for the averages that the algorithm has started for a later step. A rank may call this alone."""
 
 
 class Compressor(Protocol):
@@ -89,18 +123,16 @@ class Compressor(Protocol):
     def decode(self, payload: Tensor, out: Tensor, seed: int) -> Tensor: ...
 
 
-@runtime_checkable
 class NeighborhoodMixer(Mixer, Protocol):
-    """A mixer between single replicas, of which each has a row of W."""
+    """A mixer between single replicas, each of which has a row of W."""
 
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
-        """Return C(x) and W(t) C(x); only C(x) is sent. `seed` is the same on all ranks, another one in each round."""
+        """Return C(x) and W(t) C(x); only C(x) is sent. `seed` is the same on all ranks and differs between rounds."""
 
     def self_weight(self) -> float | Tensor:
-        """Return `W[i, i](t)`: one number, or in the simulator a column of them."""
+        """Return `W[i, i](t)`: one number, or a column of them in the simulator."""
 
 
-@runtime_checkable
 class AsynchronousMixer(Mixer, Protocol):
     """A mixer whose exchanges go on at any time, while the replicas compute."""
 
@@ -114,9 +146,9 @@ def require_asynchronous(mixer: Mixer) -> AsynchronousMixer:
     Raises:
         ValueError: all replicas have to call it together.
     """
-    if not isinstance(mixer, AsynchronousMixer):
-        raise ValueError(f"got {type(mixer).__name__}, where all replicas average together: give an asynchronous mixer")
-    return mixer
+    if not hasattr(mixer, "newest"):
+        raise ValueError(f"This algorithm needs an asynchronous mixer, but got {type(mixer).__name__}.")
+    return cast("AsynchronousMixer", mixer)
 
 
 def require_neighborhood(mixer: Mixer) -> NeighborhoodMixer:
@@ -125,29 +157,55 @@ def require_neighborhood(mixer: Mixer) -> NeighborhoodMixer:
     Raises:
         ValueError: it averages over groups or over all replicas.
     """
-    if not isinstance(mixer, NeighborhoodMixer):
+    if not (hasattr(mixer, "mix_compressed") and hasattr(mixer, "self_weight")):
         raise ValueError(
-            f"got {type(mixer).__name__}, which has no neighbors of single replicas: use a graph, and leave group_size "
-            "out"
+            f"This algorithm needs neighbors of single replicas, but got {type(mixer).__name__}. Use a graph without "
+            "group_size."
         )
-    return mixer
+    return cast("NeighborhoodMixer", mixer)
+
+
+def average_now(mixer: Mixer, average: Average) -> None:
+    """Do an average in place, and block until it is complete."""
+    if average.is_global:
+        mixer.allreduce_mean(average.buffers)
+    else:
+        mixer.mix(average.buffers)
+
+
+def overlaps(mixer: Mixer, average: Average) -> bool:
+    """Return whether a mixer can run an average in the background; a user's own may have the blocking methods only."""
+    return hasattr(mixer, "can_overlap") and mixer.can_overlap(average)
+
+
+def mix_last(mixer: Mixer, x: Buffers, is_global: bool = False) -> None:
+    """Average the parameters as the last operation of a step, which must not use them afterwards.
+
+    With `overlap`, the average only starts here, and is awaited when the model next uses the parameters.
+    """
+    average = Average(x, is_global)
+    if overlaps(mixer, average):
+        mixer.start(average, out=x)
+    else:
+        average_now(mixer, average)
 
 
 def average_later(mixer: Mixer, average: Average, then: Callable[[Buffers], None]) -> None:
-    """Hand an average to a function: at once, or by `finish_later` where the mixer can work behind the computation.
+    """Start an average, and pass its result to a function by the time that `finish_later` returns.
 
-    Afterwards the buffers hold any values, and may be written. An average with neighbors ends with its round.
+    Afterwards the buffers hold undefined values and may be overwritten.
     """
-    start = getattr(mixer, "average_later", None)
-    if start is None or not start(average, then):
-        mixer.allreduce_mean(average.buffers) if average.is_global else mixer.mix(average.buffers)
+    if overlaps(mixer, average):
+        mixer.start(average).then(then)
+    else:
+        average_now(mixer, average)
         then(average.buffers)
 
 
 def finish_later(mixer: Mixer) -> None:
-    """Complete what `average_later` has begun; a rank may call it alone."""
-    if finish := getattr(mixer, "finish_later", None):
-        finish()
+    """Wait for the averages that `average_later` has started. A rank may call this alone."""
+    if hasattr(mixer, "wait_all"):
+        mixer.wait_all()
 
 
 def mean_scalar(mixer: Mixer, value: Tensor) -> float:
@@ -162,15 +220,17 @@ def mean_scalar(mixer: Mixer, value: Tensor) -> float:
     return float(mean.flatten()[0])
 
 
-class DelegatingMixer:
-    """A mixer that passes everything on to another; subclasses change what they need.
+class DelegatingMixer(Mixer):
+    """A mixer that passes the blocking calls on to another one. `start` blocks too, so subclasses see every average.
 
     Args:
         mixer: does the averaging.
     """
 
     def __init__(self, mixer: Mixer) -> None:
-        self._mixer, self.size, self.traffic = mixer, mixer.size, mixer.traffic
+        self._mixer = mixer
+        self.size = mixer.size
+        self.traffic = mixer.traffic
 
     def set_round(self, round: int, epoch: int) -> None:
         self._mixer.set_round(round, epoch)
@@ -188,7 +248,7 @@ class DelegatingMixer:
         return require_neighborhood(self._mixer).self_weight()
 
 
-class IdentityMixer:
+class IdentityMixer(Mixer):
     """A mixer that leaves x as it is, and sends nothing.
 
     Args:
@@ -197,7 +257,8 @@ class IdentityMixer:
     """
 
     def __init__(self, size: int, traffic: Traffic) -> None:
-        self.size, self.traffic = size, traffic
+        self.size = size
+        self.traffic = traffic
 
     def set_round(self, round: int, epoch: int) -> None:
         """Do nothing: every round is alike."""

@@ -17,7 +17,7 @@ from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.graphs import Schedule, StaticSchedule, Topology
 from hvd_gossip.graphs.families.grouped import GroupedSchedule
 from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition
-from hvd_gossip.mixing.base import Buffers, Compressor
+from hvd_gossip.mixing.base import Buffers, Compressor, Mixer
 from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to, sent_dtype
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
@@ -34,7 +34,7 @@ Matrix: TypeAlias = sp.csr_array | Tensor
 """W for one device and dtype."""
 
 
-class MatrixMixer:
+class MatrixMixer(Mixer):
     """A mixer of all replicas in one process: buffers are `[n, d]` and mixing is a sparse matrix product.
 
     `x <- W(t) x`, with W(t) of the schedule, or `x <- x + (W(t) - I) Q(x)` where exchanged values are rounded by Q.
@@ -183,7 +183,7 @@ class MatrixMixer:
         traffic.neighbors = self._neighbors // self.size
 
 
-class ExactMeanMixer:
+class ExactMeanMixer(Mixer):
     """The mixer of centralized algorithms: `x <- 11^T/n x` in every round, without the n^2 weights of that matrix.
 
     Args:
@@ -265,7 +265,7 @@ def coordinate_matrix(topology: Topology) -> Tensor:
     return torch.sparse_coo_tensor(indices, weights, matrix.shape, check_invariants=True).coalesce()
 
 
-class GroupedMixer:
+class GroupedMixer(Mixer):
     """Groups of replicas, one after the other: `x_i <- sum_b W[a, b](t) mean_b` for a replica i of group a.
 
     For groups of g replicas this is `X <- (W(t) (x) 11^T/g) X`. `MatrixMixer` computes the same on `GroupMeans`, and

@@ -10,8 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, check_no_graph, choose_algorithm
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
 from hvd_gossip.algorithms.base import LearningRates
+from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of
 from hvd_gossip.algorithms.feedback.gain import warn_of_short_steps
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.optimizer_state import StateTensors
@@ -19,7 +20,6 @@ from hvd_gossip.algorithms.runner import (
     Runner,
     began_with_dpsgd,
     build_controller,
-    check_combination,
     needs_feedback_loop,
     prepare_schedule,
 )
@@ -97,7 +97,8 @@ class Simulator(Runner):
         chunk = choose_chunk(chunk, randomness, model)
         compression = getattr(compression, "dtype", compression)  # of hvd.Compression
         method = build_algorithm(choose_algorithm(graph, group_size) if is_auto(algorithm) else algorithm)
-        check_no_graph(method, graph, group_size)
+        options = Options(is_named(graph), group_size is not None, compression, is_simulated=True)
+        check_options(method, options)
         self.stack = Stack(model, n)
         super().__init__(method, build_mixer(method, graph, compression, equal_groups(n, group_size)))
         self.mixer.traffic.time_on(self.buffers)
@@ -105,7 +106,7 @@ class Simulator(Runner):
         shared = method.capabilities.averages_state
         self.optimizers = LocalOptimizers(self.stack, self.gradients, optimizer, uneven, shared)
         self.optimizer = self.optimizers.lead
-        check_combination(method, self.optimizer.param_groups, compression, group_size)
+        check_options(method, options._replace(momentum=momentum_of(self.optimizer.param_groups)))
         warn_of_short_steps(method, self.optimizer, n)
         self._is_default = is_auto(algorithm) and isinstance(method, AdaptiveGroups)
         self.feedback = self._build_feedback(method)
@@ -227,11 +228,6 @@ def build_mixer(
         compression: the dtype that exchanged values are rounded to, or None.
         groups: the number of replicas of each group; 1 for each replica where there are no groups.
     """
-    if method.centralized and compression is not None:
-        raise ValueError(
-            f"compression = {compression} cannot be simulated with algorithm {method.name!r}, because the rounding of "
-            "an allreduce depends on its backend. Remove `compression`."
-        )
     if method.centralized:
         return ExactMeanMixer(sum(groups))
     schedule = prepare_schedule(method, graph, len(groups))

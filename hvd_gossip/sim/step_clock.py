@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import lru_cache, partial
 from typing import Any
 
@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.asynchronous.pace import Pace
+from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.graphs import Topology
 from hvd_gossip.graphs.analysis.cost import edge_cost, group_cost, ring_allreduce_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.machine import Machine
@@ -21,6 +22,7 @@ from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, DelegatingMixer, Mixer
 from hvd_gossip.mixing.dtypes import sent_dtype
 from hvd_gossip.mixing.matrix import GroupedMixer, MatrixMixer, real_numbers
+from hvd_gossip.mixing.work import Work
 from hvd_gossip.sim.compute_times import ComputeTimes
 
 __all__ = ["StepClock"]
@@ -237,19 +239,16 @@ class ClockedMixer(DelegatingMixer):
         super().set_round(round, epoch)
         self._round = round, epoch
 
-    def average_later(self, average: Average, then: Callable[[Buffers], None]) -> bool:
-        """Average at once, while the clock lets it travel; return False where nothing overlaps."""
-        if self._averages_later:
-            with self._clock.in_background():
-                if average.is_global:
-                    self.allreduce_mean(average.buffers)
-                else:
-                    self.mix(average.buffers)
-            then(average.buffers)
+    def can_overlap(self, average: Average) -> bool:
         return self._averages_later
 
-    def finish_later(self) -> None:
-        """Let the replicas wait for what travels."""
+    @keep_old_start
+    def start(self, average: Average, out: Buffers | None = None) -> Work:
+        """Compute the average at once; on the clock it runs in the background if the algorithm's averages are late."""
+        with self._clock.in_background() if self._averages_later else nullcontext():
+            return super().start(average, out)
+
+    def wait_all(self) -> None:
         self._clock.wait_for_background()
 
     def mix(self, buffers: Buffers) -> None:

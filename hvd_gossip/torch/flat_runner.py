@@ -18,13 +18,13 @@ from hvd_gossip.algorithms.optimizer_state import StateTensors, state_tensors
 from hvd_gossip.algorithms.runner import Runner, unpack_state
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.runtime.world import Resources
-from hvd_gossip.mixing.base import Buffers, copies, finish_later
+from hvd_gossip.mixing.base import Buffers, copies
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.layout import check_tensors
 from hvd_gossip.mixing.wide_parameters import WideParameters, is_narrow
 from hvd_gossip.torch.loaded_state import Loaded, Places, carry_over, common_step_count, move_values, places_of
+from hvd_gossip.torch.pending_work import PendingWork
 from hvd_gossip.torch.trained_parameters import TrainedParameters, parameters_of
-from hvd_gossip.torch.write_follower import WriteFollower
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["FlatRunner"]
@@ -42,6 +42,7 @@ class FlatRunner(Runner):
 
     Attributes:
         flat: the trained parameters in flat buffers.
+        pending: owns the averages that run in the background, and finds what the script writes.
         trained_ids: the ids of these parameters.
         kept_weights: those that the optimizer keeps besides the parameters; they follow the averages.
     """
@@ -66,7 +67,7 @@ class FlatRunner(Runner):
         self.trained_ids: set[int] = set()
         self._trained_parameters = TrainedParameters(optimizer)
         self._flat_state: FlatParameters | None = None
-        self._writes = WriteFollower(self.algorithm, resources)
+        self.pending = PendingWork(mixer, self.algorithm, resources)
         self._has_foreign_state = self._may_not_fit = False
         self._saved_places: Places | None = None
         self._saved_copies: list[Tensor] = []
@@ -165,17 +166,17 @@ class FlatRunner(Runner):
         self._saved_copies = []
         if self._has_foreign_state:
             warn_user(
-                f"got the state of another rank, with which algorithm {self.algorithm.name!r} may drift: let each rank "
-                "load its own, or call hvd.broadcast_optimizer_state(optimizer) after loading"
+                f"This rank has loaded the state of another rank, with which algorithm {self.algorithm.name!r} may "
+                "drift. Let each rank load its own state, or call hvd.broadcast_optimizer_state(optimizer) afterwards."
             )
         with self.flat:
             self._fit_saved_state()
             super()._make_state()
-            self._writes.start(self.flat, self._state)
+            self.pending.begin_state(self.flat, self._state)
         if self.algorithm.capabilities.mixes_copy:
             self._mixed = FlatParameters(self._state.newest)
             with self.resources.collect():
-                self.mixer.bind(self._mixed)
+                self.pending.bind(self._mixed)
             self._state = self._state._replace(newest=self._mixed.buffers)
 
     def _fit_saved_state(self) -> None:
@@ -183,8 +184,8 @@ class FlatRunner(Runner):
         old, x = self._saved_places, self.buffers
         if old is not None and old != self._places:
             self._packed_state = carry_over(self.algorithm, self._packed_state, old, x, self._places)
-            if (saved := self._writes.saved) and saved["left"]:
-                self._writes.saved = {**saved, "left": move_values(saved["left"], old, copies(x), self._places)}
+            if (saved := self.pending.saved) and saved["left"]:
+                self.pending.saved = {**saved, "left": move_values(saved["left"], old, copies(x), self._places)}
         elif self._may_not_fit and not self._fits_saved_state(x):
             self.reset_state()
         self._saved_places = None
@@ -196,7 +197,7 @@ class FlatRunner(Runner):
             unpack_state(self.algorithm.init(x), self._packed_state)
         except ValueError:
             return False
-        left = self._writes.saved["left"] if self._writes.saved else ()
+        left = self.pending.saved["left"] if self.pending.saved else ()
         return not left or list(map(len, left)) == list(map(len, x))
 
     def _compare_loaded_states(self) -> None:
@@ -207,18 +208,18 @@ class FlatRunner(Runner):
             self.reset_state()
 
     def _is_replaced(self) -> bool:
-        return self._writes.vote()
+        return self.pending.vote()
 
     def _keep_result(self, values: Buffers) -> Buffers:
-        return self._writes.keep_result(values)
+        return self.pending.keep_result(values)
 
     def declare_replaced(self, tensors: Sequence[Tensor]) -> None:
         """Let the parameters among these tensors count as replaced, whatever their values."""
-        self._writes.detector.declare(self.flat.slots_of(tensors))
+        self.pending.writes.declare(self.flat.slots_of(tensors))
 
     def reset_state(self, packed: Any = None) -> None:
         super().reset_state(packed)
-        self._writes.reset()
+        self.pending.reset_writes()
         self._has_foreign_state = self._may_not_fit = False
         self._saved_places = None
 
@@ -226,14 +227,14 @@ class FlatRunner(Runner):
         """Go on with the mean of all replicas and the state of one of them; some algorithms have to start anew."""
         if not self.algorithm.capabilities.shares_state:
             self.reset_state()
-        elif self._writes.saved:
-            self._writes.saved = {**self._writes.saved, "is_of_mean": True}
+        elif self.pending.saved:
+            self.pending.saved = {**self.pending.saved, "is_of_mean": True}
 
     def _algorithm_state(self) -> dict[str, Any]:
         """Return the counters and the algorithm's state, with what tells whether it fits a rank's parameters."""
-        finish_later(self.mixer)
+        self.pending.wait_all()
         state = super().state_dict()
-        if writes := self._writes.state_dict():
+        if writes := self.pending.state_dict():
             state["writes"] = writes
         if not state["algorithm"]:
             return state
@@ -251,7 +252,7 @@ class FlatRunner(Runner):
     def load_algorithm_state(self, state: Mapping[str, Any]) -> None:
         """Load only the counters and the algorithm's state."""
         super().load_state_dict(state)
-        self._writes.saved = state.get("writes")
+        self.pending.saved = state.get("writes")
         self._saved_places = state.get("places")
         self._may_not_fit = state.get("parameters_changed", False)
         is_own = state.get("rank", self._world.rank) == self._world.rank

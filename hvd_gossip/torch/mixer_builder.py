@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -12,6 +11,7 @@ import torch
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.automatic_graph import automatic_graph
+from hvd_gossip.algorithms.compatibility import Options, runs_in_background, why_mpi_only
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.runner import began_with_dpsgd, prepare_schedule
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
@@ -30,8 +30,11 @@ from hvd_gossip.graphs import Schedule, Topology, schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, DENSE, is_auto
 from hvd_gossip.graphs.resized import remaining_groups, resized
+from hvd_gossip.utils.logs import get_logger
 
 __all__ = ["MixerBuilder"]
+
+logger = get_logger(__name__)
 
 
 class AutomaticGraph:
@@ -88,7 +91,7 @@ class AutomaticGraph:
                 self._name = DENSE
             nodes = len(set(self._ranks.nodes()))
             if self._ranks.rank == 0 and nodes > 1 and not self._is_adaptive:
-                sys.stderr.write(f"hvd_gossip: graph auto is {self._name} on {nodes} nodes\n")
+                logger.info("graph auto is %s on %d nodes", self._name, nodes)
         self.is_open = self._needs_meeting = False
         return self.name
 
@@ -98,12 +101,7 @@ def choice_of(ranks: World, method: Algorithm, transport: str, allreduce_backend
     if method.centralized:
         backend = allreduce_backend if allreduce_backend in BACKENDS else "mpi"
         return TransportChoice(ranks, backend, is_for_allreduce=True)
-    obstacles = {
-        f"{method.name} answers other ranks at any time, in a second thread": method.asynchronous,
-        "fit_to_link measures its links in a second thread": method.capabilities.streams,
-        "only MPI goes on without dead ranks": ranks.may_lose_ranks,
-    }
-    return TransportChoice(ranks, transport, next((reason for reason, holds in obstacles.items() if holds), None))
+    return TransportChoice(ranks, transport, why_mpi_only(method, Options(on_failure=ranks.may_lose_ranks)))
 
 
 class MixerBuilder:
@@ -126,6 +124,7 @@ class MixerBuilder:
     Attributes:
         transport: what that has become, for the parameters that it has last been told.
         is_default: as given.
+        has_background: whether the mixer can run averages in the background.
         automatic: what "auto" has become, or None where the user has named a graph.
 
     Raises:
@@ -146,8 +145,13 @@ class MixerBuilder:
     ) -> None:
         self.is_default = is_default
         self._graph_method = DPSGD() if is_default else method
-        self._ranks, self._method, self._has_groups = ranks, method, group_size is not None
-        self._allreduce_backend, self._compression, self._overlap = allreduce_backend, compression, overlap
+        self._ranks = ranks
+        self._method = method
+        self._has_groups = group_size is not None
+        self._allreduce_backend = allreduce_backend
+        self._compression = compression
+        options = Options(overlap=overlap, on_failure=ranks.recovery is not None)
+        self.has_background = ranks.size > 1 and runs_in_background(method, options)
         self.transport = choice_of(ranks, method, transport, allreduce_backend)
         self._choose(graph)
         self._members, self._group_size = ranks.attempt(lambda: self._find_members(group_size))
@@ -161,7 +165,8 @@ class MixerBuilder:
 
     def _find_members(self, group_size: int | str | None) -> tuple[list[int], int]:
         """Return the ranks that graph and groups are meant for, which may have died since, and the size of groups."""
-        ranks, size = self._ranks, 1 if group_size is None else group_size
+        ranks = self._ranks
+        size = 1 if group_size is None else group_size
         if ranks.recovery and ranks.recovery.losses and isinstance(size, int) and size > 0:
             at_first = ranks.size + sum(len(loss.ranks) for loss in ranks.recovery.losses)
             if getattr(self._graph, "n", at_first // size if size > 1 else 0) * size == at_first:
@@ -177,7 +182,8 @@ class MixerBuilder:
         """
         if self._method.asynchronous:
             return self._build_pairwise()
-        mixer, recovery = self._build_synchronous(), self._ranks.recovery
+        mixer = self._build_synchronous()
+        recovery = self._ranks.recovery
         return SurvivingMixer(mixer, recovery) if recovery else mixer
 
     def _build_synchronous(self) -> RankMixer:
@@ -188,8 +194,7 @@ class MixerBuilder:
             return StreamingMixer(self._ranks, graph)
         sizes = groups if max(groups) > 1 else None
         mixer = NeighborMixer(self._ranks, graph, self._compression, choice=self.transport, groups=sizes)
-        is_later = self._method.capabilities.averages_later and not self._ranks.recovery
-        return OverlapMixer(mixer) if self._overlap or is_later else mixer
+        return OverlapMixer(mixer) if self.has_background else mixer
 
     def _build_pairwise(self) -> RankMixer:
         graph, groups = self._prepare(self._graph)
@@ -205,7 +210,7 @@ class MixerBuilder:
             ValueError: on every rank, as for `build`, or when the algorithm has no graph.
         """
         if self._method.centralized:
-            raise ValueError(f"algorithm {self._method.name!r} averages over all ranks: leave set_graph out")
+            raise ValueError(f"set_graph cannot be used with algorithm {self._method.name!r}, which has no graph.")
         before = self.automatic, self._graph
         self._choose(graph)
         try:
@@ -231,7 +236,8 @@ class MixerBuilder:
 
     def _remaining(self, graph: str | Topology | Schedule) -> tuple[str | Topology | Schedule, list[int]]:
         """Return the graph of the groups that are left, and the number of ranks in each; 1 without groups."""
-        count, ranks = len(self._members) // self._group_size, self._ranks
+        ranks = self._ranks
+        count = len(self._members) // self._group_size
         if ranks.recovery is None or ranks.size == len(self._members):
             return graph, [self._group_size] * count
         left = remaining_groups([self._members.index(number) for number in ranks.recovery.numbers], self._group_size)

@@ -9,11 +9,10 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, check_no_graph, choose_algorithm
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
+from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, option_warnings
 from hvd_gossip.algorithms.feedback.gain import warn_of_short_steps
 from hvd_gossip.algorithms.kept_weights import has_custom_step
-from hvd_gossip.algorithms.runner import check_combination
-from hvd_gossip.algorithms.streaming import fitted_to_link
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set, world_of
@@ -21,7 +20,6 @@ from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.comm.transport.choice import check_transport
-from hvd_gossip.comm.transport.torch_group import BACKENDS
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.mixing.wide_parameters import is_narrow
@@ -72,50 +70,48 @@ def DistributedOptimizer(
     fit_to_link: bool = False,
     transport: str = "auto",
 ) -> GossipOptimizer:
-    """Make an optimizer distributed, in place: it stays the same object and an instance of its class.
+    """Make an optimizer distributed. This works in place: it remains the same object and an instance of its class.
 
     Each step applies the wrapped optimizer's own update, and then averages the parameters with those of some other
     ranks. By default, the update is scaled and the groups are sized so that the mean model follows the model that
     allreduce would train.
 
     Args:
-        optimizer: any `torch.optim.Optimizer`; its parameters move into flat buffers, each with a storage of its own.
-        named_parameters: `model.named_parameters()`; names appear in messages.
-        compression: `Compression.fp16` or `Compression.bf16` sends 16 bits for each number: parameters, or with
-            `algorithm="allreduce"` gradients (fp16 only).
-        backward_passes_per_step: how many backward passes add up their gradients before `step` is called. One more
-            raises an AssertionError, and so does `zero_grad` between `backward` and `step`, as in Horovod.
-        op: `Average`, or `Sum` for gradients of `algorithm="allreduce"`.
-        gradient_predivide_factor: Horovod's hint, which changes no result here.
-        num_groups: Horovod's older word for `groups`.
-        groups: Horovod's hint, a number or lists of parameters; gradients are averaged in one buffer in any case.
-        sparse_as_dense: Horovod's hint; sparse gradients are exchanged dense and given back sparse.
-        process_set: the ranks that train together; a rank outside trains alone. MPI's allreduce stands in for
-            Horovod's.
-        graph: a name with options, as "ring" or "base_k:k=2", a `Topology`, or a `Schedule`. For an algorithm
-            that needs a graph, "auto" is "exponential" on one node, and sends one model from each node in a step where
-            there are several. `algorithm="allreduce"` has none, and warns of it.
-        algorithm: "auto" is "adaptive_groups", or "dpsgd" if `graph`, `group_size` or `fit_to_link` is given. Others
-            are "dpsgd:order=awc" (mix, then update), "allreduce", any name of `hvd_gossip.algorithms`, or an
-            `Algorithm`. With the option `gain=true`, as in "adpsgd:gain=true", steps of optimizers such as Adam are as
-            long as those of allreduce.
-        allreduce_backend: what carries `algorithm="allreduce"`: "horovod", "mpi" where Horovod is not installed, "nccl"
-            or "gloo".
-        overlap: the model, to run averages in the background of its forward and backward passes.
-        parts: modules of that model, so that after an update each waits only for its own average, when it is called.
-        group_size: ranks that follow each other and hold the mean of their group, while groups gossip with groups on
-            `graph`, which is one of groups then; "node" for the ranks of a node (default: no groups).
-        fit_to_link: for slow links: neighbors exchange behind the computation, as much of the model as their link
-            carries meanwhile. Results then depend on measured times.
-        transport: what carries gossip: "mpi", "nccl" or "gloo". "auto" is MPI for parameters on CPUs, and on GPUs NCCL
-            if a first exchange succeeds; `optimizer.gossip.transport` tells the choice.
+        optimizer: any `torch.optim.Optimizer`. Its parameters are moved into flat buffers.
+        named_parameters: `model.named_parameters()`. The names appear in error messages.
+        compression: `Compression.fp16` or `Compression.bf16` sends the parameters as 16-bit floats. With
+            `algorithm="allreduce"` it applies to the gradients, and only fp16 is supported.
+        backward_passes_per_step: the number of backward passes whose gradients accumulate before `step`. As in Horovod,
+            one more pass raises an AssertionError, and so does `zero_grad` between `backward` and `step`.
+        op: `Average`. With `algorithm="allreduce"`, `Sum` adds up the gradients instead.
+        gradient_predivide_factor: accepted for compatibility with Horovod; it does not change the result.
+        num_groups: Horovod's deprecated name for `groups`.
+        groups: accepted for compatibility with Horovod; gradients are always averaged in one buffer.
+        sparse_as_dense: accepted for compatibility with Horovod; sparse gradients are always sent as dense tensors and
+            returned as sparse ones.
+        process_set: the ranks that train together. A rank outside the set trains alone. Within a set, MPI's allreduce
+            is used instead of Horovod's.
+        graph: a name with options, such as "ring" or "base_k:k=2", a `Topology`, or a `Schedule`. If the algorithm
+            needs a graph, "auto" is "exponential" on one node; on several nodes, it sends one model per node and step.
+        algorithm: "auto" is "adaptive_groups", or "dpsgd" if `graph`, `group_size` or `fit_to_link` is given. You can
+            also pass "allreduce", any other name in `hvd_gossip.algorithms`, or an `Algorithm`. The option `gain=true`,
+            as in "adpsgd:gain=true", makes the steps of optimizers such as Adam as long as they are with allreduce.
+        allreduce_backend: the library for `algorithm="allreduce"`: "horovod", "mpi", "nccl" or "gloo".
+        overlap: pass the model to overlap communication with its forward and backward passes.
+        parts: modules of that model. Each one then waits only for the average of its own parameters.
+        group_size: the number of consecutive ranks that form a group and hold its mean, or "node" for the ranks of a
+            node. `graph` then connects groups instead of ranks.
+        fit_to_link: for slow networks. Neighbors exchange in the background as much of the model as their link can
+            carry. Results then depend on measured times.
+        transport: the library for gossip: "mpi", "nccl" or "gloo". "auto" is MPI for parameters on CPUs, and NCCL on
+            GPUs if a trial exchange succeeds. `optimizer.gossip.transport` holds the choice.
 
     Returns:
-        The optimizer given, which is now a `GossipOptimizer` too.
+        The same optimizer, which is now also a `GossipOptimizer`.
 
     Raises:
-        ValueError: an argument that is impossible, on every rank alike.
-        RuntimeError: `algorithm="allreduce"` without Horovod.
+        ValueError: on every rank, if an argument is invalid or two arguments cannot be combined.
+        RuntimeError: if `algorithm="allreduce"` needs Horovod and it is not available.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -141,43 +137,45 @@ def DistributedOptimizer(
     is_unnamed = is_auto(algorithm)
     algorithm = choose_algorithm(graph, group_size, fit_to_link) if is_unnamed else algorithm
 
-    def check() -> tuple[Algorithm, dict[int, str]]:
+    def check() -> tuple[Algorithm, Options, dict[int, str]]:
         check_optimizer(optimizer)
         check_transport("allreduce_backend", allreduce_backend, ALLREDUCE_BACKENDS)
         check_transport("transport", transport)
         check_hints(backward_passes_per_step, op, gradient_predivide_factor)
         check_groups(groups, num_groups)
+        options = Options(
+            graph=is_named(graph),
+            group_size=group_size is not None,
+            compression=sent_as(compression),
+            overlap=overlap is not None,
+            parts=bool(parts),
+            fit_to_link=check_flag("fit_to_link", fit_to_link),
+            on_failure=ranks.recovery is not None,
+            transport=transport,
+            allreduce_backend=allreduce_backend,
+            sums=op is not Average,
+            momentum=momentum_of(optimizer.param_groups),
+        )
         method = build_algorithm(algorithm)
-        dtype = sent_as(compression)
-        if check_flag("fit_to_link", fit_to_link):
-            method = fitted_to_link(method, dtype, overlap is not None, group_size, ranks.recovery is not None)
-        check_no_graph(method, graph, group_size)
-        check_exchange(method, dtype, op)
         check_not_sharded(optimizer, method, ranks.size)
-        check_combination(method, optimizer.param_groups, dtype, group_size)
+        names = parameter_names(optimizer, named_parameters)
+        check_overlap(overlap, parts, names)
+        method = check_options(method, options)
         if method.asynchronous:
             check_closure(optimizer)
-        names = parameter_names(optimizer, named_parameters)
-        check_overlap(method, overlap, parts, names)
-        if ranks.recovery:
-            check_can_continue(method, allreduce_backend)
-        return method, names
+        return method, options, names
 
-    method, names = ranks.run_collectively(check)
-    if method.centralized and not is_auto(graph) and ranks.rank == 0:
-        warn_user(f"got a graph with algorithm {method.name!r}, which averages over all ranks: leave graph out")
-    if method.centralized and transport not in ("auto", allreduce_backend) and ranks.rank == 0:
-        warn_user(f"got transport {transport} with algorithm {method.name!r}: its option is allreduce_backend")
-    if not method.centralized and allreduce_backend in BACKENDS and transport != allreduce_backend and ranks.rank == 0:
-        warn_user(f"got allreduce_backend {allreduce_backend} with algorithm {method.name!r}: its option is transport")
+    method, options, names = ranks.run_collectively(check)
     if ranks.rank == 0:
+        for message in option_warnings(method, options):
+            warn_user(message)
         warn_of_short_steps(method, optimizer, ranks.size)
     if ranks.rank == 0 and ranks.size > 1 and not method.centralized and STEP_SIZE_OPTIONS & optimizer.defaults.keys():
         warn_user(
             f"{type(optimizer).__name__} estimates its step size from the gradients of one rank, which can diverge "
-            "with gossip, above all on non-IID data: use algorithm='allreduce'"
+            "with gossip, especially on non-IID data. Use algorithm='allreduce'."
         )
-    dtype = sent_as(compression) or implied_compression(optimizer, method)
+    dtype = options.compression or implied_compression(optimizer, method)
     is_default = is_unnamed and isinstance(method, AdaptiveGroups)
     ranks.check_all_same(
         {
@@ -202,7 +200,8 @@ def DistributedOptimizer(
 
     def create_runner() -> OptimizerRunner:
         with resources.collect():
-            mixer, scale = mixers.build(), ranks.size if reduction(op) is Sum else 1
+            mixer = mixers.build()
+        scale = ranks.size if reduction(op) is Sum else 1
         kind = RUNNERS.get(type(mixer), OptimizerRunner)
         return kind(optimizer, method, mixer, resources, names, scale, overlaps, backward_passes_per_step, mixers)
 
@@ -212,8 +211,10 @@ def DistributedOptimizer(
         overlap_exchanges(overlap, runner, parts)
     register_runner(optimizer, runner, mixers, ranks)
     distributed = make_distributed(optimizer, runner)
-    distributed.op, distributed.process_set = op, process_set
-    distributed.gradient_predivide_factor, distributed.sparse_as_dense = gradient_predivide_factor, sparse_as_dense
+    distributed.op = op
+    distributed.process_set = process_set
+    distributed.gradient_predivide_factor = gradient_predivide_factor
+    distributed.sparse_as_dense = sparse_as_dense
     runner.before_step = FixedAttributes(distributed)
     return distributed
 
@@ -237,14 +238,14 @@ def check_not_sharded(optimizer: torch.optim.Optimizer, method: Algorithm, size:
         is_dtensor = any(kind.__name__ == "DTensor" for kind in type(parameter).__mro__)
         if is_dtensor or (size > 1 and getattr(parameter, "_fsdp_flattened", False)):
             raise ValueError(
-                "the parameters are sharded by FSDP or tensor parallelism, but each rank needs a whole model: give "
-                "DistributedOptimizer an unsharded model"
+                "The parameters are sharded by FSDP or tensor parallelism, but each rank needs a whole model. Pass an "
+                "unsharded model to DistributedOptimizer."
             )
     is_zero = any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
     if is_zero and size > 1 and not method.centralized:
         raise ValueError(
-            "ZeroRedundancyOptimizer updates each shard on one rank only, which needs the mean gradient: use a plain "
-            "optimizer, or algorithm='allreduce'"
+            "ZeroRedundancyOptimizer updates each shard on one rank only, which needs the mean gradient. Use a plain "
+            "optimizer, or algorithm='allreduce'."
         )
 
 
@@ -256,9 +257,9 @@ def check_hints(passes: int, op: ReduceOp, predivide: float) -> None:
     """
     check_integer("backward_passes_per_step", passes)
     if reduction(op) is not Average and predivide != 1.0:
-        raise ValueError("got gradient_predivide_factor together with op=Sum: it belongs to op=Average")
+        raise ValueError("gradient_predivide_factor cannot be combined with op=Sum. It requires op=Average.")
     if not predivide > 0:
-        raise ValueError(f"got gradient_predivide_factor = {predivide!r}, expected a positive number")
+        raise ValueError(f"gradient_predivide_factor must be a positive number, but got {predivide!r}.")
 
 
 def check_groups(groups: Any, num_groups: int) -> None:
@@ -268,88 +269,41 @@ def check_groups(groups: Any, num_groups: int) -> None:
         ValueError: neither a positive number nor lists of tensors, or a tensor stands twice.
     """
     if num_groups != 0:
-        warn_user("num_groups is Horovod's older word: use groups", DeprecationWarning)
+        warn_user("num_groups is deprecated, as in Horovod. Use groups instead.", DeprecationWarning)
         groups = num_groups if groups is None else groups
     if groups is None or (isinstance(groups, int) and groups > 0):
         return
     if not isinstance(groups, list):
-        raise ValueError(f"got groups = {groups!r}: expected a positive number, or a list of lists of parameters")
+        raise ValueError(f"groups must be a positive number or a list of lists of parameters, but got {groups!r}.")
     members = [member for group in groups for member in group]
     if any(not isinstance(member, Tensor) for member in members):
-        raise ValueError("got groups with something else than parameters: expected a list of lists of them")
+        raise ValueError("groups must be a list of lists of parameters, but contains something else.")
     if len({id(member) for member in members}) < len(members):
-        raise ValueError("got a parameter twice in groups: expected each once")
+        raise ValueError("A parameter appears twice in groups. List each parameter once.")
 
 
-def check_exchange(method: Algorithm, compression: torch.dtype | None, op: ReduceOp) -> None:
-    """Check compression and reduction of what an algorithm exchanges: gradients or parameters.
-
-    Raises:
-        ValueError: the algorithm does not have them.
-    """
-    expected = (None, torch.float16) if method.centralized else (None, torch.float16, torch.bfloat16)
-    if compression not in expected:
-        names = ", ".join("none" if dtype is None else str(dtype).removeprefix("torch.") for dtype in expected)
-        what = "gradients of allreduce" if method.centralized else "parameters"
-        raise ValueError(f"got compression = {compression!r}: {what} are sent as one of {names}")
-    if method.centralized:
-        return
-    if op is not Average:
-        raise ValueError(f"got op = {op!r}: gossip averages parameters, use op=Average or algorithm='allreduce'")
-
-
-def check_overlap(method: Algorithm, model: Any, parts: Any, names: Mapping[int, str]) -> None:
-    """Check the model whose passes overlap exchanges, and its parts.
+def check_overlap(model: Any, parts: Any, names: Mapping[int, str]) -> None:
+    """Check the model whose passes overlap with communication, and its parts.
 
     Raises:
-        ValueError: it is no model of the trained parameters, the parts are of another one, or the algorithm cannot
-            overlap.
+        ValueError: it is not the model of the trained parameters, or the parts belong to another model.
     """
     if isinstance(parts, nn.Module) or not isinstance(parts, Sequence):
-        raise ValueError(f"got parts of type {type(parts).__name__}: expected a list of modules, as model.children()")
+        raise ValueError(f"parts must be a list of modules, such as model.children(), but got {type(parts).__name__}.")
     if model is None and parts:
-        raise ValueError("got parts without overlap: expected the model that they belong to as overlap")
+        raise ValueError("parts requires overlap. Pass the model that they belong to as overlap.")
     if model is None:
         return
     if not isinstance(model, nn.Module):
-        raise ValueError(f"got overlap = {model!r}: expected the model whose passes overlap the exchange, or None")
+        raise ValueError(f"overlap must be the model or None, but got {model!r}.")
     if any(not any(part is module for module in model.modules()) for part in parts):
-        raise ValueError("got parts with something that is no module of the model given as overlap")
+        raise ValueError("Each of parts must be a module of the model that is passed as overlap.")
     own = {id(parameter) for parameter in model.parameters()}
     if foreign := [name for key, name in names.items() if key not in own]:
         raise ValueError(
-            f"got as overlap a model without {foreign[0]!r} ({len(foreign)} of {len(names)} trained parameters): "
-            "expected the model that the optimizer trains"
+            f"overlap must be the model that the optimizer trains, but it lacks {foreign[0]!r} ({len(foreign)} of "
+            f"{len(names)} trained parameters)."
         )
-    check_can_overlap(method, bool(parts))
-
-
-def check_can_continue(method: Algorithm, allreduce_backend: str) -> None:
-    """Check that ranks can train on when others die.
-
-    Raises:
-        ValueError: another allreduce than MPI's is asked for.
-    """
-    if method.centralized and allreduce_backend != "mpi":
-        name = {"horovod": "Horovod", "nccl": "NCCL", "gloo": "Gloo"}[allreduce_backend]
-        raise ValueError(
-            f"got on_failure = 'continue', but {name} ends with its first rank: use allreduce_backend = 'mpi'"
-        )
-
-
-def check_can_overlap(method: Algorithm, parts: bool) -> None:
-    """Check that exchanges can overlap the passes of a model.
-
-    Raises:
-        ValueError: those of the method take place inside `step`.
-    """
-    can = method.capabilities
-    if not (can.overlaps_backward or can.overlaps_forward or can.averages_later):
-        raise ValueError(
-            f"algorithm {method.name!r} cannot overlap its exchange with the passes of a model: leave overlap out"
-        )
-    if parts and not can.overlaps_forward:
-        raise ValueError(f"algorithm {method.name!r} does not end with an average to wait for: leave parts out")
 
 
 def parameter_names(
@@ -365,13 +319,13 @@ def parameter_names(
         return {id(p): f"parameter {index}" for index, p in enumerate(parameters)}
     pairs = list(named_parameters)
     if any(not isinstance(pair, tuple) or len(pair) != 2 for pair in pairs):
-        raise ValueError("named_parameters: expected pairs of name and tensor, as model.named_parameters() gives")
+        raise ValueError("named_parameters must consist of pairs of name and tensor, as model.named_parameters() does.")
     seen: set[str] = set()
     for name, _ in pairs:
         if name in seen:
-            raise ValueError(f"named_parameters: the name {name!r} stands twice; names must be unique")
+            raise ValueError(f"The names in named_parameters must be unique, but {name!r} appears twice.")
         seen.add(name)
     names = {id(p): name for name, p in pairs}
     if missing := sum(id(p) not in names for p in parameters):
-        raise ValueError(f"named_parameters lacks {missing} of the optimizer's {len(parameters)} parameters")
+        raise ValueError(f"named_parameters lacks {missing} of the optimizer's {len(parameters)} parameters.")
     return names

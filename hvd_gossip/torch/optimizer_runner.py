@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
@@ -13,6 +12,7 @@ from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
+from hvd_gossip.algorithms.automatic_graph import is_built_in
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.feedback.gain import describe_method, warn_of_short_steps
 from hvd_gossip.algorithms.kept_weights import KeptWeights
@@ -26,19 +26,23 @@ from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.graphs.schedules import fingerprint
-from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.flat_buffers import FlatGradients
 from hvd_gossip.mixing.wide_parameters import WideParameters
 from hvd_gossip.torch.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.flat_runner import FlatRunner
 from hvd_gossip.torch.mixer_builder import MixerBuilder
 from hvd_gossip.torch.non_finite import FiniteCheck, ScalerState, SharedOverflow, unscale
-from hvd_gossip.torch.overlap import DeferredAverage
+from hvd_gossip.torch.overlap import ParameterGuard, warn_of_blocking
+from hvd_gossip.torch.pending_work import EndsWithMix
 from hvd_gossip.torch.rank_feedback import RankFeedback
 from hvd_gossip.torch.trained_parameters import parameters_of
-from hvd_gossip.utils.user_warning import warn_user
+from hvd_gossip.utils.logs import get_logger
+from hvd_gossip.utils.profiling import profiled
 
 __all__ = ["OptimizerRunner"]
+
+logger = get_logger(__name__)
 
 
 def after_backward(reference: weakref.ref[OptimizerRunner]) -> None:
@@ -102,12 +106,14 @@ class OptimizerRunner(FlatRunner):
         # A single replica takes plain steps, but its user is held to the same rules.
         self.capabilities = algorithm.capabilities
         self._scale = scale
-        self._overlap, self._mixers = overlap, mixers
+        self._mixers = mixers
+        self._has_background = mixers is not None and mixers.has_background
+        self._overlap = overlap and self._has_background
         self.before_step: Callable[[Any], None] = lambda optimizer: None
-        self._deferred: DeferredAverage | None = None
-        weakref.finalize(self, mixer.unbind).atexit = False
+        weakref.finalize(self, self.pending.release).atexit = False
         self._flat_gradients: FlatGradients | None = None
-        self.backward_passes, self.warns_of_nan = BackwardPasses(passes), True
+        self.backward_passes = BackwardPasses(passes)
+        self.warns_of_nan = True
         self._shared_overflow = SharedOverflow()
         self._flatten(self._trained_parameters.initial(optimizer))
         self._needs_meeting = self._needs_all_ranks()
@@ -131,6 +137,10 @@ class OptimizerRunner(FlatRunner):
             feedback = RankFeedback(self._world, self._guard, self.algorithm, controller)
         feedback.trained_ids = self.trained_ids
         return feedback
+
+    @property
+    def algorithm_mixer(self) -> Mixer:
+        return self.pending if self._has_background else self.mixer
 
     @property
     def _guard(self) -> Guard:
@@ -168,7 +178,7 @@ class OptimizerRunner(FlatRunner):
         if self.feedback:
             text = describe_method(self.algorithm, self._optimizer, 'algorithm="dpsgd"')
         if self._world.rank == 0:
-            sys.stderr.write(f"hvd_gossip: {text}\n")
+            logger.info(text)
 
     def _skip_update(self) -> None:
         if self.feedback:
@@ -212,7 +222,8 @@ class OptimizerRunner(FlatRunner):
             return
         if self._flat_gradients is None:
             self._flat_gradients = self.flat.build_gradients()
-        buffers, shared = self._flat_gradients.gather(), self.shares_gradients
+        buffers = self._flat_gradients.gather()
+        shared = self.shares_gradients
         self._shared_overflow.before_average(buffers, overflow)
         self.transform_gradient(buffers if shared else self._flat_gradients.values)
         if self._scale != 1:
@@ -227,28 +238,24 @@ class OptimizerRunner(FlatRunner):
 
     def _update_and_mix(self, update: Callable[[], None]) -> None:
         """Do the second half of the step, with whatever has been written into the parameters."""
-
-        def update_parameters() -> None:
-            # Closures and optimizers may replace `.data` too.
-            self.flat.scatter()
-            update()
-            if isinstance(self.flat, WideParameters):
-                self.flat.gather_update()
-            else:
-                self.flat.gather()
-
         if self.kept_weights.names:
             self.kept_weights.begin(self._optimizer)
         with self.flat as x:
-            self._writes.before_step(self.buffers, self._state, self.mixer)
-            defers = not self.algorithm.keeps_parameters(self._state)
-            self.finish_step(update_parameters, self._deferred if defers else None)
-            self._writes.after_step(x, self._state)
-        follow_average = partial(after_average, self.feedback, self.kept_weights)
-        if self._deferred:
-            self._deferred.when_done(follow_average)
+            self.pending.before_step(x, self._state)
+            ends_with_mix = self.pending.guard and not is_built_in(self.algorithm)
+            self.finish_step(partial(self._update, update), EndsWithMix(self.pending) if ends_with_mix else None)
+            self.pending.after_step(x, self._state)
+        self.pending.when_averaged(partial(after_average, self.feedback, self.kept_weights))
+
+    @profiled("update")
+    def _update(self, update: Callable[[], None]) -> None:
+        # Closures and optimizers may replace `.data` too.
+        self.flat.scatter()
+        update()
+        if isinstance(self.flat, WideParameters):
+            self.flat.gather_update()
         else:
-            follow_average(None)
+            self.flat.gather()
 
     def synchronize(self) -> None:
         """Average gradients now, where ranks step with their mean.
@@ -314,11 +321,11 @@ class OptimizerRunner(FlatRunner):
 
     def _bind(self) -> None:
         """Let the mixer know the parameters, unless the algorithm mixes a copy of them."""
-        can, mixer = self.algorithm.capabilities, self.mixer
+        can = self.algorithm.capabilities
         if not can.mixes_copy:
-            mixer.bind(self.flat)
+            self.pending.bind(self.flat)
             # Only an average at the end of a step can run on into the next forward pass.
-            self._deferred = DeferredAverage(mixer, self.flat) if self._overlap and can.overlaps_forward else None
+            self.pending.guard = ParameterGuard(self.flat) if self._overlap and can.overlaps_forward else None
 
     def set_schedule(self, schedule: Schedule) -> None:
         """Follow another schedule from the next step on, on all ranks alike."""
@@ -328,7 +335,7 @@ class OptimizerRunner(FlatRunner):
             self._use_default(isinstance(schedule, GroupCycle))
         if self.algorithm.requirements.static and self.step_count and fingerprint(old) != fingerprint(schedule):
             # The state holds products with the old W.
-            self._writes.has_replaced = True
+            self.pending.has_replaced = True
 
     def _use_default(self, is_adaptive: bool) -> None:
         """Go on with the default algorithm, or with D-PSGD in its place."""
@@ -357,43 +364,40 @@ class OptimizerRunner(FlatRunner):
     @torch.no_grad()
     def start(self) -> None:
         """Start the averages that the step begins with, unless parameters have changed their optimizer or kind."""
-        if not self.algorithm.capabilities.overlaps_backward or self.flat.is_superseded:
+        if not (self._overlap and self.algorithm.capabilities.overlaps_backward) or self.flat.is_superseded:
             return
         # A forward pass must not wait for other ranks, as the first step does.
         if self._is_flat() and not self._needs_meeting:
             self.begin_step()
-            if not self.mixer.is_pending:
+            if not self.pending.has_started_early:
                 with self.flat:
-                    self._writes.before_step(self.buffers, self._state, self.mixer)
-                    self.mixer.start_averages(self.algorithm.first_averages(self._mixed.buffers, self._state))
+                    self.pending.before_step(self.buffers, self._state)
+                    self.pending.start_early(self.algorithm.first_averages(self._mixed.buffers, self._state))
 
     def finish(self) -> None:
-        """Finish the average that the last step has left running."""
-        if self._deferred:
-            self._deferred.finish()
+        """Wait for the average that the last step has deferred."""
+        self.pending.finish_deferred()
 
     def stop_overlapping(self) -> None:
         """Average within each step from now on, because the hooks of the model are not called."""
         self.finish()
-        if self._overlap and self._world.rank == 0 and self._world.size > 1:
-            warn_user(
-                "averages cannot overlap a model that is inside a graph of torch.compile(fullgraph=True), so each "
-                "step waits for them: leave fullgraph out, or compile only the submodules with it",
-                RuntimeWarning,
+        if self._overlap and self._world.rank == 0:
+            warn_of_blocking(
+                "the model is inside a graph of torch.compile(fullgraph=True). Remove fullgraph, or use it for "
+                "submodules only"
             )
         self._overlap = False
-        self._deferred = None
+        self.pending.guard = None
 
     def wait_for(self, parameters: Iterable[Tensor]) -> None:
-        """Wait for the average that the last step has left running, as far as these parameters need it."""
-        if self._deferred:
-            self._deferred.wait_for(parameters)
+        """Wait for the average that the last step has deferred, as far as these parameters need it."""
+        self.pending.wait_for(parameters)
 
     def cancel_pending(self) -> None:
-        """Finish what the last step left, and discard what was started for the next: the parameters will change."""
+        """Complete what past steps have started, and discard what was started for the next one."""
         self.finish()
         with self.following_average():
-            self.mixer.cancel()
+            self.pending.cancel()
 
     def state_dict(self, is_of_mean: bool = False) -> dict[str, Any]:
         """Return what has to be saved besides the parameters and the optimizer's state.

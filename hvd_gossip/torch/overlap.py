@@ -1,13 +1,12 @@
-"""Exchanges that overlap the forward and backward passes of a model: hooks on it start and finish them.
+"""The model's side of overlap: hooks that start and await averages, and a guard for parameters that are being averaged.
 
-The average at the end of a step is written into the parameters themselves. Meanwhile these have a subclass whose
-`__torch_function__` waits for it, so that a script reads and writes what it would without overlap.
+A deferred average is written into the parameters themselves. In the meantime they have a subclass whose
+`__torch_function__` waits for it, so a script reads and writes exactly what it would without overlap.
 """
 
 from __future__ import annotations
 
 import sys
-import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -16,13 +15,11 @@ from typing import Any, ClassVar, Protocol
 import torch
 from torch import Tensor, nn
 
-from hvd_gossip.comm.mixers.base import RankMixer
-from hvd_gossip.mixing.base import Buffers, DelegatingMixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.wide_parameters import WideParameters
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["DeferredAverage", "exchanges_paused", "finish_averages", "overlap_exchanges"]
+__all__ = ["ParameterGuard", "exchanges_paused", "outside_transforms", "overlap_exchanges", "warn_of_blocking"]
 
 _paused = False
 
@@ -63,7 +60,8 @@ class Hook:
     """
 
     def __init__(self, runner: Steps, action: Callable[[Steps, nn.Module], None]) -> None:
-        self._runner, self._action = weakref.ref(runner), action
+        self._runner = weakref.ref(runner)
+        self._action = action
         self._key = id(runner)
         _runners[self._key] = runner
 
@@ -101,7 +99,10 @@ def overlap_exchanges(model: nn.Module, runner: Steps, parts: Sequence[nn.Module
     rest = [parameter for parameter in model.parameters() if id(parameter) not in within] if parts else None
 
     def before_forward(runner: Steps, module: nn.Module) -> None:
-        runner.finish() if rest is None else runner.wait_for(rest)
+        if rest is None:
+            runner.finish()
+        else:
+            runner.wait_for(rest)
         # `torch.func` lets nobody write to tensors from outside; the step then does the whole average.
         if module.training and torch.is_grad_enabled() and not (_paused or torch._C._are_functorch_transforms_active()):
             runner.start()
@@ -117,7 +118,8 @@ def overlap_exchanges(model: nn.Module, runner: Steps, parts: Sequence[nn.Module
 def exchanges_paused() -> Iterator[None]:
     """Start no exchange inside: the passes of the model are not those of a training step."""
     global _paused
-    previous, _paused = _paused, True
+    previous = _paused
+    _paused = True
     try:
         yield
     finally:
@@ -130,126 +132,89 @@ WITHOUT_VALUES = {
     *(Tensor.numel, Tensor.size, Tensor.dim, Tensor.is_floating_point),
 }
 """What `zero_grad` and frameworks ask of a parameter in each step, and need not wait for."""
-MAX_STEPS_UNTOLD = 20
-"""So many steps in a row may be unable to overlap before a warning says so."""
-
-_under_way: set[DeferredAverage] = set()
-"""The last average of an optimizer may outlast it."""
+STEPS_BEFORE_WARNING = 20
+"""A warning is given when so many steps in a row could not overlap."""
 
 
 class PendingParameter(nn.Parameter):
-    """A parameter whose average is under way; each optimizer has a subclass."""
+    """A parameter whose average is in progress; each `ParameterGuard` has its own subclass."""
 
-    average: ClassVar[DeferredAverage | None] = None
+    wait: ClassVar[Callable[[], None] | None] = None
 
     def __new__(cls, *arguments: Any, **options: Any) -> Any:
-        """Return a plain parameter: `deepcopy` calls the class of the original."""
+        """Return a plain parameter, because `deepcopy` calls the class of the original."""
         return nn.Parameter(*arguments, **options)
 
     @classmethod
     @torch._disable_dynamo
     def __torch_function__(cls, function: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if function in WITHOUT_VALUES or (average := cls.average) is None:
+        if function in WITHOUT_VALUES or (wait := cls.wait) is None:
             return nn.Parameter.__torch_function__(function, types, args, kwargs or {})
-        average.finish()
+        wait()
         return function(*args, **(kwargs or {}))
 
 
-class DeferredAverage(DelegatingMixer):
-    """A mixer whose `mix` of the parameters, the last thing in a step, only starts.
+class ParameterGuard:
+    """Makes every use of the parameters wait for their deferred average.
 
     Args:
-        mixer: to which the parameters are bound.
         flat: the parameters.
     """
 
-    _mixer: RankMixer
-
-    def __init__(self, mixer: RankMixer, flat: FlatParameters) -> None:
-        super().__init__(mixer)
-        self._flat, self._index = flat, {id(p): index for index, p in enumerate(flat.parameters)}
+    def __init__(self, flat: FlatParameters) -> None:
+        self._flat = flat
+        self._indices = {id(parameter): index for index, parameter in enumerate(flat.parameters)}
         self._class: Any = type("Parameter", (PendingParameter,), {})
         self._are_plain = all(type(parameter) is nn.Parameter for parameter in flat.parameters)
-        self._lock, self._steps_without = threading.RLock(), 0
-        self._then: Callable[[set[int] | None], None] | None = None
+        self._unprotected_steps = 0
 
-    def when_done(self, then: Callable[[set[int] | None], None]) -> None:
-        """Call a function before anybody sees the average: with the ids of parameters that have arrived, or None."""
-        if self._class.average is None:
-            then(None)
-        else:
-            self._then = then
+    def can_protect(self) -> bool:
+        """Return whether every use of the parameters' memory would be noticed."""
+        if self._are_plain and not self._flat.has_aliases:
+            self._unprotected_steps = 0
+            return True
+        self._unprotected_steps += 1
+        if self._unprotected_steps == STEPS_BEFORE_WARNING:
+            warn_of_blocking(self._describe_obstacle())
+        return False
 
-    def mix(self, buffers: Buffers) -> None:
-        if buffers is not self._flat.buffers or not self._can_defer():
-            self._mixer.mix(buffers)
-            return
-        self._class.average = self
+    def _describe_obstacle(self) -> str:
+        if isinstance(self._flat, WideParameters):
+            return "16-bit parameters are averaged in float32. Use algorithm='dpsgd:order=awc'"
+        if not self._are_plain:
+            return "some parameters are subclasses of nn.Parameter. Use algorithm='dpsgd:order=awc'"
+        return "other tensors share memory with the parameters, as a kept state_dict() does. Clone or delete them"
+
+    def protect(self, wait: Callable[[], None]) -> None:
+        """Call a function before any use of a parameter; it has to end with `release_all`."""
+        self._class.wait = wait
         for parameter in self._flat.parameters:
             parameter.__class__ = self._class
-        self._mixer.start_mix(buffers, in_place=True)
-        _under_way.add(self)
-        if not self._mixer.is_pending:
-            # Without a second thread, neighbors would wait until this rank uses its parameters.
-            self.forget()
-            self._mixer.mix(buffers)
 
-    def _can_defer(self) -> bool:
-        """Return whether every use of the parameters' memory would be noticed."""
-        self._steps_without = 0 if self._are_plain and not self._flat.has_aliases else self._steps_without + 1
-        if self._steps_without == MAX_STEPS_UNTOLD:
-            cause = "other tensors have the memory of parameters, as those of a kept state_dict(): clone or delete them"
-            if isinstance(self._flat, WideParameters):
-                cause = "16-bit parameters are averaged in float32: use algorithm='dpsgd:order=awc'"
-            elif not self._are_plain:
-                cause = "parameters have another class than nn.Parameter: use algorithm='dpsgd:order=awc'"
-            warn_user(f"averages do not overlap the passes of the model while {cause}", RuntimeWarning)
-        return not self._steps_without
+    def protected(self, parameters: Iterable[Tensor]) -> list[Tensor]:
+        """Return those of the parameters that are still protected."""
+        return [parameter for parameter in parameters if type(parameter) is self._class]
 
-    def wait_for(self, parameters: Iterable[Tensor]) -> None:
-        """Wait for the average as far as these parameters need it."""
-        pending = [parameter for parameter in parameters if type(parameter) is self._class]
-        with outside_transforms():
-            is_ready = all(self._mixer.wait_ready(*self._flat.end_of(self._index[id(p)])) for p in pending)
-        if not is_ready:
-            self.finish()
-        for parameter in pending:
+    def end_of(self, parameter: Tensor) -> tuple[int, int]:
+        """Return the buffer that holds a parameter, and the length up to its end."""
+        return self._flat.end_of(self._indices[id(parameter)])
+
+    def release(self, parameters: Iterable[Tensor]) -> None:
+        """Turn protected parameters back into plain ones."""
+        for parameter in parameters:
             parameter.__class__ = nn.Parameter
-        if self._then and pending:
-            with outside_transforms():
-                self._then(set(map(id, pending)))
 
-    def finish(self) -> None:
-        """Wait for the whole average, if one is under way."""
-        with self._lock:
-            if self._class.average is not None:
-                try:
-                    # A mixer that was freed has waited for it already.
-                    if self._mixer.is_pending:
-                        with outside_transforms():
-                            self._mixer.mix(self._flat.buffers)
-                finally:
-                    then = self._then
-                    self.forget()
-                if then:
-                    with outside_transforms():
-                        then(None)
+    def release_all(self) -> None:
+        """End the protection."""
+        self.release(self.protected(self._flat.parameters))
+        self._class.wait = None
 
-    def forget(self) -> None:
-        """Let the parameters be plain ones again."""
-        for parameter in self._flat.parameters:
-            if type(parameter) is self._class:
-                parameter.__class__ = nn.Parameter
-        self._class.average = self._then = None
-        _under_way.discard(self)
+
+def warn_of_blocking(reason: str) -> None:
+    """Warn that averages which were meant to run in the background block."""
+    warn_user(f"Averages do not overlap with computation, because {reason}.", RuntimeWarning)
 
 
 def outside_transforms() -> AbstractContextManager[Any]:
     """Return a context for a wait that may compute: inside `torch.func`, new tensors would have no memory."""
     return torch._C._DisableFuncTorch()
-
-
-def finish_averages() -> None:
-    """Wait for all averages that are under way."""
-    for average in list(_under_way):
-        average.finish()

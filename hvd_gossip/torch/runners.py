@@ -24,7 +24,7 @@ from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner
 from hvd_gossip.torch.checksums import checksum
 from hvd_gossip.torch.mixer_builder import MixerBuilder
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
-from hvd_gossip.torch.overlap import finish_averages
+from hvd_gossip.torch.pending_work import finish_averages
 from hvd_gossip.torch.surviving_runner import SurvivingRunner
 
 __all__ = [

@@ -11,7 +11,6 @@ from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.transport.background_means import Guard
 from hvd_gossip.comm.transport.broadcast import broadcast_
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
-from hvd_gossip.torch.write_follower import WriteFollower
 
 __all__ = ["SurvivingRunner"]
 
@@ -54,9 +53,7 @@ class SurvivingRunner(OptimizerRunner):
     def recover(self, mixer: RankMixer) -> None:
         """Go on with the mixer of the ranks that are left, which all call this."""
         # An average that was under way is dropped, on all ranks alike.
-        if self._deferred:
-            self._deferred.forget()
-        self._writes = WriteFollower(self.algorithm, self.resources)
+        self.pending.use(mixer)
         steps = self._world.allgather(self.step_count)
         self.rejoin_step = max(steps)
         if self.shares_gradients:

@@ -112,10 +112,7 @@ def simulate(config: TrainConfig) -> Path:
         raise ValueError("The number of replicas is missing. Set it with -n.")
     if config.group_size == "node":
         raise ValueError("--group_size node is not available in a simulation, which has no nodes. Use a number.")
-    if config.fit_to_link:
-        raise ValueError("--fit_to_link is not available in a simulation, which has no links. Remove it or use train.")
-    if config.transport != "auto":
-        raise ValueError(f"--transport {config.transport} is not available in a simulation. Remove it.")
+    setup.method_of(config, is_simulated=True)
     if config.elastic:
         config = choose_part(config, n)
     config = setup.keep_algorithm(config, n, SIMULATED)

@@ -15,11 +15,10 @@ from torch import nn
 
 from hvd_gossip import tasks
 from hvd_gossip.algorithms import Algorithm, algorithm
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, check_no_graph
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.automatic_graph import automatic_graph
+from hvd_gossip.algorithms.compatibility import Options, check_options
 from hvd_gossip.algorithms.dpsgd import DPSGD
-from hvd_gossip.algorithms.runner import check_combination
-from hvd_gossip.algorithms.streaming import fitted_to_link
 from hvd_gossip.graphs import Schedule, schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, DENSE
@@ -28,8 +27,6 @@ from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.tasks.characters import characters
 from hvd_gossip.tasks.validation import take_part
-from hvd_gossip.torch.collective_ops.reduce_op import Average
-from hvd_gossip.torch.optimizer import check_can_overlap, check_exchange
 from hvd_gossip.train import adaptive_graph, config as configuration, recipe
 from hvd_gossip.train.optimizers import mark_hidden_layers
 from hvd_gossip.train.options import ClockConfig, DataConfig, TrainConfig
@@ -214,17 +211,31 @@ def choose_graph(config: TrainConfig, n: int, nodes: Sequence[int] = ()) -> Trai
     return dataclasses.replace(config, graph=graph, run=config.run or str(folders[graph == DENSE]))
 
 
-def method_of(config: TrainConfig) -> Algorithm:
+def method_of(config: TrainConfig, is_simulated: bool = False) -> Algorithm:
     """Build the algorithm.
 
     Raises:
-        ValueError: it is unknown, or cannot be fitted to the link as is asked for.
+        ValueError: it is unknown, or cannot be combined with the other options.
     """
     method = algorithm(configuration.with_algorithm(config).algorithm)
-    compression = COMPRESSION_DTYPES[config.compression]
-    if not config.fit_to_link:
-        return method
-    return fitted_to_link(method, compression, config.overlap, config.group_size, config.on_failure != "abort")
+    return check_options(method, options_of(config)._replace(is_simulated=is_simulated))
+
+
+def options_of(config: TrainConfig) -> Options:
+    """Return the options of a run that have to fit its algorithm."""
+    return Options(
+        graph=config.graph != AUTO,
+        group_size=config.group_size is not None,
+        compression=COMPRESSION_DTYPES[config.compression],
+        overlap=config.overlap,
+        fit_to_link=config.fit_to_link,
+        on_failure=config.on_failure != "abort",
+        transport=config.transport,
+        norms_every=bool(config.norms_every),
+        probe_every=bool(config.probe_every),
+        dynamic_sharding=config.data.sharding == "dynamic",
+        global_progress=config.lr.progress == "global",
+    )
 
 
 def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
@@ -234,7 +245,6 @@ def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
         ValueError: names the algorithm, what it needs, and what it got.
     """
     method = method_of(config)
-    check_no_graph(method, config.graph, config.group_size)
     graph: Schedule
     if isinstance(method, AdaptiveGroups):
         # These are the nodes of a simulation; ranks find out their own.
@@ -243,39 +253,12 @@ def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
         spec = automatic_graph(method, [0] * n) if config.graph == AUTO else config.graph
         graph = schedule(spec, configuration.graph_size(config, n), config.seed)
     optimizer = configuration.with_optimizer(config).optimizer
-    param_group = {"momentum": optimizer.momentum} if optimizer.name == "sgd" else {}
-    compression = COMPRESSION_DTYPES[config.compression]
-    check_exchange(method, compression, Average)
-    check_combination(method, [param_group], compression, config.group_size)
-    check_pace(config, method)
+    if optimizer.name == "sgd":
+        check_options(method, Options(momentum=optimizer.momentum or 0.0))
+    if config.data.sharding == "dynamic" and config.data.dirichlet is not None:
+        raise ValueError("`data.dirichlet` cannot be combined with `data.sharding=dynamic`. Remove one of them.")
     if config.failures and config.clock != ClockConfig():
-        raise ValueError("got failures with clock, where replicas cannot go on without others: leave one out")
-    if config.overlap:
-        check_can_overlap(method, False)
+        raise ValueError("`failures` cannot be combined with `clock`. Remove one of them.")
     if not method.centralized:
         method.prepare(graph)
     return method, graph
-
-
-def check_pace(config: TrainConfig, method: Algorithm) -> None:
-    """Check options that belong to replicas with a common clock, or to those without one.
-
-    Raises:
-        ValueError: the algorithm is of the other kind.
-    """
-    if method.asynchronous:
-        for name in ("norms_every", "probe_every"):
-            if value := getattr(config, name):
-                raise ValueError(
-                    f"got {name} = {value} with algorithm {method.name!r}, whose replicas take no steps together: "
-                    f"leave {name} out; norms are recorded at the end of each epoch"
-                )
-    elif config.data.sharding == "dynamic" or config.lr.progress == "global":
-        option = "data.sharding = dynamic" if config.data.sharding == "dynamic" else "lr.progress = global"
-        raise ValueError(
-            f"got {option} with algorithm {method.name!r}, whose replicas take their steps together: it is for adpsgd"
-        )
-    if config.data.sharding == "dynamic" and config.data.dirichlet is not None:
-        raise ValueError(
-            "got data.dirichlet with data.sharding = dynamic, where replicas have no shards: leave one out"
-        )

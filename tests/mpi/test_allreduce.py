@@ -16,6 +16,7 @@ from hvd_gossip.comm.transport.broadcast import broadcast_
 from hvd_gossip.comm.transport.horovod import HorovodMean
 from hvd_gossip.comm.transport.ring import Ring
 from hvd_gossip.graphs import schedule
+from hvd_gossip.mixing.base import Average, assign
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 
 needs_horovod = pytest.mark.skipif(importlib.util.find_spec("horovod") is None, reason="Horovod is not installed")
@@ -101,11 +102,11 @@ def test_gossip_and_horovod_interleave(here, shared_memory):
     gossip.bind(flat)
     for step in range(1000):
         gossip.set_round(step, 0)
-        gossip.start_mix(flat.buffers)
+        work = gossip.start(Average(flat.buffers))
         buffer = torch.full((50,), float(here.rank + step))
         mean.mix([buffer])
         assert buffer.sub((here.size - 1) / 2 + step).abs().max() < 1e-3
-        gossip.mix(flat.buffers)
+        assign(flat.buffers, work.wait())
     assert flat.parameters[0].detach().sub((here.size - 1) / 2).abs().max() < 1e-5
     neighbors.free()
 

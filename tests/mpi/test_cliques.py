@@ -23,6 +23,7 @@ from hvd_gossip.graphs import MatrixTopology, StaticSchedule, Topology, complete
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.topologies import derived
 from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition
+from hvd_gossip.mixing.base import Average, assign
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.matrix import MatrixMixer
@@ -150,8 +151,8 @@ def test_partitions_give_the_bits_of_the_simulator_by_every_transport(here, monk
         mixer = OverlapMixer(inner) if overlaps else inner
         mixer.bind(parameters)
         mixer.set_round(0, 0)
-        mixer.start_mix(parameters.buffers, in_place=way == "in place")
-        mixer.mix(parameters.buffers)
+        x = parameters.buffers
+        assign(x, mixer.start(Average(x), None if "aside" in way else x).wait())
         expected, simulator = simulated(graph, values, compression)
         # The simulator rounds the compressed exchange of pairs in another order.
         is_exact = compression is None or getattr(graph, "between", graph).cliques
@@ -261,8 +262,8 @@ def test_a_large_group_of_all_ranks_is_an_allreduce(here, monkeypatch, backend, 
         mixer.bind(parameters)
         mixer.set_round(0, 0)
         assert isinstance(inner.transport_of(parameters.buffers), MeanTransport)
-        mixer.start_mix(parameters.buffers)
-        mixer.mix(parameters.buffers)
+        x = parameters.buffers
+        assign(x, mixer.start(Average(x), None if overlaps else x).wait())
         expected, simulator = simulated(graph, values, torch.bfloat16)
         torch.testing.assert_close(parameters.buffers[0], values.mean(dim=0))
         torch.testing.assert_close(parameters.buffers[0], expected[here.rank])
@@ -289,8 +290,7 @@ def test_vectors_of_a_gpu_are_averaged_in_the_order_of_its_streams(here, monkeyp
             mixer.set_round(0, 0)
             with streams.late(own=True, others=True):
                 parameters.buffers[0].copy_(values[here.rank])
-                mixer.start_mix(parameters.buffers, in_place=True)
-                mixer.mix(parameters.buffers)
+                mixer.start(Average(parameters.buffers), parameters.buffers).wait()
             # Without the compiled functions, a correction may be rounded to the next 16-bit number.
             torch.testing.assert_close(parameters.buffers[0], expected, rtol=0, atol=0.04 if compression else 1e-6)
             inner.free()

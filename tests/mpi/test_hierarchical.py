@@ -12,7 +12,7 @@ from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.transport import groups as group_transport
 from hvd_gossip.graphs import Topology, schedule
-from hvd_gossip.mixing.base import mean_scalar
+from hvd_gossip.mixing.base import Average, assign, mean_scalar
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.matrix import GroupedMixer
 
@@ -113,10 +113,10 @@ def test_overlap_changes_no_bit(here, monkeypatch, graph, in_place):
             plain.set_round(round, 0)
             plain.mix([expected])
             mixer.set_round(round, 0)
-            mixer.start_mix(parameters.buffers, in_place)
-            if in_place and mixer.wait_ready(0, 100):
+            work = mixer.start(Average(parameters.buffers), parameters.buffers if in_place else None)
+            if in_place and work.wait_until(0, 100):
                 assert torch.equal(parameters.buffers[0][:100], expected[:100])
-            mixer.mix(parameters.buffers)
+            assign(parameters.buffers, work.wait())
             assert torch.equal(parameters.buffers[0], expected)
         plain.free()
         inner.free()

@@ -15,6 +15,7 @@ from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.runtime import progress_thread
 from hvd_gossip.graphs import FunctionSchedule, MatrixTopology, complete, ring, schedule
+from hvd_gossip.mixing.base import Average
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 
 ORDERS = ["dpsgd:order=awc", "dpsgd:order=atc"]
@@ -22,7 +23,8 @@ GRAPHS = ["ring", "random_ring", "ada:k0=4,gamma=1", "one_peer_exponential", "no
 
 MODEL = model()
 AHEAD = ["delayed:average=global", "gradient_tracking", "gradient_tracking:order=atc"]
-WAYS = [(order, False) for order in (*ORDERS, "delayed", *AHEAD)] + [("dpsgd", True)]
+PERIODIC = ["local_sgd:period=2", "gossip_pga:period=3", "periodic_gossip:period=2"]
+WAYS = [(order, False) for order in (*ORDERS, "delayed", *AHEAD, *PERIODIC)] + [("dpsgd", True), (PERIODIC[1], True)]
 
 
 @pytest.fixture(params=["shared", "messages"])
@@ -111,9 +113,9 @@ def test_the_exchange_is_under_way_before_the_step(here, algorithm):
     step(module, optimizer, here.rank)
     if algorithm.endswith("awc"):
         backward(module, here.rank)
-    assert optimizer.gossip.mixer.is_pending
+    assert optimizer.gossip.pending.count == 1
     optimizer.gossip.cancel_pending()
-    assert not optimizer.gossip.mixer.is_pending
+    assert optimizer.gossip.pending.count == 0
 
 
 @pytest.mark.parametrize("algorithm", [*AHEAD, "dasgd:period=2", "push_sum:stale=true"])
@@ -134,8 +136,7 @@ def test_a_late_rank_holds_nobody_up_until_the_average_is_needed(here, path, alg
     backward(module, here.rank)
     if algorithm not in AHEAD:
         optimizer.step()
-    mixer = optimizer.gossip.mixer
-    assert len(mixer._ahead + mixer._later) == 1 + (algorithm in ("gradient_tracking", "push_sum:stale=true"))
+    assert optimizer.gossip.pending.count == 1 + (algorithm in ("gradient_tracking", "push_sum:stale=true"))
     if here.rank > 0:
         here.barrier()
     optimizer.gossip.cancel_pending()
@@ -174,7 +175,7 @@ def test_a_part_is_used_while_the_average_of_a_later_one_goes_on(here, monkeypat
     step(module, optimizer, here.rank)
 
     def reached(*_):
-        seen.append(mixer._ahead[0].future.done())
+        seen.append(mixer._running[0].future.done())
         reach.set()
 
     module[0].register_forward_hook(reached)
@@ -185,17 +186,20 @@ def test_a_part_is_used_while_the_average_of_a_later_one_goes_on(here, monkeypat
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"parts": [torch.nn.Linear(1, 1)]}, "parts without overlap"),
-        ({"parts": 3}, "got parts of type int: expected a list of modules"),
-        ({"parts": torch.nn.Linear(1, 1)}, "got parts of type Linear: expected a list of modules"),
-        ({"overlap": torch.nn.Linear(1, 1)}, r"a model without '0\.weight' \(5 of 5 trained parameters\)"),
-        ({"overlap": MODEL, "parts": [torch.nn.Linear(1, 1)]}, "no module of the model"),
-        ({"overlap": MODEL, "parts": [3]}, "no module of the model"),
-        ({"overlap": MODEL, "parts": list(MODEL), "algorithm": "dpsgd:order=awc"}, "leave parts out"),
-        ({"overlap": MODEL, "algorithm": "local_sgd"}, "'periodic_global_average' cannot overlap its exchange"),
-        ({"overlap": MODEL, "algorithm": "allreduce"}, "'allreduce' cannot overlap its exchange"),
-        ({"overlap": MODEL, "algorithm": "d2", "graph": "ring:weights=lazy"}, "'d2' cannot overlap its exchange"),
-        ({"group_size": 1, "algorithm": "allreduce"}, "averages over all ranks, got group_size = 1"),
+        ({"parts": [torch.nn.Linear(1, 1)]}, "parts requires overlap"),
+        ({"parts": 3}, "parts must be a list of modules.* got int"),
+        ({"parts": torch.nn.Linear(1, 1)}, "parts must be a list of modules.* got Linear"),
+        ({"overlap": torch.nn.Linear(1, 1)}, r"it lacks '0\.weight' \(5 of 5 trained parameters\)"),
+        ({"overlap": MODEL, "parts": [torch.nn.Linear(1, 1)]}, "must be a module of the model"),
+        ({"overlap": MODEL, "parts": [3]}, "must be a module of the model"),
+        ({"overlap": MODEL, "parts": list(MODEL), "algorithm": "dpsgd:order=awc"}, "Remove `parts`"),
+        ({"overlap": MODEL, "algorithm": "dsgd_ac"}, "'dsgd_ac', which cannot overlap its exchange"),
+        ({"overlap": MODEL, "algorithm": "allreduce"}, "'allreduce', which cannot overlap its exchange"),
+        (
+            {"overlap": MODEL, "algorithm": "d2", "graph": "ring:weights=lazy"},
+            "'d2', which cannot overlap",
+        ),
+        ({"group_size": 1, "algorithm": "allreduce"}, "`group_size` cannot be .* averages over all ranks"),
     ],
 )
 def test_what_hides_nothing_is_refused(here, options, message):
@@ -212,7 +216,7 @@ def test_another_epoch_in_the_midst_of_an_exchange_is_refused(here):
     optimizer.step()
     backward(module, here.rank)
     optimizer.set_epoch(1)
-    with pytest.raises(ValueError, match=r"round 1 in epoch 0 is under way, got round 1 in epoch 1"):
+    with pytest.raises(ValueError, match=r"round 1 in epoch 0 is in progress.* round 1 in epoch 1"):
         optimizer.step()
     optimizer.set_epoch(0)
     optimizer.step()
@@ -233,7 +237,7 @@ def test_an_error_in_the_background_is_raised_by_the_step(here):
         optimizer.step()
     except ValueError as error:
         told = str(error)
-    assert told == "" or "has another graph in this round" in told
+    assert told == "" or "uses different edges or weights in this round" in told
     assert here.comm.allreduce(told != "")
 
 
@@ -265,8 +269,7 @@ def test_memory_beyond_the_model_is_one_copy_whatever_the_degree(here, path, gra
     outer.bind(flat)
     for round in range(3):
         outer.set_round(round, 0)
-        outer.start_mix(flat.buffers, in_place=True)
-        outer.mix(flat.buffers)
+        outer.start(Average(flat.buffers), flat.buffers).wait()
     copies = 1 if mixer.bound else 0
     # What neighbors hold in shared memory is counted as held by each who reads it.
     read = here.size - 1 if mixer.bound and mixer.transport._memory else 0

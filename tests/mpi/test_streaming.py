@@ -1,16 +1,22 @@
 """`fit_to_link`: whatever is sent and whenever it arrives, the mean is kept and replicas come together."""
 
 import time
+from functools import partial
 
 import pytest
 import torch
 from test_optimizer import backward, model
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.comm.mixers import streaming
-from hvd_gossip.comm.mixers.streaming import Pace, StreamingMixer, next_wish
+from hvd_gossip.algorithms import LocalOptimizer, algorithm
+from hvd_gossip.algorithms.streaming import Streaming
+from hvd_gossip.comm.mixers.streaming import StreamingMixer
+from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.graphs import schedule
+from hvd_gossip.mixing import link_controller
 from hvd_gossip.mixing.flat_buffers import FlatParameters
+from hvd_gossip.mixing.link_controller import LinkController, Pace
+from hvd_gossip.torch.pending_work import PendingWork
 
 GRAPHS = ["base_k", "ring", "random_matching", "star"]
 
@@ -20,13 +26,25 @@ def replicas(n, dtype=torch.float32):
     return [values[:, :3].clone(), values[:, 3:].clone()]
 
 
-def stream(here, graph, x, steps):
-    mixer = StreamingMixer(here, schedule(graph, here.size))
-    for _ in range(steps):
-        mixer.mix(x)
-        mixer.start_mix(x)
-    mixer.cancel()
-    return mixer
+class Steps:
+    """The steps of an optimizer with `fit_to_link`, on any buffers."""
+
+    def __init__(self, here, graph):
+        self.method = Streaming(algorithm("dpsgd"))
+        self.mixer = StreamingMixer(here, schedule(graph, here.size))
+        self.pending = PendingWork(self.mixer, self.method, Resources(here))
+
+    def take(self, x, update=lambda: None):
+        self.method.step(x, LocalOptimizer(update), self.pending, None)
+        self.pending.after_step(x, None)
+
+
+def stream(here, graph, x, count):
+    steps = Steps(here, graph)
+    for _ in range(count):
+        steps.take(x)
+    steps.pending.cancel()
+    return steps.mixer
 
 
 @pytest.fixture
@@ -34,14 +52,15 @@ def link(monkeypatch):
     """Return a function that fixes what this rank's link carries in an exchange, and the period."""
 
     def fix(nbytes, period):
-        monkeypatch.setattr(streaming, "FIRST_BYTES", nbytes)
-        monkeypatch.setattr(streaming, "next_wish", lambda *_: nbytes)
+        monkeypatch.setattr(link_controller, "FIRST_BYTES", nbytes)
+        monkeypatch.setattr(link_controller, "next_request", lambda *_: nbytes)
+        monkeypatch.setattr(LinkController, "poll_seconds", lambda *_: 1e-4)
         run = StreamingMixer._run
 
-        def run_quickly(mixer, exchanges, step, updates):
-            return Pace(period, (run(mixer, exchanges, 1e-3, updates) or mixer).drifts)
+        def run_with_period(mixer, exchanges, updates):
+            return Pace(period, (run(mixer, exchanges, updates) or mixer).drifts)
 
-        monkeypatch.setattr(StreamingMixer, "_run", run_quickly)
+        monkeypatch.setattr(StreamingMixer, "_run", run_with_period)
 
     return fix
 
@@ -76,37 +95,25 @@ def test_each_pair_sends_what_its_slower_link_carries(here, link):
 
 
 def test_ranks_agree_on_a_period_whatever_they_measure(here):
-    mixer, x, periods = StreamingMixer(here, schedule("ring", here.size)), [torch.zeros(10)], []
+    steps, x, periods = Steps(here, "ring"), [torch.zeros(10)], []
     for _ in range(40):
-        mixer.mix(x)
-        time.sleep(0.001 * (1 + here.rank))
-        mixer.start_mix(x)
-        periods.append(mixer.period)
-    mixer.cancel()
+        steps.take(x, lambda: time.sleep(0.001 * (1 + here.rank)))
+        periods.append(steps.mixer.period)
+    steps.pending.cancel()
     assert here.allgather(periods) == [periods] * here.size
-
-
-@pytest.mark.parametrize("carried", [20_000, 3_000_000, 10**9])
-def test_wishes_find_what_the_link_carries(carried):
-    wish = streaming.FIRST_BYTES
-    for _ in range(12):
-        wish = next_wish(wish, carried, 4 * 10**6)
-    assert wish == pytest.approx(min(carried, 8 * 10**6), rel=0.02)
 
 
 def walk(here, steps, update, graph="base_k", write=None):
     """Return the mixer and a matrix that has taken these updates."""
     matrix = torch.zeros(60, 50, dtype=torch.float64)
-    mixer, flat = StreamingMixer(here, schedule(graph, here.size)), FlatParameters([matrix])
-    mixer.bind(flat)
+    taken, flat = Steps(here, graph), FlatParameters([matrix])
+    taken.pending.bind(flat)
     for step in range(steps):
-        mixer.mix(flat.buffers)
-        matrix += update(step)
-        mixer.start_mix(flat.buffers)
+        taken.take(flat.buffers, partial(matrix.add_, update(step)))
     if write is not None:
         matrix[7] = write
-    mixer.cancel()
-    return mixer, matrix
+    taken.pending.cancel()
+    return taken.mixer, matrix
 
 
 def random_matrix(seed, *shape):
@@ -143,17 +150,15 @@ def test_what_is_written_during_a_sketch_of_low_rank_stays(here, link, steps):
 
 def test_a_rank_that_lets_go_of_its_parameters_completes_the_exchange(here, link):
     link(10**5, period=1)
-    mixer, flat = StreamingMixer(here, schedule("ring", here.size)), FlatParameters([random_matrix(here.rank)])
-    mixer.bind(flat)
-    mixer.mix(flat.buffers)
-    time.sleep(0.05 * bool(here.rank))
-    mixer.start_mix(flat.buffers)
+    steps, flat = Steps(here, "ring"), FlatParameters([random_matrix(here.rank)])
+    steps.pending.bind(flat)
+    steps.take(flat.buffers, lambda: time.sleep(0.05 * bool(here.rank)))
     if here.rank:
-        mixer.cancel()
-        assert mixer.traffic.bytes > 0
+        steps.pending.cancel()
+        assert steps.mixer.traffic.bytes > 0
     else:
-        mixer.unbind()
-        assert mixer._task.exception() is None
+        steps.pending.release()
+        assert steps.mixer._task.exception() is None
 
 
 def test_an_optimizer_trains_and_holds_one_model_at_the_end(here):
@@ -176,8 +181,8 @@ def test_an_optimizer_trains_and_holds_one_model_at_the_end(here):
     ("options", "message"),
     [
         ({"algorithm": "adpsgd"}, "it is an option of dpsgd"),
-        ({"compression": hvd.Compression.bf16}, "got compression with fit_to_link"),
-        ({"group_size": 1}, "got group_size with fit_to_link"),
+        ({"compression": hvd.Compression.bf16}, "`compression` cannot be combined with `fit_to_link`"),
+        ({"group_size": 1}, "`group_size` cannot be combined with `fit_to_link`"),
         ({"fit_to_link": "yes"}, "got fit_to_link = 'yes'"),
     ],
 )

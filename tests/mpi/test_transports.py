@@ -18,6 +18,7 @@ from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.transport import batches, choice, staging, torch_group
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.graphs import schedule
+from hvd_gossip.mixing.base import Average, assign
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.utils import accelerator
 
@@ -131,11 +132,13 @@ def exchanges(here, name, graph):
         for round, way in enumerate(["in step", "in place", "aside"] * 2):
             mixer.set_round(round, 0)
             x[0].add_(here.rank + round)
-            if way != "in step":
-                mixer.start_mix(x, in_place=way == "in place")
-            if way == "in place" and mixer.wait_ready(0, 120):
-                read.append(x[0][:120].clone())
-            mixer.mix(x)
+            if way == "in step":
+                mixer.mix(x)
+            else:
+                work = mixer.start(Average(x), x if way == "in place" else None)
+                if way == "in place" and work.wait_until(0, 120):
+                    read.append(x[0][:120].clone())
+                assign(x, work.wait())
             read.append(x[0].clone())
         return read
 

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint
-from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer, Mixer
+from hvd_gossip.mixing.base import Average, DelegatingMixer, Mixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 
 __all__ = ["MixerAround", "RankMixer", "check_schedule"]
 
 
 class RankMixer(Mixer):
-    """A mixer with one row of W; by default it needs to know no parameters, and does everything in `mix`.
+    """A mixer with one row of W; by default it does not need to know the parameters, and always blocks.
 
     Attributes:
         schedule: round -> graph, where there are graphs.
@@ -32,23 +30,12 @@ class RankMixer(Mixer):
     def unbind(self) -> None:
         """Let go of the parameters and of their copies; a rank may call it alone."""
 
-    def start_mix(self, buffers: Buffers, in_place: bool = False) -> None:
-        """Start `mix` of bound parameters in the background; in place, they must not be used until it is called."""
+    def why_blocking(self, average: Average) -> str | None:
+        """Return why `start` cannot run this average in the background, or None if it can."""
+        return "this kind of mixer has no background averages"
 
-    def start_averages(self, averages: Sequence[Average]) -> None:
-        """Start in the background what `mix` and `allreduce_mean` will be asked for; x may be used meanwhile."""
-
-    @property
-    def is_pending(self) -> bool:
-        """Whether an average has been started that the step has not asked for yet."""
-        return False
-
-    def wait_ready(self, buffer: int, length: int) -> bool:
-        """Wait until the first `length` values of a buffer are mixed; return False if no mix was started."""
-        return False
-
-    def cancel(self) -> None:
-        """Let what has been started end, on every rank alike; what a step would have asked for is not used."""
+    def can_overlap(self, average: Average) -> bool:
+        return self.why_blocking(average) is None
 
 
 class MixerAround(DelegatingMixer, RankMixer):

@@ -35,6 +35,7 @@ from hvd_gossip.mixing.dtypes import as_real, sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.volumes import volume
+from hvd_gossip.utils.profiling import profiled
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -85,8 +86,10 @@ class NeighborMixer(RankMixer):
         choice: TransportChoice | None = None,
         groups: Sequence[int] | None = None,
     ) -> None:
-        self.size, self.traffic = world.size, Traffic()
-        self.world, self._compression = world, compression
+        self.size = world.size
+        self.traffic = Traffic()
+        self.world = world
+        self._compression = compression
         self._groups = groups
         self._follow_schedule(schedule)
         self._chunk_bytes = chunk_bytes or base.chunk_bytes(world)
@@ -155,7 +158,9 @@ class NeighborMixer(RankMixer):
         else:
             transport = bind_parameters(self.world, parameters, self._new_average(), self._node, overlap)
         if transport:
-            self.bound, self.transport, self._overlaps = parameters.buffers, transport, overlap
+            self.bound = parameters.buffers
+            self.transport = transport
+            self._overlaps = overlap
             self._bound_bytes = self._sent_bytes(self.bound)
             self._bound_carrier = transport
             self._bound_routes = self._routes
@@ -186,11 +191,14 @@ class NeighborMixer(RankMixer):
         """Make W(t) the mixing matrix of this round."""
         start = self.traffic.start()
         self.join()
-        self._round, self._epoch, self._mixes = round, epoch, self._mixes + 1
+        self._round = round
+        self._epoch = epoch
+        self._mixes += 1
         # Schedules return the same object for the same graph, so nothing is prepared twice.
         topology, row = self._look_up(self._pooled(round), epoch)
         if topology is not self._topology:
-            self._topology, self._row = topology, row
+            self._topology = topology
+            self._row = row
             self._prepare(topology)
         self.traffic.stop(start)
 
@@ -207,7 +215,8 @@ class NeighborMixer(RankMixer):
     def _look_up(self, round: int, epoch: int) -> tuple[Topology, Row]:
         """Return the graph of a round, and this rank's row of it."""
         if type(self._of_ranks) is not ShuffledSchedule:
-            return (topology := self._of_ranks(round, epoch)), self._row_of(topology)
+            topology = self._of_ranks(round, epoch)
+            return topology, self._row_of(topology)
         if round not in self._drawn:
             self._drawn = self._of_ranks.rows_ahead(round, self.world.rank)
         return self._drawn[round]
@@ -216,6 +225,7 @@ class NeighborMixer(RankMixer):
         """Return what averages these buffers in this round."""
         return self._bound_carrier if buffers is self.bound else self._carrier
 
+    @profiled("exchange")
     def mix(self, buffers: Buffers) -> None:
         """Replace x by `W(t) x` in place, for each buffer."""
         if self.size == 1 or self._topology is None:
@@ -236,8 +246,11 @@ class NeighborMixer(RankMixer):
             self._count_slices(buffers, messages)
         else:
             self._count(self._bound_bytes if is_bound else self._sent_bytes(buffers), messages)
-        # With overlap, ranks may start the averages of a step at different times: only the last one has one place.
-        if transport.has_connections and self.schedule.period != 1 and self.thread and (is_bound or not self._overlaps):
+        needs_new_graph = transport.has_connections and self.schedule.period != 1
+        # Building a communicator is collective, so all ranks must begin it at the same point of the step. With
+        # overlap, they may start their other averages at different times, and only that of the parameters will do.
+        is_common_point = is_bound or not self._overlaps
+        if needs_new_graph and is_common_point and self.thread:
             # These are chosen here, because `unbind` may replace them before the thread runs, on some ranks only.
             routes = self._bound_routes if is_bound else self._routes
             direct = self.transport if is_bound else self._messages
@@ -249,13 +262,15 @@ class NeighborMixer(RankMixer):
         self.join()
         allreduce.mean_buffers(self.world, buffers, self.traffic, mean_by(self.choice.group))
 
+    @profiled("exchange")
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
         """Return C(x) and W(t) C(x); only C(x) is sent."""
         assert self._topology is not None
         self.world.check_in_use()
         with self.traffic.timed(), self.waiting_for:
             self.join()
-            row, key = self._row, self._topology.short_fingerprint
+            row = self._row
+            key = self._topology.short_fingerprint
             if group := self.choice.group:
                 exchange: Callable[[Tensor], list[Tensor]] = partial(exchange_now, group, row, key)
             else:
@@ -266,8 +281,9 @@ class NeighborMixer(RankMixer):
         sizes = [len(result.payload) for result in results]
         pieces = sum(-(-size // self._chunk_bytes) for size in sizes)
         self._count(sum(sizes), len(row.destinations) * pieces)
-        pairs = list(zip(results, buffers, strict=True))
-        return [result.own.to(b.device) for result, b in pairs], [result.average.to(b.device) for result, b in pairs]
+        own = [result.own.to(b.device) for result, b in zip(results, buffers, strict=True)]
+        averages = [result.average.to(b.device) for result, b in zip(results, buffers, strict=True)]
+        return own, averages
 
     def self_weight(self) -> float:
         """Return `W[i, i](t)`."""
@@ -278,7 +294,8 @@ class NeighborMixer(RankMixer):
 
     def _count(self, nbytes: int, messages: int) -> None:
         """Add that each out-neighbor received so many bytes of this rank, and how long it waited."""
-        traffic, degree = self.traffic, len(self._row.destinations)
+        traffic = self.traffic
+        degree = len(self._row.destinations)
         traffic.bytes += degree * nbytes
         traffic.messages += messages
         traffic.neighbors += degree

@@ -1,15 +1,9 @@
-"""Overlap: a mixer around that of a graph, whose averages run in the background.
-
-An average is started *ahead* of the step that will ask for it, and may be dropped; or a step leaves it for *later*, and
-its result belongs to the state of the algorithm.
-"""
+"""A mixer whose `start` runs averages in the background."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import NamedTuple
 
 import torch
 
@@ -19,36 +13,57 @@ from hvd_gossip.comm.runtime.progress_thread import BufferProgress, delegated, r
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.comm.transport.base import Transport
 from hvd_gossip.comm.transport.batches import Enqueued, mean_steps
-from hvd_gossip.mixing.base import Average, Buffers, assign, copies
+from hvd_gossip.mixing.base import Average, Buffers, copy_to
 from hvd_gossip.mixing.flat_buffers import FlatParameters
-from hvd_gossip.mixing.writes import WriteDetector
+from hvd_gossip.mixing.work import Work
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.profiling import profiled
 
 __all__ = ["OverlapMixer"]
 
 
-class Task(NamedTuple):
-    """An average in the background.
+class BackgroundAverage(Work):
+    """An average of an `OverlapMixer`.
 
     Attributes:
-        buffers: what is averaged.
-        out: where the result is written.
-        transport: what carries it; None for the mean of all ranks.
+        buffers: those that were passed to `start`.
+        transport: carries the average; None for the mean of all ranks.
         future: of the number of messages.
+        progress: tells how much of the result is ready.
     """
 
-    buffers: Buffers
-    out: Buffers
-    transport: Transport | None
     future: Future | Enqueued
+    progress: BufferProgress | Enqueued
+
+    def __init__(
+        self, mixer: OverlapMixer, buffers: Buffers, transport: Transport | None, source: Buffers, result: Buffers
+    ) -> None:
+        super().__init__(source, result, is_pending=True)
+        self._mixer = mixer
+        self.buffers = buffers
+        self.transport = transport
+
+    @profiled("wait")
+    def wait_until(self, buffer: int, length: int) -> bool:
+        with self._mixer.traffic.timed(), delegated():
+            return self.progress.wait(buffer, length)
+
+    @profiled("wait")
+    def _finish(self) -> None:
+        if self._mixer.take(self):
+            with self._mixer.traffic.timed():
+                messages = result_of(self.future)
+            self._mixer.count(self.buffers, self.transport, messages)
+
+    def _drop(self) -> None:
+        if self._mixer.take(self):
+            result_of(self.future)
 
 
 class OverlapMixer(MixerAround):
-    """`x <- W x` from `start_mix` to `mix`: in place; or aside, from a published copy, while the model computes with x.
+    """Runs the same code as a blocking average, so overlap does not change a single bit of the result.
 
-    Both run the code of a plain `mix`: overlap changes no bit of the result. MPI's averages run in a second
-    thread, those of NCCL and Gloo are enqueued. Where MPI allows no such thread, `mix` does everything; and so does
-    `allreduce_mean` where ranks go on without others.
+    Averages over MPI run in a second thread. Those over NCCL and Gloo are enqueued by the calling thread.
 
     Args:
         mixer: does the averaging.
@@ -58,182 +73,120 @@ class OverlapMixer(MixerAround):
 
     def __init__(self, mixer: NeighborMixer) -> None:
         super().__init__(mixer)
-        self._ahead: list[Task] = []
-        self._later: list[tuple[Task, Callable[[Buffers], None]]] = []
-        self._progress: BufferProgress | Enqueued = BufferProgress()
-        self._round = 0, 0
-        self._writes = WriteDetector()
-        self._aside: Buffers = ()
-        world, self._sums = mixer.world, None
+        self._running: list[BackgroundAverage] = []
+        self._spare: Buffers = ()
+        self._sums: allreduce.Sums | None = None
+        world = mixer.world
         if mixer.thread and not world.may_lose_ranks:
-            # The script may take sums of its own meanwhile.
+            # Global averages get their own communicator, because the script may call allreduce in the meantime.
             self._sums = allreduce.Sums(world, world.unique_name("sums"))
             world.register_cleanup(mixer.thread.free)
 
-    @property
-    def is_pending(self) -> bool:
-        # A mixer that was freed has waited for its thread.
-        return bool(self._ahead) and self._mixer.bound is not None
-
     def bind(self, parameters: FlatParameters) -> None:
-        self.cancel()
-        self._writes = WriteDetector(slots=parameters.slots_of(parameters.parameters))
-        self._aside = ()
+        self._spare = ()
         self._mixer.bind(parameters, overlap=True)
 
     def unbind(self) -> None:
-        if not self.is_pending:
-            self._writes, self._aside = WriteDetector(), ()
-            self._mixer.unbind()
+        self._spare = ()
+        self._running = []
+        self._mixer.unbind()
 
-    def set_round(self, round: int, epoch: int) -> None:
-        """Make W(t) the mixing matrix of this round.
-
-        Raises:
-            ValueError: an exchange of another round or epoch is under way.
-        """
-        if self._later and any(task.transport for task, _ in self._later):
-            if self._round == (round, epoch):
-                return
-            self.finish_later()
-        if not self._ahead:
-            self._round = round, epoch
-            self._mixer.set_round(round, epoch)
-        elif self._round != (round, epoch):
-            raise ValueError(
-                f"the exchange of round {self._round[0]} in epoch {self._round[1]} is under way, got round {round} in "
-                f"epoch {epoch}: set the epoch, and load states, before the forward pass that follows"
-            )
-
-    def start_mix(self, buffers: Buffers, in_place: bool = False) -> None:
-        if buffers is self._mixer.bound and not self._ahead and self._can_start(Average(buffers)):
-            self._ahead.append(self._start(Average(buffers), in_place))
-
-    def start_averages(self, averages: Sequence[Average]) -> None:
-        self._ahead += map(self._start, filter(self._can_start, averages))
-
-    def average_later(self, average: Average, then: Callable[[Buffers], None]) -> bool:
-        if not self._can_start(average):
-            return False
-        is_bound = average.buffers is self._mixer.bound and not average.is_global
-        task = self._start(average if is_bound else average._replace(buffers=copies(average.buffers)), not is_bound)
-        self._later.append((task, then))
-        return True
-
-    def _can_start(self, average: Average) -> bool:
+    def why_blocking(self, average: Average) -> str | None:
         mixer = self._mixer
-        has_way = mixer.choice.group or (mixer.thread and (self._sums or not average.is_global))
-        return bool(has_way and mixer.bound is not None)
+        if mixer.bound is None:
+            return "no parameters are bound to the mixer"
+        if mixer.choice.group:
+            return None
+        if mixer.thread is None:
+            return "MPI was started without MPI_THREAD_MULTIPLE"
+        if average.is_global and self._sums is None:
+            return "an average over all ranks has to block with on_failure"
+        return None
 
-    def _start(self, average: Average, in_place: bool = False) -> Task:
-        """Start an average in place or aside; of other vectors than the parameters, which nobody writes, no copy."""
-        mixer, x, out = self._mixer, average.buffers, average.buffers
+    def start(self, average: Average, out: Buffers | None = None) -> Work:
+        if self.why_blocking(average):
+            return super().start(average, out)
+        mixer = self._mixer
         mixer.join()
-        transport, is_bound = mixer.transport_of(x), x is mixer.bound
-        if is_bound and not in_place:
-            out = self._aside = self._aside or [torch.empty_like(buffer) for buffer in x]
+        x = average.buffers
+        is_bound = x is mixer.bound
+        if is_bound and out is None and not any(work.buffers is x for work in self._running):
+            # Neighbors read a published copy, so the model can go on using the parameters.
             with self.traffic.timed(), mixer.waiting_for:
-                # One copy serves all transports that the rounds of a schedule take.
-                x = mixer.transport.publish(x)
-            self._writes.watch(x)
-        elif not in_place:
-            out = [torch.empty_like(buffer) for buffer in x]
-        carrier = None if average.is_global else transport
-        future, progress = self._submit(carrier, x, out)
-        if is_bound and carrier:
-            self._progress = progress
-        return Task(average.buffers, out, carrier, future)
+                source = mixer.transport.publish(x)
+            self._spare = self._spare or [torch.empty_like(buffer) for buffer in x]
+            out = self._spare
+        elif out is None or (is_bound and out is not x):
+            x = source = out = copy_to(out, x)
+        else:
+            source = x
+        transport = None if average.is_global else mixer.transport_of(x)
+        work = BackgroundAverage(self, x, transport, source, out)
+        self._submit(work)
+        self._running.append(work)
+        return work
 
-    def _submit(
-        self, transport: Transport | None, x: Buffers, out: Buffers
-    ) -> tuple[Future, BufferProgress] | tuple[Enqueued, Enqueued]:
-        """Start `out <- W x`, or without a transport the mean of all; return its future and its progress."""
-        mixer, progress = self._mixer, BufferProgress()
+    def _submit(self, work: BackgroundAverage) -> None:
+        mixer = self._mixer
         if group := mixer.choice.group:
-            steps = transport.steps(x, out) if transport else mean_steps(group, x, out)
+            if work.transport:
+                steps = work.transport.steps(work.source, work.result)
+            else:
+                steps = mean_steps(group, work.source, work.result)
             with self.traffic.timed():
-                enqueued = Enqueued(group, steps, x, mixer.waiting_for)
-            return enqueued, enqueued
+                work.future = work.progress = Enqueued(group, steps, work.source, mixer.waiting_for)
+            return
         assert mixer.thread
-        work = partial(self._average, transport, x, out, progress) if transport else partial(self._mean, x, out)
-        return mixer.thread.submit(progress.run, accelerator.handed_over(work, x)), progress
+        work.progress = progress = BufferProgress()
+        if work.transport:
+            task = partial(self._average, work.transport, work.source, work.result, progress)
+        else:
+            task = partial(self._mean, work.source, work.result)
+        work.future = mixer.thread.submit(progress.run, accelerator.handed_over(task, work.source))
 
+    @profiled("exchange")
     def _average(self, transport: Transport, x: Buffers, out: Buffers, progress: BufferProgress) -> int:
         with self._mixer.waiting_for:
             return transport.average(x, out, progress)
 
+    @profiled("exchange")
     def _mean(self, x: Buffers, out: Buffers) -> int:
         assert self._sums
         for buffer, mean in zip(x, out, strict=True):
             self._sums.mean_(mean.copy_(buffer))
         return 0
 
-    def wait_ready(self, buffer: int, length: int) -> bool:
-        with self.traffic.timed(), delegated():
-            return bool(self._ahead) and self._progress.wait(buffer, length)
+    def take(self, work: BackgroundAverage) -> bool:
+        """Stop tracking an average; return False if the mixer has been freed, which has waited for all of them."""
+        if work in self._running:
+            self._running.remove(work)
+        return self._mixer.bound is not None
 
-    def mix(self, buffers: Buffers) -> None:
-        if not self._take(buffers, self._mixer.transport_of(buffers)):
-            self._mixer.mix(buffers)
-
-    def allreduce_mean(self, buffers: Buffers) -> None:
-        if self._take(buffers, None):
+    def count(self, buffers: Buffers, transport: Transport | None, messages: int) -> None:
+        """Add a complete average to the traffic."""
+        if transport:
+            self._mixer.complete(buffers, transport, messages)
             return
-        if self._sums is None or self._mixer.choice.group:
-            self._mixer.allreduce_mean(buffers)
-        else:
-            self._mixer.world.check_in_use()
-            with self.traffic.timed():
-                self._mean(buffers, buffers)
-            self._count_mean(buffers)
-
-    def _take(self, x: Buffers, transport: Transport | None) -> bool:
-        """Make x its average if that was started ahead; else return False once the transport is free."""
-        found = next((task for task in self._ahead if task.buffers is x and task.transport is transport), None)
-        if found is None:
-            with self.traffic.timed(), delegated():
-                for task in (*self._ahead, *(task for task, _ in self._later)):
-                    if task.transport is transport:
-                        task.future.exception()
-            return False
-        self._ahead = [task for task in self._ahead if task is not found]
-        with self.traffic.timed():
-            # Before the wait, so that a slow link hides the search too.
-            write = self._writes.find(x) if found.out is not x and x is self._mixer.bound else None
-        self._finish(found)
-        if found.out is not x:
-            with self.traffic.timed():
-                # What has been written into the parameters meanwhile counts as written after the average.
-                if write:
-                    write.apply(found.out)
-                assign(x, found.out)
-        return True
-
-    def _finish(self, task: Task) -> None:
-        """Wait for a task, and count it."""
-        with self.traffic.timed():
-            messages = result_of(task.future)
-        if task.transport:
-            self._mixer.complete(task.buffers, task.transport, messages)
-        else:
-            self._count_mean(task.buffers)
-
-    def _count_mean(self, buffers: Buffers) -> None:
         for buffer in buffers:
             self.traffic.count_allreduce(buffer, self.size)
 
-    def finish_later(self) -> None:
-        while self._later:
-            task, then = self._later.pop(0)
-            self._finish(task)
-            then(task.out)
+    def mix(self, buffers: Buffers) -> None:
+        self._wait_until_free(self._mixer.transport_of(buffers))
+        self._mixer.mix(buffers)
 
-    def cancel(self) -> None:
-        futures, self._ahead = [task.future for task in self._ahead], []
-        # All of them, also where the first one has failed: the thread may still write.
-        with delegated():
-            for future in futures:
-                future.exception()
-        for future in futures:
-            future.result()
-        self.finish_later()
+    def allreduce_mean(self, buffers: Buffers) -> None:
+        self._wait_until_free(None)
+        if self._sums is None or self._mixer.choice.group:
+            self._mixer.allreduce_mean(buffers)
+            return
+        self._mixer.world.check_in_use()
+        with self.traffic.timed():
+            self._mean(buffers, buffers)
+        self.count(buffers, None, 0)
+
+    def _wait_until_free(self, transport: Transport | None) -> None:
+        """Wait for the exchanges on a transport, which carries one at a time; their errors are left to `Work.wait`."""
+        for work in self._running:
+            if work.transport is transport:
+                with self.traffic.timed(), delegated():
+                    work.future.exception()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
@@ -10,12 +10,34 @@ from torch import Tensor
 
 from hvd_gossip.comm.mixers.base import MixerAround, RankMixer
 from hvd_gossip.comm.runtime.recovery import Recovery
+from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, IdentityMixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
+from hvd_gossip.mixing.work import Work
 
 __all__ = ["SurvivingMixer"]
 
 T = TypeVar("T")
+
+
+class SurvivingWork(Work):
+    """A background average that may fail because a rank has died. This rank then keeps its own values."""
+
+    def __init__(self, work: Work, recovery: Recovery) -> None:
+        super().__init__(work.source, work.result, work.is_pending)
+        self._work = work
+        self._recovery = recovery
+
+    def wait_until(self, buffer: int, length: int) -> bool:
+        return self._work.wait_until(buffer, length)
+
+    def _finish(self) -> None:
+        # This waits even after a failure, since the thread may still be writing to the result.
+        if self._recovery.complete(self._work.wait) is None:
+            self.result = self.source
+
+    def _drop(self) -> None:
+        self._recovery.complete(self._work.discard)
 
 
 class SurvivingMixer(MixerAround):
@@ -31,7 +53,8 @@ class SurvivingMixer(MixerAround):
 
     def __init__(self, mixer: RankMixer, recovery: Recovery) -> None:
         super().__init__(mixer)
-        self._recovery, self.is_alone = recovery, False
+        self._recovery = recovery
+        self.is_alone = False
 
     def exchange(self, operation: Callable[..., T], *arguments: Any) -> T | None:
         """Return the result of a call that needs other ranks, or None where it is left out or fails."""
@@ -43,8 +66,6 @@ class SurvivingMixer(MixerAround):
 
     def mix(self, buffers: Buffers) -> None:
         self.exchange(self._mixer.mix, buffers)
-        if self._recovery.has_failed:
-            self.cancel()
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         self.exchange(self._mixer.allreduce_mean, buffers)
@@ -58,7 +79,6 @@ class SurvivingMixer(MixerAround):
 
     def bind(self, parameters: FlatParameters) -> None:
         if not self.is_alone:
-            self.cancel()
             self._mixer.bind(parameters)
 
     def unbind(self) -> None:
@@ -66,19 +86,13 @@ class SurvivingMixer(MixerAround):
         if not self._recovery.has_failed:
             self._mixer.unbind()
 
-    def start_mix(self, buffers: Buffers, in_place: bool = False) -> None:
-        self.exchange(self._mixer.start_mix, buffers, in_place)
+    def why_blocking(self, average: Average) -> str | None:
+        # A rank that steps alone exchanges nothing, so there is nothing to warn about.
+        return None if self.is_alone else self._mixer.why_blocking(average)
 
-    def start_averages(self, averages: Sequence[Average]) -> None:
-        self.exchange(self._mixer.start_averages, averages)
-
-    @property
-    def is_pending(self) -> bool:
-        return self._mixer.is_pending
-
-    def wait_ready(self, buffer: int, length: int) -> bool:
-        return self._mixer.wait_ready(buffer, length)
-
-    def cancel(self) -> None:
-        # After a failure too: the thread may still write to the parameters.
-        self._recovery.complete(self._mixer.cancel)
+    @keep_old_start
+    def start(self, average: Average, out: Buffers | None = None) -> Work:
+        work = self.exchange(self._mixer.start, average, out)
+        if work is None:
+            return IdentityMixer(self.size, self.traffic).start(average, out)
+        return SurvivingWork(work, self._recovery)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from hvd_gossip.algorithms.compatibility import Options, runs_in_background
 from hvd_gossip.graphs.analysis.machine import Link
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.sim import Simulator
@@ -20,12 +21,15 @@ __all__ = ["attach_clock", "event_simulator"]
 def attach_clock(sim: Simulator, config: TrainConfig) -> StepClock:
     """Return a clock of synchronous steps, which the simulator's mixer tells of each average from now on."""
     can = sim.requested_algorithm.capabilities
-    is_delayed, is_later = can.mixes_copy and can.mixes_parameters, config.overlap and can.averages_later
+    in_background = runs_in_background(sim.requested_algorithm, Options(overlap=config.overlap))
+    is_later = in_background and can.averages_later
+    # Delay-by-one has no other purpose than overlap, so it is timed that way even without the option.
+    is_delayed = can.mixes_copy and can.mixes_parameters
     clock = StepClock(
         sim.mixer,
         *clock_model(config, sim.n),
         COMPRESSION_DTYPES[config.compression],
-        is_hidden=is_delayed or (config.overlap and not is_later),
+        is_hidden=is_delayed or (in_background and not is_later),
         delay=int(is_delayed),
         scale=scale_of(sim, config),
         averages_later=is_later,

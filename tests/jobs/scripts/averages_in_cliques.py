@@ -10,6 +10,7 @@ from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.graphs import schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.mixing.base import Average, assign
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.matrix import MatrixMixer
 
@@ -46,8 +47,8 @@ for name, (graph, level, compression) in cases.items():
         simulator = MatrixMixer(graph, compression)
         before = bytes_of_host()
         mixer.set_round(0, level)
-        mixer.start_mix(parameters.buffers)
-        mixer.mix(parameters.buffers)
+        x = parameters.buffers
+        assign(x, mixer.start(Average(x), None if overlaps else x).wait())
         models[name] = (bytes_of_host() - before) / (4 * LENGTH)
         simulator.set_round(0, level)
         simulator.mix([values])

@@ -1,0 +1,257 @@
+"""Which algorithms and options can be combined.
+
+The optimizer, the trainer, the simulator and its clock all read the table in this file, and the manual's compatibility
+matrix is generated from it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from enum import Enum
+from typing import Any, NamedTuple
+
+import torch
+
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
+from hvd_gossip.algorithms.base import Algorithm
+from hvd_gossip.algorithms.dpsgd import DPSGD
+from hvd_gossip.algorithms.streaming import Streaming
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.graphs.registry import is_auto
+
+__all__ = [
+    "RULES",
+    "Effect",
+    "Options",
+    "Rule",
+    "check_options",
+    "is_named",
+    "matching_rules",
+    "momentum_of",
+    "option_warnings",
+    "runs_in_background",
+    "why_mpi_only",
+]
+
+
+class Options(NamedTuple):
+    """The options that were given along with an algorithm; each default means that the option is not used.
+
+    Most fields are named after an argument of `DistributedOptimizer` or an option of `hvd-gossip train`.
+
+    Attributes:
+        sums: whether `op` is anything but `Average`.
+        momentum: that of the local optimizer.
+        is_simulated: whether all replicas run in one process.
+    """
+
+    graph: bool = False
+    group_size: bool = False
+    compression: torch.dtype | None = None
+    overlap: bool = False
+    parts: bool = False
+    fit_to_link: bool = False
+    on_failure: bool = False
+    transport: str = "auto"
+    allreduce_backend: str = "mpi"
+    sums: bool = False
+    momentum: float = 0.0
+    norms_every: bool = False
+    probe_every: bool = False
+    dynamic_sharding: bool = False
+    global_progress: bool = False
+    is_simulated: bool = False
+
+
+class Effect(Enum):
+    """What happens when a rule applies."""
+
+    ERROR = "an error"
+    IGNORED = "a warning that the option has no effect"
+    BLOCKING = "a warning that averages do not run in the background"
+    MPI_ONLY = "MPI carries the averages, with a warning if NCCL or Gloo would have"
+
+
+class Rule(NamedTuple):
+    """A combination that does not work as its parts suggest.
+
+    Attributes:
+        applies: tells whether an algorithm and its options are such a combination.
+        message: for the user, with `{name}` for the algorithm and `{options.FIELD}` for the value of an option.
+        effect: what happens.
+    """
+
+    applies: Callable[[Algorithm, Options], object]
+    message: str
+    effect: Effect = Effect.ERROR
+
+
+def conflict(option: str, reason: str, advice: str = "Remove one of them.") -> str:
+    """Return the message for an option that an algorithm does not support."""
+    return f"{option} cannot be combined with algorithm {{name!r}}, {reason}. {advice}"
+
+
+def option_conflict(option: str, other: str) -> str:
+    """Return the message for two options that exclude each other."""
+    return f"{option} cannot be combined with {other}. Remove one of them."
+
+
+def streams(algorithm: Algorithm, options: Options) -> bool:
+    """Return whether exchanges are fitted to the links."""
+    return options.fit_to_link or algorithm.capabilities.streams
+
+
+def can_overlap(algorithm: Algorithm) -> bool:
+    """Return whether an algorithm has averages that can run in the background."""
+    can = algorithm.capabilities
+    return can.overlaps_backward or can.overlaps_forward or can.averages_later
+
+
+OWN_GROUPS = ("which chooses its own groups", "Remove one of them, or use algorithm 'dpsgd:gain=true'.")
+ALL_RANKS = "which averages over all ranks"
+OWN_PACE = ("whose replicas do not step together", "Norms are recorded at the end of each epoch instead.")
+COMMON_PACE = ("whose replicas step together", "It is meant for adpsgd.")
+TORCH_BACKENDS = ("nccl", "gloo")
+
+RULES = (
+    Rule(lambda a, o: o.fit_to_link and o.is_simulated, "`fit_to_link` cannot be simulated. Remove it, or use ranks."),
+    Rule(
+        lambda a, o: o.transport != "auto" and o.is_simulated,
+        "`transport` cannot be simulated, because replicas in one process send no messages. Remove it.",
+    ),
+    Rule(
+        lambda a, o: o.fit_to_link and type(a) is not DPSGD,
+        conflict("`fit_to_link`", "because it is an option of dpsgd"),
+    ),
+    Rule(lambda a, o: o.fit_to_link and o.compression, option_conflict("`compression`", "`fit_to_link`")),
+    Rule(lambda a, o: o.fit_to_link and o.overlap, option_conflict("`overlap`", "`fit_to_link`")),
+    Rule(lambda a, o: o.fit_to_link and o.group_size, option_conflict("`group_size`", "`fit_to_link`")),
+    Rule(lambda a, o: o.fit_to_link and o.on_failure, option_conflict("`on_failure`", "`fit_to_link`")),
+    Rule(lambda a, o: o.graph and isinstance(a, AdaptiveGroups), conflict("`graph`", *OWN_GROUPS)),
+    Rule(lambda a, o: o.group_size and isinstance(a, AdaptiveGroups), conflict("`group_size`", *OWN_GROUPS)),
+    Rule(lambda a, o: o.group_size and a.centralized, conflict("`group_size`", ALL_RANKS)),
+    Rule(
+        lambda a, o: o.group_size and not a.capabilities.supports_groups,
+        conflict("`group_size`", "which works between single ranks"),
+    ),
+    Rule(
+        lambda a, o: o.compression not in (None, torch.float16, torch.bfloat16) and not o.is_simulated,
+        "`compression` must be none, float16 or bfloat16, but got {options.compression}.",
+    ),
+    Rule(
+        lambda a, o: o.compression and o.is_simulated and a.centralized,
+        "`compression` cannot be simulated with algorithm {name!r}, whose rounding depends on the backend. Remove it.",
+    ),
+    Rule(
+        lambda a, o: o.compression is torch.bfloat16 and a.centralized,
+        conflict("bfloat16 `compression`", "which sums gradients in float32 or float16", "Use float16."),
+    ),
+    Rule(
+        lambda a, o: o.compression and not a.capabilities.allows_compression and hasattr(a, "compression"),
+        conflict("`compression`", "which rounds changes rather than models", "Use '{name}:compression=bf16'."),
+    ),
+    Rule(
+        lambda a, o: o.compression and not a.capabilities.allows_compression,
+        conflict("`compression`", "which cannot round what it sends"),
+    ),
+    Rule(
+        lambda a, o: o.sums and not a.centralized,
+        conflict("`op`", "which averages parameters", "Use op=Average or algorithm='allreduce'."),
+    ),
+    Rule(
+        lambda a, o: o.momentum and a.capabilities.has_own_momentum,
+        conflict(
+            "An optimizer with momentum",
+            "which has a momentum of its own",
+            "Set the optimizer's momentum to 0 and use '{name}:momentum={options.momentum}'.",
+        ),
+    ),
+    Rule(lambda a, o: o.overlap and not can_overlap(a), conflict("`overlap`", "which cannot overlap its exchange")),
+    Rule(
+        lambda a, o: o.parts and not a.capabilities.overlaps_forward,
+        conflict("`parts`", "whose step does not end with an average", "Remove `parts`."),
+    ),
+    Rule(
+        lambda a, o: o.on_failure and a.centralized and o.allreduce_backend != "mpi",
+        "`on_failure` cannot be combined with allreduce_backend={options.allreduce_backend!r}, which ends when a rank "
+        "dies. Use allreduce_backend='mpi'.",
+    ),
+    Rule(lambda a, o: o.norms_every and a.asynchronous, conflict("`norms_every`", *OWN_PACE)),
+    Rule(lambda a, o: o.probe_every and a.asynchronous, conflict("`probe_every`", *OWN_PACE)),
+    Rule(lambda a, o: o.dynamic_sharding and not a.asynchronous, conflict("`data.sharding=dynamic`", *COMMON_PACE)),
+    Rule(lambda a, o: o.global_progress and not a.asynchronous, conflict("`lr.progress=global`", *COMMON_PACE)),
+    Rule(
+        lambda a, o: o.graph and a.centralized,
+        "`graph` has no effect with algorithm {name!r}, which averages over all ranks. Remove it.",
+        Effect.IGNORED,
+    ),
+    Rule(
+        lambda a, o: a.centralized and o.transport not in ("auto", o.allreduce_backend),
+        "`transport` has no effect with algorithm {name!r}. Its option is allreduce_backend.",
+        Effect.IGNORED,
+    ),
+    Rule(
+        lambda a, o: not a.centralized and o.allreduce_backend in TORCH_BACKENDS and o.transport != o.allreduce_backend,
+        "`allreduce_backend` has no effect with algorithm {name!r}. Its option is transport.",
+        Effect.IGNORED,
+    ),
+    # A late average would often run during the ranks' agreement on who is alive, which Open MPI then gets wrong.
+    Rule(
+        lambda a, o: o.on_failure and a.capabilities.averages_later,
+        "Averages do not overlap with computation, because algorithm {name!r} has to wait for them with `on_failure`.",
+        Effect.BLOCKING,
+    ),
+    Rule(lambda a, o: a.asynchronous, "{name} answers other ranks at any time, in a second thread", Effect.MPI_ONLY),
+    Rule(streams, "fit_to_link measures its links in a second thread", Effect.MPI_ONLY),
+    Rule(lambda a, o: o.on_failure and not a.centralized, "only MPI goes on without dead ranks", Effect.MPI_ONLY),
+)
+"""All combinations that are not listed here work. Of several errors, the first one is reported."""
+
+
+def matching_rules(algorithm: Algorithm, options: Options, *effects: Effect) -> list[str]:
+    """Return the messages of the rules with these effects that apply."""
+    rules = (rule for rule in RULES if rule.effect in effects and rule.applies(algorithm, options))
+    return [rule.message.format(name=algorithm.name, options=options) for rule in rules]
+
+
+def check_options(algorithm: Algorithm, options: Options) -> Algorithm:
+    """Return the algorithm that is run with these options, which is another one only with `fit_to_link`.
+
+    Raises:
+        ValueError: they cannot be combined.
+
+    Example:
+        >>> check_options(DPSGD(), Options(fit_to_link=True, overlap=True))
+        Traceback (most recent call last):
+        ValueError: `overlap` cannot be combined with `fit_to_link`. Remove one of them.
+    """
+    if errors := matching_rules(algorithm, options, Effect.ERROR):
+        raise ValueError(errors[0])
+    return Streaming(algorithm) if options.fit_to_link else algorithm
+
+
+def option_warnings(algorithm: Algorithm, options: Options) -> list[str]:
+    """Return the warnings for a combination that works, but not as the user may expect."""
+    return matching_rules(algorithm, options, Effect.IGNORED, Effect.BLOCKING)
+
+
+def why_mpi_only(algorithm: Algorithm, options: Options) -> str | None:
+    """Return why neither NCCL nor Gloo can carry the averages, or None if they can."""
+    return next(iter(matching_rules(algorithm, options, Effect.MPI_ONLY)), None)
+
+
+def runs_in_background(algorithm: Algorithm, options: Options) -> bool:
+    """Return whether averages of a synchronous algorithm run in the background; late ones need no `overlap`."""
+    if matching_rules(algorithm, options, Effect.BLOCKING):
+        return False
+    return options.overlap or algorithm.capabilities.averages_later or streams(algorithm, options)
+
+
+def is_named(graph: object) -> bool:
+    """Return whether the user has chosen a graph."""
+    return not (is_auto(graph) or isinstance(graph, GroupCycle))
+
+
+def momentum_of(param_groups: Iterable[Mapping[str, Any]]) -> float:
+    """Return the first momentum among the parameter groups of an optimizer, or 0."""
+    return next((group["momentum"] for group in param_groups if group.get("momentum", 0) > 0), 0.0)

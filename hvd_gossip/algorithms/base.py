@@ -29,16 +29,16 @@ LearningRates = Sequence[float | Tensor]
 
 @dataclass(frozen=True)
 class LocalOptimizer:
-    """The optimizer of a replica, as an algorithm sees it in one step.
+    """The optimizer of a replica, as an algorithm sees it during one step.
 
     Attributes:
-        update: apply the optimizer's own step, `x <- x + u(x, g)`; an algorithm calls it once.
-        step_index: steps taken before this one, the same on all replicas.
-        learning_rates: return the optimizer's learning rates.
-        state_tensors: return the optimizer's state; tensors changed in place change the optimizer.
-        is_replaced: return whether the scripts of all replicas have replaced parameters since the last call; all
-            replicas call it in the same steps. For methods that keep parameters, and can only start anew together.
-        keep_result: return a copy of the values that the step will leave in x. It also serves to find writes.
+        update: applies the optimizer's own step, `x <- x + u(x, g)`. An algorithm calls it once per step.
+        step_index: the number of steps before this one, which is the same on all replicas.
+        learning_rates: returns the optimizer's learning rates.
+        state_tensors: returns the optimizer's state. Changing these tensors in place changes the optimizer.
+        is_replaced: returns whether the scripts of all replicas have replaced parameters since the last call. All
+            replicas must call it in the same steps. It is for algorithms that can only reset their state together.
+        keep_result: returns a copy of the values that the step will leave in x. The copy is also used to detect writes.
     """
 
     update: Callable[[], None]
@@ -50,21 +50,22 @@ class LocalOptimizer:
 
 
 class Algorithm(ABC):
-    """One step of training, seen from the parameters x, the gradient g and the local optimizer's update.
+    """The base class of training algorithms, which define one step in terms of parameters x and gradients g.
 
-    A step has two halves, so that a user can clip or unscale gradients between them: `transform_gradient` may replace g
-    by what the optimizer shall see, and `step` calls `local.update` once and mixes. With one replica neither half is
-    called: its step is the plain optimizer's.
+    `transform_gradient` may replace g by the direction that the optimizer should use. Then `step` calls `local.update`
+    once, and averages. Both run inside `optimizer.step()`, after the script has clipped or unscaled the gradients. Only
+    a centralized algorithm transforms its gradients earlier, if the script calls `optimizer.synchronize()`. With a
+    single replica, neither method is called and the step is that of the plain optimizer.
 
     Attributes:
         name: the algorithm's name in messages and in `ALGORITHMS`.
-        centralized: needs the exact mean over all replicas as its mixer, not a graph.
-        asynchronous: needs an `AsynchronousMixer`, and replicas that take steps at their own pace.
-        has_global_momentum: of such a method, whether momenta decay by the mean steps of all replicas.
-        requirements: what W has to be.
-        capabilities: what the method can be combined with.
+        centralized: whether its mixer is the exact mean over all replicas instead of a graph.
+        asynchronous: whether replicas step at their own pace, which requires an `AsynchronousMixer`.
+        has_global_momentum: whether the momenta of an asynchronous algorithm decay with the steps of all replicas.
+        requirements: what it requires of the mixing matrix W.
+        capabilities: which options it supports.
         uses_gain: whether the updates of optimizers such as Adam are scaled to the length that allreduce would give.
-            None leaves them unscaled as False does, but with a warning.
+            None leaves them unscaled like False, but gives a warning.
         built_from: the spec string that the algorithm was built from, or None.
     """
 
@@ -78,10 +79,10 @@ class Algorithm(ABC):
     built_from: str | None = None
 
     def prepare(self, schedule: Schedule) -> Schedule:
-        """Return the schedule to mix with when the user asks for this one.
+        """Return the schedule to average with, given the one that the user has chosen.
 
         Raises:
-            ValueError: its matrices are not what the method needs.
+            ValueError: if its matrices do not meet the algorithm's requirements.
         """
         check_schedule(self.name, self.requirements, schedule)
         return schedule
@@ -91,11 +92,11 @@ class Algorithm(ABC):
         return Pairing()
 
     def round_of(self, step_index: int) -> int:
-        """Return the round of the schedule that a step belongs to: how many steps before it have mixed."""
+        """Return the round of the schedule for a step, which is the number of earlier steps that have averaged."""
         return step_index
 
     def averaged_steps(self, step_count: int, state: State) -> int:
-        """Return how many of the steps so far an average has followed; frozen parameters wait for that average."""
+        """Return the number of steps up to the last average. A frozen parameter stays in x until it is averaged."""
         return step_count
 
     def init(self, x: Buffers) -> State:
@@ -106,22 +107,22 @@ class Algorithm(ABC):
         """Return the averages of a step that need no gradient, in their order, for `overlaps_backward`.
 
         Args:
-            x: the parameters, or with `mixes_copy` that copy.
-            state: as the step will get it.
+            x: the parameters, or their copy with `mixes_copy`.
+            state: the state that the step will receive.
         """
         return [Average(x)]
 
     def keeps_parameters(self, state: State) -> bool:
-        """Return whether the state holds versions of x, so that what a script writes into x has to be looked for."""
+        """Return whether the state contains versions of x, so that writes to the parameters must be detected."""
         return False
 
     def follow(self, write: Write, state: State) -> None:  # noqa: B027
-        """Let the state follow, in place, what the script of this replica has written into x since the last step."""
+        """Update the state in place after the script has written to the parameters between two steps."""
 
     def transform_gradient(self, x: Buffers, g: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
-        """Replace g in place by the direction that the local optimizer shall use; return the new state."""
+        """Replace g in place by the direction that the local optimizer should use, and return the new state."""
         return state
 
     @abstractmethod
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
-        """Move x in place; return the new state."""
+        """Update x in place, and return the new state."""

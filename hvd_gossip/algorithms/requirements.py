@@ -14,11 +14,11 @@ __all__ = ["Capabilities", "Pairing", "Requirements", "check_schedule"]
 
 @dataclass(frozen=True)
 class Requirements:
-    """What a method assumes of the mixing matrix W.
+    """What an algorithm requires of the mixing matrix W.
 
     Attributes:
         symmetric: W equals its transpose.
-        doubly_stochastic: the columns of W sum to 1 as its rows do.
+        doubly_stochastic: the columns of W sum to 1, like its rows.
         static: W is the same in every round.
     """
 
@@ -29,25 +29,25 @@ class Requirements:
 
 @dataclass(frozen=True)
 class Capabilities:
-    """What a method does and can be combined with.
+    """What an algorithm does, and which options it supports.
 
     Attributes:
-        uses_gradient: `transform_gradient` does something, so gradients are gathered into flat buffers.
-        overlaps_backward: the step begins with averages that need no gradient, as that of x before the local update,
-            so they can run behind the passes of the model.
-        overlaps_forward: `step` ends with mixing x, so the exchange can run until the next forward pass.
-        averages_later: `step` calls `average_later`, so the exchange can run behind the next steps.
-        streams: the method is the step around a mixer that fits its exchanges to the links.
-        allows_compression: what is mixed may be rounded to 16 bits.
-        allows_local_steps: a step may be the plain local update, so `periodic_gossip` can wrap the method.
-        has_own_momentum: the method brings a momentum, so the local optimizer must have none.
-        supports_groups: the method works on means of groups of replicas.
-        mixes_parameters: the method hands x itself to the mixer, so `average_state` can wrap it.
-        mixes_copy: what the method mixes is not x but `newest` in its state.
-        averages_state: the method averages the state of the local optimizers too.
-        shares_state: all replicas may go on with the state of one of them, so one checkpoint serves for all.
-        has_state_per_parameter: the state consists of numbers, and of buffers like x whose values are independent.
-            The parameters that stay then keep their state when others are frozen or added.
+        uses_gradient: it implements `transform_gradient`, so gradients are gathered into flat buffers.
+        overlaps_backward: the step begins with averages that need no gradient, which `first_averages` lists. They can
+            overlap with the forward and backward passes.
+        overlaps_forward: `step` ends with `mix_last`, so that average can run until the next forward pass.
+        averages_later: `step` calls `mixer.start` or `average_later`, whose averages then run in the background.
+        streams: its exchanges are fitted to the links. This is set by `fit_to_link`.
+        allows_compression: what it averages may be rounded to 16 bits.
+        allows_local_steps: a step may be replaced by the plain local update, so `periodic_gossip` can wrap it.
+        has_own_momentum: it has a momentum of its own, so the local optimizer must not have one.
+        supports_groups: it works on the means of groups of replicas.
+        mixes_parameters: it passes x itself to the mixer, so `average_state` can wrap it.
+        mixes_copy: it averages the field `newest` of its state instead of x.
+        averages_state: it also averages the state of the local optimizers.
+        shares_state: all replicas may continue from the state of one of them, so a single checkpoint is enough.
+        has_state_per_parameter: its state consists of numbers, and of buffers like x with independent values. When
+            parameters are frozen or added, the others then keep their state.
     """
 
     uses_gradient: bool = False
@@ -99,17 +99,17 @@ def check_schedule(algorithm: str, needs: Requirements, schedule: Schedule) -> N
         return
     if needs.static and schedule.period != 1:
         raise ValueError(
-            f"algorithm {algorithm!r} needs the same graph in every round, got {schedule.name!r}, which changes: "
-            "use a static graph such as ring, torus or exponential"
+            f"algorithm {algorithm!r} needs the same graph in every round, but {schedule.name!r} changes. Use a static "
+            "graph such as ring, torus or exponential."
         )
     for topology in map(schedule, range(min(schedule.period or PROBED_ROUNDS, PROBED_ROUNDS))):
         if needs.symmetric and not topology.symmetric:
             raise ValueError(
-                f"algorithm {algorithm!r} needs a symmetric W, got {topology.name!r}, which is not: use an "
-                "undirected graph such as ring, torus or symmetric_exponential, or weights=metropolis"
+                f"algorithm {algorithm!r} needs a symmetric W, but that of {topology.name!r} is not symmetric. Use an "
+                "undirected graph such as ring, torus or symmetric_exponential, or weights=metropolis."
             )
         if needs.doubly_stochastic and not topology.doubly_stochastic:
             raise ValueError(
-                f"algorithm {algorithm!r} needs a doubly stochastic W, got {topology.name!r}, whose columns do "
-                "not sum to 1: use weights=metropolis, or algorithm push_sum, which needs none"
+                f"algorithm {algorithm!r} needs a doubly stochastic W, but the columns of {topology.name!r} do not sum "
+                "to 1. Use weights=metropolis, or algorithm push_sum."
             )

@@ -37,15 +37,15 @@ def has_same_bits(a: Tensor, b: Tensor) -> bool:
 
 
 class Write(NamedTuple):
-    """A change of x that no step has made.
+    """A change that the script has made to the parameters x between two steps.
 
     Attributes:
-        before: x as the last step has left it.
+        before: x at the end of the last step.
         after: x now.
         masks: which values were written.
-        replaces: whether any of them replace what was there, as loaded weights do. Small writes, such as a clamp after
-            each step, are a part of the update instead: they must not undo what is under way.
-        replaced: masks of the values that do so, unless all written values do.
+        replaces: whether the write replaces values, as loading weights does. A small write, such as a clamp after each
+            step, counts as part of the update instead, so that it does not undo an average in progress.
+        replaced: the masks of the replaced values, if these are not all written values.
     """
 
     before: Buffers
@@ -60,7 +60,7 @@ class Write(NamedTuple):
         return self.replaced or self.masks
 
     def apply(self, kept: Buffers, scale: float | Tensor = 1.0) -> None:
-        """Write the same into another version of `scale * x`; a small write moves it as far as it has moved x."""
+        """Repeat the write in another version of `scale * x`. A small write is added to it as a difference."""
         for index, values in enumerate(kept):
             after = scale * self.after[index]
             old = values.to(after.device)
@@ -70,7 +70,7 @@ class Write(NamedTuple):
             values.copy_(torch.where(self.masks[index], new, old))
 
     def shift(self, kept: Buffers) -> None:
-        """Move another version of x as far as x has moved, so that their difference stays."""
+        """Add the change of x to another version of x, so that their difference is preserved."""
         self._replace(replaces=False).apply(kept)
 
 

@@ -23,6 +23,7 @@ version = release = hvd_gossip.__version__
 
 extensions = [
     "commands",
+    "compatibility",
     "sphinx.ext.autodoc",
     "sphinx.ext.autosectionlabel",
     "sphinx.ext.intersphinx",

@@ -39,7 +39,7 @@ def run(arguments: Any) -> None:
     if arguments.runs and (data := read_runs(arguments)):
         rank_by_time(arguments, data)
     elif arguments.target is not None:
-        raise ValueError("got --target, which takes results of several implementations: name their folder by --runs")
+        raise ValueError("--target requires the results of several implementations. Pass their folder with --runs.")
     else:
         rank_by_step(arguments)
 
@@ -58,9 +58,9 @@ def read_runs(arguments: Any) -> ReportData | None:
         vars(arguments).update({name: value for name, value in options.items() if vars(arguments)[name] in (None, [])})
         return None
     if arguments.n not in (None, *scales):
-        raise ValueError(f"got -n {arguments.n}, but {arguments.runs} has results for {scales}: add it to the scales")
+        raise ValueError(f"{arguments.runs} has results for {scales}, not -n {arguments.n}. Add it to `scales`.")
     if unused := [name for name, default in STEP_OPTIONS.items() if vars(arguments)[name] != default]:
-        raise ValueError(f"got {unused[0]} with the results of an experiment, whose methods are fixed: leave it out")
+        raise ValueError(f"{unused[0]} cannot be used with the results of an experiment. Remove it.")
     clock = {
         "compute_time": None if arguments.compute is None else f"constant:seconds={arguments.compute!r}",
         "stragglers": arguments.slowdown and [f"slow:rank=0,factor={arguments.slowdown:g}"] * (arguments.slowdown != 1),
@@ -91,9 +91,14 @@ def rank_by_time(arguments: Any, data: ReportData) -> None:
         return
     print(*map(printable, sentences), sep="\n")
     print_table(terminal_table(summary.ranking(data)))
-    for n, (first, *_) in ranked.items():
-        if first.is_complete:
-            print(printable(f"best for {n} replicas: add {options_of(first.group.runs[0])} to hvd-gossip train"))
+    for n, tied in time_to_target.leaders(ranked).items():
+        if len(tied) == 1:
+            print(printable(f"best for {n} replicas: add {options_of(tied[0].group.runs[0])} to hvd-gossip train"))
+            continue
+        print(f"no clear winner for {n} replicas. Add one of these to hvd-gossip train, or run more seeds:")
+        # The order of their times may be chance, so they are listed in the order of the experiment.
+        for arrival in sorted(tied, key=lambda arrival: arrival.group.number):
+            print(printable(f"  {arrival.group.implementation}: {options_of(arrival.group.runs[0])}"))
 
 
 def options_of(run: Run) -> str:
@@ -139,10 +144,11 @@ def assumptions(arguments: Any) -> str:
     """Return in words the machine and the model that steps are computed for, and what of it nobody has given."""
     compute, slowdown = arguments.compute, arguments.slowdown or 1
     parts = [
-        f"{1e3 * compute:.4g} ms of computation a step, of which overlap saves {100 * HIDDEN:.0f} % at most"
+        f"{1e3 * compute:.4g} ms of computation per step, of which overlap saves at most {100 * HIDDEN:.0f} %"
         if compute
-        else "no computation at all" + " (assumed, which favors gossip: give --compute or --runs)" * (compute is None),
-        f"one replica {slowdown:g} times as slow" if slowdown > 1 else "no slow replica",
+        else "no computation at all" + " (assumed, which favors gossip; pass --compute or --runs)" * (compute is None),
+        f"one straggler that is {slowdown:g} times slower" if slowdown > 1 else "no straggler",
+        "allreduce after the backward pass (DistributedDataParallel overlaps the two and can be faster)",
         describe_links(arguments.ranks_per_node or 1, arguments.link),
         f"{arguments.parameters or RESNET50_PARAMETERS:,.0f} parameters"
         + " (assumed: ResNet50)" * (arguments.parameters is None),

@@ -28,10 +28,19 @@ def test_a_tie_has_no_winner(tmp_path, times):
     assert "soonest" not in answer
 
 
+def test_recommend_lists_all_methods_of_a_tie(tmp_path, capsys):
+    study(tmp_path, {"ring": (1, 2, 3), "torus": (1.2, 1.9, 3.1)})
+    main(["recommend", "--runs", str(tmp_path)])
+    shown = capsys.readouterr().out
+    assert "best for" not in shown
+    _, methods = shown.split("no clear winner for 4 replicas")
+    assert "--graph ring" in methods and "--graph torus" in methods
+
+
 def test_a_clear_lead_has_one(tmp_path):
     answer = study(tmp_path, {"ring": (5, 10.1, 15), "torus": (1, 2, 3.01)})
     assert answer.startswith("With 4 replicas, 'dpsgd, torus' reaches accuracy 85 % soonest")
-    assert answer.endswith("Later by more than chance: 'dpsgd, ring'.")
+    assert answer.endswith("Significantly slower: 'dpsgd, ring'.")
 
 
 def test_the_answer_stays_short_with_many_implementations(tmp_path):

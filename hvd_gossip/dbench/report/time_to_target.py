@@ -17,15 +17,15 @@ from hvd_gossip.dbench.runs import Run, data_differences, score
 from hvd_gossip.metrics.targets import first_reached
 from hvd_gossip.utils.plotting import counted
 
-__all__ = ["Arrival", "Target", "arrivals", "duration_of", "seconds_to", "sentences", "target_at"]
+__all__ = ["Arrival", "Target", "arrivals", "duration_of", "leaders", "seconds_to", "sentences", "target_at"]
 
 SLACK = 2
 """Standard deviations over seeds by which a target that follows from the baseline is easier than its worst result."""
 MAX_NAMES_LENGTH = 70
 """Characters of a list of implementations in a sentence; the table below it names all."""
 UNCLEAR = "No clear difference"
-UNTIMED = "Without a time"
-TOO_SHORT = "Ended too early to tell, which equal_time avoids"
+UNTIMED = "No time available"
+TOO_SHORT = "Ended too early to compare (use equal_time)"
 
 
 class Target(NamedTuple):
@@ -147,6 +147,26 @@ def leads(ranked: dict[int, list[Arrival]]) -> set[tuple[int, str, str]]:
     }
 
 
+def leaders(ranked: dict[int, list[Arrival]]) -> dict[int, list[Arrival]]:
+    """Return for each scale the fastest implementation and those tied with it; none if the target is missed."""
+    certain = leads(ranked)
+    found = {}
+    for n, (first, *others) in ranked.items():
+        if first.is_complete:
+            found[n] = [first, *others_by_verdict(n, [first, *others], certain).get(UNCLEAR, [])]
+    return found
+
+
+def others_by_verdict(n: int, ranked: list[Arrival], certain: set[tuple[int, str, str]]) -> dict[str, list[Arrival]]:
+    """Group all implementations but the fastest by how they compare with it."""
+    first, *others = ranked
+    verdicts: dict[str, list[Arrival]] = {}
+    for other in others:
+        is_behind = (n, first.group.implementation, other.group.implementation) in certain
+        verdicts.setdefault(verdict(first, other, is_behind), []).append(other)
+    return verdicts
+
+
 def sentences(data: ReportData) -> list[str]:
     """Return a short answer for each scale, and a sentence on the machine."""
     ranked = {n: arrivals(data, n) for n in data.scales}
@@ -156,19 +176,16 @@ def sentences(data: ReportData) -> list[str]:
 
 def sentence(data: ReportData, n: int, ranked: list[Arrival], certain: set[tuple[int, str, str]]) -> str:
     """Return the answer at one scale."""
-    first, *others = ranked
+    first = ranked[0]
     target = target_at(data, n)
     start = f"With {counted(n)}"
     if math.isnan(target.value):
-        return f"{start}, no implementation has a result with each seed."
+        return f"{start}, no implementation has a result with every seed."
     if not any(math.isfinite(arrival.at_least) for arrival in ranked):
         return f"{start}, no run has a time."
     if not first.is_complete:
-        return f"{start}, no implementation reaches {target.text} with each seed."
-    verdicts: dict[str, list[Arrival]] = {}
-    for other in others:
-        is_behind = (n, first.group.implementation, other.group.implementation) in certain
-        verdicts.setdefault(verdict(first, other, is_behind), []).append(other)
+        return f"{start}, no implementation reaches {target.text} with every seed."
+    verdicts = others_by_verdict(n, ranked, certain)
     tied = verdicts.pop(UNCLEAR, [])
     parts = describe_tie([first, *tied], target) if tied else describe_first(data, ranked, target)
     parts[0] = f"{start}, {parts[0]}"
@@ -208,7 +225,7 @@ def caveats(ranked: list[Arrival]) -> list[str]:
     found = []
     evaluated = [run.elapsed[np.isfinite(run.metric_values())][0] for run in first.group.runs]
     if first.seconds == evaluated:
-        found.append("The first evaluation already reaches the target, so give a harder one")
+        found.append("The first evaluation already reaches the target, so choose a harder target")
     if any(arrival.group.unfinished for arrival in ranked):
         found.append("Not all runs are finished")
     if data_differences([run for arrival in ranked for run in arrival.group.runs]):
@@ -237,7 +254,7 @@ def verdict(first: Arrival, other: Arrival, is_behind: bool) -> str:
     if not other.is_complete and other.at_least < 0.9 * first.interval.estimate:
         return TOO_SHORT
     if other.is_complete:
-        return "Later by more than chance" if is_behind else UNCLEAR
+        return "Significantly slower" if is_behind else UNCLEAR
     # A run that misses the target counts with the time that it had, which hides a large gap between equally long runs.
     if not is_behind and not ends_worse(first.group, other.group):
         return UNCLEAR

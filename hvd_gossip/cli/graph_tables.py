@@ -43,9 +43,9 @@ def check_size(n: int | None) -> None:
         ValueError: it is missing, below 1 or above 10,000,000.
     """
     if n is None:
-        raise ValueError("the number of replicas is missing: give it, for example -n 96")
+        raise ValueError("the number of replicas is missing. Pass it with -n, for example -n 96.")
     if not 1 <= n <= MAX_REPLICAS:
-        raise ValueError(f"got -n {n}: expected 1 to {MAX_REPLICAS:,} replicas")
+        raise ValueError(f"-n must be between 1 and {MAX_REPLICAS:,} replicas, but got {n}.")
 
 
 def build_schedules(texts: list[str], n: int, seed: int, weights: str | None) -> tuple[list[Schedule], list[str]]:
@@ -165,7 +165,7 @@ def recommendation_json(result: Recommendation, n: int, epsilon: float, assumpti
 
 def recommendation_table(result: Recommendation, n: int, epsilon: float, max_steps: float) -> Table:
     """Return a table with one row for each ranked graph, best first."""
-    title = f"n = {n}; steps until {epsilon:g} of the disagreement remains; more than {max_steps:g} come last"
+    title = f"n = {n}; steps until {epsilon:g} of the disagreement remains; graphs above {max_steps:g} steps come last"
     return terminal_table(list(map(_recommendation_row, result.choices)), title, left=["options"], wrapped=["reason"])
 
 
@@ -191,12 +191,12 @@ def recommended_command(result: Recommendation) -> str:
     if first is not best:
         lines.insert(
             0,
-            "best: an allreduce, by DistributedDataParallel or hvd-gossip train --algorithm allreduce",
+            "best: an allreduce, with DistributedDataParallel or hvd-gossip train --algorithm allreduce",
         )
     if result.faster:
         lines.append(
-            f"shorter steps than {_format_number(1e3 * first.seconds)} ms, of which a target may take more "
-            "(hvd-gossip dbench tells how many):"
+            f"these options take less than {_format_number(1e3 * first.seconds)} ms per step, but may need more steps "
+            "(hvd-gossip dbench compares the time to accuracy):"
         )
     for options, seconds in result.faster.items():
         graph = "" if "--graph" in options or "diloco" in options else f"--graph {shlex.quote(best.graph)} "

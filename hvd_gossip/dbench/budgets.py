@@ -56,7 +56,7 @@ def epochs_of_equal_bytes(config: TrainConfig, n: int, reference: TrainConfig) -
     """
     spending = Spending(config, n, "bytes")
     if not spending.within(1):
-        raise ValueError("it sends nothing")
+        raise ValueError("this implementation sends nothing")
     return max(1, spending.most_epochs(Spending(reference, n, "bytes")))
 
 
@@ -67,7 +67,7 @@ def epochs_of_equal_time(config: TrainConfig, n: int, reference: TrainConfig) ->
         ValueError: no machine is described, or the traffic is known only after training.
     """
     if config.clock == ClockConfig():
-        raise ValueError("no option of the clock describes its machine")
+        raise ValueError("no machine is described. Set at least one of the `clock` options.")
     spending, limit = Spending(config, n, "seconds"), Spending(reference, n, "seconds")
     fewer, budget = max(1, spending.most_epochs(limit)), limit.within(limit.epochs)
     candidates = (fewer, min(fewer + 1, MAX_EPOCH_FACTOR * limit.epochs))

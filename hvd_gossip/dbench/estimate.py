@@ -62,7 +62,7 @@ def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simul
         for spec in specs:
             if tasks.is_user_task((config := spec.config()).task) and not has_begun:
                 # A dry run is also how one looks at an experiment of somebody else.
-                raise ValueError(f"that would run {config.task}; begin with one seed, and add others later")
+                raise ValueError(f"an estimate would execute {config.task}. Start with one seed and add more later.")
             config, task = budgets.resolved(config, spec.n)
             assert config.epochs
             if spec.implementation not in trials:
@@ -77,7 +77,7 @@ def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simul
             passing = max(passing, (1 + (not config.keep_checkpoints)) * spec.n * trial.checkpoint)
     except ValueError as error:
         return f"{len(specs)} runs; time and disk are not estimated: {error}"
-    where = f"{jobs} at a time" if is_simulated else "if each rank computes as this process does and nothing is sent"
+    where = f"{jobs} at a time" if is_simulated else "if each rank is as fast as this process and communication is free"
     ends = [0.0] * jobs
     for length in seconds:
         heapq.heapreplace(ends, ends[0] + length)
@@ -113,13 +113,13 @@ def visible_differences(experiment: Experiment) -> str:
     """Return a sentence on the smallest difference from the baseline that the report will find with these seeds."""
     seeds, rows = len(experiment.seeds), len(experiment.scales) * (len(experiment.implementations) - 1)
     if seeds < 2 or not rows:
-        return "it takes two implementations and two seeds to show any difference"
+        return "at least two implementations and two seeds are needed to detect a difference"
     factor = visible_difference(1 / math.sqrt(seeds), seeds - 1, (1 - CONFIDENCE) / rows)
-    text = f"with {seeds} seeds the smallest visible difference is {factor:.2g} times the spread between seeds"
+    text = f"with {seeds} seeds the smallest detectable difference is {factor:.2g} standard deviations between seeds"
     if not (found := deviation_so_far(experiment)):
         return f"{text}: {factor * 0.5:.2g} for a standard deviation of 0.5"
     deviation, unit = found
-    return f"{text}: {factor * deviation:.2g} {unit}, by the finished runs"
+    return f"{text}: {factor * deviation:.2g} {unit}, estimated from the finished runs"
 
 
 def deviation_so_far(experiment: Experiment) -> tuple[float, str] | None:

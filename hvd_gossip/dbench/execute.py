@@ -70,7 +70,7 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
         while specs := [spec for spec in tuning.current_specs(experiment) if (spec.folder, spec.is_tuning) not in seen]:
             specs = [spec for spec in specs if spec.is_tuning] or specs
             if len(experiment.learning_rates) > 1:
-                progress("trying learning rates" if specs[0].is_tuning else "all seeds with the best rates")
+                progress("trying learning rates" if specs[0].is_tuning else "training with the best learning rates")
             seen.update((spec.folder, spec.is_tuning) for spec in specs)
             failed += run_all(experiment, specs, progress)
         for (name, n), found in tuning.searches(experiment).items():
@@ -108,7 +108,7 @@ def dry_run(experiment: Experiment) -> None:
         print("# all runs are finished")
         return
     if still_open := [key for key, found in tuning.searches(experiment).items() if not found.scores]:
-        further = f"up to {experiment.extend_rates} further rates, not counted below, and " * bool(
+        further = f"up to {experiment.extend_rates} more learning rates, not counted below, and " * bool(
             experiment.extend_rates
         )
         print(f"# then {further}the best learning rate of each implementation and scale with all seeds")
@@ -140,7 +140,7 @@ def run_all(experiment: Experiment, specs: Sequence[RunSpec], progress: Progress
     unfinished = [spec for spec in specs if not is_finished(spec.folder)]
     finished, failed, start = len(specs) - len(unfinished), [], time.monotonic()
     if finished:
-        progress(f"{finished} of {len(specs)} runs are finished already")
+        progress(f"{finished} of {len(specs)} runs are already finished")
     # A simulated run takes longer with more replicas; runs on ranks are quicker than this estimate.
     work = {spec.name: spec.n * spec.options.get("epochs", 1) for spec in unfinished}
     total, done = sum(work.values()), 0

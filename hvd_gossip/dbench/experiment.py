@@ -183,8 +183,8 @@ def run_spec(
     if reserved := sorted(set(RESERVED_OPTIONS) & set(options)):
         instead = " and ".join(ENTRIES[option] for option in reserved if option in ENTRIES)
         raise ValueError(
-            f"the experiment sets {', '.join(reserved)} itself: remove it from the options of {name}"
-            + (f", and give {instead} at the top level of the file" if instead else "")
+            f"the experiment sets {', '.join(reserved)} itself. Remove it from the options of {name}"
+            + (f" and set {instead} at the top level of the file" if instead else "")
         )
     if options.get("graph") == ADA and any(map(has_old_ada, runs_of(parent, name))) and not is_stored_as_given(folder):
         # With any option, Ada thins out as it did in the runs that an earlier release has left here.
@@ -240,7 +240,7 @@ def with_equal_budget(experiment: Experiment, specs: list[RunSpec]) -> list[RunS
             only after training.
     """
     if len(experiment.budgets) > 1:
-        raise ValueError(f"got {' and '.join(experiment.budgets)}: choose one of them")
+        raise ValueError(f"{' and '.join(experiment.budgets)} cannot be combined. Choose one of them.")
     if not experiment.budgets:
         return specs
     epochs: dict[tuple[str, int, int], int] = {}
@@ -272,14 +272,14 @@ def budget_epochs(experiment: Experiment, name: str, n: int, seed: int) -> int:
     reference_n = experiment.scales[0] if experiment.equal_steps else n
     config, reference = (run_spec(experiment, *run, seed, None).config() for run in ((name, n), (first, reference_n)))
     if reference.epochs is None:
-        raise ValueError(f"{budget} needs the epochs of {first}: give them among the options")
+        raise ValueError(f"{budget} requires the number of epochs of {first}. Set `epochs` in the options.")
     if experiment.equal_steps:
         return budgets.epochs_of_equal_steps(config, n, reference, reference_n)
     count = budgets.epochs_of_equal_time if experiment.equal_time else budgets.epochs_of_equal_bytes
     try:
         return count(config, n, reference)
     except ValueError as error:
-        raise ValueError(f"{budget} cannot hold: {error}") from error
+        raise ValueError(f"{budget} cannot be used: {error}") from error
 
 
 def command(experiment: Experiment, spec: RunSpec) -> list[str]:

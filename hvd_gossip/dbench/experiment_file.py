@@ -40,7 +40,7 @@ def read(path: Path) -> Experiment:
     experiment = load(path, warn_renamed)
     folder = Path(experiment.folder).expanduser()
     if path.resolve() == copy_path(folder).resolve() and not any(folder.glob("*/config.yaml")):
-        raise ValueError(f"{path} lies where the experiment keeps its copy: rename the file, or choose another folder")
+        raise ValueError(f"The experiment would overwrite {path} with its own copy. Rename it or change `folder`.")
     # The runs that are left must be comparable with those that are done.
     saved = read_copy(folder)
     if saved and not saved.options["fit_recipe"]:
@@ -79,7 +79,7 @@ def load(path: Path, tell: Tell) -> Experiment:
 def as_mapping(entry: str, values: Any) -> dict[Any, Any]:
     """Return the names and values of an entry, which may be empty."""
     if not isinstance(values, dict | None):
-        raise ValueError(f"got {values} for {entry}: expected names and values")
+        raise ValueError(f"{entry} must be a mapping of names to values, but got {values}")
     return values or {}
 
 
@@ -106,15 +106,15 @@ def check(experiment: Experiment) -> None:
     for name in ("implementations", "scales", "seeds", "learning_rates"):
         values = list(getattr(experiment, name))
         if (not values and name != "learning_rates") or len(set(values)) < len(values):
-            raise ValueError(f"the experiment's {name} are {values}: expected at least one, each once")
+            raise ValueError(f"{name} must have at least one entry and no duplicates, but got {values}")
     for name in experiment.implementations:
         if not name or not all(sign in "_.+-" or unicodedata.category(sign)[0] in "LMN" for sign in name):
-            raise ValueError(f"got the implementation {name!r}: expected a name of letters, digits, and any of _ . + -")
+            raise ValueError(f"Invalid implementation name {name!r}. Use only letters, digits and any of _ . + -")
     each = len(experiment.seeds) + len(experiment.learning_rates) * (len(experiment.learning_rates) > 1)
     if experiment.extend_rates and len(experiment.learning_rates) < 2:
-        raise ValueError("got extend_rates without two learning_rates, whose ratio further ones keep: give them")
+        raise ValueError("extend_rates requires at least two learning_rates, because it continues their ratio.")
     if (runs := len(experiment.implementations) * len(experiment.scales) * each) > MAX_RUNS:
-        raise ValueError(f"the experiment has {runs:,} runs, more than the limit of {MAX_RUNS:,}: split it")
+        raise ValueError(f"The experiment has {runs:,} runs, more than the limit of {MAX_RUNS:,}. Split it up.")
     check_launch(experiment.launch)
     for spec in run_specs(experiment):
         try:
@@ -129,9 +129,9 @@ def check_launch(launch: str) -> None:
         fields = {name for _, name, _, _ in Formatter().parse(launch) if name is not None}
         shlex.split(launch)
     except ValueError as error:
-        raise ValueError(f"got launch = {launch!r}: {error}") from error
+        raise ValueError(f"launch = {launch!r} cannot be parsed: {error}") from error
     if fields != {"n", "options"}:
-        raise ValueError(f"got launch = {launch!r}: expected {{n}} and {{options}}, and nothing else in braces")
+        raise ValueError(f"launch must contain {{n}} and {{options}} and no other placeholder, but got {launch!r}")
 
 
 def copy_path(folder: Path) -> Path:
@@ -182,8 +182,9 @@ def check_folder(experiment: Experiment, folder: Path) -> None:
     """
     if (saved := read_copy(folder)) and (differing := conflicts(entries(saved), entries(experiment), folder)):
         raise ValueError(
-            f"{folder} holds the runs of another experiment, see {copy_path(folder)}, which differs in "
-            f"{', '.join(differing)}: choose another folder, or only add seeds, scales, implementations and rates"
+            f"{folder} holds the runs of another experiment (see {copy_path(folder)}), which differs in "
+            f"{', '.join(differing)}. Choose another folder. An existing experiment can only be extended with "
+            "more seeds, scales, implementations and learning rates."
         )
 
 
@@ -201,7 +202,7 @@ def conflicts(old: dict[str, Any], new: dict[str, Any], folder: Path) -> list[st
         "learning_rates": not set(before) <= set(now) if may_add_rates else set(before) != set(now),
         "the first implementation, which sets the budget": has_budget and first_differs("implementations"),
         "the first scale, which sets the budget": old["equal_steps"] and first_differs("scales"),
-        "the first seed, with which rates are tried": len(before) > 1 and first_differs("seeds"),
+        "the first seed, which is used to tune the learning rate": len(before) > 1 and first_differs("seeds"),
     }
     pairs = {"options": (old["options"], new["options"])} | {
         f"the options of {name}": (options, new["implementations"].get(name, options))

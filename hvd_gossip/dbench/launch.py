@@ -63,7 +63,7 @@ def exit_on_signals() -> Iterator[None]:
 
     def leave(number: int, _: object) -> None:
         name = signal.Signals(number).name
-        print(f"hvd-gossip: ended by {name}: the same command resumes the experiment", file=sys.stderr)
+        print(f"hvd-gossip: ended by {name}. Run the same command to resume the experiment.", file=sys.stderr)
         sys.exit(128 + number)
 
     # Python allows signal handlers in the main thread only.

@@ -59,10 +59,10 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
             costs = step_costs(config, parameters, int(run.steps[0]), run.records)
             elapsed = np.cumsum(run.steps * [cost.seconds for cost in costs[: len(run.records)]]).tolist()
         except ValueError as error:
-            notes.append(f"{run.label}: no modelled time, since {error}; simulate it with the options of the clock")
+            notes.append(f"{run.label}: no modeled time, because {error}. Simulate it with the --clock options.")
             elapsed = [None] * len(run.records)
         if algorithm(config.algorithm).asynchronous:
-            notes.append(f"{run.label}: timed for this machine, but what it learned is that of its own pace")
+            notes.append(f"{run.label}: retimed for this machine, but what it learned depends on the original timing")
         records = [{**record, "modelled_seconds": time} for record, time in zip(run.records, elapsed, strict=True)]
         timed.append(dataclasses.replace(run, records=records))
     return timed, list(dict.fromkeys(notes))
@@ -126,16 +126,16 @@ def mean_times(run: Run) -> np.ndarray:
 def describe_machine(runs: Sequence[Run]) -> str:
     """Return a sentence on where the times of runs come from."""
     if not runs[0].is_modelled:
-        return "Times are measured on the ranks, without evaluation."
+        return "Times are measured on the ranks and exclude evaluation."
     if len({(repr(clock_of(run)), clock_of(run).parameters or run.info.get("parameters")) for run in runs}) > 1:
-        return "Times are modelled, and runs differ in their machine or model: see the options of each."
+        return "Times are modeled, but the runs assume different machines or models. See the options of each run."
     clock = clock_of(runs[0])
     links, stragglers = configuration.as_list(clock.link), configuration.as_list(clock.stragglers)
     parts = (
-        f"computation {clock.compute_time or '0.1 s a step (assumed)'}",
+        f"computation {clock.compute_time or '0.1 s per step (assumed)'}",
         f"stragglers {' and '.join(stragglers)}" if stragglers else "no straggler",
         describe_links(clock.ranks_per_node, links),
         f"a model of {clock.parameters or runs[0].info.get('parameters', 0):,.0f} parameters",
     )
-    advice = " Describe your machine by the options of the clock." * (clock == ClockConfig())
-    return f"Times are modelled: {'; '.join(parts)}.{advice}"
+    advice = " Describe your machine with the --clock options." * (clock == ClockConfig())
+    return f"Times are modeled: {'; '.join(parts)}.{advice}"

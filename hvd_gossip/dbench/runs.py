@@ -172,7 +172,7 @@ class Run:
         """The recorded norms of the replicas' tensors, or a sentence that says why there are none."""
         folder = self.folder / "norms"
         if not folder.is_dir():
-            return f"{self.folder}: no norms were recorded, so that there is no dispersion"
+            return f"{self.folder}: no norms were recorded, so the dispersion is unknown"
         try:
             return norms.read(folder)
         except ValueError as error:
@@ -222,17 +222,17 @@ def read(folder: Path) -> Run:
         folder: the run folder, of a run that may still go on.
 
     Raises:
-        ValueError: the folder holds no run, no epoch is done yet, or a file is damaged.
+        ValueError: the folder holds no run, no epoch has finished yet, or a file is damaged.
     """
     if not folder.exists():
-        raise ValueError(f"there is no folder {folder}: check its name and the current folder")
+        raise ValueError(f"there is no folder {folder}. Check the path and the working directory.")
     path = folder / "config.yaml"
     if not path.exists():
-        raise ValueError(f"{folder} is no run folder: it has no config.yaml")
+        raise ValueError(f"{folder} is not a run folder: it has no config.yaml")
     config = run_folder.read_config(path)
     records = log.read(folder / "metrics.jsonl")
     if not records:
-        raise ValueError(f"{folder}: no epoch is done yet")
+        raise ValueError(f"{folder}: no epoch has finished yet")
     check_config(path, config)
     run = Run(folder, config, run_folder.read_about(folder), records)
     for record in records:
@@ -300,7 +300,7 @@ def describe_data(kinds: list[list[Run]]) -> str:
         other = " other" if counts[index] in counts[:index] else ""
         parts.append(f"{counts[index]:,}{other} samples in {first.folder}{more}")
     if len(kinds) > MAX_NAMED:
-        parts.append(f"{len(kinds) - MAX_NAMED} further data sets")
+        parts.append(f"{len(kinds) - MAX_NAMED} more data sets")
     return f"the runs were trained on different data, so their results are not comparable: {'; '.join(parts)}"
 
 
@@ -308,7 +308,7 @@ def check_config(path: Path, config: dict[str, Any]) -> None:
     """Check that a configuration has the options that a comparison needs."""
     wrong = [name for name, kind in REQUIRED_OPTIONS.items() if not isinstance(config.get(name), kind)]
     if wrong:
-        raise ValueError(f"{path} is damaged: {', '.join(wrong)} missing or of another type")
+        raise ValueError(f"{path} is damaged: {', '.join(wrong)} missing or of the wrong type")
     algorithm(config["algorithm"])
 
 
@@ -322,7 +322,7 @@ def check_record(path: Path, record: dict[str, Any], metric: str, evaluated: boo
     expected = ("train_loss", "consensus_distance", *(metric + suffix for suffix in suffixes))
     wrong += [name for name in expected if name not in record]
     if wrong:
-        raise ValueError(f"{path}, epoch {record['epoch']} is damaged: {', '.join(wrong)} missing or no number")
+        raise ValueError(f"{path}, epoch {record['epoch']} is damaged: {', '.join(wrong)} missing or not a number")
 
 
 def experiment_name(run: Run) -> str | None:

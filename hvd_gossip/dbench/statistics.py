@@ -108,7 +108,7 @@ def correlation(
     """
     a, b = as_vector(x), as_vector(y)
     if len(a) != len(b):
-        raise ValueError(f"got {len(a)} and {len(b)} values: expected pairs")
+        raise ValueError(f"Expected pairs of values, but got {len(a)} and {len(b)} values.")
     finite = np.isfinite(a) & np.isfinite(b)
     a, b = a[finite], b[finite]
     estimate = float(tau(a, b))
@@ -168,7 +168,7 @@ def as_vector(values: Sequence[float]) -> np.ndarray:
     """Return values as a float64 vector, and refuse an empty one."""
     v = np.asarray(values, dtype=np.float64)
     if v.ndim != 1 or not len(v):
-        raise ValueError(f"got values of shape {v.shape}: expected at least one, in a row")
+        raise ValueError(f"Expected a non-empty one-dimensional array, but got shape {v.shape}.")
     return v
 
 

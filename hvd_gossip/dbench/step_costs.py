@@ -75,7 +75,7 @@ def step_costs(
         warnings.simplefilter("ignore", UserWarning)
         method, graph = setup.build_method(config, config.n or 1)
         if needs_feedback(graph) or method.name in ADAPTIVE_ALGORITHMS or config.fit_to_link or config.failures:
-            raise ValueError("what it sends is decided while it trains")
+            raise ValueError("its traffic is only known after training")
         if isinstance(graph, GroupCycle):
             chosen = [record.get("group_steps") for record in records] or [None] * (config.epochs or 0)
             return [cost_of_groups(config, graph, steps or {str(graph.n): 1}) for steps in chosen]

@@ -102,7 +102,7 @@ def build_static(text: str, n: int, seed: int = 0) -> Topology:
     """
     graph = build(text, n, seed)
     if not isinstance(graph, Topology):
-        raise ValueError(f"graph {text!r} changes from round to round: expected one that stays the same")
+        raise ValueError(f"graph {text!r} changes from round to round, but a static graph is required.")
     return graph
 
 

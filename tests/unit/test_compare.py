@@ -83,13 +83,13 @@ def test_a_run_that_is_still_written_is_read(tmp_path: Path) -> None:
 
 
 def test_what_is_no_run_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=f"{tmp_path} is no run folder: it has no config.yaml"):
+    with pytest.raises(ValueError, match=f"{tmp_path} is not a run folder: it has no config.yaml"):
         read(tmp_path)
     with pytest.raises(ValueError, match=r"there is no folder .*nowhere"):
         read(tmp_path / "nowhere")
     folder = save(tmp_path / "begun", run(records=0))
     for path in (folder / "metrics.jsonl", None):
-        with pytest.raises(ValueError, match="begun: no epoch is done yet"):
+        with pytest.raises(ValueError, match="begun: no epoch has finished yet"):
             read(folder)
         if path:
             path.unlink()

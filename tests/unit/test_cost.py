@@ -141,7 +141,7 @@ def test_links_are_parsed_from_spec_strings() -> None:
         ("inter_node:latency=-1", "link: got latency = -1, expected a finite number of seconds, at least 0"),
         ("inter_node:latency=fast", "link: got latency = 'fast', expected a finite number"),
         ("intra_node:bandwidth=0", "link: got bandwidth = 0, expected a finite number of bytes per second, above 0"),
-        ("intra_node", "got link 'intra_node': expected intra_node:latency=…"),
+        ("intra_node", "Link 'intra_node' has no values. Set any of intra_node:latency=…"),
     ],
 )
 def test_invalid_links_are_refused(spec: str, message: str) -> None:
@@ -177,5 +177,5 @@ def test_an_invalid_message_size_is_refused(value: Any) -> None:
 
 
 def test_a_machine_needs_links() -> None:
-    with pytest.raises(ValueError, match="got intra_node = 3, expected a Link"):
+    with pytest.raises(ValueError, match="intra_node must be a Link, but got 3"):
         Machine(2, intra_node=3)  # type: ignore[arg-type]

@@ -193,7 +193,7 @@ def test_the_first_round_does_not_change_the_factor() -> None:
 
 
 def test_a_schedule_without_a_period_has_no_period_factor() -> None:
-    with pytest.raises(ValueError, match="graph 'random_ring:seed=0' has no period: see second_moment"):
+    with pytest.raises(ValueError, match="graph 'random_ring:seed=0' has no period. Use second_moment"):
         spectral.period_factor(graphs.schedule("random_ring", 8))
 
 

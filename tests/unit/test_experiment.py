@@ -102,7 +102,7 @@ def test_finished_runs_are_passed_over(tmp_path, capsys):
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == ["false", "#", "#"]
     lines = []
     assert execute.run(experiment, lines.append) == [half]
-    assert lines[0] == "1 of 2 runs are finished already"
+    assert lines[0] == "1 of 2 runs are already finished"
     assert lines[1].startswith(f"2/2  {half.name}  FAILED with status 1, see ")
 
 
@@ -118,7 +118,7 @@ def test_a_dry_run_says_what_a_run_would(tmp_path, capsys):
     for call in (execute.dry_run, lambda experiment: execute.run(experiment, lambda text: None)):
         with pytest.raises(
             ValueError,
-            match="another experiment, see .*, which differs in options .epochs: None, now 3.: choose another",
+            match="another experiment .see .*, which differs in options .epochs: None, now 3.. Choose another",
         ):
             call(other)
 
@@ -171,12 +171,12 @@ BUDGET = {"equal_bytes": True, "options": {"epochs": 2}}
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"implementations": {}}, "implementations are \\[\\]: expected at least one"),
-        ({"scales": [2, 2]}, "scales are \\[2, 2\\]: expected at least one, each once"),
+        ({"implementations": {}}, "implementations must have at least one entry .* \\[\\]"),
+        ({"scales": [2, 2]}, "scales must have .* no duplicates, but got \\[2, 2\\]"),
         ({"scales": [0]}, "scales"),
         ({"scales": 4}, r"experiment.yaml: got 4 for scales: expected a list, for example \[4\]"),
         ({"seed": [1]}, "seed"),
-        ({"implementations": {"a/b": {}}}, "expected a name of letters"),
+        ({"implementations": {"a/b": {}}}, "Use only letters"),
         ({"implementations": {"x": {"graph": "rng"}}}, "run x-n2-s1: .*did you mean 'ring'"),
         ({"implementations": {"x": {"graf": "ring"}}}, "yaml: implementations.x: unknown option 'graf'; did you mean"),
         (
@@ -186,18 +186,18 @@ BUDGET = {"equal_bytes": True, "options": {"epochs": 2}}
         ({"implementations": {"x": {"graph": "hypercube"}}, "scales": [6]}, "run x-n6-s1: "),
         ({"implementations": {"x": {"seed": 4}}}, "the experiment sets seed itself"),
         ({"options": {"lr": {"base": 0.1}}}, "the experiment sets lr.base itself"),
-        ({"implementations": {"x": {"lr.base": 0.1}}}, "options of x, and give learning_rates at the top level"),
-        ({"launch": "mpirun -n 4 {options}"}, "expected {n} and {options}"),
-        ({"launch": "mpirun -n {n} {options} {queue}"}, "nothing else in braces"),
-        ({"launch": "mpirun -n {n} {options} {"}, "got launch = .*: Single"),
+        ({"implementations": {"x": {"lr.base": 0.1}}}, "options of x and set learning_rates at the top level"),
+        ({"launch": "mpirun -n 4 {options}"}, "must contain {n} and {options}"),
+        ({"launch": "mpirun -n {n} {options} {queue}"}, "no other placeholder"),
+        ({"launch": "mpirun -n {n} {options} {"}, "launch = .* cannot be parsed: Single"),
         ({"learning_rates": [0]}, "learning_rates"),
-        ({"learning_rates": [0.1, 0.1]}, "learning_rates are \\[0.1, 0.1\\]: expected at least one, each once"),
+        ({"learning_rates": [0.1, 0.1]}, "learning_rates must .* no duplicates, but got \\[0.1, 0.1\\]"),
         ({"options": {"epoch": 1}}, "epoch"),
-        ({"equal_bytes": True}, "needs the epochs of"),
-        ({"equal_time": True, "options": {"epochs": 2}}, "equal_time cannot hold: no option of the clock"),
-        ({"extend_rates": 1}, "got extend_rates without two learning_rates"),
-        ({"equal_steps": True}, "needs the epochs of"),
-        ({"equal_steps": True, "equal_bytes": True}, "choose one of them"),
+        ({"equal_bytes": True}, "requires the number of epochs of"),
+        ({"equal_time": True, "options": {"epochs": 2}}, "equal_time cannot be used: no machine is described"),
+        ({"extend_rates": 1}, "extend_rates requires at least two learning_rates"),
+        ({"equal_steps": True}, "requires the number of epochs of"),
+        ({"equal_steps": True, "equal_bytes": True}, "Choose one of them"),
         ({"options": {"data": {"validation": 0.1}}}, "sets data.validation itself"),
         (
             {"equal_bytes": True, "options": {"epochs": 2}, "implementations": {"a": {}, "b": {"algorithm": "solo"}}},
@@ -209,7 +209,7 @@ BUDGET = {"equal_bytes": True, "options": {"epochs": 2}}
                 "options": {"epochs": 2},
                 "implementations": {"a": {"graph": "ada_feedback:target=1"}},
             },
-            "while it trains",
+            "only known after training",
         ),
     ],
 )
@@ -300,7 +300,7 @@ def test_ada_without_options_thins_out_within_equal_bytes(tmp_path):
 
 
 def test_equal_time_is_epochs_by_the_time_of_a_step(tmp_path):
-    """A model takes 1 s on a link, a step 1 s and on one replica 3: 3 + 2, 3 + 1.5, 3 + 0.5, 3, and 4/(3 + 1/3)."""
+    """A model takes 1 s on a link, a step 1 s and on one replica 3: 3 + 2, 3 + 1.5, 3 + 0.5, 3 + 0.9 * 1.5/4, 1.2."""
     clock = {
         "parameters": 1e9,
         "link": "inter_node:bandwidth=4e9",
@@ -316,7 +316,7 @@ def test_equal_time_is_epochs_by_the_time_of_a_step(tmp_path):
     }
     options = {"options": {"epochs": 18, "clock": clock}, "scales": [4], "seeds": [1], "equal_time": True}
     specs = run_specs(experiment_file.read(written(tmp_path, implementations=implementations, **options)))
-    assert [spec.config().epochs for spec in specs] == [18, 20, 26, 30, pytest.approx(75, abs=2)]
+    assert [spec.config().epochs for spec in specs] == [18, 20, 26, 27, pytest.approx(75, abs=2)]
 
 
 def begin(tmp_path, **changes):
@@ -350,7 +350,7 @@ def test_an_experiment_grows_and_its_finished_runs_count(tmp_path):
 )
 def test_what_would_make_runs_incomparable_is_refused(tmp_path, before, changes, what):
     begin(tmp_path, **before)
-    with pytest.raises(ValueError, match=f"differs in {what}.*: choose another folder"):
+    with pytest.raises(ValueError, match=f"differs in {what}.*. Choose another folder"):
         begin(tmp_path, **before | changes)
 
 
@@ -383,7 +383,7 @@ def test_a_best_rate_at_the_edge_is_told_or_extends_the_grid(tmp_path, monkeypat
     assert not execute.run(experiment_file.read(written(tmp_path, **changes)), lines.append)
     names = {path.name for path in (tmp_path / "runs").glob("a-*")}
     assert names == {f"a-n2-s1-lr{0.1 * 2**i:g}-tuning" for i in range(tried)} | {f"a-n2-s{s}-lr{best}" for s in "123"}
-    assert (f"{best}, is the highest that was tried: add {2 * best}" in lines[-1]) == (best < 0.8)
+    assert (f"{best}, is the highest that was tried. Add {2 * best}" in lines[-1]) == (best < 0.8)
 
 
 def test_a_dry_run_tells_the_disk_and_what_the_seeds_can_show(tmp_path, capsys):
@@ -395,11 +395,11 @@ def test_a_dry_run_tells_the_disk_and_what_the_seeds_can_show(tmp_path, capsys):
         re.fullmatch(r"# 10 runs take roughly \d+ \w+, \d+ at a time, and ([\d.]+) MB of disk", effort)[1]
     )
     assert megabytes == pytest.approx((10 * 2 + 1) * 4 * 2 * 38_330 * 4 / 1e6, rel=0.1)
-    assert visible.startswith("# with 5 seeds the smallest visible difference is 1.7 times")
+    assert visible.startswith("# with 5 seeds the smallest detectable difference is 1.7 standard")
     assert not (tmp_path / "runs").exists()
 
 
 def test_a_dry_run_runs_no_task_file_of_an_experiment_that_has_not_begun(tmp_path, capsys):
     (task := tmp_path / "own.py").write_text("raise SystemExit")
     execute.dry_run(experiment_file.read(written(tmp_path, options={"task": str(task)})))
-    assert f"not estimated: that would run {task}" in capsys.readouterr().out
+    assert f"not estimated: an estimate would execute {task}" in capsys.readouterr().out

@@ -152,7 +152,7 @@ def test_drawings_of_few_and_of_many_replicas(tmp_path: Path, n: int) -> None:
         (["graph", "rign", "-n", "8"], ["unknown graph 'rign'", "did you mean 'ring'?", *GRAPHS]),
         (["graph", "ring"], ["the number of replicas is missing", "-n 96"]),
         (["recommend"], ["the number of replicas is missing", "-n 96"]),
-        (["graph", "ring", "-n", "0"], ["got -n 0: expected 1 to 10,000,000 replicas"]),
+        (["graph", "ring", "-n", "0"], ["between 1 and 10,000,000 replicas, but got 0"]),
         (["graph", "-n", "8"], ["graphs"]),
         (["graph", "torus", "-n", "7"], ["7 replicas make no torus", "6 or 8 replicas", "shape=1x7"]),
         (["graph", "ring_lattice", "-n", "8"], ["needs the option k: give ring_lattice:k=…"]),
@@ -166,15 +166,15 @@ def test_drawings_of_few_and_of_many_replicas(tmp_path: Path, n: int) -> None:
         (["graph", "ring", "-n", "8", "--round", "-1"], ["got -1 for round: expected"]),
         (["recommend", "-n", "8", "--link", "network:latency=1"], ["unknown link 'network'"]),
         (["recommend", "hypercube", "-n", "6"], ["expected a power of two: 4 or 8"]),
-        (["graph", "ring", "-n", "100000000000000000000"], ["expected 1 to 10,000,000 replicas"]),
+        (["graph", "ring", "-n", "100000000000000000000"], ["must be between 1 and 10,000,000 replicas"]),
         (["graph", "alternating", "-n", "100000"], ["graph 'alternating", "expected at most 20,000,000"]),
         (["graph", "erdos_renyi", "-n", "100000"], ["expected at most 20,000,000"]),
         (["recommend", "base_k:k=99999", "-n", "100000"], ["graph 'base_k:k=99999", "expected at most 20,000,000"]),
         (["graph", "ring", "torus", "-n", "1", "--plot", "one.png"], ["a single replica needs no consensus"]),
         (["recommend", "-n", "1", "--plot", "one.png"], ["there is nothing to plot"]),
         (["graph", "ring", "-n", "8", "--plot", "."], ["name that ends in .png"]),
-        (["recommend", "-n", "8", "--link", "inter_node"], ["expected inter_node:latency=…"]),
-        (["recommend", "-n", "8", *["--link", "intra_node:latency=1"] * 2], ["got the link 'intra_node' twice"]),
+        (["recommend", "-n", "8", "--link", "inter_node"], ["Set any of inter_node:latency=…"]),
+        (["recommend", "-n", "8", *["--link", "intra_node:latency=1"] * 2], ["Link 'intra_node' is given twice"]),
         (["recommend", "-n", "8", "--parameters", "inf"], ["got parameters = inf"]),
         (["graph", "ring", "-n", "8", "--bytes_per_parameter", "inf"], ["got bytes_per_parameter = inf"]),
         (["graph", "file:/dev/zero", "-n", "8"], ["/dev/zero is no regular file"]),
@@ -198,7 +198,7 @@ def test_recommend_as_json(capsys: pytest.CaptureFixture) -> None:
     assert (result["n"], result["epsilon"], result["skipped"]) == (8, 1e-3, {})
     seconds = [choice["seconds_per_step"] for choice in result["choices"]]
     assert seconds == sorted(seconds)
-    without_mean = [choice["graph"] for choice in result["choices"] if "does not keep the mean" in choice["reason"]]
+    without_mean = [choice["graph"] for choice in result["choices"] if "does not preserve the mean" in choice["reason"]]
     assert without_mean == ["star:weights=uniform"]
 
 

@@ -126,7 +126,7 @@ def test_epochs_without_norms_keep_their_place_and_are_listed(tmp_path: Path) ->
     runs = [write_run(tmp_path / f"{graph}", values=(0.5,) * 4, graph=graph) for graph in ("ring", "torus")]
     (runs[0] / "norms" / "epoch_00002.h5").unlink()
     data = groups.load(runs)
-    assert f"{runs[0]}: no norms of the epochs 2" in data.missing
+    assert f"{runs[0]}: no norms were recorded for the epochs 2" in data.missing
     page.write(data, tmp_path / "out")
     for name, key in (("dispersion", "epoch"), ("tensor_ranks", "epoch")):
         ring = {row[key] for row in rows(tmp_path / "out" / f"{name}.csv") if "ring" in row["implementation"]}
@@ -166,8 +166,8 @@ def test_missing_parts_are_listed(tmp_path: Path) -> None:
     data = groups.load([whole, unfinished, silent, half, damaged, tmp_path / "nothing"])
     page.write(data, tmp_path / "out")
     text = check_page(tmp_path / "out")
-    for part in ("2 of 9 epochs are done", "no norms were recorded", "no epoch is done yet", "there is no folder",
-                 "one seed only", "is damaged"):  # fmt: skip
+    for part in ("2 of 9 epochs are done", "no norms were recorded", "no epoch has finished yet", "there is no folder",
+                 "only one seed", "is damaged"):  # fmt: skip
         assert part in text, part
 
 

@@ -23,12 +23,12 @@ def test_a_record_without_an_expected_metric_is_damaged(tmp_path: Path) -> None:
 
 
 def test_a_run_given_twice_counts_once(tmp_path: Path) -> None:
-    """Its path again, a copy, and another run with the same options and seed do not count as another seed."""
+    """Its path again, a copy, and another run has the same options and seed do not count as another seed."""
     run = write_run(tmp_path / "a")
     copy, less = write_run(tmp_path / "b"), write_run(tmp_path / "c", values=(0.1,), epochs=2)
     data = groups.load([less, run, run, copy, write_run(tmp_path / "d", seed=2)])
     assert [[run.folder.name for run in group.runs] for group in data.groups] == [["a", "d"]]
-    messages = [text for text in data.missing if "with the same options and seed" in text]
+    messages = [text for text in data.missing if "has the same options and seed" in text]
     assert [text.split()[2] for text in messages] == [str(copy), str(less)]
 
 
@@ -86,7 +86,7 @@ def test_runs_of_an_experiment_have_its_names_and_those_on_validation_samples_ar
     ]
     assert [groups.learning_rate(run) for group in data.groups for run in group.runs] == [0.2, 0.2, 0.1, 0.1]
     assert sorted(run.folder for run in data.untuned) == sorted(tried)
-    with pytest.raises(ValueError, match="got 6 runs that try learning rates, and no result"):
+    with pytest.raises(ValueError, match="Found 6 runs that tune the learning rate, but no final runs"):
         groups.load(tried)
 
 
@@ -134,7 +134,7 @@ def test_nothing_to_report_and_several_tasks_are_refused(tmp_path: Path) -> None
     with pytest.raises(ValueError, match="no run can be read: there is no folder"):
         groups.load([tmp_path / "nothing"])
     runs = [write_run(tmp_path / "a"), write_run(tmp_path / "b", task="python_topics", metric="perplexity")]
-    with pytest.raises(ValueError, match="tasks digits, python_topics: a report is of one task"):
+    with pytest.raises(ValueError, match="covers one task, but got runs of digits, python_topics"):
         groups.load(runs)
 
 

@@ -45,9 +45,9 @@ def test_intervals_of_a_correlation():
 
 
 def test_pairs_of_unlike_length_are_refused():
-    with pytest.raises(ValueError, match="got 2 and 3 values: expected pairs"):
+    with pytest.raises(ValueError, match="Expected pairs of values, but got 2 and 3 values"):
         correlation([1, 2], [1, 2, 3])
-    with pytest.raises(ValueError, match="expected at least one"):
+    with pytest.raises(ValueError, match="Expected a non-empty one-dimensional array"):
         mean([])
 
 

@@ -112,7 +112,7 @@ def test_page_and_terminal_begin_with_the_answer_for_the_machine_that_is_given(t
     folder, out = plant(tmp_path, equal_time=True), tmp_path / "out"
     main(["report", str(folder), "--out", str(out), "--format", "svg"])
     answer = capsys.readouterr().out.splitlines()[0]
-    assert "adpsgd reaches" in answer and "Later by more than chance: allreduce" in answer
+    assert "adpsgd reaches" in answer and "Significantly slower: allreduce" in answer
     page = (out / "report.html").read_text()
     assert page.index(answer) < page.index("<table") and b"<svg" in (out / "scaling.svg").read_bytes()
     with (out / "runs.csv").open() as file:
@@ -143,7 +143,7 @@ def test_a_quick_method_at_equal_epochs_is_not_called_worse(tmp_path):
         for s in (1, 2, 3)
     ]
     data = groups.load(folders)
-    assert "Ended too early to tell, which equal_time avoids: 'adpsgd, ring'" in time_to_target.sentences(data)[0]
+    assert "Ended too early to compare (use equal_time): 'adpsgd, ring'" in time_to_target.sentences(data)[0]
     (row,) = significance.table(data)
     assert (row["held equal"], row["time / baseline"], row["significant"]) == ("epochs", "0.062", "yes")
 

@@ -27,7 +27,7 @@ MAX_GAP_REPLICAS = 2048
 """The spectral gap of larger graphs takes too long and is left out."""
 RESAMPLES = 1000
 """Resamples for the interval of each epoch."""
-ONCE = "Allreduce and the complete graph take the same steps, and only one of them counts for tau."
+ONCE = "Allreduce and the complete graph train identically, so only one of them is included in tau."
 
 
 def distinct(groups: list[Group]) -> list[Group]:
@@ -119,8 +119,8 @@ def plot(data: ReportData) -> Panel:
     legend(figure)
     caption = (
         f"Final test {data.first_run.metric} of the averaged model, one point for each run, with Kendall's tau and its "
-        "95 % bootstrap interval over runs. An allreduce counts as n - 1 neighbors and a gap of 1. The gap of a graph "
-        "that changes with the epoch is that in the middle of the run. Gini coefficients are means over tensors and "
+        "95 % bootstrap interval over runs. An allreduce counts as n - 1 neighbors and a gap of 1. If a graph changes "
+        "between epochs, its gap is taken halfway through the run. Gini coefficients are averaged over tensors and "
         f"epochs. {ONCE}"
     )
     return Panel("connections", "Connections and dispersion", caption, figure, rows)
@@ -181,7 +181,7 @@ def plot_epochs(data: ReportData) -> Panel:
     metric = data.first_run.metric
     caption = (
         f"Kendall's tau of the Gini coefficient of norms and the test {metric} of the averaged model after the same "
-        "epoch, over all runs with so many replicas, with its 95 % bootstrap interval. Epochs in which all runs are "
-        "equally dispersed, or were not evaluated, have none. " + ONCE
+        "epoch, over all runs with that number of replicas, with its 95 % bootstrap interval. Tau is undefined for "
+        "epochs without an evaluation or in which all runs are equally dispersed. " + ONCE
     )
     return Panel("epoch_correlation", f"Dispersion and {metric} epoch by epoch", caption, figure, rows)

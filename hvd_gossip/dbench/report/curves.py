@@ -16,7 +16,7 @@ from hvd_gossip.utils.tables import Rows
 
 __all__ = ["MEGABYTES", "costs_so_far", "decisions", "plot_costs", "plot_epochs", "plot_feedback", "plot_neighbors"]
 
-BAND = "Lines are means over seeds, bands reach from the minimum to the maximum."
+BAND = "Lines show the mean over seeds, and bands show the minimum and maximum."
 MEGABYTES = "MB sent per replica"
 MODELLED_TIME = "modelled time (s)"
 ADAPTIVE_TITLE = "Adaptive graphs"
@@ -34,8 +34,8 @@ def plot_epochs(data: ReportData) -> Panel:
     has_replicas = any(run.has_metric("_mean") for run in data.runs)
     figure, rows = plot_by_scale(data, lines if has_replicas else (lines[0], *lines[2:]))
     caption = (
-        f"Test {data.first_run.metric} after each epoch. {BAND} Replicas that are equal have no consensus distance to "
-        "show."
+        f"Test {data.first_run.metric} after each epoch. {BAND} The consensus distance is omitted where the replicas "
+        "are identical."
     )
     return Panel("learning_curves", "Learning curves", caption, figure, rows)
 
@@ -70,11 +70,11 @@ def plot_costs(data: ReportData) -> Panel:
     legend(figure)
     caption = (
         f"Test {data.first_run.metric} of the averaged model against the samples of all replicas, the megabytes that "
-        f"one replica sent, and the training time. {BAND} For an allreduce the megabytes are the fewest that any "
-        "algorithm sends."
+        f"one replica sent, and the training time. {BAND} For allreduce, the megabytes are the theoretical "
+        "minimum."
     )
     if MODELLED_TIME in names:
-        caption += " Modelled time is what the steps would take on the machine that the options of the clock describe."
+        caption += " Modeled time is the training time on the machine that the --clock options describe."
     return Panel("budgets", "Cost of learning", caption, figure, rows)
 
 

@@ -75,7 +75,7 @@ def plot(data: ReportData) -> Panel:
     figure, rows = plot_by_scale(data, lines)
     caption = (
         "Dispersion across replicas of the L2 norms of parameter tensors before they are averaged: the mean over all "
-        "tensors at the end of each epoch. Lines are means over seeds, bands reach from the minimum to the maximum. "
+        "tensors at the end of each epoch. Lines show the mean over seeds, and bands show the minimum and maximum. "
         "Values of 0 are not shown."
     )
     return Panel("dispersion", "Dispersion of parameter tensors", caption, figure, rows)
@@ -90,9 +90,9 @@ def plot_averaging(data: ReportData) -> Panel:
     figure, rows = plot_by_scale(data, lines)
     share_heights(figure)
     caption = (
-        "The same Gini coefficients before the last average of each epoch and after it: what is left is the "
+        "Gini coefficients before and after the last average of each epoch. The remainder is the "
         "disagreement that the graph does not remove in one round. For algorithms that average before they update, and "
-        "for asynchronous ones, both are the same."
+        "for asynchronous algorithms, the two values are equal."
     )
     return Panel("dispersion_after_averaging", "Dispersion before and after averaging", caption, figure, rows)
 
@@ -176,7 +176,7 @@ def plot_ranks(data: ReportData) -> Panel:
     """Draw two heat maps for each scale: ranks by tensor on the left, and by epoch on the right."""
     scales = [scale for n in data.scales if (scale := tensor_ranks(data, n))]
     if not scales:
-        text = "No plot: it takes two implementations at one scale with recorded norms."
+        text = "No plot: this requires recorded norms from two implementations at the same scale."
         return Panel("tensor_ranks", RANKS_TITLE, text, None, [])
     tallest = max(len(data.groups_at(scale.groups[0].n)) for scale in scales)
     figure = blank_figure(12.5, (0.36 * tallest + 1.0) * len(scales) + 1.6)
@@ -188,11 +188,11 @@ def plot_ranks(data: ReportData) -> Panel:
     axes[-1, 1].set(xlabel="epoch")
     figure.colorbar(image, ax=axes, label="rank by Gini coefficient", shrink=0.8)
     caption = (
-        "Rank 1 is the least dispersed (our reading). Left: mean over epochs for each tensor. Right: mean over tensors "
-        "for each epoch. Kendall's W, from 0 to 1, measures how far the tensors, or the epochs, agree on the ranks."
+        "Rank 1 is the least dispersed. Left: mean over epochs for each tensor. Right: mean over tensors "
+        "for each epoch. Kendall's W, from 0 to 1, measures how well the tensors or the epochs agree on the ranks."
     )
     tensors = len(scales[-1].tensors)
-    caption += "" if tensors <= MAX_LABELS else f" Only some of the {tensors} tensors are named."
+    caption += "" if tensors <= MAX_LABELS else f" Only some of the {tensors} tensors are labeled."
     return Panel("tensor_ranks", RANKS_TITLE, caption, figure, [row for scale in scales for row in rank_rows(scale)])
 
 

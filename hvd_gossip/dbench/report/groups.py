@@ -164,10 +164,10 @@ def gather(
         ValueError: the runs are of different tasks, none of them shows a result, or the target is no fraction of 1.
     """
     if len(tasks := sorted({run.config["task"] for run in runs})) > 1:
-        raise ValueError(f"got runs of the tasks {', '.join(tasks)}: a report is of one task, give those of one")
+        raise ValueError(f"A report covers one task, but got runs of {', '.join(tasks)}. Pass the runs of one task.")
     if target is not None and not (0 <= target <= 1 if runs[0].in_percent else math.isfinite(target)):
-        expected = "a fraction of 1, such as 0.86 for 86 %" if runs[0].in_percent else "a finite number"
-        raise ValueError(f"got target = {target:g}, expected {expected}")
+        expected = "a fraction between 0 and 1, such as 0.86 for 86 %" if runs[0].in_percent else "a finite number"
+        raise ValueError(f"target must be {expected}, but got {target:g}")
     results, untuned = split_tuning(runs)
     groups, duplicates = drop_duplicates(group_runs(results))
     edges = (edge_note(name, n, scores) for (_, name, n), scores in tuning_scores(runs).items())
@@ -193,7 +193,7 @@ def drop_duplicates(groups: list[Group]) -> tuple[list[Group], list[str]]:
         for run in sorted(group.runs, key=lambda run: -len(run.records)):
             first = seeds.setdefault(run.config["seed"], run)
             if first is not run and first.folder.resolve() != run.folder.resolve():
-                messages.append(f"left out: {run.folder} is the run of {first.folder}, with the same options and seed")
+                messages.append(f"left out: {run.folder} has the same options and seed as {first.folder}")
         unique.append(replace(group, runs=[seeds[seed] for seed in sorted(seeds)]))
     return unique, messages
 
@@ -209,10 +209,10 @@ def find_gaps(groups: list[Group]) -> list[str]:
             continue
         recorded = set(run.norms_or_reason.epochs.tolist())
         if lost := [record["epoch"] for record in run.records if record["epoch"] not in recorded]:
-            messages.append(f"{run.folder}: no norms of the epochs {', '.join(map(str, lost))}")
+            messages.append(f"{run.folder}: no norms were recorded for the epochs {', '.join(map(str, lost))}")
     if single := [f"{group.implementation} at n = {group.n}" for group in groups if len(group.runs) == 1]:
         others = f" and {len(single) - 3} others" if len(single) > 3 else ""
-        messages.append(f"one seed only, so that differences may be due to chance: {', '.join(single[:3])}{others}")
+        messages.append(f"only one seed, so differences may be due to chance: {', '.join(single[:3])}{others}")
     return messages
 
 
@@ -260,8 +260,8 @@ def split_tuning(runs: list[Run]) -> tuple[list[Run], list[Run]]:
     results = [run for run in runs if id(run) not in tuning]
     if not results:
         raise ValueError(
-            f"got {len(runs)} runs that try learning rates, and no result: expected runs with the rates chosen, let "
-            "the experiment go on"
+            f"Found {len(runs)} runs that tune the learning rate, but no final runs yet. Resume the experiment "
+            "before you create the report."
         )
     return results, [run for run in runs if id(run) in tuning]
 

@@ -41,8 +41,8 @@ def plot_metric(data: ReportData) -> Panel:
     legend(figure)
     caption = (
         f"Final test {data.first_run.metric} of the averaged model: the mean over seeds with its 95 % interval, "
-        "where the seeds give one. "
-        "Intervals may overlap where runs of the same seed differ clearly: see the differences from the baseline."
+        "if there are enough seeds. "
+        "Intervals can overlap even if runs with the same seed differ clearly. See the differences from the baseline."
     )
     return Panel(
         "scaling", f"{data.first_run.metric.capitalize()} against the number of replicas", caption, figure, rows
@@ -69,11 +69,12 @@ def plot_time(data: ReportData) -> Panel:
             )  # fmt: skip
     axes[-1].set_xlabel("modelled seconds" if data.first_run.is_modelled else "seconds")
     caption = (
-        "Seconds until the averaged model first reaches the target, along a straight line between two evaluations: the "
-        "geometric mean over seeds with its 95 % interval. An arrow stands where runs have ended without reaching it. "
-        "A learning rate that falls over the run lets a longer run reach a target later."
+        "Time to accuracy: the seconds until the averaged model first reaches the target, interpolated linearly "
+        "between evaluations. The plot shows the geometric mean over seeds with its 95 % interval. An arrow marks "
+        "runs that ended before they reached the target. "
+        "With a decaying learning rate, a longer run may reach the target later."
     )
-    return Panel("time_to_target", "Time to the target", caption, figure, rows)
+    return Panel("time_to_target", "Time to accuracy", caption, figure, rows)
 
 
 def draw_arrivals(axis: Any, ranked: list[Arrival]) -> None:

@@ -141,12 +141,12 @@ def format_interval(interval: Interval | None, digits: str) -> str:
 def explanation(data: ReportData, rows: Rows) -> str:
     """Return the text below the table, which tells what so few seeds cannot show."""
     return (
-        f"Difference from {data.baseline} in the final {data.first_run.metric_title} of the averaged model, for "
-        "what was held equal: at equal epochs, an implementation may have had a fraction of the time. Runs with "
-        "one seed share the initial model and the order of the data, so that they are compared in pairs: p is that of "
-        "the paired t-test, with Holm's correction for all rows. Welch's test, which ignores the pairs, decides only "
-        "for the reason given. Intervals have a confidence of 95 % each. A difference that is not significant may be "
-        "large: only the test of equivalence, by two one-sided tests, shows that it is within a margin. "
+        f"Difference from {data.baseline} in the final {data.first_run.metric_title} of the averaged model. "
+        "Note what was held equal: at equal epochs, an implementation may have trained for a fraction of the time. "
+        "Runs with the same seed share the initial model and the data order, so they are compared by a paired t-test. "
+        "The p-values have Holm's correction for all rows. Welch's unpaired test is used instead only where the table "
+        "gives a reason. All intervals are 95 % confidence intervals. A difference that is not significant may still "
+        "be large; only the equivalence test (two one-sided tests) shows that it lies within a margin. "
         f"{blind_spot(rows)}Implementations with a single seed, or with unfinished or diverged runs, are left out."
     )
 
@@ -160,6 +160,6 @@ def blind_spot(rows: Rows) -> str:
     text = ""
     for seeds, values in sorted(visible.items()):
         largest = f" (for some implementations {max(values):g})" if max(values) > min(values) else ""
-        text += f"With {seeds} seeds a difference below {min(values):g}{largest} cannot be seen. "
-    chance = f'The column "visible from" has the true difference that is found with a chance of {100 * POWER:.0f} %. '
+        text += f"With {seeds} seeds a difference below {min(values):g}{largest} cannot be detected. "
+    chance = f'The column "visible from" is the true difference that is detected with probability {100 * POWER:.0f} %. '
     return text and text + chance

@@ -75,9 +75,9 @@ def plot_step(data: ReportData) -> Panel:
         }
         for group, parts in zip(data.groups, times, strict=True)
     ]
-    caption = "Medians over epochs, without the first one; means over seeds."
+    caption = "Median over all epochs except the first, averaged over seeds."
     if data.first_run.is_modelled:
-        caption = "Modelled times. Communication is what no computation hides, with the wait for slower replicas."
+        caption = "Modeled times. Communication is the time that overlap does not save, plus waiting for stragglers."
     return Panel("costs", "Computation and communication", caption, figure, rows)
 
 
@@ -98,7 +98,7 @@ def plot_pace(data: ReportData) -> Panel:
     """Plot how fast each replica was, and how long it waited."""
     groups = [(group, values) for group in data.groups if (values := totals(group))]
     if not groups:
-        return Panel("pace", PACE_TITLE, "No plot: no run has replicas with a pace of their own.", None, [])
+        return Panel("pace", PACE_TITLE, "No plot: no run has recorded the pace of its replicas.", None, [])
     figure = blank_figure(11, 3.8)
     axes = figure.subplots(1, 2)
     for number, (group, values) in enumerate(groups):
@@ -116,8 +116,8 @@ def plot_pace(data: ReportData) -> Panel:
         axes[0], labeled(axes[0]), loc="lower left", bbox_to_anchor=(0.0, 1.0), ncols=2, frameon=False, fontsize=8
     )
     caption = (
-        "Replicas wait for a slow one at the end of an epoch at most. Means over seeds. The staleness of a gradient, "
-        "in the table, is the number of steps that others took while it was computed."
+        "Means over seeds. Replicas wait for a straggler only at the end of an epoch. In the table, the staleness of "
+        "a gradient is the number of steps that other replicas took while it was computed."
     )
     return Panel(
         "pace", PACE_TITLE, caption, figure, [row for group, values in groups for row in pace_rows(group, values)]

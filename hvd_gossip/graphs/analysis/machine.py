@@ -67,7 +67,7 @@ class Machine:
         check_integer("ranks_per_node", self.ranks_per_node)
         for name in ("intra_node", "inter_node"):
             if not isinstance(getattr(self, name), Link):
-                raise ValueError(f"machine: got {name} = {getattr(self, name)!r}, expected a Link")
+                raise ValueError(f"Machine.{name} must be a Link, but got {getattr(self, name)!r}.")
 
 
 def parse_links(texts: Iterable[str]) -> dict[str, Link]:
@@ -91,9 +91,9 @@ def parse_links(texts: Iterable[str]) -> dict[str, Link]:
         name, options = spec_string.parse(current_spec("link", text))
         spec_string.check_choice("link", name, links)
         if not options:
-            raise ValueError(f"got link {text!r}: expected {name}:latency=…,bandwidth=…,overhead=…, any of them")
+            raise ValueError(f"Link {text!r} has no values. Set any of {name}:latency=…,bandwidth=…,overhead=…")
         if name in given:
-            raise ValueError(f"got the link {name!r} twice: give all its values at once")
+            raise ValueError(f"Link {name!r} is given twice. Put all of its values in one spec string.")
         given.add(name)
         for option in options:
             spec_string.check_choice("option", option, vars(INTRA_NODE), owner=f"link {name!r}")

@@ -91,7 +91,7 @@ def smallest_eigenvalue(topology: Topology) -> float:
         -0.333
     """
     if not topology.symmetric:
-        raise ValueError(f"graph {topology.name!r}: got a W that is not symmetric, expected a symmetric one")
+        raise ValueError(f"graph {topology.name!r}: the mixing matrix W is not symmetric, but it has to be")
     if (eigenvalues := _closed_form_eigenvalues(topology)) is not None:
         return float(np.real(eigenvalues).min())
     with convergence_errors(topology.name, topology.n):
@@ -162,7 +162,7 @@ def period_factor(schedule: Topology | Schedule, epoch: int = 0) -> float:
     """
     schedule = as_schedule(schedule)
     if schedule.period is None:
-        raise ValueError(f"graph {schedule.name!r} has no period: see second_moment")
+        raise ValueError(f"graph {schedule.name!r} has no period. Use second_moment instead.")
     rounds = sample_rounds(schedule, epoch)
     distinct = {id(topology): topology for topology in rounds}
     if len(distinct) == 1 or schedule.n == 1:

@@ -14,7 +14,7 @@
 void
 ompi_mpi_errors_are_fatal_comm_handler(void *comm, int *error, const char *text, ...)
 {
-    const char *parts[] = {"\nhvd_gossip: this rank ends, for MPI cannot go on: ", text ? text : "unknown error", "\n"};
+    const char *parts[] = {"\nhvd_gossip: exiting after a fatal MPI error: ", text ? text : "unknown error", "\n"};
     (void)comm, (void)error;
     for (size_t i = 0; i < sizeof parts / sizeof *parts; i++)
         if (write(STDERR_FILENO, parts[i], strlen(parts[i])) < 0)

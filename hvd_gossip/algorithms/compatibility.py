@@ -203,7 +203,9 @@ RULES = (
     ),
     Rule(lambda a, o: a.asynchronous, "{name} answers other ranks at any time, in a second thread", Effect.MPI_ONLY),
     Rule(streams, "fit_to_link measures its links in a second thread", Effect.MPI_ONLY),
-    Rule(lambda a, o: o.on_failure and not a.centralized, "only MPI goes on without dead ranks", Effect.MPI_ONLY),
+    Rule(
+        lambda a, o: o.on_failure and not a.centralized, "only MPI can continue without failed ranks", Effect.MPI_ONLY
+    ),
 )
 """All combinations that are not listed here work. Of several errors, the first one is reported."""
 

@@ -113,6 +113,7 @@ class Mixer(Protocol):
 
     def wait_all(self) -> None:
         """Wait for the averages that the algorithm has started for a later step. A rank may call this alone."""
+        return
 
 
 class Compressor(Protocol):

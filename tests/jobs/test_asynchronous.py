@@ -68,7 +68,7 @@ def test_a_resumed_run_starts_with_the_replicas_that_were_saved(train, tmp_path)
     saved = torch.load(newest_checkpoint(run) / "rank_00001.pt", weights_only=True)
     lines = (run / "metrics.jsonl").read_text().splitlines()
     job = train(2, *options).check()
-    assert "2 of 3 epochs are done already" in job.out
+    assert "2 of 3 epochs are already done" in job.out
     after = (run / "metrics.jsonl").read_text().splitlines()
     assert after[:2] == lines[:2]
     first, again = json.loads(lines[2]), json.loads(after[2])
@@ -87,13 +87,18 @@ def test_fast_ranks_do_more_where_all_share_the_samples(train, tmp_path):
 
 
 MISTAKES = {
-    "whose replicas take no steps together: leave norms_every out": ["--norms_every", "3"],
-    "'adpsgd' cannot overlap its exchange": ["--overlap", "true"],
+    "`norms_every` cannot be combined with algorithm 'adpsgd'": ["--norms_every", "3"],
+    "'adpsgd', which cannot overlap its exchange": ["--overlap", "true"],
     "cannot round what it sends": ["--compression", "bf16"],
     "or a divisor of the 3 ranks": ["--group_size", "2"],
-    "replicas have no shards: leave one out": ["--data.sharding", "dynamic", "--data.dirichlet", "0.1"],
+    "`data.dirichlet` cannot be combined with `data.sharding=dynamic`": [
+        "--data.sharding",
+        "dynamic",
+        "--data.dirichlet",
+        "0.1",
+    ],
     "got staleness = -1, expected an integer of at least 1": ["--algorithm", "adpsgd:staleness=-1"],
-    "it is for adpsgd": ["--algorithm", "dpsgd", "--data.sharding", "dynamic"],
+    "It is meant for adpsgd": ["--algorithm", "dpsgd", "--data.sharding", "dynamic"],
 }
 """Options that are refused, by what the message says."""
 

@@ -34,7 +34,7 @@ ARGUMENTS = {"horovod": "0", "mpi": "openmpi", "torch": f"torch=={importlib.meta
 SECONDS_KEPT = 7 * 86400
 OWN_MEMORY = ["--tmpfs", "/dev/shm"]
 OWN_NAMESPACES = ["--unshare-pid", "--unshare-ipc"]
-MESSAGES = "ranks of a node send messages instead"
+MESSAGES = "Ranks on the same node will send messages instead"
 
 
 def read_definition() -> dict[str, str]:
@@ -89,7 +89,8 @@ def copy_files(section: str, root: Path) -> None:
         source, destination = line.split()
         target = root / destination.lstrip("/")
         target.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copytree(ROOT / source, target) if (ROOT / source).is_dir() else shutil.copy(ROOT / source, target)
+        copy = shutil.copytree if (ROOT / source).is_dir() else shutil.copy
+        copy(ROOT / source, target)
 
 
 def run_post(section: str, root: Path, wheels: Path) -> None:

@@ -160,16 +160,16 @@ def test_a_race_is_tuned_on_held_out_samples_with_the_optimizer_of_its_recipe(cl
 
 def test_bench_refuses_what_it_cannot_measure(commands):
     mistakes = {
-        "got size '4KX': expected bytes": "--sizes=[4KX]",
-        "got size '3B': expected bytes, at least 4": "--sizes=[3B]",
+        "4KB, 1MB or 100MiB, but got '4KX'": "--sizes=[4KX]",
+        "at least 4 bytes, written like 4KB, 1MB or 100MiB, but got '3B'": "--sizes=[3B]",
         "did you mean 'ring'": "--graphs=[rng]",
         "did you mean 'messages'": "--paths=[mesages]",
         "unknown compression 'fp8'": "--compressions=[fp8]",
         "unknown model 'resnet'": "--model=resnet",
-        "got target without a task": "--target=0.9",
+        "--target requires --task": "--target=0.9",
         "did you mean 'digits'": "--task=digit",
-        "expected something to measure": "--sizes=[]",
-        "expected a name that ends in .png": "--plot=times.gif",
+        "There is nothing to measure": "--sizes=[]",
+        "file name must end in .png": "--plot=times.gif",
     }
     check_refusals(commands(2, *(["bench", option] for option in mistakes.values())), list(mistakes))
 
@@ -184,7 +184,7 @@ def test_doctor_prints_the_links_as_a_command(cli):
 
 def test_doctor_on_one_rank_has_nothing_to_measure(cli):
     job = cli(0, "doctor", "--network").check()
-    assert job.out.startswith("one rank has no link to measure") and job.out.count("\n") == 1
+    assert job.out.startswith("Measuring the network requires at least two ranks") and job.out.count("\n") == 1
 
 
 def test_doctor_notices_processes_that_believe_to_be_alone(cli):

@@ -70,8 +70,8 @@ def test_compiled_parts_that_do_not_load_are_replaced(tmp_path):
         source.with_name(f"_{source.stem}{EXTENSION_SUFFIXES[0]}").write_text("for another machine")
     done = call(tmp_path, "mpirun", "-n", 2, *TRAIN)
     assert done.returncode == 0, done.stderr
-    assert done.stderr.count("compiled parts of hvd_gossip do not load") == 1
-    assert "\n! compiled parts of hvd_gossip do not load" in call(tmp_path, *DOCTOR).stdout
+    assert done.stderr.count("compiled parts of hvd_gossip failed to load") == 1
+    assert "\n! compiled parts of hvd_gossip failed to load" in call(tmp_path, *DOCTOR).stdout
 
 
 def test_the_quick_start_goes_on_without_horovod(tmp_path):

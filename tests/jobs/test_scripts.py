@@ -181,7 +181,7 @@ def test_an_old_python_is_refused(setup, tmp_path):
 def test_a_base_that_is_no_environment_is_refused(setup, tmp_path):
     done = setup(HVD_GOSSIP_BASE=str(tmp_path), HVD_GOSSIP_MPI="mpich")
     assert done.returncode != 0
-    assert f"HVD_GOSSIP_BASE={tmp_path} is no environment" in done.stderr
+    assert f"HVD_GOSSIP_BASE={tmp_path} is not a virtual environment" in done.stderr
 
 
 def test_an_unknown_part_of_the_tests_is_refused():

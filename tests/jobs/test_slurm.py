@@ -119,7 +119,7 @@ def test_processes_that_believe_to_be_alone_end_with_one_line(srun):
     lines = [line for line in job.err.splitlines() if not line.startswith("srun: ")]
     assert len(lines) == 1, job.err
     assert (
-        "hvd-gossip: error: the launcher started 2 processes (SLURM_STEP_NUM_TASKS=2), but MPI sees only 1" in lines[0]
+        "hvd-gossip: error: The launcher started 2 processes (SLURM_STEP_NUM_TASKS=2), but MPI sees only 1" in lines[0]
     )
 
 

@@ -26,8 +26,11 @@ MISTAKES = {
     "Set --data.folder to the folder with data_batch_1": ["--task", "cifar10"],
     "expected at most 4294967295": ["--seed", "18446744073709551616"],
     "expected at most 1e+06": ["--data.dirichlet", "1e308"],
-    "brings a momentum of its own, got an optimizer with momentum = 0.9": ["--algorithm", "quasi_global"],
-    "needs the same graph in every round, got 'random_ring": ["--algorithm", "d2", "--graph", "random_ring"],
+    "momentum of its own. Set the optimizer's momentum to 0 and use 'quasi_global:momentum=0.9'": [
+        "--algorithm",
+        "quasi_global",
+    ],
+    "needs the same graph in every round, but 'random_ring": ["--algorithm", "d2", "--graph", "random_ring"],
     "requires --optimizer.name sgd": ["--optimizer.nesterov", "true", "--optimizer.momentum", "0"],
 }
 """Options that are refused, by what the message says."""
@@ -236,7 +239,7 @@ def test_replicas_train_on_graphs_that_change(commands, tmp_path):
 def test_a_warning_that_a_graph_moves_the_mean_is_printed_once(train, tmp_path):
     job = train(4, "--graph", "star:weights=uniform", "--epochs", "1", "--run", tmp_path / "run").check()
     assert job.text.count("W is not doubly stochastic") == 1
-    assert "replica 0 counts 0.4 and" in job.text
+    assert "replica 0 has weight 0.4 and" in job.text
 
 
 def test_a_run_is_not_resumed_with_other_edges_in_its_file(train, tmp_path):

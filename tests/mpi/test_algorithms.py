@@ -96,11 +96,11 @@ def rounds_of(method, graph, n):
     uneven = method.requirements.symmetric and not all(rounds(t).symmetric for t in range(3))
     if n > 1 and (changing or uneven):
         what = "the same graph in every round" if changing else "a symmetric W"
-        with pytest.raises(ValueError, match=f"algorithm '.*' needs {what}, got '"):
+        with pytest.raises(ValueError, match=f"algorithm '.*' needs {what}, but (that of )?'"):
             method.prepare(rounds)
         return None
     if n > 1 and method.name == "d2" and smallest_eigenvalue(rounds(0)) < -0.33:
-        with pytest.raises(ValueError, match="above -1/3, got -.* weights=lazy"):
+        with pytest.raises(ValueError, match="above -1/3, but it is -.* weights=lazy"):
             method.prepare(rounds)
         return None
     return method.prepare(rounds)

@@ -63,7 +63,7 @@ def test_it_is_moved_into_flat_buffers_once(here):
 
 def test_sixteen_bits_on_the_wire_are_refused(here):
     model = nn.Linear(2, 2)
-    with pytest.raises(ValueError, match="'average_state' cannot round what it sends"):
+    with pytest.raises(ValueError, match="'average_state', which cannot round what it sends"):
         hvd.DistributedOptimizer(
             torch.optim.Adam(model.parameters()), algorithm="average_state", compression=hvd.Compression.bf16
         )

@@ -151,7 +151,7 @@ def test_sums_are_taken_again_without_skipping(here):
 
 @pytest.mark.parametrize(
     ("groups", "message"),
-    [(0, "a positive number"), ("ab", "a positive number"), ([[1]], "something else than parameters"), (None, "twice")],
+    [(0, "a positive number"), ("ab", "a positive number"), ([[1]], "contains something else"), (None, "twice")],
 )
 def test_groups_that_are_none_are_told(here, groups, message):
     module = nn.Linear(2, 1)

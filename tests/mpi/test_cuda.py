@@ -130,7 +130,7 @@ def test_every_algorithm_trains_and_resumes_as_on_cpus(gpu, options):
 @pytest.mark.parametrize(
     "entry", ["auto", "push_sum", "push_sum:stale=true", "push_diging", "adaptive_period:period=2"]
 )
-@pytest.mark.filterwarnings("ignore:in place of nccl.* not all on one GPU")
+@pytest.mark.filterwarnings("ignore:Instead of nccl.* not all on one GPU")
 @on_two_ranks
 def test_parameters_may_lie_on_two_gpus_and_the_cpu(here, gpu, entry):
     def trained(devices):
@@ -193,7 +193,7 @@ def test_a_gradient_that_is_not_finite_is_told_once_it_has_left_the_gpu(here, cu
         warnings.simplefilter("always")
         script.train([3, 4])
     expected = ["rank 1: the gradient of step 2 is not finite"] if here.rank == 1 else []
-    assert [str(warning.message).partition(",")[0] for warning in caught] == expected
+    assert [str(warning.message).partition(".")[0] for warning in caught] == expected
 
 
 @pytest.mark.parametrize(

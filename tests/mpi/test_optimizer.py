@@ -44,7 +44,7 @@ def backward(module: nn.Module, seed: int) -> torch.Tensor:
 
 def test_allreduce_warns_of_a_graph(here):
     module = model()
-    expected = pytest.warns(UserWarning, match="averages over all ranks: leave graph out")
+    expected = pytest.warns(UserWarning, match="`graph` has no effect .* averages over all ranks")
     with nullcontext() if here.rank else expected as caught:
         hvd.DistributedOptimizer(
             OPTIMIZERS["sgd"](module.parameters()), graph="ring", algorithm="allreduce", allreduce_backend="mpi"
@@ -223,7 +223,7 @@ def test_skipping_what_was_not_done_is_refused(here):
 
 
 @pytest.mark.parametrize(("algorithm", "graph"), ALGORITHMS)
-@pytest.mark.filterwarnings("ignore:gradients were changed")
+@pytest.mark.filterwarnings("ignore:The gradients were changed")
 def test_accumulated_gradients_are_one_step(here, algorithm, graph):
     plain, ours = model(), model()
     reference = wrap(plain, OPTIMIZERS["sgd"](plain.parameters()), algorithm, graph)
@@ -338,16 +338,16 @@ def test_a_compiled_module_trains(here):
         ({"algorithm": "dpsgd:order=x"}, "unknown order 'x'"),
         ({"backward_passes_per_step": 0}, "expected an integer of at least 1"),
         ({"op": hvd.Adasum}, "must be Average or Sum"),
-        ({"op": hvd.Sum}, "gossip averages parameters"),
-        ({"compression": torch.float64}, "parameters are sent as one of none, float16, bfloat16"),
-        ({"compression": hvd.Compression.bf16, "algorithm": "allreduce"}, "sent as one of none, float16$"),
+        ({"op": hvd.Sum}, "`op` cannot be .* which averages parameters"),
+        ({"compression": torch.float64}, "must be none, float16 or bfloat16"),
+        ({"compression": hvd.Compression.bf16, "algorithm": "allreduce"}, "sums gradients in float32 or float16"),
         ({"group_size": 5}, "group_size must be .* but got 5"),
         ({"group_size": "nodes"}, "group_size must be .* but got 'nodes'"),
-        ({"overlap": "model"}, "expected the model whose passes overlap the exchange"),
+        ({"overlap": "model"}, "overlap must be the model or None"),
         ({"process_set": 1}, "a communicator of the ranks"),
-        ({"gradient_predivide_factor": 0.0}, "expected a positive number"),
+        ({"gradient_predivide_factor": 0.0}, "must be a positive number"),
         ({"named_parameters": [("a", torch.zeros(1))]}, "lacks 5 of the optimizer's 5 parameters"),
-        ({"named_parameters": [("a", torch.zeros(1)), ("a", torch.ones(1))]}, "stands twice"),
+        ({"named_parameters": [("a", torch.zeros(1)), ("a", torch.ones(1))]}, "appears twice"),
         ({"algorithm": "allreduce", "allreduce_backend": "ucx"}, "unknown allreduce_backend 'ucx'"),
     ],
 )

@@ -262,10 +262,10 @@ def test_what_cannot_carry_parameters_of_cpus_is_refused(here, options, message)
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"allreduce_backend": "gloo"}, "its option is transport"),
+        ({"allreduce_backend": "gloo"}, "Its option is transport"),
         (
             {"algorithm": "allreduce", "allreduce_backend": "mpi", "transport": "gloo"},
-            "its option is allreduce_backend",
+            "Its option is allreduce_backend",
         ),
     ],
 )

@@ -312,4 +312,4 @@ def test_a_run_shows_its_groups_in_its_lines_records_curves_and_report(tmp_path,
     assert {"replicas/group size", "replicas/gain", "replicas/excess loss"} <= set(tags)
     main(["report", str(run), f"--out={page}"])
     assert "excess loss" in (page / "feedback.csv").read_text()
-    assert "no modelled time" not in (page / "report.html").read_text()
+    assert "no modeled time" not in (page / "report.html").read_text()

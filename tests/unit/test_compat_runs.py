@@ -127,7 +127,7 @@ def test_a_repeated_command_finds_the_run_of_the_previous_default_but_not_one_th
     as_of_an_earlier_release(old)
     capsys.readouterr()
     main(command)
-    assert f"{old}: 1 of 1 epochs are done already" in capsys.readouterr().out
+    assert f"{old}: 1 of 1 epochs are already done" in capsys.readouterr().out
     assert not new.exists()
 
 
@@ -216,5 +216,5 @@ def test_a_newer_format_is_told_as_such(enter, capsys, words):
     with pytest.raises(SystemExit):
         main(words)
     error = capsys.readouterr().err
-    assert "format 99 of a newer release" in error and "damaged" not in error
+    assert "format 99 from a newer release" in error and "damaged" not in error
     assert contents("rounded") == before

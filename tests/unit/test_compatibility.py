@@ -39,7 +39,7 @@ def test_only_mpi_carries_what_needs_a_thread_or_survives_a_rank():
     assert why_mpi_only(algorithm("dpsgd"), Options(overlap=True)) is None
     assert "second thread" in why_mpi_only(algorithm("adpsgd"), Options())
     assert "second thread" in why_mpi_only(check_options(algorithm("dpsgd"), Options(fit_to_link=True)), Options())
-    assert "dead ranks" in why_mpi_only(algorithm("dpsgd"), Options(on_failure=True))
+    assert "failed ranks" in why_mpi_only(algorithm("dpsgd"), Options(on_failure=True))
 
 
 @pytest.mark.parametrize("spec", ["allreduce", "adaptive_groups", "choco", "push_sum:stale=true"])

@@ -112,11 +112,11 @@ def test_what_cannot_be_trained_is_refused(config: TrainConfig, text: str) -> No
     [
         (
             TrainConfig(graph="ring", algorithm="quasi_global"),
-            "algorithm 'quasi_global' brings a momentum of its own, got an optimizer with momentum = 0.9: set",
+            "'quasi_global', which has a momentum of its own. Set .* 'quasi_global:momentum=0.9'",
         ),
         (
             TrainConfig(graph="ring", algorithm="average_state:base=quasi_global"),
-            "algorithm 'average_state' brings a momentum of its own",
+            "algorithm 'average_state', which has a momentum of its own",
         ),
         (
             TrainConfig(graph="ring", algorithm="d2"),
@@ -124,31 +124,37 @@ def test_what_cannot_be_trained_is_refused(config: TrainConfig, text: str) -> No
         ),
         (
             TrainConfig(graph="random_ring", algorithm="d2"),
-            "'d2' needs the same graph in every round, got 'random_ring",
+            "'d2' needs the same graph in every round, but 'random_ring",
         ),
         (TrainConfig(graph="ada:k0=4", algorithm="choco"), "'choco' needs the same graph in every round"),
-        (TrainConfig(graph="exponential", algorithm="decentlam"), "'decentlam' needs a symmetric W, got 'exponential"),
+        (
+            TrainConfig(graph="exponential", algorithm="decentlam"),
+            "'decentlam' needs a symmetric W, but that of 'exponential",
+        ),
         (
             TrainConfig(graph="star:weights=uniform", algorithm="gradient_tracking"),
-            "'gradient_tracking' needs a doubly stochastic W, got 'star",
+            "'gradient_tracking' needs a doubly stochastic W, but the columns of 'star",
         ),
         (
             TrainConfig(graph="exponential", algorithm="periodic_gossip:period=2,base=choco"),
-            "needs a symmetric W, got 'exponential",
+            "needs a symmetric W, but that of 'exponential",
         ),
         (
             TrainConfig(compression="bf16", algorithm="push_sum"),
-            "'push_sum' cannot round what it sends, got torch.bfloat16",
+            "`compression` cannot be combined with algorithm 'push_sum', which cannot round what it sends",
         ),
         (
             TrainConfig(compression="bf16", algorithm="allreduce"),
-            "gradients of allreduce are sent as one of none, float16",
+            "'allreduce', which sums gradients in float32 or float16",
         ),
-        (TrainConfig(group_size="2", algorithm="allreduce"), "'allreduce' averages over all ranks, got group_size = 2"),
-        (TrainConfig(group_size="2", algorithm="choco", graph="ring"), "'choco' works between single ranks"),
+        (
+            TrainConfig(group_size="2", algorithm="allreduce"),
+            "`group_size` .* 'allreduce', which averages over all ranks",
+        ),
+        (TrainConfig(group_size="2", algorithm="choco", graph="ring"), "'choco', which works between single ranks"),
         (
             TrainConfig(graph="ring", algorithm="local_sgd", overlap=True),
-            "cannot overlap its exchange with the passes",
+            "cannot overlap its exchange",
         ),
     ],
 )

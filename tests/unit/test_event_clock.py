@@ -272,7 +272,7 @@ def test_a_trace_is_replayed_in_order(tmp_path):
         ({"compute_time": "lognormal"}, "mean"),
         ({"compute_time": "gamma:mean=1"}, "unknown compute time 'gamma'"),
         ({"compute_time": "trace:path=/nowhere"}, "the file cannot be read"),
-        ({"stragglers": "slow:rank=4,factor=10"}, "expected a rank from 0 to 3"),
+        ({"stragglers": "slow:rank=4,factor=10"}, "rank must be between 0 and 3"),
         ({"stragglers": ["pause:probability=2,seconds=1"]}, "probability = 2"),
         ({"link": "inter_node:speed=3"}, "speed"),
     ],

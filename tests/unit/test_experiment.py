@@ -174,14 +174,14 @@ BUDGET = {"equal_bytes": True, "options": {"epochs": 2}}
         ({"implementations": {}}, "implementations must have at least one entry .* \\[\\]"),
         ({"scales": [2, 2]}, "scales must have .* no duplicates, but got \\[2, 2\\]"),
         ({"scales": [0]}, "scales"),
-        ({"scales": 4}, r"experiment.yaml: got 4 for scales: expected a list, for example \[4\]"),
+        ({"scales": 4}, r"experiment.yaml: scales must be a list, for example \[4\], but got 4"),
         ({"seed": [1]}, "seed"),
         ({"implementations": {"a/b": {}}}, "Use only letters"),
         ({"implementations": {"x": {"graph": "rng"}}}, "run x-n2-s1: .*did you mean 'ring'"),
         ({"implementations": {"x": {"graf": "ring"}}}, "yaml: implementations.x: unknown option 'graf'; did you mean"),
         (
             {"implementations": {"x": {"lr": {"decay": "cosin"}}}},
-            "^[^ ]*: implementations.x: got cosin for lr.decay.*line 5",
+            "^[^ ]*: implementations.x: lr.decay must be .*, but got cosin.*line 5",
         ),
         ({"implementations": {"x": {"graph": "hypercube"}}, "scales": [6]}, "run x-n6-s1: "),
         ({"implementations": {"x": {"seed": 4}}}, "the experiment sets seed itself"),
@@ -232,10 +232,10 @@ def test_a_name_that_is_given_twice_is_refused(tmp_path):
 
 def test_files_that_hold_no_experiment(tmp_path):
     path = tmp_path / "experiment.yaml"
-    with pytest.raises(ValueError, match="there is no file"):
+    with pytest.raises(ValueError, match="The file .* does not exist"):
         experiment_file.read(path)
     path.write_text("- 1")
-    with pytest.raises(ValueError, match="holds a list: expected options"):
+    with pytest.raises(ValueError, match="holds a list. Expected one NAME: VALUE option"):
         experiment_file.read(path)
 
 

@@ -99,7 +99,9 @@ def test_the_epoch_selects_the_graph_of_ada(capsys: pytest.CaptureFixture) -> No
 def test_weights_that_do_not_keep_the_mean_are_marked_and_give_a_warning(capsys: pytest.CaptureFixture) -> None:
     out, err = run(capsys, "graph", "star", "-n", "5", "--weights", "uniform")
     assert "NO" in out
-    assert "the replicas do not converge to their mean but to a weighted one, in which replica 0 counts 0.385" in err
+    assert (
+        "the replicas do not converge to their mean but to a weighted mean, in which replica 0 has weight 0.385" in err
+    )
     (description,) = describe(capsys, "star:weights=uniform", "-n", "5")
     assert description["doubly_stochastic"] is False
     assert description["max_limit_weight"] == pytest.approx(5 / 13)
@@ -154,32 +156,32 @@ def test_drawings_of_few_and_of_many_replicas(tmp_path: Path, n: int) -> None:
         (["recommend"], ["the number of replicas is missing", "-n 96"]),
         (["graph", "ring", "-n", "0"], ["between 1 and 10,000,000 replicas, but got 0"]),
         (["graph", "-n", "8"], ["graphs"]),
-        (["graph", "torus", "-n", "7"], ["7 replicas make no torus", "6 or 8 replicas", "shape=1x7"]),
+        (["graph", "torus", "-n", "7"], ["7 replicas cannot form a torus", "6 or 8 replicas", "shape=1x7"]),
         (["graph", "ring_lattice", "-n", "8"], ["needs the option k: give ring_lattice:k=…"]),
-        (["graph", "ring_lattice:k=8", "-n", "8"], ["got k = 8 for 8 replicas, expected less than n"]),
-        (["graph", "ring_lattice:k=3", "-n", "8"], ["got k = 3", "give 2 or 4"]),
+        (["graph", "ring_lattice:k=8", "-n", "8"], ["k must be less than n, but got k = 8 for 8 replicas"]),
+        (["graph", "ring_lattice:k=3", "-n", "8"], ["must be even, but got 3", "Use 2 or 4"]),
         (["graph", "ring", "-n", "8", "--weights", "unform"], ["did you mean 'uniform'?"]),
         (["graph", "exponential", "-n", "8", "--weights", "metropolis"], ["is directed: replica 0 receives from"]),
         (["graph", "file:nowhere.edges", "-n", "8"], ["the file cannot be read: No such file"]),
         (["graph", "ring", "-n", "8", "--epsilon", "2"], ["got epsilon = 2.0"]),
-        (["graph", "ring", "-n", "8", "--plot", "ring.gif"], ["name that ends in .png"]),
-        (["graph", "ring", "-n", "8", "--round", "-1"], ["got -1 for round: expected"]),
+        (["graph", "ring", "-n", "8", "--plot", "ring.gif"], ["name must end in .png"]),
+        (["graph", "ring", "-n", "8", "--round", "-1"], ["round must be a non-negative integer, but got -1"]),
         (["recommend", "-n", "8", "--link", "network:latency=1"], ["unknown link 'network'"]),
-        (["recommend", "hypercube", "-n", "6"], ["expected a power of two: 4 or 8"]),
+        (["recommend", "hypercube", "-n", "6"], ["must be a power of two, such as 4 or 8"]),
         (["graph", "ring", "-n", "100000000000000000000"], ["must be between 1 and 10,000,000 replicas"]),
-        (["graph", "alternating", "-n", "100000"], ["graph 'alternating", "expected at most 20,000,000"]),
-        (["graph", "erdos_renyi", "-n", "100000"], ["expected at most 20,000,000"]),
-        (["recommend", "base_k:k=99999", "-n", "100000"], ["graph 'base_k:k=99999", "expected at most 20,000,000"]),
+        (["graph", "alternating", "-n", "100000"], ["graph 'alternating", "the limit is 20,000,000"]),
+        (["graph", "erdos_renyi", "-n", "100000"], ["the limit is 20,000,000"]),
+        (["recommend", "base_k:k=99999", "-n", "100000"], ["graph 'base_k:k=99999", "the limit is 20,000,000"]),
         (["graph", "ring", "torus", "-n", "1", "--plot", "one.png"], ["a single replica needs no consensus"]),
         (["recommend", "-n", "1", "--plot", "one.png"], ["there is nothing to plot"]),
-        (["graph", "ring", "-n", "8", "--plot", "."], ["name that ends in .png"]),
+        (["graph", "ring", "-n", "8", "--plot", "."], ["name must end in .png"]),
         (["recommend", "-n", "8", "--link", "inter_node"], ["Set any of inter_node:latency=…"]),
         (["recommend", "-n", "8", *["--link", "intra_node:latency=1"] * 2], ["Link 'intra_node' is given twice"]),
         (["recommend", "-n", "8", "--parameters", "inf"], ["got parameters = inf"]),
         (["graph", "ring", "-n", "8", "--bytes_per_parameter", "inf"], ["got bytes_per_parameter = inf"]),
-        (["graph", "file:/dev/zero", "-n", "8"], ["/dev/zero is no regular file"]),
-        (["graph", "torus:shape=2x4,dimensions=2", "-n", "8"], ["got both shape and dimensions"]),
-        (["graph", "random_ring:weights=fastest", "-n", "8"], ["solve a program in every round"]),
+        (["graph", "file:/dev/zero", "-n", "8"], ["/dev/zero is not a regular file"]),
+        (["graph", "torus:shape=2x4,dimensions=2", "-n", "8"], ["`shape` cannot be combined with `dimensions`"]),
+        (["graph", "random_ring:weights=fastest", "-n", "8"], ["be optimized in every round"]),
     ],
 )
 def test_errors_end_with_status_2(capsys: pytest.CaptureFixture, argv: list[str], messages: list[str]) -> None:
@@ -210,4 +212,4 @@ def test_consensus_after_the_simulated_rounds_is_not_called_never(capsys: pytest
 
 def test_a_pipe_is_refused_as_a_file_of_edges(capsys: pytest.CaptureFixture, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
-    assert "pipe is no regular file" in run_refused(capsys, "graph", f"file:{tmp_path / 'pipe'}", "-n", "4")
+    assert "pipe is not a regular file" in run_refused(capsys, "graph", f"file:{tmp_path / 'pipe'}", "-n", "4")

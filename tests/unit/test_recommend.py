@@ -120,7 +120,7 @@ def test_recommendations_for_few_replicas(n: int) -> None:
         ({"slowdown": 0.5}, "got slowdown = 0.5, expected a factor of at least 1"),
         ({"slowdown": 2}, "slowdown = 2 requires `compute`"),
         ({"graphs": ("rign",)}, "did you mean 'ring'?"),
-        ({"graphs": ("torus",), "n": 7}, "7 replicas make no torus"),
+        ({"graphs": ("torus",), "n": 7}, "7 replicas cannot form a torus"),
     ],
 )
 def test_invalid_arguments_are_refused(options: dict[str, Any], message: str) -> None:

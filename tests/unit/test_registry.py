@@ -124,7 +124,7 @@ def test_a_graph_may_return_its_edges(monkeypatch: pytest.MonkeyPatch, container
 @pytest.mark.parametrize("edge", [(0, 3), (-1, 0), (0, 1.5), (0, 1, 2), 1, "01"])
 def test_returned_edges_are_pairs_of_ranks(monkeypatch: pytest.MonkeyPatch, edge: Any) -> None:
     monkeypatch.setitem(GRAPHS, "own", lambda n: [(0, 1), edge])
-    with pytest.raises(ValueError, match=re.escape(f"got the edge {edge!r}, expected a pair of ranks from 0 to 2")):
+    with pytest.raises(ValueError, match=re.escape(f"an edge must be a pair of ranks from 0 to 2, but got {edge!r}")):
         graphs.schedule("own", 3)
 
 

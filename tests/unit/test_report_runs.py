@@ -107,5 +107,5 @@ def test_damaged_configurations_are_refused(tmp_path: Path, wrong: dict[str, Any
 @pytest.mark.parametrize("name", ["x.jpg", "x", "folder.png"])
 def test_a_plot_that_cannot_be_written_is_refused(tmp_path: Path, name: str) -> None:
     (tmp_path / "folder.png").mkdir()
-    with pytest.raises(ValueError, match=r"ends in \.png|cannot be written"):
+    with pytest.raises(ValueError, match=r"must end in \.png|cannot be written"):
         compare.draw([run(tmp_path / "a", [0.1])], tmp_path / name)

@@ -66,11 +66,11 @@ def test_a_run_in_which_replicas_die_goes_on_from_its_checkpoint(tmp_path: Path)
 
 
 def test_simulated_replicas_without_a_common_clock_stay_alive(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="got failures with algorithm 'adpsgd'"):
+    with pytest.raises(ValueError, match="failures cannot be simulated with algorithm 'adpsgd'"):
         simulate(TrainConfig(n=4, algorithm="adpsgd", graph="ring", failures="2@15", run=str(tmp_path / "run")))
 
 
 @pytest.mark.parametrize("text", ["2", "4@1", "1@2,1@3", "0@1,1@1,2@1,3@1", "x@2"])
 def test_impossible_failures_are_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="got failures = "):
+    with pytest.raises(ValueError, match="--failures must .*, but got "):
         parse_failures(text, 4)

@@ -162,8 +162,8 @@ def test_nothing_warns_where_steps_are_long_enough_or_the_gain_is_declined(metho
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"algorithm": "adaptive_groups", "graph": "ring"}, "cannot be combined with a graph"),
-        ({"algorithm": "adaptive_groups", "group_size": 2}, "cannot be combined with group_size"),
+        ({"algorithm": "adaptive_groups", "graph": "ring"}, "`graph` cannot be combined with"),
+        ({"algorithm": "adaptive_groups", "group_size": 2}, "`group_size` cannot be combined with"),
         ({"algorithm": "adaptive_groups:tolerance=0"}, "tolerance = 0, expected a number above 0"),
         ({"algorithm": "adaptive_groups:max_period=0.5"}, "max_period = 0.5"),
         ({"algorithm": "dpsgd:gain=2"}, "gain = 2, expected true or false"),

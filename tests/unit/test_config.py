@@ -112,7 +112,7 @@ def test_what_cannot_be_trained_is_refused(config: TrainConfig, text: str) -> No
     [
         (
             TrainConfig(graph="ring", algorithm="quasi_global"),
-            "'quasi_global', which has a momentum of its own. Set .* 'quasi_global:momentum=0.9'",
+            "'quasi_global', which has a momentum of its own. Set the optimizer's momentum to 0 and use ",
         ),
         (
             TrainConfig(graph="ring", algorithm="average_state:base=quasi_global"),
@@ -149,11 +149,11 @@ def test_what_cannot_be_trained_is_refused(config: TrainConfig, text: str) -> No
         ),
         (
             TrainConfig(group_size="2", algorithm="allreduce"),
-            "`group_size` .* 'allreduce', which averages over all ranks",
+            "`group_size` cannot be combined with algorithm 'allreduce', which averages over all ranks",
         ),
         (TrainConfig(group_size="2", algorithm="choco", graph="ring"), "'choco', which works between single ranks"),
         (
-            TrainConfig(graph="ring", algorithm="local_sgd", overlap=True),
+            TrainConfig(graph="ring", algorithm="dsgd_ac", overlap=True),
             "cannot overlap its exchange",
         ),
     ],

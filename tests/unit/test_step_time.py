@@ -61,8 +61,10 @@ def test_recommend_and_the_clock_agree_on_periodic_methods() -> None:
 
 
 @pytest.mark.parametrize("bandwidth", [125e6, 12.5e9])
-def test_a_late_average_saves_as_much_as_any_overlap(bandwidth: float) -> None:
-    blocking = 4 * clocked(bandwidth, algorithm="diloco:period=4,delay=2")
-    overlapped = 4 * clocked(bandwidth, algorithm="diloco:period=4,delay=2", overlap=True)
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_late_average_saves_as_much_as_any_overlap(bandwidth: float, overlap: bool) -> None:
+    """As on ranks, a late average does not need the option."""
+    blocking = 4 * clocked(bandwidth, algorithm="diloco:period=4")
+    overlapped = 4 * clocked(bandwidth, algorithm="diloco:period=4,delay=2", overlap=overlap)
     exchange = blocking - 4 * COMPUTE
     assert blocking - overlapped == pytest.approx(HIDDEN * min(2 * COMPUTE, exchange))

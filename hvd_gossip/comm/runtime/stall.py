@@ -105,7 +105,6 @@ def describe(rank: int) -> str:
     return _thread.contexts[-1].describe(rank)
 
 
-@profiled("wait")
 def wait(done: Callable[[], bool], rank: int | None = None, needs_all: bool = True, nap: float = 0.0) -> float:
     """Wait until something is done, and return the seconds that it took.
 
@@ -119,6 +118,14 @@ def wait(done: Callable[[], bool], rank: int | None = None, needs_all: bool = Tr
         nap: seconds to sleep between all looks, where it is known to take that long.
     """
     start = time.monotonic()
+    # Most waits are over at once, and should not pay for the profiler's range.
+    if not nap and done():
+        return time.monotonic() - start
+    return _poll(done, rank, needs_all, nap, start)
+
+
+@profiled("wait")
+def _poll(done: Callable[[], bool], rank: int | None, needs_all: bool, nap: float, start: float) -> float:
     for _ in range(0 if nap else SPINS):
         if done():
             return time.monotonic() - start

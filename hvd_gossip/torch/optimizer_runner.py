@@ -12,7 +12,6 @@ from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
-from hvd_gossip.algorithms.automatic_graph import is_built_in
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.feedback.gain import describe_method, warn_of_short_steps
 from hvd_gossip.algorithms.kept_weights import KeptWeights
@@ -34,7 +33,6 @@ from hvd_gossip.torch.flat_runner import FlatRunner
 from hvd_gossip.torch.mixer_builder import MixerBuilder
 from hvd_gossip.torch.non_finite import FiniteCheck, ScalerState, SharedOverflow, unscale
 from hvd_gossip.torch.overlap import ParameterGuard, warn_of_blocking
-from hvd_gossip.torch.pending_work import EndsWithMix
 from hvd_gossip.torch.rank_feedback import RankFeedback
 from hvd_gossip.torch.trained_parameters import parameters_of
 from hvd_gossip.utils.logs import get_logger
@@ -242,8 +240,7 @@ class OptimizerRunner(FlatRunner):
             self.kept_weights.begin(self._optimizer)
         with self.flat as x:
             self.pending.before_step(x, self._state)
-            ends_with_mix = self.pending.guard and not is_built_in(self.algorithm)
-            self.finish_step(partial(self._update, update), EndsWithMix(self.pending) if ends_with_mix else None)
+            self.finish_step(partial(self._update, update))
             self.pending.after_step(x, self._state)
         self.pending.when_averaged(partial(after_average, self.feedback, self.kept_weights))
 

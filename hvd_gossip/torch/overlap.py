@@ -19,7 +19,14 @@ from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.wide_parameters import WideParameters
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["ParameterGuard", "exchanges_paused", "outside_transforms", "overlap_exchanges", "warn_of_blocking"]
+__all__ = [
+    "STEPS_BEFORE_WARNING",
+    "ParameterGuard",
+    "exchanges_paused",
+    "outside_transforms",
+    "overlap_exchanges",
+    "warn_of_blocking",
+]
 
 _paused = False
 

@@ -26,13 +26,13 @@ from hvd_gossip.comm.mixers.streaming import PartialAverage, StreamingMixer
 from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.comm.transport.votes import Votes
 from hvd_gossip.compat.attributes import keep_old_start
-from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer, assign, mix_last
+from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer, assign
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.work import Work
 from hvd_gossip.mixing.writes import WriteDetector
-from hvd_gossip.torch.overlap import ParameterGuard, outside_transforms, warn_of_blocking
+from hvd_gossip.torch.overlap import STEPS_BEFORE_WARNING, ParameterGuard, outside_transforms, warn_of_blocking
 
-__all__ = ["EndsWithMix", "PendingWork", "finish_averages"]
+__all__ = ["PendingWork", "finish_averages"]
 
 _deferring: set[PendingWork] = set()
 """The owners of deferred averages. The last average of an optimizer may outlive it."""
@@ -66,6 +66,7 @@ class PendingWork(DelegatingMixer):
         self._resources = resources
         self._lock = threading.RLock()
         self._has_warned = False
+        self._blocking_mixes = 0
         self.guard: ParameterGuard | None = None
         self._deferred: Work | None = None
         self.use(mixer)
@@ -101,8 +102,7 @@ class PendingWork(DelegatingMixer):
         works = [self._deferred, self._partial, *(work for _, work in self._early + self._late)]
         return sum(work is not None and work.is_pending for work in works)
 
-    def is_bound(self, buffers: Buffers | None) -> bool:
-        """Return whether these are the buffers of the bound parameters."""
+    def _is_bound(self, buffers: Buffers | None) -> bool:
         return self._bound is not None and buffers is self._bound.buffers
 
     def set_round(self, round: int, epoch: int) -> None:
@@ -128,10 +128,14 @@ class PendingWork(DelegatingMixer):
     def can_overlap(self, average: Average) -> bool:
         """Return whether the mixer can run an average in the background, and warn once if it cannot."""
         reason = self._mixer.why_blocking(average)
-        if reason and not self._has_warned and self._resources.world.rank == 0:
+        if reason:
+            self._warn_once(reason)
+        return reason is None
+
+    def _warn_once(self, reason: str) -> None:
+        if not self._has_warned and self._resources.world.rank == 0:
             self._has_warned = True
             warn_of_blocking(reason)
-        return reason is None
 
     @keep_old_start
     def start(self, average: Average, out: Buffers | None = None) -> Work:
@@ -141,7 +145,7 @@ class PendingWork(DelegatingMixer):
             self._work_writes = WriteDetector()
             self._work_writes.watch(self._partial.source)
             return self._partial
-        if self.is_bound(out):
+        if self._is_bound(out):
             return self._defer(average, out)
         if not self.can_overlap(average):
             return super().start(average, out)
@@ -171,6 +175,7 @@ class PendingWork(DelegatingMixer):
     # Deferred averages
 
     def _defer(self, average: Average, out: Buffers | None) -> Work:
+        self._blocking_mixes = 0
         guard = self.guard
         if not (guard and self._may_defer and guard.can_protect() and self.can_overlap(average)):
             return super().start(average, out)
@@ -231,7 +236,7 @@ class PendingWork(DelegatingMixer):
     def start_early(self, averages: Sequence[Average]) -> None:
         """Start averages that the next step will ask for by `mix` or `allreduce_mean`."""
         for average in filter(self.can_overlap, averages):
-            if self._bound and self.is_bound(average.buffers):
+            if self._bound and self._is_bound(average.buffers):
                 work = self._mixer.start(average)
                 self._work_writes = WriteDetector(slots=self._bound.slots_of(self._bound.parameters))
                 self._work_writes.watch(work.source)
@@ -241,8 +246,15 @@ class PendingWork(DelegatingMixer):
             self._early.append((average, work))
 
     def mix(self, buffers: Buffers) -> None:
-        if not self._take_early(buffers, is_global=False):
-            self._mixer.mix(buffers)
+        if self._take_early(buffers, is_global=False):
+            return
+        self._mixer.mix(buffers)
+        if self.guard and self._is_bound(buffers):
+            self._blocking_mixes += 1
+            if self._blocking_mixes == STEPS_BEFORE_WARNING:
+                self._warn_once(
+                    f"algorithm {self._algorithm.name!r} ends its step with mixer.mix. Use mix_last instead"
+                )
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         if not self._take_early(buffers, is_global=True):
@@ -256,7 +268,7 @@ class PendingWork(DelegatingMixer):
         _, work = self._early.pop(matches.index(True))
         with self.traffic.timed():
             # Searching before the wait lets a slow link hide the search too.
-            write = self._work_writes.find(x) if self.is_bound(x) else None
+            write = self._work_writes.find(x) if self._is_bound(x) else None
         result = work.wait()
         with self.traffic.timed():
             # What the script wrote in the meantime counts as written after the average.
@@ -357,24 +369,3 @@ class PendingWork(DelegatingMixer):
         if not self.writes.memory:
             return self.saved
         return {**self.writes.state_dict(), "has_replaced": self.has_replaced}
-
-
-class EndsWithMix(DelegatingMixer):
-    """For a user's algorithm that declares `overlaps_forward` and ends with `mix`, as it had to before `mix_last`."""
-
-    _mixer: PendingWork
-
-    def mix(self, buffers: Buffers) -> None:
-        if self._mixer.is_bound(buffers):
-            mix_last(self._mixer, buffers)
-        else:
-            self._mixer.mix(buffers)
-
-    def can_overlap(self, average: Average) -> bool:
-        return self._mixer.can_overlap(average)
-
-    def start(self, *args: Any, **kwargs: Any) -> Work:
-        return self._mixer.start(*args, **kwargs)
-
-    def wait_all(self) -> None:
-        self._mixer.wait_all()

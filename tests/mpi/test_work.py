@@ -1,5 +1,7 @@
 """`Mixer.start` and `Work` in a user's algorithm, and the ranges that a step shows in `torch.profiler`."""
 
+import time
+
 import pytest
 import torch
 from test_optimizer import OPTIMIZERS, backward, model, parameters_equal
@@ -27,12 +29,12 @@ class Steps(Algorithm):
         self.function(x, local.update, mixer)
 
 
-def train(here, algorithm, overlaps=False, **options):
+def train(here, algorithm, overlaps=False, steps=4, **options):
     module = model()
     optimizer = OPTIMIZERS["momentum"](module.parameters())
     overlap = module if overlaps else None
     hvd.DistributedOptimizer(optimizer, algorithm=algorithm, graph="one_peer_exponential", overlap=overlap, **options)
-    for number in range(4):
+    for number in range(steps):
         step(module, optimizer, number + 10 * here.rank)
     return module, optimizer.gossip
 
@@ -93,11 +95,26 @@ def ends_with_mix_last(x, update, mixer):
     mix_last(mixer, x)
 
 
-@pytest.mark.parametrize("function", [ends_with_mix, ends_with_mix_last])
-def test_the_last_average_of_a_users_algorithm_is_deferred(here, background, function):
-    module, gossip = train(here, Steps(function, overlaps_forward=True), overlaps=True)
+def test_the_last_average_of_a_users_algorithm_is_deferred(here, background):
+    module, gossip = train(here, Steps(ends_with_mix_last, overlaps_forward=True), overlaps=True)
     assert gossip.pending.count == 1
     parameters_equal(module, train(here, "dpsgd")[0], exact=True)
+
+
+def test_an_algorithm_that_ends_with_mix_blocks_and_says_so(here, background, recwarn):
+    module, gossip = train(here, Steps(ends_with_mix, overlaps_forward=True), overlaps=True, steps=21)
+    assert gossip.pending.count == 0
+    assert ["Use mix_last" in str(warning.message) for warning in recwarn] == [True] * (here.rank == 0)
+    parameters_equal(module, train(here, "dpsgd", steps=21)[0], exact=True)
+
+
+def test_a_mix_before_the_last_average_blocks(here):
+    def twice(x, update, mixer):
+        mixer.mix(x)
+        ends_with_mix_last(x, update, mixer)
+
+    modules = [train(here, Steps(twice, overlaps_forward=True), overlaps, steps=21)[0] for overlaps in (False, True)]
+    parameters_equal(*modules, exact=True)
 
 
 def test_mix_blocks_with_overlap(here, background):
@@ -165,3 +182,15 @@ def test_a_profile_names_the_parts_of_a_step(here, background, overlaps, name):
     counts = {event.key: event.count for event in profiler.key_averages()}
     assert counts["hvd_gossip::update"] == 3
     assert counts[f"hvd_gossip::{name}"] >= 3
+
+
+@pytest.mark.filterwarnings("ignore:.*Profiler clears events")
+def test_a_profile_shows_the_wait_for_a_straggler(here, background):
+    module, optimizer = pair("dpsgd", "complete")[0]
+    step(module, optimizer, 0)
+    with profile(activities=[ProfilerActivity.CPU]) as profiler:
+        here.barrier()
+        time.sleep(0.3 * (here.rank == 0))
+        step(module, optimizer, 1)
+    waits = [event for event in profiler.events() if event.name == "hvd_gossip::wait" and event.cpu_parent]
+    assert here.rank == 0 or any(event.cpu_parent.name == "hvd_gossip::exchange" for event in waits)

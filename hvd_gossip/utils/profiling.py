@@ -7,10 +7,16 @@ from collections.abc import Callable
 from functools import wraps
 from typing import ParamSpec, TypeVar
 
-__all__ = ["profiled"]
+__all__ = ["is_profiling", "profiled"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+
+def is_profiling() -> bool:
+    """Return whether a profiler is running. This does not import PyTorch, which some commands must not load."""
+    profiler = sys.modules.get("torch.autograd.profiler")
+    return profiler is not None and profiler._is_profiler_enabled
 
 
 def profiled(name: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
@@ -20,11 +26,10 @@ def profiled(name: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            # Some commands must not import PyTorch, and `record_function` takes microseconds even without a profiler.
-            profiler = sys.modules.get("torch.autograd.profiler")
-            if profiler is None or not profiler._is_profiler_enabled:
+            # `record_function` takes microseconds even without a profiler.
+            if not is_profiling():
                 return function(*args, **kwargs)
-            with profiler.record_function(label):
+            with sys.modules["torch.autograd.profiler"].record_function(label):
                 return function(*args, **kwargs)
 
         return call

@@ -16,12 +16,23 @@ from typing import TYPE_CHECKING, NamedTuple
 from hvd_gossip.comm.runtime import job, mpi as MPI, process, shutdown
 from hvd_gossip.compat.spellings import read_variable
 from hvd_gossip.utils.logs import get_logger, with_prefix
-from hvd_gossip.utils.profiling import profiled
+from hvd_gossip.utils.profiling import is_profiling, profiled
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
 
-__all__ = ["Monitor", "StallContext", "StallReporter", "Waiting", "describe", "limited", "monitor", "rank_list", "wait"]
+__all__ = [
+    "Monitor",
+    "StallContext",
+    "StallReporter",
+    "Waiting",
+    "describe",
+    "limited",
+    "monitor",
+    "rank_list",
+    "spins",
+    "wait",
+]
 
 logger = get_logger(__name__)
 
@@ -103,6 +114,11 @@ _thread = _Contexts()
 def describe(rank: int) -> str:
     """Return another rank, and the operation that this thread is in, in words."""
     return _thread.contexts[-1].describe(rank)
+
+
+def spins() -> int:
+    """Return how often a transport may poll by itself before it calls `wait`; a profile has to show the whole wait."""
+    return 0 if is_profiling() else SPINS
 
 
 def wait(done: Callable[[], bool], rank: int | None = None, needs_all: bool = True, nap: float = 0.0) -> float:

@@ -135,7 +135,7 @@ class SharedBuffers:
         flags[FINGERPRINT] = fingerprint
         self._fence()
         flags[POSTED] = number
-        if peers.wait_posted(number, stall.SPINS) < len(peers.sources):
+        if peers.wait_posted(number, stall.spins()) < len(peers.sources):
             self._wait_for(peers.sources, POSTED, number)
         self._peers = peers
         self.waited += time.perf_counter() - start
@@ -155,7 +155,7 @@ class SharedBuffers:
     def wait(self) -> None:
         """Wait until all destinations have read this rank."""
         start = time.perf_counter()
-        if self._peers.wait_completed(self._rounds, stall.SPINS) < len(self._peers.destinations):
+        if self._peers.wait_completed(self._rounds, stall.spins()) < len(self._peers.destinations):
             self._wait_for(self._peers.destinations, COMPLETED, self._rounds)
         self.waited += time.perf_counter() - start
 

@@ -166,6 +166,10 @@ RULES = (
             "Set the optimizer's momentum to 0 and use '{name}:momentum={options.momentum}'.",
         ),
     ),
+    Rule(
+        lambda a, o: o.overlap and a.asynchronous,
+        conflict("`overlap`", "which always averages in the background", "Remove `overlap`."),
+    ),
     Rule(lambda a, o: o.overlap and not can_overlap(a), conflict("`overlap`", "which cannot overlap its exchange")),
     Rule(
         lambda a, o: o.parts and not a.capabilities.overlaps_forward,
@@ -213,7 +217,10 @@ RULES = (
 def matching_rules(algorithm: Algorithm, options: Options, *effects: Effect) -> list[str]:
     """Return the messages of the rules with these effects that apply."""
     rules = (rule for rule in RULES if rule.effect in effects and rule.applies(algorithm, options))
-    return [rule.message.format(name=algorithm.name, options=options) for rule in rules]
+    # Users know `local_sgd` by that name, and not by the name of its class.
+    typed = (algorithm.built_from or "").partition(":")[0]
+    name = typed if typed and not is_auto(typed) else algorithm.name
+    return [rule.message.format(name=name, options=options) for rule in rules]
 
 
 def check_options(algorithm: Algorithm, options: Options) -> Algorithm:

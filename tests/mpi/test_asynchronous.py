@@ -338,5 +338,5 @@ def test_optimizers_that_evaluate_a_closure_are_refused(here):
     with pytest.raises(ValueError, match="evaluates its closure several times"):
         hvd.DistributedOptimizer(torch.optim.LBFGS([torch.nn.Parameter(torch.ones(2))]), algorithm="adpsgd")
     model = torch.nn.Linear(2, 2)
-    with pytest.raises(ValueError, match="cannot overlap"):
+    with pytest.raises(ValueError, match="always averages in the background"):
         hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), algorithm="adpsgd", overlap=model)

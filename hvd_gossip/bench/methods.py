@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import fcntl
 import importlib.util
-import os
-import socket
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -13,13 +10,13 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.distributed import TCPStore
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod as horovod_transport
+from hvd_gossip.comm.transport.default_group import start_default_group
 from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -37,8 +34,6 @@ __all__ = [
 
 POLLING = ("Horovod", "AD-PSGD")
 """Parts of the names of methods whose threads take cores from the others until they are freed."""
-SIOCGIFADDR = 0x8915
-"""Asks Linux for the address of an interface."""
 
 
 class Training(NamedTuple):
@@ -196,36 +191,10 @@ def decent_dp(world: World, model: nn.Module, local: MakeOptimizer) -> Training:
 
 def start_gloo(world: World) -> bool:
     """Start torch.distributed on the ranks of the job, unless it runs; return False, with a warning, if it cannot."""
-    if torch.distributed.is_initialized():
-        return True
-    on_one_node = world.node.Get_size() == world.size
-    host = "127.0.0.1" if on_one_node else own_address()
-    if not on_one_node and any(world.allgather(host.startswith("127."))):
+    try:
+        start_default_group(world, "gloo")
+    except ValueError as error:
         if world.rank == 0:
-            warn_user(
-                "Skipping Gloo because a host name does not resolve to a reachable address. Set GLOO_SOCKET_IFNAME."
-            )
+            warn_user(f"Skipping Gloo. {error}")
         return False
-    store = None
-    if world.rank == 0:
-        # Listening before the port is named, and on this address alone, keeps others away from it.
-        server = socket.create_server((host, 0))
-        port = server.getsockname()[1]
-        store = TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=server.detach())
-    host, port = world.bcast((host, store.port) if store else None)
-    if on_one_node:
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
-    store = store or TCPStore(host, port, is_master=False)
-    torch.distributed.init_process_group("gloo", store=store, rank=world.rank, world_size=world.size)
     return True
-
-
-def own_address() -> str:
-    """Return the address that Gloo uses: that of the interface it is given, or that of this host's name."""
-    if not (interface := os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]):
-        try:
-            return socket.gethostbyname(socket.gethostname())
-        except OSError:
-            return "127.0.0.1"
-    with socket.socket() as probe:
-        return socket.inet_ntoa(fcntl.ioctl(probe, SIOCGIFADDR, interface.encode().ljust(40, b"\0"))[20:24])

@@ -1,0 +1,61 @@
+"""The default process group of torch.distributed, started from the ranks of MPI."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import socket
+
+import torch.distributed as dist
+
+from hvd_gossip.comm.runtime.collective_checks import collective_error
+from hvd_gossip.comm.runtime.world import World
+
+__all__ = ["start_default_group"]
+
+SIOCGIFADDR = 0x8915
+"""Linux's request for the address of a network interface."""
+
+
+def start_default_group(world: World, backend: str) -> None:
+    """Start torch.distributed on all ranks, unless it is running.
+
+    Raises:
+        ValueError: on every rank, when the nodes have no address at which they can reach each other.
+    """
+    world.check_same("whether torch.distributed is initialized", dist.is_initialized())
+    if dist.is_initialized():
+        return
+    is_one_node = world.local_size == world.size
+    host = "127.0.0.1" if is_one_node else world.run_collectively(own_address)
+    if not is_one_node and any(world.allgather(host.startswith("127."))):
+        raise collective_error(
+            "A host name does not resolve to an address that other nodes can reach. Set GLOO_SOCKET_IFNAME to the "
+            "name of the network interface."
+        )
+    store = None
+    if world.rank == 0:
+        # The socket listens on this address alone, and before its port is announced, so nobody else can take it.
+        server = socket.create_server((host, 0))
+        port = server.getsockname()[1]
+        store = dist.TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=server.detach())
+    host, port = world.bcast((host, store.port) if store else None)
+    if is_one_node:
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+    store = store or dist.TCPStore(host, port, is_master=False)
+    dist.init_process_group(backend, store=store, rank=world.rank, world_size=world.size)
+
+
+def own_address() -> str:
+    """Return the address that Gloo uses: that of the interface it is given, or that of this host's name."""
+    if not (interface := os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]):
+        try:
+            return socket.gethostbyname(socket.gethostname())
+        except OSError:
+            return "127.0.0.1"
+    with socket.socket() as probe:
+        try:
+            answer = fcntl.ioctl(probe, SIOCGIFADDR, interface.encode().ljust(40, b"\0"))
+        except OSError as error:
+            raise ValueError(f"GLOO_SOCKET_IFNAME is {interface!r}, which has no IPv4 address ({error}).") from error
+    return socket.inet_ntoa(answer[20:24])

@@ -81,6 +81,7 @@ if chosen mpi; then
   done
   # shellcheck disable=SC2086
   tests mpi-n7 mpirun -n 7 python -m pytest $exchange
+  tests mpi-n6 mpirun -n 6 python -m pytest tests/mpi/test_sharded.py -k "equals_a_simulated or exchange or resumes"
 elif chosen quick; then
   tests mpi-n2 mpirun -n 2 python -m pytest --quick \
     tests/mpi/test_{neighbor,shared,optimizer,algorithms,asynchronous,collective_operations,neighbor_operations}.py

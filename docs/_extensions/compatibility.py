@@ -19,6 +19,7 @@ COLUMNS = {
     "groups": Options(group_size=True),
     "fit to link": Options(fit_to_link=True),
     "fault tolerance": Options(on_failure=True),
+    "FSDP": Options(is_sharded=True),
     "NCCL, Gloo": Options(transport="nccl", allreduce_backend="nccl"),
 }
 REQUIRED = {"periodic_gossip": ":period=2", "periodic_global_average": ":period=2"}

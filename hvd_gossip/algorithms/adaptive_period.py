@@ -60,7 +60,9 @@ class AdaptivePeriod(Algorithm):
     """
 
     name = "adaptive_period"
-    capabilities = Capabilities(mixes_parameters=True, shares_state=True, has_state_per_parameter=True)
+    capabilities = Capabilities(
+        mixes_parameters=True, shares_state=True, has_state_per_parameter=True, supports_shards=False
+    )
 
     def __init__(self, period: int = 4, initial: int = 100, low: float = 0.7, high: float = 1.3) -> None:
         self.period = check_integer("period", period, algorithm=self.name)

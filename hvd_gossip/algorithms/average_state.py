@@ -58,6 +58,7 @@ class AverageState(Algorithm):
             allows_local_steps=False,
             mixes_parameters=False,
             averages_state=True,
+            supports_shards=False,
         )
 
     def prepare(self, schedule: Schedule) -> Schedule:

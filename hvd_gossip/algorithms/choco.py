@@ -53,7 +53,9 @@ class Choco(Algorithm):
 
     name = "choco"
     requirements = Requirements(symmetric=True, doubly_stochastic=True, static=True)
-    capabilities = Capabilities(allows_compression=False, allows_local_steps=True, supports_groups=False)
+    capabilities = Capabilities(
+        allows_compression=False, allows_local_steps=True, supports_groups=False, supports_shards=False
+    )
 
     def __init__(self, compressor: str | Compressor = "top_k:fraction=0.1", gamma: float = 0.5) -> None:
         self.compressor = build_compressor(compressor)

@@ -42,6 +42,8 @@ class Options(NamedTuple):
     Attributes:
         sums: whether `op` is anything but `Average`.
         momentum: that of the local optimizer.
+        is_sharded: whether FSDP shards each replica over several ranks.
+        is_custom_optimizer: whether the optimizer is not one of PyTorch's, and so may keep weights of its own.
         is_simulated: whether all replicas run in one process.
     """
 
@@ -60,6 +62,9 @@ class Options(NamedTuple):
     probe_every: bool = False
     dynamic_sharding: bool = False
     global_progress: bool = False
+    process_set: bool = False
+    is_sharded: bool = False
+    is_custom_optimizer: bool = False
     is_simulated: bool = False
 
 
@@ -127,6 +132,19 @@ RULES = (
     Rule(lambda a, o: o.fit_to_link and o.overlap, option_conflict("`overlap`", "`fit_to_link`")),
     Rule(lambda a, o: o.fit_to_link and o.group_size, option_conflict("`group_size`", "`fit_to_link`")),
     Rule(lambda a, o: o.fit_to_link and o.on_failure, option_conflict("`on_failure`", "`fit_to_link`")),
+    Rule(lambda a, o: o.is_sharded and o.overlap, option_conflict("`overlap`", "a sharded model")),
+    Rule(lambda a, o: o.is_sharded and o.fit_to_link, option_conflict("`fit_to_link`", "a sharded model")),
+    Rule(lambda a, o: o.is_sharded and o.on_failure, option_conflict("`on_failure`", "a sharded model")),
+    Rule(lambda a, o: o.is_sharded and o.process_set, option_conflict("`process_set`", "a sharded model")),
+    Rule(
+        lambda a, o: o.is_sharded and (a.asynchronous or not a.capabilities.supports_shards),
+        conflict("A sharded model", "which needs the whole model on each rank", "Use another algorithm."),
+    ),
+    Rule(
+        lambda a, o: o.is_sharded and o.is_custom_optimizer and not a.centralized,
+        "With a sharded model, gossip supports only the optimizers of torch.optim, because others may keep weights "
+        "that undo the averages. Use one of them, or algorithm='allreduce'.",
+    ),
     Rule(lambda a, o: o.graph and isinstance(a, AdaptiveGroups), conflict("`graph`", *OWN_GROUPS)),
     Rule(lambda a, o: o.group_size and isinstance(a, AdaptiveGroups), conflict("`group_size`", *OWN_GROUPS)),
     Rule(lambda a, o: o.group_size and a.centralized, conflict("`group_size`", ALL_RANKS)),

@@ -48,6 +48,7 @@ class Capabilities:
         shares_state: all replicas may continue from the state of one of them, so a single checkpoint is enough.
         has_state_per_parameter: its state consists of numbers, and of buffers like x with independent values. When
             parameters are frozen or added, the others then keep their state.
+        supports_shards: it may run on each shard of a model separately, because it treats all values independently.
     """
 
     uses_gradient: bool = False
@@ -64,6 +65,7 @@ class Capabilities:
     streams: bool = False
     shares_state: bool = False
     has_state_per_parameter: bool = False
+    supports_shards: bool = True
 
 
 class Pairing(NamedTuple):

@@ -122,6 +122,8 @@ from hvd_gossip.torch.optimizer import DistributedOptimizer
 from hvd_gossip.torch.optimizer_state import broadcast_optimizer_state
 from hvd_gossip.torch.probing import Probe, probe
 from hvd_gossip.torch.replacements import refuse_name
+from hvd_gossip.torch.sharded.mesh import init_device_mesh
+from hvd_gossip.torch.sharded.states import ReplicaState
 from hvd_gossip.torch.sync_batch_norm import SyncBatchNorm
 
 __all__ = [
@@ -149,6 +151,7 @@ __all__ = [
     "ProcessSet",
     "Product",
     "ReduceOp",
+    "ReplicaState",
     "Sum",
     "SyncBatchNorm",
     "add_process_set",
@@ -198,6 +201,7 @@ __all__ = [
     "in_neighbor_machine_ranks",
     "in_neighbor_ranks",
     "init",
+    "init_device_mesh",
     "is_homogeneous",
     "is_initialized",
     "join",

@@ -58,7 +58,7 @@ class AsynchronousRunner(OptimizerRunner):
         """Take one whole step; `update` is the optimizer's own."""
 
         def decayed_update() -> None:
-            with decayed_for(self._optimizer, self.mixer.elapsed):
+            with decayed_for(self.optimizer, self.mixer.elapsed):
                 update()
 
         super().step(decayed_update if self.algorithm.has_global_momentum else update)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from itertools import chain
 
 import torch
 from torch import Tensor, nn
@@ -24,9 +25,15 @@ from hvd_gossip.torch.runners import (
     parameters_restored,
     replacing,
 )
+from hvd_gossip.torch.sharded.mesh import describe_sharding, find_sharding, is_sharded, local, reshard
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["averageable", "averaged", "check_averageable", "consensus_distance", "copy_mean", "merge", "temporary_mean"]
+
+Parts = dict[World, list[Tensor]]
+"""Tensors by the ranks over which they are averaged."""
+Constants = dict[str, tuple[Tensor, int]]
+"""Tensors that need no average, by name and with their checksums."""
 
 
 def named_averageable(model: nn.Module) -> dict[str, Tensor]:
@@ -47,29 +54,40 @@ def named_averageable(model: nn.Module) -> dict[str, Tensor]:
 
 def averageable(model: nn.Module) -> list[Tensor]:
     """Return the values of floating-point parameters and persistent buffers, each once."""
-    return [unexpanded(tensor.detach()) for tensor in named_averageable(model).values()]
+    return [unexpanded(local(tensor).detach()) for tensor in named_averageable(model).values()]
 
 
-def split_constants(ranks: World, model: nn.Module) -> tuple[list[Tensor], dict[str, tuple[Tensor, int]]]:
-    """Return the tensors that have to be averaged, and by name the others with their checksums.
+def split_model(ranks: World, model: nn.Module) -> tuple[Parts, Constants]:
+    """Return the tensors that have to be averaged, and the constants; a shard is averaged with the same shards only."""
+    tensors = named_averageable(model)
+    sharded = {name: tensor for name, tensor in tensors.items() if is_sharded(tensor)}
+    plain, constants = split_constants(ranks, {name: t for name, t in tensors.items() if name not in sharded})
+    parts = {ranks: plain}
+    if sharded and (sharding := find_sharding(ranks, sharded.values())):
+        parts[sharding.peers], constant_shards = split_constants(sharding.peers, sharded)
+        constants |= constant_shards
+    return parts, constants
+
+
+def split_constants(ranks: World, tensors: Mapping[str, Tensor]) -> tuple[list[Tensor], Constants]:
+    """Return the tensors that have to be averaged, and the others.
 
     The others are frozen parameters and buffers that are equal on all ranks. Their mean would cost as much as that of
     trained ones, and could round them or overflow.
     """
-    tensors = named_averageable(model)
-    checksums = [-1 - ranks.rank if tensor.requires_grad else checksum(tensor) for tensor in tensors.values()]
+    checksums = [-1 - ranks.rank if tensor.requires_grad else checksum(local(tensor)) for tensor in tensors.values()]
     are_equal = ranks.are_same(checksums, "compare its frozen parameters and buffers")
     different, constants = [], {}
     for (name, tensor), number, is_equal in zip(tensors.items(), checksums, are_equal, strict=True):
         if is_equal and not tensor.requires_grad:
             constants[name] = (tensor, number)
         else:
-            different.append(unexpanded(tensor.detach()))
+            different.append(unexpanded(local(tensor).detach()))
     return different, constants
 
 
 @torch.no_grad()
-def take_means(ranks: World, tensors: Sequence[Tensor], kept: Mapping[tuple[int, str, int], Tensor]) -> None:
+def take_means(ranks: World, parts: Parts, kept: Mapping[tuple[int, str, int], Tensor]) -> None:
     """Replace a model's tensors by their means, and likewise the weights that its optimizers keep.
 
     The iterates of a schedule-free optimizer drift apart on non-IID data even while the parameters agree, so those of
@@ -77,7 +95,8 @@ def take_means(ranks: World, tensors: Sequence[Tensor], kept: Mapping[tuple[int,
     gradients that is not averaged.
     """
     with following_average():
-        allreduce.means_(ranks, tensors)
+        for peers, tensors in parts.items():
+            allreduce.means_(peers, tensors)
     keys = {key for key in kept if key[1] != STARTING_POINT}
     if ranks.allreduce_sum([len(keys)], "average the weights of its optimizer")[0]:
         # A rank that has had no gradient yet has no such weights.
@@ -99,7 +118,8 @@ def check_averageable(model: nn.Module, operation: str) -> None:
     def prepare() -> str:
         if not isinstance(model, nn.Module):
             raise ValueError(f"model must be a torch.nn.Module, but got {type(model).__name__}.")
-        tensors = [describe(tensor) for tensor in averageable(model)]
+        reshard(model)
+        tensors = [describe(tensor) + describe_sharding(tensor) for tensor in named_averageable(model).values()]
         return f"{operation} of a model with {len(tensors)} tensors: {', '.join(tensors)}"
 
     ranks = world.current()
@@ -163,25 +183,26 @@ def temporary_mean(
     """Do what `averaged` does; with `keeps_writes`, a tensor that is written inside keeps its new values."""
     ranks = world.current()
     check_averageable(model, "hvd.averaged")
-    tensors, constants = split_constants(ranks, model)
+    parts, constants = split_model(ranks, model)
     # Recalibration and forward passes change statistics and counters, which have to come back.
     counters = [norm.num_batches_tracked for norm in batch_norm.layers(model) if norm.num_batches_tracked is not None]
     frozen = {name: entry for name, entry in constants.items() if isinstance(entry[0], nn.Parameter)}
-    buffers = [unexpanded(tensor) for name, (tensor, _) in constants.items() if name not in frozen]
+    buffers = [unexpanded(local(tensor)) for name, (tensor, _) in constants.items() if name not in frozen]
     kept = kept_weights_of(model)
-    changed = [*tensors, *buffers, *counters, *kept.values()]
-    local = [tensor.clone() for tensor in changed]
+    changed = [*chain(*parts.values()), *buffers, *counters, *kept.values()]
+    own = [tensor.clone() for tensor in changed]
     checksums: list[int] = []
     try:
-        take_means(ranks, tensors, kept)
+        take_means(ranks, parts, kept)
         with parameters_restored():
             batch_norm.recalibrate(model, batches)
             if keeps_writes:
                 checksums = list(map(checksum, changed))
             yield
     finally:
+        reshard(model)
         with torch.no_grad():
-            for index, (tensor, value) in enumerate(zip(changed, local, strict=True)):
+            for index, (tensor, value) in enumerate(zip(changed, own, strict=True)):
                 if not checksums or checksum(tensor) == checksums[index]:
                     tensor.copy_(value)
     if not keeps_writes:
@@ -191,7 +212,7 @@ def temporary_mean(
 def warn_of_changes(frozen: Mapping[str, tuple[Tensor, int]]) -> None:
     """Warn if one of these parameters no longer has its checksum."""
     for name, (parameter, number) in frozen.items():
-        if checksum(parameter) != number:
+        if checksum(local(parameter)) != number:
             warn_user(
                 f"The frozen parameter {name!r} was changed inside hvd.averaged, which keeps no copy of it and cannot "
                 "restore it. Undo the change inside the block, or change a copy of the model."
@@ -217,11 +238,15 @@ def consensus_distance(model: nn.Module) -> float:
     ranks = world.current()
     check_averageable(model, "hvd.consensus_distance")
     square = torch.zeros((), dtype=torch.float64)
+    shards = list(filter(is_sharded, model.parameters()))
+    sharding = find_sharding(ranks, shards) if shards else None
     for parameter in model.parameters():
+        peers = sharding.peers if sharding and is_sharded(parameter) else ranks
         dtype = torch.complex128 if parameter.is_complex() else torch.float64
-        value = parameter.detach().to("cpu", dtype)
-        difference = value - allreduce.mean_(ranks, value.clone())
-        square += difference.abs().square().sum()
+        value = local(parameter).detach().to("cpu", dtype)
+        difference = value - allreduce.mean_(peers, value.clone())
+        # The mean over all ranks below must add up the shards of a replica.
+        square += difference.abs().square().sum() * (ranks.size // peers.size)
     return float(allreduce.mean_(ranks, square).sqrt())
 
 
@@ -258,10 +283,13 @@ def merge(model: nn.Module, batches: Iterable[Tensor] | None = None) -> nn.Modul
     """
     ranks = world.current()
     check_averageable(model, "hvd.merge")
-    tensors, _ = split_constants(ranks, model)
-    with replacing(tensors):
-        take_means(ranks, tensors, kept_weights_of(model))
+    parts, _ = split_model(ranks, model)
+    with ExitStack() as stack:
+        for peers, tensors in parts.items():
+            stack.enter_context(replacing(tensors, peers))
+        take_means(ranks, parts, kept_weights_of(model))
     batch_norm.recalibrate(model, batches)
+    reshard(model)
     return model
 
 

@@ -81,7 +81,8 @@ class FlatRunner(Runner):
         """End all exchanges in the background, because the parameters will change."""
 
     @property
-    def _optimizer(self) -> torch.optim.Optimizer:
+    def optimizer(self) -> torch.optim.Optimizer:
+        """The optimizer whose parameters are averaged."""
         optimizer = self._optimizer_reference()
         assert optimizer is not None
         return optimizer
@@ -92,7 +93,7 @@ class FlatRunner(Runner):
 
     def _trained(self) -> list[Tensor]:
         """Return the parameters that the next step averages, each once; others are neither moved nor sent."""
-        return self._trained_parameters.find(self._optimizer)
+        return self._trained_parameters.find(self.optimizer)
 
     def _is_flat(self) -> bool:
         """Return whether the buffers are those of the parameters that the next step averages."""
@@ -116,7 +117,7 @@ class FlatRunner(Runner):
         self._kinds = [(parameter.dtype, parameter.device) for parameter in parameters]
         self.trained_ids.clear()
         self.trained_ids.update(map(id, parameters))
-        positions = [index for index, p in enumerate(parameters_of(self._optimizer)) if id(p) in self.trained_ids]
+        positions = [index for index, p in enumerate(parameters_of(self.optimizer)) if id(p) in self.trained_ids]
         self._slots = self.flat.slots_of(self.flat.parameters)
         self._places = places_of(positions, self._slots)
 
@@ -150,12 +151,12 @@ class FlatRunner(Runner):
         return self.kept_weights.following(self._optimizer_reference())
 
     def learning_rates(self) -> LearningRates:
-        rates = {id(p): float(group["lr"]) for group in self._optimizer.param_groups for p in group["params"]}
+        rates = {id(p): float(group["lr"]) for group in self.optimizer.param_groups for p in group["params"]}
         return self.flat.spread([rates[id(p)] for p in self._parameters])
 
     def state_tensors(self) -> StateTensors:
         """Return the optimizer's state, moved into flat buffers whenever the optimizer has made it anew."""
-        state = state_tensors(self._optimizer, self._parameters)
+        state = state_tensors(self.optimizer, self._parameters)
         if self._flat_state is None or not self._flat_state.is_intact(state.buffers):
             self._flat_state = FlatParameters(state.buffers)
         return state._replace(buffers=self._flat_state.buffers)

@@ -11,6 +11,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from hvd_gossip.algorithms.feedback.local_update import whole_of
 from hvd_gossip.comm.collectives.process_set import ProcessSet
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.torch.accelerate import synchronize_before_clipping
@@ -19,6 +20,7 @@ from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp, Sum
 from hvd_gossip.torch.distributed_checkpoint import attach_state, detach_state, is_initializing
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
 from hvd_gossip.torch.runners import are_parameters_averaged, set_graph
+from hvd_gossip.torch.trained_parameters import parameters_of
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["GossipOptimizer", "check_closure", "check_optimizer", "make_distributed"]
@@ -45,7 +47,7 @@ class GossipOptimizer(torch.optim.Optimizer):
     def _parameter_names(self) -> dict[Tensor, str]:
         """Names by parameter: scripts for Horovod read them from its optimizer, though the attribute is private."""
         names = self.gossip.names
-        return {p: names[id(p)] for group in self.param_groups for p in group["params"] if id(p) in names}
+        return {whole_of(p): names[id(p)] for p in parameters_of(self.gossip.optimizer) if id(p) in names}
 
     # A function compiled around `step` calls it as it is, as it does a plain optimizer's.
     @torch._disable_dynamo
@@ -98,7 +100,7 @@ class GossipOptimizer(torch.optim.Optimizer):
             if self.gossip.kept_weights.is_needed:
                 step = partial(self.gossip.kept_weights.update, self, step)
             if self.gossip.feedback:
-                result = self.gossip.feedback.update(self, step, closure)
+                result = self.gossip.feedback.update(self.gossip.optimizer, step, closure)
             else:
                 result = step() if closure is None else step(closure)
             loss = loss if closure is None else result

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -32,6 +33,8 @@ from hvd_gossip.torch.optimizer_runner import OptimizerRunner
 from hvd_gossip.torch.overlap import overlap_exchanges
 from hvd_gossip.torch.replacements import FixedAttributes
 from hvd_gossip.torch.runners import make_way_for, register_runner
+from hvd_gossip.torch.sharded.mesh import find_sharding
+from hvd_gossip.torch.sharded_runner import ShardedRunner
 from hvd_gossip.torch.surviving_runner import SurvivingRunner
 from hvd_gossip.torch.trained_parameters import parameters_of
 from hvd_gossip.utils.option_checks import check_flag, check_integer
@@ -77,7 +80,8 @@ def DistributedOptimizer(
     allreduce would train.
 
     Args:
-        optimizer: any `torch.optim.Optimizer`. Its parameters are moved into flat buffers.
+        optimizer: any `torch.optim.Optimizer`. Its parameters are moved into flat buffers. If `fully_shard` has sharded
+            them, the ranks of their mesh form one replica, and ranks that hold the same shard average with each other.
         named_parameters: `model.named_parameters()`. The names appear in error messages.
         compression: `Compression.fp16` or `Compression.bf16` sends the parameters as 16-bit floats. With
             `algorithm="allreduce"` it applies to the gradients, and only fp16 is supported.
@@ -129,7 +133,9 @@ def DistributedOptimizer(
     """
     process_set = global_process_set if process_set is None else process_set
     ranks = world_of(process_set)
-    if process_set is not global_process_set and allreduce_backend == "horovod":
+    ranks.run_collectively(lambda: check_optimizer(optimizer))
+    sharding = find_sharding(ranks, parameters_of(optimizer))
+    if (sharding or process_set is not global_process_set) and allreduce_backend == "horovod":
         # Horovod itself would have to know the set too.
         allreduce_backend = "mpi"
     parts = list(parts) if isinstance(parts, Iterator) else parts
@@ -138,7 +144,6 @@ def DistributedOptimizer(
     algorithm = choose_algorithm(graph, group_size, fit_to_link) if is_unnamed else algorithm
 
     def check() -> tuple[Algorithm, Options, dict[int, str]]:
-        check_optimizer(optimizer)
         check_transport("allreduce_backend", allreduce_backend, ALLREDUCE_BACKENDS)
         check_transport("transport", transport)
         check_hints(backward_passes_per_step, op, gradient_predivide_factor)
@@ -155,22 +160,26 @@ def DistributedOptimizer(
             allreduce_backend=allreduce_backend,
             sums=op is not Average,
             momentum=momentum_of(optimizer.param_groups),
+            process_set=process_set is not global_process_set,
+            is_sharded=sharding is not None,
+            is_custom_optimizer=has_custom_step(optimizer),
         )
         method = build_algorithm(algorithm)
-        check_not_sharded(optimizer, method, ranks.size)
+        check_not_zero(optimizer, method, ranks.size)
         names = parameter_names(optimizer, named_parameters)
         check_overlap(overlap, parts, names)
         method = check_options(method, options)
-        if method.asynchronous:
+        if method.asynchronous or sharding:
             check_closure(optimizer)
         return method, options, names
 
     method, options, names = ranks.run_collectively(check)
+    replicas = sharding.peers.size if sharding else ranks.size
     if ranks.rank == 0:
         for message in option_warnings(method, options):
             warn_user(message)
-        warn_of_short_steps(method, optimizer, ranks.size)
-    if ranks.rank == 0 and ranks.size > 1 and not method.centralized and STEP_SIZE_OPTIONS & optimizer.defaults.keys():
+        warn_of_short_steps(method, optimizer, replicas)
+    if ranks.rank == 0 and replicas > 1 and not method.centralized and STEP_SIZE_OPTIONS & optimizer.defaults.keys():
         warn_user(
             f"{type(optimizer).__name__} estimates its step size from the gradients of one rank, which can diverge "
             "with gossip, especially on non-IID data. Use algorithm='allreduce'."
@@ -193,6 +202,9 @@ def DistributedOptimizer(
             "graph 'auto'": is_auto(graph) and bool(ranks.latency),
         }
     )
+    if sharding:
+        # From here on, this rank only deals with the ranks that hold the same shard.
+        ranks = sharding.peers
     overlaps = overlap is not None
     mixers = MixerBuilder(ranks, method, graph, allreduce_backend, dtype, group_size, overlaps, transport, is_default)
     make_way_for(optimizer, ranks)
@@ -202,7 +214,7 @@ def DistributedOptimizer(
         with resources.collect():
             mixer = mixers.build()
         scale = ranks.size if reduction(op) is Sum else 1
-        kind = RUNNERS.get(type(mixer), OptimizerRunner)
+        kind = partial(ShardedRunner, sharding) if sharding else RUNNERS.get(type(mixer), OptimizerRunner)
         return kind(optimizer, method, mixer, resources, names, scale, overlaps, backward_passes_per_step, mixers)
 
     # A rank that dies meanwhile lets the others begin again.
@@ -227,20 +239,13 @@ def implied_compression(optimizer: torch.optim.Optimizer, method: Algorithm) -> 
     return parameters[0].dtype if is_narrow_model and can_compress and has_custom_step(optimizer) else None
 
 
-def check_not_sharded(optimizer: torch.optim.Optimizer, method: Algorithm, size: int) -> None:
-    """Check that each rank has a whole model, and updates all of it.
+def check_not_zero(optimizer: torch.optim.Optimizer, method: Algorithm, size: int) -> None:
+    """Check that each rank updates all of its parameters.
 
     Raises:
-        ValueError: the parameters or the optimizer are sharded.
+        ValueError: the optimizer leaves some of them to other replicas.
     """
-    # Classes are recognized by name, since importing them takes long.
-    for parameter in parameters_of(optimizer):
-        is_dtensor = any(kind.__name__ == "DTensor" for kind in type(parameter).__mro__)
-        if is_dtensor or (size > 1 and getattr(parameter, "_fsdp_flattened", False)):
-            raise ValueError(
-                "The parameters are sharded by FSDP or tensor parallelism, but each rank needs a whole model. Pass an "
-                "unsharded model to DistributedOptimizer."
-            )
+    # The class is recognized by its name, since importing it takes long.
     is_zero = any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
     if is_zero and size > 1 and not method.centralized:
         raise ValueError(

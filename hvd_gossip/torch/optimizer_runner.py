@@ -13,13 +13,14 @@ from torch import Tensor
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.dpsgd import DPSGD
+from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.gain import describe_method, warn_of_short_steps
 from hvd_gossip.algorithms.kept_weights import KeptWeights
 from hvd_gossip.algorithms.runner import build_controller, needs_feedback_loop
 from hvd_gossip.comm.collectives.joined_steps import announce_step, register_steps
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.base import RankMixer
-from hvd_gossip.comm.runtime.world import Resources
+from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.comm.transport.background_means import Guard
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
@@ -115,7 +116,7 @@ class OptimizerRunner(FlatRunner):
         self._shared_overflow = SharedOverflow()
         self._flatten(self._trained_parameters.initial(optimizer))
         self._needs_meeting = self._needs_all_ranks()
-        self._number = register_steps(self, self._world) if self._needs_meeting else None
+        self._number = register_steps(self, self._joining_ranks) if self._needs_meeting else None
         self._rank_feedback = self.feedback = self._build_feedback()
         self.names_method = self.feedback is not None
         if self.feedback:
@@ -132,9 +133,22 @@ class OptimizerRunner(FlatRunner):
             return None
         controller = build_controller(self.algorithm, self.mixer)
         with self.resources.collect():
-            feedback = RankFeedback(self._world, self._guard, self.algorithm, controller)
+            feedback = self._new_feedback(controller)
         feedback.trained_ids = self.trained_ids
         return feedback
+
+    def _new_feedback(self, controller: Controller | None) -> RankFeedback:
+        return RankFeedback(self._world, self._guard, self.algorithm, controller)
+
+    @property
+    def user_optimizer(self) -> torch.optim.Optimizer:
+        """The optimizer that the script holds; with a sharded model, `optimizer` is a view of it."""
+        return self.optimizer
+
+    @property
+    def _joining_ranks(self) -> World:
+        """The ranks that have to step with this one after they have called `join`."""
+        return self._world
 
     @property
     def algorithm_mixer(self) -> Mixer:
@@ -147,9 +161,9 @@ class OptimizerRunner(FlatRunner):
 
     def step(self, update: Callable[[], None]) -> None:
         """Take one whole step, `x <- W (x + u(x, g))` for D-PSGD; `update` is the optimizer's own, and adds u."""
-        scaler = unscale(self._optimizer)
+        scaler = unscale(self.user_optimizer)
         if scaler.present and self.feedback:
-            self.feedback.unscale_norm(self._optimizer)
+            self.feedback.unscale_norm(self.user_optimizer)
         with torch.no_grad():
             self.begin_step()
             if self.feedback and self.feedback.agree() and self.feedback.controller:
@@ -157,7 +171,7 @@ class OptimizerRunner(FlatRunner):
                 super().begin_step()
             if self.names_method:
                 self._name_method()
-            self._trained_parameters.begin_step(self._optimizer)
+            self._trained_parameters.begin_step(self.optimizer)
             has_gradient = self._synchronize_gradients(scaler)
             self._update_and_mix(update if has_gradient else self._skip_update)
             self._trained_parameters.end_step(self.step_count, self._averaged_steps())
@@ -174,20 +188,20 @@ class OptimizerRunner(FlatRunner):
         self.names_method = False
         text = "algorithm dpsgd, since a graph was set or a state of dpsgd was loaded"
         if self.feedback:
-            text = describe_method(self.algorithm, self._optimizer, 'algorithm="dpsgd"')
+            text = describe_method(self.algorithm, self.optimizer, 'algorithm="dpsgd"')
         if self._world.rank == 0:
             logger.info(text)
 
     def _skip_update(self) -> None:
         if self.feedback:
-            self.feedback.skip_update(self._optimizer)
+            self.feedback.skip_update(self.optimizer)
 
     def begin_step(self) -> None:
         """Prepare the step; parameters may have been replaced, added, frozen or freed, on all ranks alike."""
         self._world.check_in_use()
         if self._number is not None:
             announce_step(self._number, self.step_count + 1)
-        self.before_step(self._optimizer)
+        self.before_step(self.user_optimizer)
         self.finish()
         if self._mixers and self._mixers.automatic and self._mixers.automatic.is_open:
             self._mixers.settle(self.step_count, self.set_schedule)
@@ -204,7 +218,7 @@ class OptimizerRunner(FlatRunner):
         if self.shares_gradients:
             if self.backward_passes.stage is not Stage.FINAL:
                 self._exchange_gradients(scaler.overflow)
-            return not self._shared_overflow.decide(self._optimizer, scaler)
+            return not self._shared_overflow.decide(self.user_optimizer, scaler)
         if scaler.overflow and self.exchanges_gradients:
             # Exchanged infinities would reach all ranks by and by: this rank has no gradient in this step.
             for parameter in self._trained():
@@ -237,7 +251,7 @@ class OptimizerRunner(FlatRunner):
     def _update_and_mix(self, update: Callable[[], None]) -> None:
         """Do the second half of the step, with whatever has been written into the parameters."""
         if self.kept_weights.names:
-            self.kept_weights.begin(self._optimizer)
+            self.kept_weights.begin(self.optimizer)
         with self.flat as x:
             self.pending.before_step(x, self._state)
             self.finish_step(partial(self._update, update))
@@ -342,19 +356,19 @@ class OptimizerRunner(FlatRunner):
         self._switch_algorithm(method, self._rank_feedback if is_adaptive else None)
         self.names_method = self._world.size > 1
         if self._world.rank == 0:
-            warn_of_short_steps(method, self._optimizer, self._world.size)
+            warn_of_short_steps(method, self.optimizer, self._world.size)
 
     def step_without_gradients(self) -> None:
         """Take a step for the sake of other ranks, whose replicas are averaged with this one."""
         # Gradients that are left over from an incomplete accumulation stay as they would without this step.
-        parameters = parameters_of(self._optimizer)
+        parameters = parameters_of(self.optimizer)
         gradients = [parameter.grad for parameter in parameters]
         if self.exchanges_gradients:
             # They may be views of the flat gradients, which the step overwrites.
             gradients = [None if gradient is None else gradient.clone() for gradient in gradients]
         with self.backward_passes.set_aside():
-            self._optimizer.zero_grad()
-            self._optimizer.step()
+            self.user_optimizer.zero_grad()
+            self.user_optimizer.step()
         for parameter, gradient in zip(parameters, gradients, strict=True):
             parameter.grad = gradient
 

@@ -6,8 +6,12 @@ from typing import Any
 
 import torch
 
+from hvd_gossip.comm.collectives.process_set import global_process_set, place_of
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.torch.collective_ops.objects import broadcast_to
+from hvd_gossip.torch.sharded.mesh import find_sharding
+from hvd_gossip.torch.sharded.states import broadcast_sharded_state
+from hvd_gossip.torch.trained_parameters import parameters_of
 
 __all__ = ["broadcast_optimizer_state"]
 
@@ -21,7 +25,7 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
 
     Args:
         optimizer: Any PyTorch optimizer, plain or distributed.
-        root_rank: The rank whose state is sent.
+        root_rank: The rank whose state is sent. With a sharded model, all ranks of its replica send theirs.
         model: Accepted for compatibility with Horovod. It is not needed, even for sparse parameters.
 
     Raises:
@@ -35,20 +39,30 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
         >>> optimizer.param_groups[0]["lr"]
         0.1
     """
-    ranks, state_dict = world.current(), None
+    ranks = world.current()
+    state_dict = None
     ranks.check_same(
         "the optimizer (class, parameters of each group)", ranks.run_collectively(lambda: shape(optimizer))
     )
     runner = getattr(optimizer, "gossip", None)
     if runner is not None:
         runner.cancel_pending()
-    if ranks.rank == root_rank:
+    sharding = find_sharding(ranks, parameters_of(optimizer))
+    is_root = ranks.rank == root_rank
+    if sharding:
+        ranks.run_collectively(lambda: place_of("root_rank", root_rank, global_process_set))
+        ranks.check_same("root_rank", root_rank)
+        is_root = sharding.replicas[ranks.rank] == sharding.replicas[root_rank]
+    if is_root:
         state_dict = optimizer.state_dict()
         if runner is not None and not runner.algorithm.capabilities.shares_state:
             for name in ("algorithm", "writes", "rank", "parameters_changed"):
                 state_dict["hvd_gossip"].pop(name, None)
-    state_dict = broadcast_to(lambda: optimizer.param_groups[0]["params"][0].device, state_dict, root_rank)
-    if ranks.rank != root_rank:
+    if sharding:
+        state_dict = broadcast_sharded_state(sharding, optimizer, state_dict, root_rank)
+    else:
+        state_dict = broadcast_to(lambda: optimizer.param_groups[0]["params"][0].device, state_dict, root_rank)
+    if not is_root:
         optimizer.load_state_dict(state_dict)
     elif runner is not None:
         # The root forgets what it has noticed about its parameters since the last step, as the others do.

@@ -252,9 +252,7 @@ class PendingWork(DelegatingMixer):
         if self.guard and self._is_bound(buffers):
             self._blocking_mixes += 1
             if self._blocking_mixes == STEPS_BEFORE_WARNING:
-                self._warn_once(
-                    f"algorithm {self._algorithm.name!r} ends its step with mixer.mix. Use mix_last instead"
-                )
+                self._warn_once(f"algorithm {self._algorithm.name!r} ends its step with mixer.mix. Use mix_last")
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         if not self._take_early(buffers, is_global=True):

@@ -112,7 +112,15 @@ class RankFeedback(Feedback):
         """Take the norm of the gradient before the script can clip it, if that matters to the optimizer."""
         # A state that was loaded decides only in the step whether that is measured.
         if (self.is_measured or self._loaded is not None) and optimizer_kinds.is_linear(optimizer):
-            self._norm_before = gradient_norm(optimizer)
+            self._norm_before = self._gradient_norm(optimizer)
+
+    @torch.no_grad()
+    def _gradient_norm(self, optimizer: torch.optim.Optimizer) -> Tensor | None:
+        """Return the norm of an optimizer's gradients on their device, or None if it has none or sparse ones."""
+        gradients = gradients_of(optimizer)
+        if not gradients or any(gradient.is_sparse for gradient in gradients):
+            return None
+        return torch.nn.utils.get_total_norm(gradients)
 
     def unscale_norm(self, optimizer: torch.optim.Optimizer) -> None:
         """Take the factor of a GradScaler out of that norm."""
@@ -124,7 +132,7 @@ class RankFeedback(Feedback):
         self, optimizer: torch.optim.Optimizer, block: int = 0, rows: int = 1, skips: bool = False
     ) -> None:
         before, self._norm_before = self._norm_before, None
-        if self.is_measured and before is not None and (after := gradient_norm(optimizer)) is not None:
+        if self.is_measured and before is not None and (after := self._gradient_norm(optimizer)) is not None:
             self._norms = torch.stack([before.to(after), after])
         super().before_update(optimizer, block, rows, skips)
 
@@ -176,15 +184,6 @@ class RankFeedback(Feedback):
             result = step() if closure is None else step(evaluate)
         advance(0)
         return result
-
-
-@torch.no_grad()
-def gradient_norm(optimizer: torch.optim.Optimizer) -> Tensor | None:
-    """Return the norm of an optimizer's gradients on their device, or None if it has none or sparse ones."""
-    gradients = gradients_of(optimizer)
-    if not gradients or any(gradient.is_sparse for gradient in gradients):
-        return None
-    return torch.nn.utils.get_total_norm(gradients)
 
 
 @contextmanager

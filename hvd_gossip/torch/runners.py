@@ -150,13 +150,13 @@ def cancel_exchanges() -> None:
 
 
 @contextmanager
-def replacing(tensors: Sequence[Tensor]) -> Iterator[None]:
-    """Let all ranks overwrite these tensors inside; those that change on any rank count as replaced on all."""
+def replacing(tensors: Sequence[Tensor], ranks: World | None = None) -> Iterator[None]:
+    """Let these ranks, or all, overwrite tensors inside; those that change on any rank count as replaced on all."""
     runners = [] if _is_restored else active_runners()
     before = [checksum(tensor) if runners else None for tensor in tensors]
     yield
     flags = [old is None or checksum(tensor) != old for tensor, old in zip(tensors, before, strict=True)]
-    counts = world.current().allreduce_sum(flags, "tell which of its parameters have changed")
+    counts = (ranks or world.current()).allreduce_sum(flags, "tell which of its parameters have changed")
     for runner in runners:
         runner.declare_replaced([tensor for tensor, count in zip(tensors, counts, strict=True) if count])
 
@@ -181,7 +181,7 @@ def kept_weights_of(model: nn.Module) -> dict[tuple[int, str, int], Tensor]:
         optimizer, runner = entry.optimizer(), entry.runner()
         if optimizer is None or runner is None:
             continue
-        for name, pairs in runner.kept_weights.find(optimizer).items():
+        for name, pairs in runner.kept_weights.find(runner.optimizer).items():
             found |= {(number, name, indices[id(p)]): weights for p, weights in pairs if id(p) in indices}
     return found
 

@@ -66,7 +66,7 @@ class SurvivingRunner(OptimizerRunner):
 
     def _copy_replica(self, rank: int) -> None:
         """Give all ranks the parameters of one of them, and the state of its optimizer."""
-        world, optimizer = self._world, self._optimizer
+        world, optimizer = self._world, self.optimizer
         with self.flat as x:
             for buffer in x:
                 broadcast_(world, buffer, rank)

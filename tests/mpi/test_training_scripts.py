@@ -117,12 +117,10 @@ def test_a_full_graph_trains_with_overlap_or_says_that_it_waits(here, form, recw
     assert any("fullgraph" in str(warning.message) for warning in recwarn) == (form == "function" and here.rank == 0)
 
 
-def test_sharded_models_and_optimizers_are_refused(here):
+def test_sharded_optimizers_are_refused(here):
     if here.size != 2:
         pytest.skip("two ranks show it, and the imports take long")
     from torch.distributed import HashStore, destroy_process_group, init_process_group, is_initialized
-    from torch.distributed.device_mesh import init_device_mesh
-    from torch.distributed.fsdp import fully_shard
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
     is_new = not is_initialized()
@@ -131,9 +129,6 @@ def test_sharded_models_and_optimizers_are_refused(here):
     try:
         with pytest.raises(ValueError, match="ZeroRedundancyOptimizer updates each shard"):
             hvd.DistributedOptimizer(ZeroRedundancyOptimizer(line().parameters(), torch.optim.SGD, lr=0.1))
-        model = fully_shard(line(), mesh=init_device_mesh("cpu", (torch.distributed.get_world_size(),)))
-        with pytest.raises(ValueError, match="sharded"):
-            hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1))
     finally:
         if is_new:
             destroy_process_group()

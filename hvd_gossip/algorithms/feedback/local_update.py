@@ -11,7 +11,7 @@ from torch import Tensor
 from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.utils import accelerator
 
-__all__ = ["LocalUpdate", "Trained", "fill_missing_gradients", "trained_parameters"]
+__all__ = ["LocalUpdate", "Trained", "fill_missing_gradients", "trained_parameters", "whole_of"]
 
 MIN_SINGLE_LENGTH = 1 << 14
 """Smaller tensors are corrected together, since a call would take longer than their arithmetic."""
@@ -31,14 +31,21 @@ class Trained(NamedTuple):
     group_index: int
 
 
+def whole_of(parameter: Tensor) -> Tensor:
+    """Return the sharded parameter of which this is a rank's shard, or else the parameter itself."""
+    return getattr(parameter, "whole", parameter)
+
+
 def trained_parameters(optimizer: torch.optim.Optimizer, ids: Collection[int] | None = None) -> list[Trained]:
     """Return the parameters with these ids, or those that are not frozen; tied ones count once, empty ones not."""
     pairs = [(p, index) for index, group in enumerate(optimizer.param_groups) for p in group["params"]]
     found: dict[int, Trained] = {}
     for position, (parameter, index) in enumerate(pairs):
         is_trained = parameter.requires_grad if ids is None else id(parameter) in ids
-        if is_trained and parameter.numel():
-            found.setdefault(parameter.data_ptr(), Trained(position, parameter, index))
+        if is_trained and whole_of(parameter).numel():
+            # An empty shard has no address.
+            key = parameter.data_ptr() if parameter.numel() else id(parameter)
+            found.setdefault(key, Trained(position, parameter, index))
     return list(found.values())
 
 

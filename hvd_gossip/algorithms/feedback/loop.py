@@ -22,7 +22,13 @@ from hvd_gossip.algorithms.feedback import optimizer_kinds, statistics
 from hvd_gossip.algorithms.feedback.clipping import Clipping
 from hvd_gossip.algorithms.feedback.controller import Controller, ControllerState
 from hvd_gossip.algorithms.feedback.gain import Gains
-from hvd_gossip.algorithms.feedback.local_update import LocalUpdate, Trained, fill_missing_gradients, trained_parameters
+from hvd_gossip.algorithms.feedback.local_update import (
+    LocalUpdate,
+    Trained,
+    fill_missing_gradients,
+    trained_parameters,
+    whole_of,
+)
 from hvd_gossip.graphs.seeds import hash64
 from hvd_gossip.mixing.background_means import BackgroundMeans, PendingMean
 from hvd_gossip.mixing.traffic import Traffic
@@ -199,14 +205,14 @@ class Feedback:
 
     def _begin_sample(self, optimizer: torch.optim.Optimizer, trained: list[Trained], rows: int, skips: bool) -> None:
         parameters = [t.parameter for t in trained]
-        lengths = tuple(statistics.real_length(p) // rows for p in parameters)
+        lengths = tuple(statistics.real_length(whole_of(p)) // rows for p in parameters)
         # Asynchronous replicas agree on the number of the measurement, but not on that of the step.
         seed = self._started if self.is_asynchronous else self.state.step
         coordinates = statistics.sampler(lengths).coordinates(seed)
         is_double = parameters[0].dtype.to_real() == torch.float64
         like = parameters[0].new_empty(0, dtype=torch.float64 if is_double else torch.float32)
         gradients = [None if skips else p.grad for p in parameters]
-        samples = [statistics.take(tensors, coordinates, rows, like) for tensors in (gradients, parameters)]
+        samples = [self._take(tensors, parameters, coordinates, rows, like) for tensors in (gradients, parameters)]
         groups = [optimizer.param_groups[t.group_index] for t in trained]
         epsilons = list(map(optimizer_kinds.epsilon, groups)) if self._needs_gain(optimizer) else []
         by_update = [optimizer_kinds.orthogonalizes(optimizer, p) for p in parameters]
@@ -214,14 +220,29 @@ class Feedback:
         measurement = Measurement(self.state.step, level, lengths, [t.position for t in trained], epsilons, by_update)
         self._sampling = Sampling(measurement, parameters, coordinates, samples)
 
+    def _take(
+        self,
+        tensors: Sequence[Tensor | None],
+        parameters: Sequence[Tensor],
+        coordinates: Sequence[slice],
+        rows: int,
+        like: Tensor,
+    ) -> Tensor:
+        """Return samples of the parameters, or of their gradients, as `statistics.take` does."""
+        return statistics.take(tensors, coordinates, rows, like)
+
+    def _complete_samples(self, samples: Tensor) -> Tensor:
+        """Return the samples of whole replicas; a rank that holds a shard has taken only a part of them."""
+        return samples
+
     def after_update(self, optimizer: torch.optim.Optimizer, block: int = 0) -> None:
         """Complete the step of an optimizer: apply the gain, and remember what the average will change."""
         update = self._updates[block]
         update.apply_gain()
         if self._sampling:
             self._measurement, parameters, coordinates, samples = self._sampling
-            updated = statistics.take(parameters, coordinates, len(samples[0]), samples[0])
-            self._samples[block] = torch.stack([*samples, updated])
+            updated = self._take(parameters, parameters, coordinates, len(samples[0]), samples[0])
+            self._samples[block] = self._complete_samples(torch.stack([*samples, updated]))
             self._sampling = None
         if self.controller:
             update.prepare_correction(optimizer, self._stepping, self.gains.values, self._correction_factors(optimizer))

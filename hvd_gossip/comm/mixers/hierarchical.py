@@ -22,7 +22,7 @@ def check_group_size(world: World, requested: int | str) -> int:
     return int(size)
 
 
-def ranks_of_node(world: World) -> int:
+def ranks_of_node(world: World, option: str = "group_size") -> int:
     """Return the number of ranks that every node has.
 
     Raises:
@@ -33,6 +33,6 @@ def ranks_of_node(world: World) -> int:
     if nodes != [rank // size * size for rank in range(world.size)] or world.size % size:
         raise collective_error(
             "Grouping by node requires the same number of consecutive ranks on every node. Map ranks by slot, or pass "
-            "a number as group_size."
+            f"a number as {option}."
         )
     return size

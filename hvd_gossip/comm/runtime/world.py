@@ -144,12 +144,12 @@ class World(CollectiveChecks):
         self.register_cleanup(comm.Free)
         return comm
 
-    def split(self, color: int) -> World:
-        """Return the ranks with the same color, in the same order, on a communicator that ends with this one.
+    def split(self, color: int, key: int | None = None) -> World:
+        """Return the ranks with the same color, ordered by key or rank, on a communicator that ends with this one.
 
         It does not recover. Where the job goes on when ranks die, its operations fail when one of its own has died.
         """
-        comm = cast("Intracomm", self.comm.Split(color, self.rank))
+        comm = cast("Intracomm", self.comm.Split(color, self.rank if key is None else key))
         part = World(comm)
         part.may_lose_ranks, part.needs_all = self.may_lose_ranks, False
         comm.Free()

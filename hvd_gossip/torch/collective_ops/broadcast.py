@@ -13,6 +13,8 @@ from hvd_gossip.comm.collectives import exchanges
 from hvd_gossip.comm.collectives.coordinator import Handle
 from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set, place_of
+from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.transport import broadcast as transport
 from hvd_gossip.torch.collective_ops.allreduce import allreduce
 from hvd_gossip.torch.collective_ops.submission import (
     capture,
@@ -25,6 +27,7 @@ from hvd_gossip.torch.collective_ops.submission import (
     unexpanded,
 )
 from hvd_gossip.torch.runners import cancel_exchanges, replacing
+from hvd_gossip.torch.sharded.mesh import describe_sharding, find_sharding, is_sharded, local
 
 __all__ = ["broadcast", "broadcast_", "broadcast_async", "broadcast_async_", "broadcast_parameters"]
 
@@ -114,7 +117,7 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
 
     Args:
         params: `model.state_dict()`, `model.named_parameters()`, or `model.parameters()`.
-        root_rank: The rank whose values are sent.
+        root_rank: The rank whose values are sent. Sharded parameters are sent by all ranks of its replica.
 
     Raises:
         ValueError: On every rank, if the names, shapes or dtypes differ between ranks.
@@ -125,6 +128,7 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
         >>> hvd.broadcast_parameters(torch.nn.Linear(2, 3).state_dict(), root_rank=0)
     """
     writes = ExitStack()
+    sharded: list[Tensor] = []
 
     def prepare() -> Plan:
         root = place_of("root_rank", root_rank, global_process_set)
@@ -134,9 +138,10 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
             pairs.sort(key=lambda pair: str(pair[0]))
         for _, tensor in pairs:
             check_dense(tensor)
-        tensors = [tensor for _, tensor in pairs]
+        sharded[:] = [tensor for _, tensor in pairs if is_sharded(tensor)]
+        tensors = [tensor for _, tensor in pairs if not is_sharded(tensor)]
         writes.enter_context(replacing(tensors))
-        parameters = ", ".join(f"{name} ({describe(tensor)})" for name, tensor in pairs)
+        parameters = ", ".join(f"{name} ({describe(tensor)}{describe_sharding(tensor)})" for name, tensor in pairs)
         text = f"a broadcast from root_rank = {root_rank} of the parameters {parameters}"
         plan = _plan_list(text, tensors, root, in_place=True)
 
@@ -149,6 +154,11 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
     cancel_exchanges()
     with writes:
         run(global_process_set, "broadcast_parameters", None, prepare)
+    if sharded and (sharding := find_sharding(world.current(), sharded)):
+        shards = list(map(local, sharded))
+        with replacing(shards, sharding.peers):
+            for shard in shards:
+                transport.broadcast_(sharding.peers, shard, sharding.replicas[root_rank])
 
 
 def named_tensors(params: Mapping[str, Any] | Iterable[Any]) -> list[tuple[str, Tensor]]:

@@ -1,0 +1,112 @@
+"""The states of sharded replicas: in checkpoints of torch.distributed.checkpoint, and from one replica to all."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from hvd_gossip.comm.runtime import world
+from hvd_gossip.torch.sharded.mesh import Sharding, find_sharding, is_sharded, local, reshard
+from hvd_gossip.torch.trained_parameters import parameters_of
+
+__all__ = ["ReplicaState", "broadcast_sharded_state"]
+
+
+class ReplicaState:
+    """The state of this rank's replica, for `save` and `load` of `torch.distributed.checkpoint`.
+
+    That library assumes that all replicas are equal, and keeps only one value for each key. This class gives each
+    replica keys of its own, so that training resumes exactly. The model may be sharded or not, but the job must have
+    the same ranks and sharding as the one that saved the checkpoint.
+
+    Args:
+        model: The model.
+        optimizers: Its optimizer, or several of them.
+
+    Example:
+        Save with `dcp.save({"replicas": hvd.ReplicaState(model, optimizer)}, checkpoint_id=folder)`, and pass the same
+        arguments to `dcp.load`.
+    """
+
+    def __init__(self, model: nn.Module, optimizers: torch.optim.Optimizer | Iterable[torch.optim.Optimizer]) -> None:
+        self._model = model
+        self._optimizers = [optimizers] if isinstance(optimizers, torch.optim.Optimizer) else list(optimizers)
+        ranks = world.current()
+        reshard(model)
+        sharding = find_sharding(ranks, model.parameters())
+        replica = sharding.replicas[ranks.rank] if sharding else ranks.rank
+        count = sharding.peers.size if sharding else ranks.size
+        # With the totals in the keys, a job of another size fails to load instead of dropping replicas.
+        self._replica_key = f"replica_{replica}_of_{count}"
+        self._rank_key = f"rank_{ranks.rank}_of_{ranks.size}"
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the sharded tensors under a key of the replica, and everything else under a key of the rank."""
+        from torch.distributed.checkpoint.state_dict import get_model_state_dict, get_optimizer_state_dict
+
+        reshard(self._model)
+        state = {"model": get_model_state_dict(self._model)}
+        for index, optimizer in enumerate(self._optimizers):
+            state[f"optimizer_{index}"] = get_optimizer_state_dict(self._model, optimizer)
+        shards = select(state, is_sharded)
+        rest = select(state, lambda value: not is_sharded(value))
+        return {self._replica_key: shards, self._rank_key: rest}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load what `state_dict` has returned."""
+        from torch.distributed.checkpoint.state_dict import set_model_state_dict, set_optimizer_state_dict
+
+        state = merged(state_dict[self._replica_key], state_dict[self._rank_key])
+        set_model_state_dict(self._model, state["model"])
+        for index, optimizer in enumerate(self._optimizers):
+            set_optimizer_state_dict(self._model, optimizer, state[f"optimizer_{index}"])
+
+
+def select(tree: dict[str, Any], is_wanted: Callable[[Any], bool]) -> dict[str, Any]:
+    """Return nested dictionaries with only some of their values."""
+    entries = ((key, value) for key, value in tree.items() if isinstance(value, dict) or is_wanted(value))
+    return {key: select(value, is_wanted) if isinstance(value, dict) else value for key, value in entries}
+
+
+def merged(first: dict[str, Any], second: dict[str, Any]) -> dict[str, Any]:
+    """Return nested dictionaries with the values of both."""
+    result = {**first, **second}
+    for key in first.keys() & second.keys():
+        result[key] = merged(first[key], second[key])
+    return result
+
+
+class Piece(NamedTuple):
+    """A shard of a `DTensor` without its mesh, which differs between replicas."""
+
+    values: Tensor
+    placements: Any
+    shape: torch.Size
+    stride: tuple[int, ...]
+
+
+def broadcast_sharded_state(
+    sharding: Sharding, optimizer: torch.optim.Optimizer, state_dict: dict[str, Any] | None, root_rank: int
+) -> dict[str, Any]:
+    """Return the state dict of an optimizer as the rank with the same shard in the replica of `root_rank` passes it."""
+    from torch.distributed.tensor import DTensor
+    from torch.utils._pytree import tree_map
+
+    device = next(local(p).device for p in parameters_of(optimizer) if is_sharded(p))
+
+    def pack(value: Any) -> Any:
+        if is_sharded(value):
+            return Piece(local(value).cpu(), value.placements, value.shape, value.stride())
+        return value.cpu() if isinstance(value, Tensor) else value
+
+    def unpack(value: Any) -> Any:
+        if not isinstance(value, Piece):
+            return value
+        values = value.values.to(device)
+        return DTensor.from_local(values, sharding.mesh, value.placements, shape=value.shape, stride=value.stride)
+
+    received = sharding.peers.bcast(tree_map(pack, state_dict), sharding.replicas[root_rank])
+    return tree_map(unpack, received, is_leaf=lambda value: isinstance(value, Piece))

@@ -1,0 +1,172 @@
+"""The steps of a distributed optimizer whose replica is sharded over several ranks."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms.feedback import statistics
+from hvd_gossip.algorithms.feedback.controller import Controller
+from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.background_means import Guard
+from hvd_gossip.mixing.flat_buffers import FlatGradients
+from hvd_gossip.torch.optimizer_runner import OptimizerRunner
+from hvd_gossip.torch.rank_feedback import RankFeedback
+from hvd_gossip.torch.sharded.local_view import LocalView, Shard, local_view
+from hvd_gossip.torch.sharded.mesh import Sharding
+from hvd_gossip.torch.trained_parameters import parameters_of
+from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.user_warning import warn_user
+
+__all__ = ["ShardedRunner"]
+
+SHARD_STATE = ("algorithm", "writes", "places", "rank", "parameters_changed")
+"""The entries of a runner's state that belong to one shard."""
+
+
+class ShardedFeedback(RankFeedback):
+    """Measures whole replicas, so that all shards get the same gains and the same groups.
+
+    Each rank samples those coordinates of the whole parameters that lie in its shards, and leaves zeros for the others.
+    A sum over the replica then gives each of its ranks the samples that an unsharded replica would have taken.
+    """
+
+    def __init__(self, sharding: Sharding, guard: Guard, algorithm: Algorithm, controller: Controller | None) -> None:
+        super().__init__(sharding.peers, guard, algorithm, controller)
+        self._mesh = sharding.mesh
+        self._has_warned = self._mesh.get_local_rank() > 0
+
+    def _take(
+        self,
+        tensors: Sequence[Tensor | None],
+        parameters: Sequence[Tensor],
+        coordinates: Sequence[slice],
+        rows: int,
+        like: Tensor,
+    ) -> Tensor:
+        parts = []
+        for tensor, parameter, where in zip(tensors, parameters, coordinates, strict=True):
+            if isinstance(parameter, Shard) and tensor is not None:
+                parts.append(self._take_from_shard(tensor, parameter.whole, where, like))
+            else:
+                # The first rank of a replica contributes the plain parameters.
+                parts.append(statistics.take([None if self._mesh.get_local_rank() else tensor], [where], 1, like))
+        return torch.cat(parts, dim=1)
+
+    def _take_from_shard(self, shard: Tensor, whole: Any, where: slice, like: Tensor) -> Tensor:
+        shape = (*whole.shape, 2) if shard.is_complex() else tuple(whole.shape)
+        indices = np.array(np.unravel_index(np.arange(where.start, where.stop, where.step), shape))
+        dimension = whole.placements[0].dim
+        # This is how `torch.chunk` divides a dimension.
+        indices[dimension] -= self._mesh.get_local_rank() * math.ceil(shape[dimension] / self._mesh.size())
+        own = np.flatnonzero((indices[dimension] >= 0) & (indices[dimension] < shard.shape[dimension]))
+        places = accelerator.to_device(torch.from_numpy(np.vstack([own, indices[:, own]])), shard.device)
+        values = torch.view_as_real(shard) if shard.is_complex() else shard
+        samples = like.new_zeros(1, indices.shape[1])
+        samples[0, places[0]] = values[tuple(places[1:])].to(like)
+        return samples
+
+    def _complete_samples(self, samples: Tensor) -> Tensor:
+        dist.all_reduce(samples, group=self._mesh.get_group())
+        return samples
+
+    @torch.no_grad()
+    def _gradient_norm(self, optimizer: torch.optim.Optimizer) -> Tensor | None:
+        parameters = [p for p in parameters_of(optimizer) if isinstance(p, Shard)]
+        gradients = [gradient for p in parameters if (gradient := p.grad) is not None]
+        if not gradients:
+            return None
+        square = torch.nn.utils.get_total_norm(gradients).float().square()
+        dist.all_reduce(square, group=self._mesh.get_group())
+        return square.sqrt()
+
+
+class ShardedRunner(OptimizerRunner):
+    """Runs an algorithm on this rank's shards, with the ranks that hold the same shards of the other replicas.
+
+    Args:
+        sharding: this rank's place.
+        optimizer: the user's, with sharded parameters.
+        algorithm: what is run.
+        mixer: averages over `sharding.peers`.
+        resources: of that mixer.
+        names: the names of the user's parameters by id.
+        arguments: the others of `OptimizerRunner`.
+    """
+
+    def __init__(
+        self,
+        sharding: Sharding,
+        optimizer: torch.optim.Optimizer,
+        algorithm: Algorithm,
+        mixer: Any,
+        resources: Any,
+        names: Mapping[int, str],
+        *arguments: Any,
+    ) -> None:
+        self.sharding = sharding
+        view = local_view(optimizer)
+        self._view: LocalView = view
+        self._plain_gradients: FlatGradients | None = None
+        names = {id(self._view.shard_of(p)): names[id(p)] for p in parameters_of(optimizer)}
+        super().__init__(view, algorithm, mixer, resources, names, *arguments)
+        self.names_method &= sharding.mesh.get_local_rank() == 0
+
+    @property
+    def user_optimizer(self) -> torch.optim.Optimizer:
+        return self._view.optimizer
+
+    @property
+    def needs_gradient_first(self) -> bool:
+        """Return True: the gradients of plain parameters are averaged before the update."""
+        return True
+
+    @property
+    def _joining_ranks(self) -> World:
+        return world.current()
+
+    def _new_feedback(self, controller: Controller | None) -> RankFeedback:
+        return ShardedFeedback(self.sharding, self._guard, self.algorithm, controller)
+
+    def _flatten(self, parameters: list[Tensor]) -> None:
+        super()._flatten(parameters)
+        plain = [parameter for parameter in parameters if not isinstance(parameter, Shard)]
+        self._plain_gradients = FlatGradients(plain) if plain else None
+
+    def begin_step(self) -> None:
+        self._view.follow_memory()
+        super().begin_step()
+
+    def _exchange_gradients(self, overflow: bool = False) -> None:
+        # FSDP ignores plain parameters, so their copies within a replica would drift apart.
+        if self._plain_gradients:
+            for buffer in self._plain_gradients.gather():
+                dist.all_reduce(buffer, group=self.sharding.mesh.get_group())
+                buffer.div_(self.sharding.mesh.size())
+            self._plain_gradients.scatter()
+        super()._exchange_gradients(overflow)
+
+    @property
+    def _shard(self) -> list[int]:
+        return [self.sharding.mesh.get_local_rank(), self.sharding.mesh.size()]
+
+    def state_dict(self, is_of_mean: bool = False) -> dict[str, Any]:
+        return {**super().state_dict(is_of_mean), "shard": self._shard}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        is_of_other_shard = list(state["shard"]) != self._shard if "shard" in state else bool(state.get("algorithm"))
+        if is_of_other_shard:
+            warn_user(
+                "The optimizer's state was saved for another shard, so the algorithm's part of it is reset. To keep "
+                "the state of each replica, save and load checkpoints through hvd.ReplicaState."
+            )
+            state = {key: value for key, value in state.items() if key not in SHARD_STATE}
+        super().load_state_dict(state)

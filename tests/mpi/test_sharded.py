@@ -1,0 +1,346 @@
+"""Replicas that FSDP2 shards over two ranks each, beside the simulator with as many whole replicas."""
+
+import copy
+from functools import partial
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch import nn
+from torch.distributed.checkpoint.state_dict import get_model_state_dict, get_state_dict, set_state_dict
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor import DTensor, Shard
+
+from hvd_gossip import torch as hvd
+from hvd_gossip.sim import Simulator
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
+
+OPTIMIZERS = {
+    "sgd": partial(torch.optim.SGD, lr=0.05),
+    "momentum": partial(torch.optim.SGD, lr=0.05, momentum=0.9),
+    "adamw": partial(torch.optim.AdamW, lr=0.01),
+}
+ROWS = 4
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _process_group():
+    was_running = dist.is_initialized()
+    yield
+    if dist.is_initialized() and not was_running:
+        dist.barrier()
+        dist.destroy_process_group()
+
+
+@pytest.fixture
+def mesh(here, initialized):
+    return hvd.init_device_mesh(2 - here.size % 2, "cpu")
+
+
+@pytest.fixture
+def replicated(mesh):
+    if mesh["replicate"].size() == 1 or mesh["shard"].size() == 1:
+        pytest.skip("this needs several replicas of two ranks")
+
+
+def network(seed=0, dtype=torch.float64):
+    """A model with uneven shards, and with empty ones in its last layer."""
+    torch.manual_seed(seed)
+    layers = [nn.Linear(6, 41), nn.Tanh(), nn.Linear(41, 7), nn.LayerNorm(7), nn.Linear(7, 1)]
+    return nn.Sequential(*layers).to(dtype)
+
+
+def sharded(mesh, seed=0, dtype=torch.float64, **options):
+    """The same, sharded along different dimensions, and with the plain parameters of its LayerNorm."""
+    model = network(seed, dtype)
+    options |= {"mesh": mesh["shard"], "ignored_params": set(model[3].parameters())}
+    fully_shard(model[0], shard_placement_fn=lambda parameter: Shard(parameter.dim() - 1), **options)
+    fully_shard(model[2], **options)
+    return fully_shard(model, **options)
+
+
+def batches(step, ranks):
+    x = torch.randn(ranks, ROWS, 6, dtype=torch.float64, generator=torch.Generator().manual_seed(step))
+    return x, x.sum(dim=-1, keepdim=True).sin()
+
+
+def train(here, model, optimizer, steps, dtype=torch.float64):
+    for step in steps:
+        x, y = (values[here.rank].to(dtype) for values in batches(step, here.size))
+        optimizer.zero_grad()
+        nn.functional.mse_loss(model(x).to(dtype), y).backward()
+        optimizer.step()
+
+
+def whole(tensor):
+    return (tensor.full_tensor() if isinstance(tensor, DTensor) else tensor).detach()
+
+
+def values(model):
+    return torch.cat([whole(parameter).flatten() for parameter in model.parameters()])
+
+
+def replicas(here, mesh, model):
+    return torch.stack(here.allgather(values(model))[:: mesh["shard"].size()])
+
+
+def distributed(mesh, kind="momentum", seed=0, **options):
+    model = sharded(mesh, seed)
+    return model, hvd.DistributedOptimizer(OPTIMIZERS[kind](model.parameters()), model.named_parameters(), **options)
+
+
+def squared_error(model, x, y):
+    return nn.functional.mse_loss(model(x), y)
+
+
+def simulated(here, mesh, kind, steps, **options):
+    n = mesh["replicate"].size()
+    sim = Simulator(network(), n, OPTIMIZERS[kind], squared_error, **options)
+    for step in range(steps):
+        sim.step(tuple(tensor.reshape(n, -1, tensor.shape[-1]) for tensor in batches(step, here.size)))
+    return sim
+
+
+def simulated_values(sim, replica):
+    return torch.cat([parameter[replica].flatten() for parameter in sim.stack.parameters.values()]).detach()
+
+
+METHODS = [
+    ("adamw", {}),
+    ("momentum", {}),
+    ("adamw", {"algorithm": "dpsgd:gain=true", "graph": "ring:weights=lazy"}),
+    ("adamw", {"algorithm": "allreduce"}),
+    ("momentum", {"algorithm": "dpsgd:order=awc", "graph": "one_peer_exponential"}),
+    ("momentum", {"algorithm": "local_sgd:period=3"}),
+    ("momentum", {"algorithm": "diloco:period=4"}),
+    ("momentum", {"algorithm": "diloco:period=4,delay=2,xi=0.5"}),
+    ("momentum", {"algorithm": "noloco:period=3,outer_momentum=0.2", "graph": "ring:weights=lazy"}),
+    ("momentum", {"algorithm": "dasgd"}),
+    ("momentum", {"algorithm": "delayed", "graph": "ring"}),
+    ("momentum", {"algorithm": "dsgd_ac", "graph": "ring"}),
+    ("momentum", {"algorithm": "gossip_pga:period=3", "graph": "ring:weights=lazy"}),
+    ("momentum", {"algorithm": "push_sum:stale=true", "graph": "exponential"}),
+    ("sgd", {"algorithm": "gradient_tracking", "graph": "ring:weights=lazy"}),
+    ("sgd", {"algorithm": "push_diging", "graph": "exponential"}),
+    ("sgd", {"algorithm": "d2", "graph": "ring:weights=lazy"}),
+    ("sgd", {"algorithm": "exact_diffusion", "graph": "ring"}),
+    ("sgd", {"algorithm": "quasi_global", "graph": "ring:weights=lazy"}),
+    ("sgd", {"algorithm": "decentlam", "graph": "ring:weights=lazy"}),
+]
+
+
+@pytest.mark.parametrize(("kind", "options"), METHODS, ids=str)
+def test_a_sharded_replica_equals_a_simulated_one(here, mesh, kind, options):
+    model, optimizer = distributed(mesh, kind, **options)
+    train(here, model, optimizer, range(14))
+    sim = simulated(here, mesh, kind, 14, **options)
+    expected = simulated_values(sim, mesh["replicate"].get_local_rank())
+    torch.testing.assert_close(values(model), expected, rtol=0, atol=1e-9)
+    if sim.feedback:
+        assert optimizer.gossip.feedback.gain == pytest.approx(sim.feedback.gain)
+        assert optimizer.gossip.feedback.excess_loss == pytest.approx(sim.feedback.excess_loss, abs=1e-9)
+        assert optimizer.gossip.feedback.group_size == sim.feedback.group_size
+
+
+@pytest.mark.parametrize(
+    ("options", "tolerance"),
+    [({"transport": "gloo"}, 1e-9), ({"compression": torch.bfloat16}, 1e-9), ({"group_size": 1}, 1e-9)],
+    ids=str,
+)
+def test_options_of_the_exchange(here, mesh, options, tolerance):
+    model, optimizer = distributed(mesh, graph="ring:weights=lazy", **options)
+    train(here, model, optimizer, range(6))
+    options = {name: value for name, value in options.items() if name != "transport"}
+    sim = simulated(here, mesh, "momentum", 6, graph="ring:weights=lazy", **options)
+    expected = simulated_values(sim, mesh["replicate"].get_local_rank())
+    torch.testing.assert_close(values(model), expected, rtol=0, atol=tolerance)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_mixed_precision_follows_allreduce(here, mesh, dtype):
+    results = []
+    for options in ({"algorithm": "allreduce"}, {"graph": "complete"}):
+        model = network(dtype=dtype)
+        fully_shard(model, mesh=mesh["shard"], mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.float32))
+        optimizer = hvd.DistributedOptimizer(OPTIMIZERS["sgd"](model.parameters()), **options)
+        train(here, model, optimizer, range(5), torch.float32)
+        results.append(values(model).float())
+    assert (results[0] - values(network(dtype=dtype))).abs().max() > 0.05
+    torch.testing.assert_close(*results, rtol=0, atol=0.015)
+
+
+def test_clipping_is_measured_on_the_whole_replica(here, mesh, replicated):
+    """An unsharded replica on the first rank of each mesh is the reference."""
+    firsts = hvd.add_process_set(range(0, here.size, 2))
+    gains = []
+    for is_sharded in (True, False):
+        model = fully_shard(network(), mesh=mesh["shard"]) if is_sharded else network()
+        options = {} if is_sharded else {"process_set": firsts}
+        optimizer = hvd.DistributedOptimizer(OPTIMIZERS["sgd"](model.parameters()), **options)
+        for step in range(12):
+            own = here.rank if is_sharded else slice(here.rank, here.rank + 2)
+            x, y = (tensor[own] for tensor in batches(step, here.size))
+            optimizer.zero_grad()
+            nn.functional.mse_loss(model(x), y).backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+            optimizer.step()
+        gains.append(optimizer.gossip.feedback and optimizer.gossip.feedback.gain)
+    assert gains[0] > 1.01
+    assert gains[0] == pytest.approx(here.bcast(gains[1]), rel=1e-5)
+
+
+def test_layers_may_be_frozen_and_added_and_ranks_may_join(here, mesh):
+    model = sharded(mesh)
+    model[2].requires_grad_(False)
+    optimizer = hvd.DistributedOptimizer(OPTIMIZERS["adamw"]([*model[2:].parameters()]), graph="complete")
+    frozen = whole(model[2].weight).clone()
+    train(here, model, optimizer, range(2))
+    assert torch.equal(whole(model[2].weight), frozen)
+    model[2].requires_grad_(True)
+    optimizer.add_param_group({"params": list(model[0].parameters())})
+    train(here, model, optimizer, range(2, 4 + mesh["replicate"].get_local_rank()))
+    hvd.join()
+    assert optimizer.gossip.step_count == 3 + mesh["replicate"].size()
+    assert not torch.equal(whole(model[2].weight), frozen)
+    assert hvd.consensus_distance(model) < 1e-12
+
+
+def test_averaged_merge_and_consensus_distance(here, mesh, monkeypatch):
+    model, optimizer = distributed(mesh, algorithm="solo")
+    train(here, model, optimizer, range(3))
+    before = replicas(here, mesh, model)
+    mean = network()
+    nn.utils.vector_to_parameters(before.mean(dim=0), mean.parameters())
+    x = batches(9, 1)[0][0]
+    with monkeypatch.context() as patch:
+        patch.setattr(DTensor, "full_tensor", lambda *_: pytest.fail("a whole parameter was gathered"))
+        with torch.no_grad():
+            # FSDP keeps the gathered parameters of the root after such a pass.
+            own = model(x)
+            distance = hvd.consensus_distance(model)
+            model(x)
+            with hvd.averaged(model):
+                torch.testing.assert_close(model(x), mean(x))
+            assert torch.equal(model(x), own)
+            hvd.merge(model)
+    assert distance == pytest.approx(float((before - before.mean(dim=0)).square().sum(dim=1).mean().sqrt()), abs=1e-12)
+    torch.testing.assert_close(values(model), values(mean))
+
+
+def test_a_merged_model_loads_into_a_plain_one(here, mesh, folder):
+    model, optimizer = distributed(mesh, algorithm="solo")
+    train(here, model, optimizer, range(2))
+    hvd.merge(model)
+    dcp.save(get_model_state_dict(model), checkpoint_id=folder)
+    plain = network(seed=1)
+    dcp.load(plain.state_dict(), checkpoint_id=folder, no_dist=True)
+    assert torch.equal(values(plain), values(model))
+
+
+def test_the_broadcasts_send_the_replica_of_the_root(here, mesh):
+    model, optimizer = distributed(mesh, "adamw", seed=mesh["replicate"].get_local_rank(), algorithm="diloco:gain=true")
+    train(here, model, optimizer, range(2))
+    moments = here.bcast(whole(optimizer.state[model[2].weight]["exp_avg"]), here.size - 1)
+    expected = replicas(here, mesh, model)[-1]
+    hvd.broadcast_parameters(model.state_dict(), root_rank=here.size - 1)
+    hvd.broadcast_optimizer_state(optimizer, root_rank=here.size - 1)
+    assert torch.equal(values(model), expected)
+    assert torch.equal(whole(optimizer.state[model[2].weight]["exp_avg"]), moments)
+    train(here, model, optimizer, range(2, 4))
+    assert optimizer.gossip.step_count == 4
+
+
+RESUMED = [METHODS[0], METHODS[3], METHODS[7], METHODS[14]]
+
+
+@pytest.mark.parametrize(("kind", "options"), RESUMED, ids=str)
+def test_a_stopped_job_resumes_bit_for_bit(here, mesh, folder, kind, options):
+    model, optimizer = distributed(mesh, kind, **options)
+    train(here, model, optimizer, range(5))
+    dcp.save({"replicas": hvd.ReplicaState(model, optimizer)}, checkpoint_id=folder)
+    train(here, model, optimizer, range(5, 11))
+    resumed, optimizer = distributed(mesh, kind, seed=1, **options)
+    dcp.load({"replicas": hvd.ReplicaState(resumed, optimizer)}, checkpoint_id=folder)
+    train(here, resumed, optimizer, range(5, 11))
+    assert torch.equal(values(resumed), values(model))
+
+
+def test_unsharded_replicas_keep_their_own_states_too(here, mesh, folder):
+    model = network(seed=here.rank)
+    optimizer = hvd.DistributedOptimizer(OPTIMIZERS["momentum"](model.parameters()), algorithm="solo")
+    train(here, model, optimizer, range(2))
+    expected = copy.deepcopy(model)
+    dcp.save({"replicas": hvd.ReplicaState(model, optimizer)}, checkpoint_id=folder)
+    train(here, model, optimizer, range(2))
+    dcp.load({"replicas": hvd.ReplicaState(model, optimizer)}, checkpoint_id=folder)
+    assert torch.equal(values(model), values(expected))
+
+
+@pytest.mark.parametrize("algorithm", ["dpsgd", "diloco:period=2"])
+def test_a_checkpoint_that_kept_one_state_for_all_is_told(here, mesh, replicated, folder, recwarn, algorithm):
+    model, optimizer = distributed(mesh, algorithm=algorithm)
+    train(here, model, optimizer, range(3))
+    state = dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True))
+    dcp.save(state, checkpoint_id=folder)
+    dcp.load(state, checkpoint_id=folder)
+    set_state_dict(model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
+    train(here, model, optimizer, range(3, 5))
+    assert sum(here.allgather(any("hvd.ReplicaState" in str(warning.message) for warning in recwarn))) >= 1
+
+
+class Custom(torch.optim.SGD):
+    def step(self, closure=None):
+        return super().step(closure)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"overlap": True}, "`overlap` cannot be combined with a sharded model"),
+        ({"fit_to_link": True}, "`fit_to_link` cannot be combined with a sharded model"),
+        ({"algorithm": "adpsgd"}, "'adpsgd', which needs the whole model"),
+        ({"algorithm": "periodic_gossip:period=2,base=choco"}, "which needs the whole model"),
+        ({"algorithm": "average_state"}, "which needs the whole model"),
+        ({"algorithm": "adaptive_period"}, "which needs the whole model"),
+        ({"kind": Custom}, "only the optimizers of torch.optim"),
+    ],
+    ids=str,
+)
+def test_what_needs_a_whole_model_is_refused(mesh, options, message):
+    model = sharded(mesh)
+    options = {name: model if name == "overlap" else value for name, value in options.items()}
+    with pytest.raises(ValueError, match=message):
+        hvd.DistributedOptimizer(options.pop("kind", torch.optim.SGD)(model.parameters(), lr=0.1), **options)
+
+
+def refused(model, message):
+    with pytest.raises(ValueError, match=message) as error:
+        hvd.DistributedOptimizer(OPTIMIZERS["sgd"](model.parameters()))
+    assert "\n" not in str(error.value)
+
+
+def test_a_mesh_that_averages_over_the_replicas_is_refused(mesh):
+    refused(fully_shard(network(), mesh=mesh), "HSDP")
+
+
+def test_replicas_that_are_sharded_differently_are_refused(here, mesh, replicated):
+    is_first = here.rank < 2
+    refused(sharded(mesh) if is_first else network(), "sharded differently")
+    refused(sharded(mesh) if is_first else fully_shard(network(), mesh=mesh["shard"]), "sharding of the parameters")
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
+def test_fsdp1_is_refused(here, mesh):
+    if here.size == 1:
+        pytest.skip("one rank has the whole model")
+    refused(dist.fsdp.FullyShardedDataParallel(network(), device_id=torch.device("cpu")), "FSDP1")
+
+
+def test_the_mesh_has_one_replica_per_node_and_checks_its_size(here, initialized):
+    mesh = hvd.init_device_mesh()
+    assert (mesh.mesh_dim_names, mesh.shape) == (("replicate", "shard"), (1, here.size))
+    for size, message in [(here.size + 1, "must divide the number of ranks"), (0, "shard_size")]:
+        with pytest.raises(ValueError, match=message):
+            hvd.init_device_mesh(size)

@@ -69,6 +69,7 @@ class PendingWork(DelegatingMixer):
         self._blocking_mixes = 0
         self.guard: ParameterGuard | None = None
         self._deferred: Work | None = None
+        self._on_arrival: Callable[[set[int] | None], None] | None = None
         self.use(mixer)
         self.reset_writes()
 
@@ -223,7 +224,7 @@ class PendingWork(DelegatingMixer):
         if self._deferred and self.guard:
             self.guard.release_all()
         self._deferred = None
-        self._on_arrival: Callable[[set[int] | None], None] | None = None
+        self._on_arrival = None
         _deferring.discard(self)
 
     # Early averages

@@ -146,6 +146,7 @@ class StreamingMixer(RankMixer):
         self._neighbors: list[int] = []
         self._last_step: float | None = None
         self._task: Future | None = None
+        self._slots: list[Slot]
         self._forget()
         name = world.unique_name("mixer")
         self._waiting_for = world.stall_reporter.context(name, lambda: self.controller.round, self._describe_wait)
@@ -176,7 +177,7 @@ class StreamingMixer(RankMixer):
         """Drop everything that refers to the parameters."""
         self.controller.forget_links()
         self._x: Buffers = ()
-        self._slots: list[Slot] = []
+        self._slots = []
         self._fragments: dict[int, Fragments] = {}
         self._low_rank: dict[int, LowRank] = {}
         self._planned: list[Exchange] | None = None

@@ -36,7 +36,7 @@ class Shard(nn.Parameter):
         shard.whole = whole
         return shard
 
-    @property  # type: ignore[override]
+    @property
     def requires_grad(self) -> bool:
         """Whether the parameter is trained."""
         return self.whole.requires_grad
@@ -45,7 +45,7 @@ class Shard(nn.Parameter):
     def requires_grad(self, value: bool) -> None:
         self.whole.requires_grad = value
 
-    @property  # type: ignore[override]
+    @property
     def grad(self) -> Tensor | None:
         """The local shard of the parameter's gradient."""
         gradient = self.whole.grad

@@ -48,7 +48,7 @@ class ReplicaState:
         from torch.distributed.checkpoint.state_dict import get_model_state_dict, get_optimizer_state_dict
 
         reshard(self._model)
-        state = {"model": get_model_state_dict(self._model)}
+        state: dict[str, Any] = {"model": get_model_state_dict(self._model)}
         for index, optimizer in enumerate(self._optimizers):
             state[f"optimizer_{index}"] = get_optimizer_state_dict(self._model, optimizer)
         shards = select(state, is_sharded)

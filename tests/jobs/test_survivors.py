@@ -109,12 +109,16 @@ def check_values(job: Job, tolerance: float) -> None:
         assert json.loads(line.split(maxsplit=2)[2]) == pytest.approx([2.0] * 3, abs=tolerance)
 
 
-@pytest.mark.parametrize("algorithm", ["dpsgd", "dpsgd:order=awc"])
-def test_averages_behind_the_passes_of_a_model_go_on(survive, algorithm):
+@pytest.mark.parametrize(
+    ("algorithm", "blocks"),
+    [("dpsgd", False), ("dpsgd:order=awc", False), ("local_sgd:period=2", True), ("push_sum:stale=true", True)],
+)
+def test_averages_behind_the_passes_of_a_model_go_on(survive, algorithm, blocks):
     """Two ranks with targets 1 and 3 are left."""
     job = survive(SCRIPTS / "dies_with_overlap.py", algorithm).check()
     outputs = [json.loads(line) for line in job.out.splitlines() if line]
     assert outputs == [pytest.approx([2.0] * 3, abs=0.01)] * 2
+    assert ("do not overlap" in job.err) == blocks
 
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "adpsgd"])

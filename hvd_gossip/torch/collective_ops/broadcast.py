@@ -137,7 +137,7 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
             # Ranks may have filled their dictionaries in different orders.
             pairs.sort(key=lambda pair: str(pair[0]))
         for _, tensor in pairs:
-            check_dense(tensor)
+            check_dense(local(tensor))
         sharded[:] = [tensor for _, tensor in pairs if is_sharded(tensor)]
         tensors = [tensor for _, tensor in pairs if not is_sharded(tensor)]
         writes.enter_context(replacing(tensors))

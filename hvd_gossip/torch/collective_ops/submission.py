@@ -18,6 +18,7 @@ from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, coordinator_of
 from hvd_gossip.comm.runtime.progress_thread import result_of
 from hvd_gossip.torch.compression import compress
+from hvd_gossip.torch.sharded.mesh import is_sharded
 from hvd_gossip.torch.tensors import contiguous_values
 from hvd_gossip.utils import accelerator
 
@@ -124,6 +125,8 @@ def check_dense(tensor: Any, in_place: bool = False) -> None:
     """
     if not isinstance(tensor, Tensor):
         raise ValueError(f"Expected a tensor, but got {type(tensor).__name__}.")
+    if is_sharded(tensor):
+        raise ValueError("Expected a plain tensor, but got a DTensor. Use to_local() or full_tensor().")
     if tensor.is_nested:
         raise ValueError("Expected a dense tensor, but got a nested tensor. Use unbind() or to_padded_tensor().")
     if tensor.layout != torch.strided or tensor.is_quantized or tensor.device.type == "meta":

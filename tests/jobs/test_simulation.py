@@ -161,8 +161,8 @@ def experiment(python, tmp_path):
     ("number", "message"),
     [
         (signal.SIGINT, "interrupted. Run the same command again to resume from the last epoch."),
-        (signal.SIGTERM, "ended by SIGTERM. Run the same command to resume the experiment"),
-        (signal.SIGHUP, "ended by SIGHUP. Run the same command to resume the experiment"),
+        (signal.SIGTERM, "ended by SIGTERM. Run the same command to resume the experiment."),
+        (signal.SIGHUP, "ended by SIGHUP. Run the same command to resume the experiment."),
     ],
 )
 def test_an_experiment_that_is_ended_ends_what_it_has_started(start_cli, experiment, tmp_path, number, message):

@@ -30,6 +30,7 @@ TESTED = (
     "lightning_trainer",
     "own_algorithm",
     "own_graph",
+    "sharded_language_model",
     "slow_rank",
     "transformers_trainer",
 )
@@ -48,13 +49,13 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def example(python: tuple[str, ...]) -> Callable[..., str]:
     """Run an example by the command in its docstring, and return what it prints."""
 
-    def call(name: str, *packages: str) -> str:
+    def call(name: str, *packages: str, arguments: tuple[str, ...] = ()) -> str:
         if missing := [package for package in packages if importlib.util.find_spec(package) is None]:
             pytest.skip(f"{', '.join(missing)} is not installed")
         text = ast.get_docstring(ast.parse((EXAMPLES / f"{name}.py").read_text())) or ""
         command = re.search(r"^ {4}(mpirun -n \d+) python (\S+)$", text, re.MULTILINE)
         assert command, "the docstring has no command"
-        return finish(start(0, *command[1].split(), *python, command[2])).check().out
+        return finish(start(0, *command[1].split(), *python, command[2], *arguments)).check().out
 
     return call
 
@@ -85,6 +86,27 @@ def test_image_classification(example):
 def test_language_model(example):
     bits = numbers(example("language_model"), "# bits for each byte")
     assert bits[-1] < min(bits[0], bits_without_context())
+
+
+def test_sharded_language_model(example):
+    """A tiny GPT-2 whose tokens are bytes stands in for the pretrained model, so that nothing is downloaded."""
+    transformers = pytest.importorskip("transformers")
+    alphabet = sorted(pytest.importorskip("tokenizers").pre_tokenizers.ByteLevel.alphabet())
+    vocabulary = {token: index for index, token in enumerate(["<|endoftext|>", *alphabet])}
+    transformers.GPT2Tokenizer(vocab=vocabulary, merges=[]).save_pretrained("tiny")
+    config = transformers.GPT2Config(
+        vocab_size=len(vocabulary), n_positions=32, n_embd=32, n_layer=2, n_head=2, bos_token_id=0, eos_token_id=0
+    )
+    torch.manual_seed(0)
+    initial = transformers.GPT2LMHeadModel(config)
+    initial.save_pretrained("tiny")
+    text = example("sharded_language_model", arguments=("--model", "tiny", "--steps", "8"))
+    before, after = numbers(text, "test loss .*: #")
+    assert after < before
+    assert numbers(text, "after loading it: #")[0] < 1e-5
+    saved = transformers.AutoModelForCausalLM.from_pretrained("runs/sharded_language_model")
+    for old, new in zip(initial.parameters(), saved.parameters(), strict=True):
+        assert 0 < (new - old).abs().max() < 0.01
 
 
 def test_gan(example):

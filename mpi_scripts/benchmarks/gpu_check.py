@@ -15,6 +15,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
 
 import hvd_gossip.torch as hvd
 from hvd_gossip.bench import methods
@@ -22,6 +23,7 @@ from hvd_gossip.bench.measure import Candidate, measure
 from hvd_gossip.comm.runtime import world as worlds
 from hvd_gossip.comm.transport import staging, torch_group
 from hvd_gossip.graphs import schedule
+from hvd_gossip.sim import Simulator
 from hvd_gossip.train.backends import device as devices
 from hvd_gossip.utils import accelerator
 
@@ -173,10 +175,80 @@ class Check:
         """Print the verdicts of all ranks; on a GPU in a stream of the script's own."""
         with accelerator.beside(accelerator.marks([torch.empty(1, device=self.device)])):
             for check in (self.values, self.algorithms, self.overlap, self.resume, self.memory, self.waits):
-                for name, holds, seen in check():
-                    ranks = self.world.allgather((holds, seen))
-                    worst = next((rank for rank, (holds, _) in enumerate(ranks) if not holds), 0)
-                    say(f"{'PASS' if ranks[worst][0] else 'FAIL'} {name}: {ranks[worst][1]} (rank {worst})")
+                report(check())
+
+
+def report(verdicts: Verdicts) -> None:
+    """Print each verdict, as the first rank on which it fails has seen it."""
+    for name, holds, seen in verdicts:
+        ranks = worlds.current().allgather((holds, seen))
+        worst = next((rank for rank, (holds, _) in enumerate(ranks) if not holds), 0)
+        say(f"{'PASS' if ranks[worst][0] else 'FAIL'} {name}: {ranks[worst][1]} (rank {worst})")
+
+
+def uneven_model() -> nn.Sequential:
+    """Return a model that has uneven and empty shards on two ranks, in float64 so that GPUs and CPUs agree."""
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(64, 255), nn.Tanh(), nn.Linear(255, 1)).double()
+
+
+def mean_square(model: nn.Module, inputs: Tensor) -> Tensor:
+    """Return the loss of the sharded replicas."""
+    return model(inputs).square().mean()
+
+
+def distance(model: nn.Module, expected: Tensor) -> float:
+    """Return the largest difference between the parameters of a sharded model and a vector in main memory."""
+    shards: list[Any] = list(model.parameters())
+    found = torch.cat([shard.full_tensor().detach().flatten() for shard in shards])
+    return float((found.cpu() - expected).abs().max())
+
+
+def sharded_replicas(mesh: DeviceMesh, device: torch.device, transport: str) -> Verdicts:
+    """Compare replicas that FSDP2 shards over two ranks with whole replicas in the simulator, on the CPU."""
+    from torch.distributed.fsdp import fully_shard
+
+    world = worlds.current()
+    replicas = mesh["replicate"].size()
+    adamw = partial(torch.optim.AdamW, lr=0.01)
+    cases: dict[str, dict[str, Any]] = {
+        "dpsgd": {"algorithm": "dpsgd:gain=true", "graph": "ring:weights=lazy"},
+        "diloco": {"algorithm": "diloco:period=3,gain=false"},
+    }
+    # On several nodes the default forms its groups by node, which this simulation does not know about.
+    if world.local_size == world.size:
+        cases["the default"] = {}
+    for name, options in cases.items():
+        model = uneven_model().to(device)
+        for unit in (model[0], model):
+            fully_shard(unit, mesh=mesh["shard"])
+        optimizer = hvd.DistributedOptimizer(adamw(model.parameters()), transport=transport, **options)
+        simulator = Simulator(uneven_model(), replicas, adamw, mean_square, **options)
+        for step in range(2 * STEPS):
+            inputs = torch.randn(world.size, 16, 64, generator=torch.Generator().manual_seed(step)).double()
+            optimizer.zero_grad()
+            mean_square(model, inputs[world.rank].to(device)).backward()
+            optimizer.step()
+            simulator.step((inputs.view(replicas, -1, 64),))
+        expected = torch.cat([stack.detach().flatten(1) for stack in simulator.stack.parameters.values()], dim=1)
+        error = distance(model, expected[mesh["replicate"].get_local_rank()])
+        yield (
+            f"sharded replicas with {name}",
+            error < 1e-6,
+            f"error {error:.1e} by {optimizer.gossip.transport_details}",
+        )
+        hvd.merge(model)
+        error = distance(model, expected.mean(dim=0))
+        yield f"merge of sharded replicas after {name}", error < 1e-6, f"error {error:.1e}"
+
+
+def sharded(device: torch.device, backend: str) -> None:
+    """Check sharded replicas with both transports; FSDP2 itself always uses the backend."""
+    mesh = hvd.init_device_mesh(2, device.type)
+    for transport in (backend, "mpi"):
+        report(sharded_replicas(mesh, device, transport))
+    dist.barrier()
+    dist.destroy_process_group()
 
 
 def say(line: str) -> None:
@@ -250,7 +322,7 @@ def speed(device: torch.device, backend: str) -> None:
 def main() -> None:
     """Run the part that is named, or say why not."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("part", choices=["torch", "staged", "direct", "speed"])
+    parser.add_argument("part", choices=["torch", "staged", "direct", "sharded", "speed"])
     part = parser.parse_args().part
     if part == "staged":
         os.environ[staging.VARIABLE] = "0"
@@ -264,8 +336,12 @@ def main() -> None:
     say(f"{world.size} ranks; rank 0 on {devices.describe(device, used.count(used[0]))}")
     if part == "direct" and not all(world.allgather(backend == "nccl" and staging.cuda_aware())):
         say("SKIP all: there is no GPU, or MPI is not aware of CUDA")
-    elif part in ("torch", "speed") and backend == "nccl" and len(set(used)) < len(used):
+    elif part == "sharded" and (world.size < 4 or world.size % 2):
+        say(f"SKIP all: sharded replicas need an even number of at least 4 ranks, but there are {world.size}")
+    elif part in ("torch", "sharded", "speed") and backend == "nccl" and len(set(used)) < len(used):
         say("SKIP all: ranks share a GPU, which NCCL refuses")
+    elif part == "sharded":
+        sharded(device, backend)
     elif part == "speed":
         speed(device, backend)
     else:

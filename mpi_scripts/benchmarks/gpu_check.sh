@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Check this package on the GPUs of a machine, within ten minutes, and write the verdicts to a file to send in.
+# Check this package on the GPUs of a machine, within twelve minutes, and write the verdicts to a file to send in.
 #
 #   bash mpi_scripts/benchmarks/gpu_check.sh [FILE]      default: gpu_check.txt
 #
@@ -35,6 +35,9 @@ part "torch.distributed" 150 python "$here/gpu_check.py" torch
 part "MPI" 100 python "$here/gpu_check.py" staged
 part "MPI in the memory of GPUs" 80 python "$here/gpu_check.py" direct
 part speed 170 python "$here/gpu_check.py" speed
+# Two replicas of two ranks each can run on any number of cores.
+[ "$gpus" != 0 ] || read -r -a launcher <<<"${HVD_GOSSIP_LAUNCHER:-mpirun -n 4}"
+part "sharded replicas" 120 python "$here/gpu_check.py" sharded
 count() { grep -c "^$1 " "$file"; }
 printf '\n%s passed, %s failed, %s skipped, on %s GPUs of this node; all is in %s\n' \
   "$(count PASS)" "$(count FAIL)" "$(count SKIP)" "$gpus" "$file" | tee -a "$file"

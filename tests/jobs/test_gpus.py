@@ -18,6 +18,21 @@ def test_the_check_of_a_machine_gives_its_verdicts(tmp_path):
         assert len(re.findall(f"^PASS {verdict}", out, re.MULTILINE)) >= 2
     assert re.search("by (gloo|nccl) ", out) and "by mpi" in out
     assert re.search(r"^(FASTER|EQUAL|SLOWER) step .* of DistributedDataParallel", out, re.MULTILINE)
+    if torch.cuda.device_count() in (0, 4, 8):
+        for transport in ("(gloo|nccl)", "mpi"):
+            assert re.search(f"^PASS sharded replicas with the default: .* by {transport}", out, re.MULTILINE)
+
+
+def test_the_check_of_sharded_replicas_says_why_it_is_skipped():
+    job = finish(start(2, "python", CHECK.with_suffix(".py"), "sharded")).check()
+    assert "SKIP all: sharded replicas need an even number of at least 4 ranks, but there are 2" in job.out
+
+
+def test_the_benchmark_of_sharded_replicas_holds_the_default_at_pairs():
+    options = ["--shard_size", "2", "--width", "16", "--layers", "2", "--seconds", "0"]
+    job = finish(start(4, "python", CHECK.with_name("sharded_step.py"), *options)).check()
+    assert re.search(r"^HSDP .* ms +1\.00 ", job.out, re.MULTILINE)
+    assert re.search(r"^default at pairs .* 2 in 100% of steps$", job.out, re.MULTILINE)
 
 
 def test_the_check_fails_where_its_jobs_do(tmp_path):

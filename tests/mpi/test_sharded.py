@@ -7,6 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from pretended_gpu import Streams, strict_groups
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_model_state_dict, get_state_dict, set_state_dict
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
@@ -156,6 +157,21 @@ def test_options_of_the_exchange(here, mesh, options, tolerance):
     sim = simulated(here, mesh, "momentum", 6, graph="ring:weights=lazy", **options)
     expected = simulated_values(sim, mesh["replicate"].get_local_rank())
     torch.testing.assert_close(values(model), expected, rtol=0, atol=tolerance)
+
+
+@pytest.mark.parametrize(("kind", "options"), [METHODS[0], METHODS[2], METHODS[6]], ids=str)
+def test_shards_are_exchanged_by_the_rules_of_nccl(here, mesh, replicated, monkeypatch, kind, options):
+    """Only the exchanges between replicas use the stand-in for NCCL; FSDP itself stays on Gloo."""
+    expected = simulated_values(simulated(here, mesh, kind, 8, **options), mesh["replicate"].get_local_rank())
+    # The batches name their peers by the ranks among those with the same shard.
+    peers = here.split(mesh["shard"].get_local_rank(), key=here.rank)
+    with strict_groups(peers, monkeypatch, Streams(monkeypatch)) as groups:
+        model, optimizer = distributed(mesh, kind, transport="nccl", **options)
+        train(here, model, optimizer, range(8))
+        assert optimizer.gossip.transport_details.startswith("nccl")
+        # The first two batches are the test exchange.
+        assert any(len(group.batches) > 2 for group in groups)
+        torch.testing.assert_close(values(model), expected, rtol=0, atol=1e-9)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)

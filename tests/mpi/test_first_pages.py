@@ -7,6 +7,7 @@ import textwrap
 
 import pytest
 import torch
+import torch.distributed as dist
 from code_blocks import DOCS, examples, run_code, run_example
 
 from hvd_gossip import torch as hvd
@@ -56,6 +57,32 @@ def test_a_script_of_distributed_data_parallel_after_its_changes():
         prediction = model(variables["inputs"])
     assert torch.nn.functional.mse_loss(prediction, variables["inputs"].sum(dim=1, keepdim=True)) < 0.01
     check_checkpoint(variables, "model.pt")
+
+
+@pytest.fixture
+def _process_group():
+    was_running = dist.is_initialized()
+    yield
+    if dist.is_initialized() and not was_running:
+        dist.barrier()
+        dist.destroy_process_group()
+
+
+@pytest.mark.usefixtures("_process_group")
+@pytest.mark.filterwarnings("ignore:torch.distributed is", "ignore:Detected an existing checkpoint")
+def test_the_sharded_script_trains_resumes_and_exports(here, folder):
+    if here.size > 1 and here.size % 2:
+        pytest.skip("the script needs replicas of two ranks")
+    uninterrupted = run_code("sharding.rst", *examples("sharding.rst"))
+    inputs = uninterrupted["inputs"].cpu()
+    assert torch.nn.functional.mse_loss(uninterrupted["plain"](inputs), inputs.mean(dim=1, keepdim=True)) < 0.03
+    # The second run finds the checkpoint of the first, and repeats only the steps after it.
+    metadata = folder / "checkpoint" / ".metadata"
+    saved_at = metadata.stat().st_mtime_ns
+    resumed = run_code("sharding.rst", *examples("sharding.rst"))
+    assert metadata.stat().st_mtime_ns == saved_at
+    assert resumed["optimizer"].gossip.step_count == 30
+    torch.testing.assert_close(resumed["plain"].state_dict(), uninterrupted["plain"].state_dict(), rtol=0, atol=0)
 
 
 def test_the_concepts_show_what_their_example_prints(capsys):

@@ -9,7 +9,7 @@
 #                                           links   the manual's links to other sites; needs internet access
 #                                           unit    tests in one process, and the examples of docstrings
 #                                           jobs    tests that start jobs
-#                                           mpi     tests on all ranks at n = 1, 2 and 4; those of the exchange at n = 7
+#                                           mpi     tests on all ranks at n = 1, 2 and 4; a few also at n = 6 and 7
 #                                           mpich   tests of the exchange on a second MPI
 #
 # Environment variables: those of setup.sh, and

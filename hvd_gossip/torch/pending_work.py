@@ -90,6 +90,7 @@ class PendingWork(DelegatingMixer):
         """End all averages, and let the mixer move the parameters to where they are cheapest to average."""
         self.cancel()
         self._bound = parameters
+        self._slots = parameters.slots_of(parameters.parameters)
         self._mixer.bind(parameters)
 
     def release(self) -> None:
@@ -237,9 +238,9 @@ class PendingWork(DelegatingMixer):
     def start_early(self, averages: Sequence[Average]) -> None:
         """Start averages that the next step will ask for by `mix` or `allreduce_mean`."""
         for average in filter(self.can_overlap, averages):
-            if self._bound and self._is_bound(average.buffers):
+            if self._is_bound(average.buffers):
                 work = self._mixer.start(average)
-                self._work_writes = WriteDetector(slots=self._bound.slots_of(self._bound.parameters))
+                self._work_writes = WriteDetector(slots=self._slots)
                 self._work_writes.watch(work.source)
             else:
                 # The script cannot write to the algorithm's own vectors, so they need no copy.

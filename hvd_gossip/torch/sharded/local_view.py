@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from hvd_gossip.algorithms.feedback.local_update import whole_of
 from hvd_gossip.torch.sharded.mesh import is_sharded, local
 
 __all__ = ["Shard", "local_view"]
@@ -84,7 +85,7 @@ class LocalState(Mapping[Tensor, dict[str, Any]]):
         self._view = view
 
     def __getitem__(self, parameter: Tensor) -> dict[str, Any]:
-        state = self._view.optimizer.state.get(getattr(parameter, "whole", parameter))
+        state = self._view.optimizer.state.get(whole_of(parameter))
         if state is None:
             raise KeyError(parameter)
         return {name: local(value) for name, value in state.items()}

@@ -119,7 +119,8 @@ def find_sharding(ranks: World, tensors: Iterable[Tensor]) -> Sharding | None:
         raise collective_error("The replicas are sharded differently: not every rank is in the mesh of one replica.")
     ranks.check_same("the number of shards of a replica", mesh.size())
     ranks.check_same("the sharding of the parameters", list(map(describe_sharding, tensors)))
-    replicas = [list(members).index(replica) for replica, _ in places]
+    numbers = {replica: number for number, replica in enumerate(members)}
+    replicas = [numbers[replica] for replica, _ in places]
     known = _peers.setdefault(ranks, {})
     if tuple(places) not in known:
         known[tuple(places)] = ranks.split(mesh.get_local_rank(), key=replicas[ranks.rank])

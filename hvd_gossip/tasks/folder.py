@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+import os
 import re
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-__all__ = ["check_unused", "find_folder", "find_place", "is_litter", "is_run_folder", "warn_of", "without_results"]
+__all__ = [
+    "check_unused",
+    "entries",
+    "files_below",
+    "find_folder",
+    "find_place",
+    "is_litter",
+    "is_run_folder",
+    "warn_of",
+    "without_results",
+]
 
 LITTER = frozenset((
     "__macosx", "icon\r", "thumbs.db", "ehthumbs.db", "desktop.ini", "$recycle.bin", "system volume information",
     "@eadir", "#recycle", "lost+found", "__pycache__",
 ))  # fmt: skip
+MAX_DEPTH = 16
+"""Levels of folders that are searched for files."""
 ARCHIVES = (".zip", ".tar", ".tar.gz", ".tgz")
 RUN_FILES = (".lock", "about.json", "metrics.jsonl")
 """A run folder has config.yaml and at least one of these from its first moment on."""
@@ -25,6 +38,26 @@ REPORT_FILES = re.compile(r"report\.html|.+\.(csv|png|svg|pdf)")
 def is_litter(name: str) -> bool:
     """Return whether a file or folder is hidden, or one that systems and file managers leave behind."""
     return name.startswith(".") or name.lower() in LITTER
+
+
+def entries(folder: Path) -> list[os.DirEntry[str]]:
+    """Return what is in a folder in alphabetical order, without the litter of other programs."""
+    with os.scandir(folder) as found:
+        return sorted((entry for entry in found if not is_litter(entry.name)), key=lambda entry: entry.name)
+
+
+def files_below(folder: Path, depth: int = 0) -> Iterator[Path]:
+    """Yield the files in a folder and in all folders below it; links are followed."""
+    if depth > MAX_DEPTH:
+        raise ValueError(f"{folder} is nested deeper than the limit of {MAX_DEPTH} folders.")
+    for entry in entries(folder):
+        path = folder / entry.name
+        if not entry.is_dir():
+            yield path
+        elif entry.is_symlink() and folder.resolve().is_relative_to(path.resolve()):
+            raise ValueError(f"{path} links to one of its parent folders. Move the link out of the data folder.")
+        else:
+            yield from files_below(path, depth + 1)
 
 
 def is_run_folder(path: Path) -> bool:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import os
 import unicodedata
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,7 +14,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from hvd_gossip.tasks.base import Recipe, Task, take_rows
-from hvd_gossip.tasks.folder import find_folder, is_litter, warn_of
+from hvd_gossip.tasks.folder import entries, files_below, find_folder, warn_of
 from hvd_gossip.tasks.image_files import check_header, image_suffixes, read_image
 from hvd_gossip.tasks.images import image_models
 
@@ -28,8 +26,6 @@ SHORTER_SIDE = 256
 """The shorter side of a photograph is scaled to this many pixels before it is cropped."""
 MEAN, DEVIATION = np.array([0.485, 0.456, 0.406], np.float32), np.array([0.229, 0.224, 0.225], np.float32)
 """Mean and standard deviation of ImageNet's pixels in [0, 1]: red, green and blue."""
-MAX_DEPTH = 16
-"""Levels of folders within that of a class."""
 CHECKED_FILES = 2000
 """Files of a set that are opened at the start; millions on each rank would stall a shared file system."""
 MAX_SCALED_SIDE = 2**16
@@ -140,12 +136,6 @@ def find_photographs(folder: Path, classes: list[str], side: int) -> Photographs
     return Photographs(paths, torch.tensor(labels), side)
 
 
-def entries(folder: Path) -> list[os.DirEntry[str]]:
-    """Return what is in a folder in alphabetical order, without the litter of other programs."""
-    with os.scandir(folder) as found:
-        return sorted((entry for entry in found if not is_litter(entry.name)), key=lambda entry: entry.name)
-
-
 def class_folders(folder: Path) -> dict[str, Path]:
     """Return the folders of the classes by their names, which macOS may have stored with separate accents."""
     folders: dict[str, Path] = {}
@@ -153,20 +143,6 @@ def class_folders(folder: Path) -> dict[str, Path]:
         if folders.setdefault(unicodedata.normalize("NFC", path.name), path) != path:
             raise ValueError(f"{path} exists twice, with different Unicode encodings of its name. Merge the folders.")
     return folders
-
-
-def files_below(folder: Path, depth: int = 0) -> Iterator[Path]:
-    """Yield the files in a folder and in all folders below it; links are followed."""
-    if depth > MAX_DEPTH:
-        raise ValueError(f"{folder} is nested deeper than the limit of {MAX_DEPTH} folders within a class.")
-    for entry in entries(folder):
-        path = folder / entry.name
-        if not entry.is_dir():
-            yield path
-        elif entry.is_symlink() and folder.resolve().is_relative_to(path.resolve()):
-            raise ValueError(f"{path} links to one of its parent folders. Move the link out of the data folder.")
-        else:
-            yield from files_below(path, depth + 1)
 
 
 def check_subfolders(folder: Path) -> None:

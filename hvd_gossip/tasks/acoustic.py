@@ -1,4 +1,4 @@
-"""The states of phones in each frame of speech: drawn from a hidden Markov model, or read from Kaldi's files."""
+"""The phone or its state in each frame of speech: synthetic speech, Kaldi's files, or recordings with labels."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from torch import Tensor
 from hvd_gossip.tasks.base import Recipe, Task
 from hvd_gossip.tasks.folder import find_folder
 from hvd_gossip.tasks.hmm import bayes_accuracy, phone_model
-from hvd_gossip.tasks.kaldi import SPEAKERS, normalize_speakers, read_utterances
+from hvd_gossip.tasks.kaldi import ALIGNMENTS, FEATURES, SPEAKERS, normalize_speakers, read_utterances
+from hvd_gossip.tasks.recorded_speech import recorded_speech
+from hvd_gossip.tasks.recordings import find_recordings
 from hvd_gossip.tasks.speech import WINDOW_LENGTH, Windows, cut_windows, speech_task
 
 __all__ = ["acoustic", "best_accuracy"]
@@ -29,17 +31,29 @@ def acoustic(folder: str | None = None) -> Task:
     `best_accuracy` tells how well they can be classified. They are the same every time.
 
     Args:
-        folder: the folder with `train` and `test`, each with features (feats.scp or feats.ark) and the class of each
-            frame (ali.scp or ali.ark). Where both have utt2spk, features are normalized for each speaker.
+        folder: a folder of audio files with label files (.lab, .phn or .TextGrid), or a folder in Kaldi's format. The
+            latter has `train` and `test`, each with features (feats.scp or feats.ark) and the class of each frame
+            (ali.scp or ali.ark). Where both have utt2spk, features are normalized for each speaker.
 
     Raises:
-        ValueError: a file is missing or damaged, files do not belong together, or kaldiio is not installed.
+        ValueError: a file is missing or damaged, files do not belong together, or a library is not installed.
 
     Source: Zhang et al., Improving Efficiency in Large-Scale Decentralized Distributed Training (2020),
     arXiv:2002.01119, for the model, the windows, the epochs and the warm-up for Kaldi's files, in our reading. The
-    learning rate, and the recipe and the target of the drawn speech are our own.
+    learning rate, the other recipes and the target of the drawn speech are our own.
     """
-    return drawn_speech() if folder is None else kaldi_speech(find_folder("acoustic", folder, "train and test"))
+    if folder is None:
+        return drawn_speech()
+    path = find_folder("acoustic", folder, "WAV files and their labels, or Kaldi files in train and test")
+    if not has_kaldi_files(path) and (recordings := find_recordings(path)):
+        return recorded_speech(path, recordings)
+    return kaldi_speech(path)
+
+
+def has_kaldi_files(folder: Path) -> bool:
+    """Return whether a folder has Kaldi's features or alignments, which take precedence over audio files in it."""
+    names = [f"{table}.{suffix}" for table in (FEATURES, ALIGNMENTS) for suffix in ("scp", "ark")]
+    return any((folder / split / name).exists() for split in ("train", "test") for name in names)
 
 
 def drawn_speech() -> Task:
@@ -104,7 +118,10 @@ def check_subfolders(folder: Path) -> None:
     train, test = folder / "train", folder / "test"
     for path in (train, test):
         if not path.is_dir():
-            raise ValueError(f"{path} is missing. Task 'acoustic' expects feats.scp and ali.scp in it.")
+            raise ValueError(
+                f"{path} is missing. Task 'acoustic' expects feats.scp and ali.scp in it, or else a folder of WAV "
+                "files with label files."
+            )
     if (train / SPEAKERS).exists() != (test / SPEAKERS).exists():
         raise ValueError(f"{folder}: only one of train and test has {SPEAKERS}. Add it to both or to neither.")
 

@@ -88,8 +88,10 @@ def frame_accuracy_of(samples: Samples) -> Metric:
     return frame_accuracy(samples.__getitems__(list(range(len(samples))))[1])
 
 
-def speech_task(name: str, train: Windows, test: Windows, model: str, source: str, **more: Any) -> Task:
-    """Build a task of frame classification, with one class for each label up to the largest one.
+def speech_task(
+    name: str, train: Windows, test: Windows, model: str, source: str, classes: int | None = None, **more: Any
+) -> Task:
+    """Build a task of frame classification.
 
     Args:
         name: as in `Task`.
@@ -97,9 +99,11 @@ def speech_task(name: str, train: Windows, test: Windows, model: str, source: st
         test: the test set.
         model: name of the default model.
         source: as in `Task`.
+        classes: number of classes. By default, there is one for each label up to the largest one.
         more: other attributes of `Task`.
     """
-    classes = 1 + int(max(train.labels.max(), test.labels.max()))
+    if classes is None:
+        classes = 1 + int(max(train.labels.max(), test.labels.max()))
     models = speech_models(train.inputs.shape[2], classes, model)
     metric = frame_accuracy(test.labels)
     return Task(name, train, test, models, source, loss=cross_entropy, metric=metric, **more)

@@ -3,17 +3,19 @@
 #
 #   bash mpi_scripts/install_test_packages.sh
 #
-# It needs root and apt-get, starts no service, and ends within three minutes. It never fails: tests that lack a package
+# It needs root and apt-get, starts no service, and ends within six minutes. It never fails: tests that lack a package
 # are skipped with their reason.
 set -uo pipefail
 packages=(slurmctld slurmd slurm-client munge libpmix-dev iproute2 openssh-server bubblewrap debootstrap shellcheck
   dataset-fashion-mnist)
+# This download has 180 MB. It is installed separately, so that a slow network does not cost the other packages.
+speech=festvox-ru
 policy=/usr/sbin/policy-rc.d
 say() { printf '[packages] %s\n' "$*"; }
 
 list_missing() {
   local name
-  for name in "${packages[@]}"; do
+  for name in "$@"; do
     [ "$(dpkg-query -W -f '${db:Status-Status}' "$name" 2>/dev/null)" = installed ] || echo "$name"
   done
 }
@@ -32,18 +34,30 @@ apt() {
     </dev/null >"$log" 2>&1
 }
 
+# install_missing PACKAGES…: install those that are not installed yet.
+install_missing() {
+  local missing install
+  mapfile -t missing < <(list_missing "$@")
+  [ ${#missing[@]} -gt 0 ] || return 0
+  install=(install --no-install-recommends "${missing[@]}")
+  # What is slow or hangs is the network. Packages that are being unpacked should not be interrupted.
+  if apt 75 --download-only "${install[@]}" && apt 50 --no-download "${install[@]}"; then
+    say "installed ${missing[*]}"
+  else
+    say "apt-get does not install ${missing[*]}: $(tail -n 1 "$log")"
+  fi
+}
+
 if ! command -v apt-get >/dev/null || [ "$(id -u)" != 0 ]; then
   say "nothing is installed without root and apt-get"; exit 0
 fi
-mapfile -t missing < <(list_missing)
-[ ${#missing[@]} -gt 0 ] || exit 0
+[ -n "$(list_missing "${packages[@]}" "$speech")" ] || exit 0
 log=$(mktemp)
 forbid_services
-install=(install --no-install-recommends "${missing[@]}")
-# What is slow or hangs is the network. Packages that are being unpacked should not be interrupted.
-if apt 35 update && apt 75 --download-only "${install[@]}" && apt 50 --no-download "${install[@]}"; then
-  say "installed ${missing[*]}"
+if apt 35 update; then
+  install_missing "${packages[@]}"
+  install_missing "$speech"
 else
-  say "apt-get does not install ${missing[*]}: $(tail -n 1 "$log")"
+  say "apt-get cannot update its package lists: $(tail -n 1 "$log")"
 fi
 exit 0

@@ -8,6 +8,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from filelock import FileLock
@@ -89,12 +90,13 @@ def read_entry(path: Path) -> Arrays | None:
 
 def write_entry(path: Path, arrays: Arrays, prefix: str) -> None:
     """Write arrays atomically, and remove outdated entries for the same data folder."""
+    entry: dict[str, Any] = {"names": np.array(list(arrays)), **arrays}
     try:
         for other in path.parent.glob(f"{prefix}-*.npz"):
             if other.stat().st_mtime < time.time() - KEEP_SECONDS:
                 other.unlink()
         with replace(path) as file:
-            np.savez(file, names=np.array(list(arrays)), **arrays)
+            np.savez(file, **entry)
     except OSError as error:
         warn_uncached(error)
 

@@ -120,11 +120,11 @@ def compute_arrays(folder: Path, splits: dict[str, list[Recording]]) -> Arrays:
 def with_progress(recordings: list[Recording]) -> Iterable[Recording]:
     """Show a progress bar on a terminal, and a single line in a log file."""
     description = f"Computing features of {len(recordings):,} recordings"
-    # Any rank may be the one that computes, so this does not depend on what the first rank logs.
-    console = Console(stderr=True, highlight=False)
     if is_terminal():
-        return track(recordings, description, console=console)
-    console.print(description)
+        # Under Open MPI, only standard output is a terminal.
+        return track(recordings, description, console=Console())
+    # Any rank may be the one that computes, so this bypasses the logger of the first rank.
+    Console(stderr=True, highlight=False).print(description)
     return recordings
 
 
@@ -140,7 +140,7 @@ def label_frames(segments: list[Segment], frames: int, classes: dict[str, int]) 
 
 def has_gaps(utterance: Utterance) -> bool:
     """Return whether more frames are unlabeled than rounding by an aligner explains."""
-    return np.count_nonzero(utterance.labels == PADDING) > round(TOLERANCE / FRAME_SHIFT)
+    return int(np.count_nonzero(utterance.labels == PADDING)) > round(TOLERANCE / FRAME_SHIFT)
 
 
 def split_arrays(name: str, utterances: list[Utterance]) -> Arrays:

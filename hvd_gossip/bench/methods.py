@@ -26,13 +26,14 @@ __all__ = [
     "Method",
     "Training",
     "alone",
+    "is_rival",
     "orders_of_gossip",
     "rivals",
     "settings_of_gossip",
     "start_gloo",
 ]
 
-POLLING = ("Horovod", "AD-PSGD")
+POLLING = ("Horovod", "AD-PSGD", "horovod", "adpsgd", "a2cid2")
 """Parts of the names of methods whose threads take cores from the others until they are freed."""
 
 
@@ -73,6 +74,7 @@ def rivals(world: World, periods: Sequence[int] = (), low_ranks: Sequence[int] =
     methods: dict[str, Method] = {"no communication": alone}
     if horovod_transport.installed():
         methods["Horovod"] = partial(horovod, world)
+        methods["Horovod, fp16"] = partial(horovod, world, fp16=True)
     if world.size == 1 or not start_gloo(world):
         return methods
     methods["DistributedDataParallel"] = data_parallel
@@ -101,6 +103,7 @@ def settings_of_gossip(graphs: Sequence[str], periods: Sequence[int]) -> dict[st
     one_peer = partial(gossip, graph="one_peer_exponential", compression=hvd.Compression.bf16)
     return {
         "gossip, default": gossip,
+        "gossip, default, bf16, overlap": partial(gossip, compression=hvd.Compression.bf16, overlap=True),
         "gossip, dpsgd": partial(gossip, algorithm="dpsgd"),
         **{f"gossip {graph}": partial(gossip, graph=graph) for graph in graphs},
         "gossip one peer, bf16, overlap": partial(one_peer, algorithm="dpsgd:order=awc", overlap=True),
@@ -127,6 +130,16 @@ def settings_of_gossip(graphs: Sequence[str], periods: Sequence[int]) -> dict[st
     }
 
 
+def is_rival(name: str) -> bool:
+    """Return whether the method of this name communicates, and is not gossip."""
+    return not name.startswith(("gossip", "no "))
+
+
+def megabytes(model: nn.Module) -> float:
+    """Return the size of a model's parameters in MiB."""
+    return sum(parameter.nbytes for parameter in model.parameters()) / 2**20
+
+
 def alone(model: nn.Module, local: MakeOptimizer) -> Training:
     """Train without communication."""
     return Training(model, local(model.parameters()))
@@ -145,10 +158,12 @@ def gossip(model: nn.Module, local: MakeOptimizer, overlap: bool = False, **opti
     return Training(model, optimizer, runner.cancel_pending, is_asynchronous=True, free=runner.mixer.free)
 
 
-def horovod(world: World, model: nn.Module, local: MakeOptimizer) -> Training:
+def horovod(world: World, model: nn.Module, local: MakeOptimizer, fp16: bool = False) -> Training:
     """Train by Horovod's own optimizer, which begins during the backward pass."""
-    distribute = horovod_transport.start(world).DistributedOptimizer
-    return Training(model, distribute(local(model.parameters()), model.named_parameters()), free=horovod_transport.stop)
+    library = horovod_transport.start(world)
+    compression = library.Compression.fp16 if fp16 else library.Compression.none
+    optimizer = library.DistributedOptimizer(local(model.parameters()), model.named_parameters(), compression)
+    return Training(model, optimizer, free=horovod_transport.stop)
 
 
 def data_parallel(
@@ -165,8 +180,7 @@ def power_sgd(model: nn.Module, local: MakeOptimizer, rank: int) -> Training:
     """Train by PowerSGD, from the earliest step that it allows."""
     state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=rank, start_powerSGD_iter=2)
     # The hook starts sums from callbacks: with several buckets, ranks could start them in different orders.
-    one_bucket = 1 + sum(parameter.nbytes for parameter in model.parameters()) // 2**20
-    return data_parallel(model, local, powerSGD_hook.powerSGD_hook, state, bucket_cap_mb=one_bucket)
+    return data_parallel(model, local, powerSGD_hook.powerSGD_hook, state, bucket_cap_mb=1 + int(megabytes(model)))
 
 
 def periodic_average(model: nn.Module, local: MakeOptimizer, period: int) -> Training:

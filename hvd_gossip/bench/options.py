@@ -31,7 +31,7 @@ class BenchConfig:
     batch_size: PositiveInt = 32
     """Batch size per rank."""
     seconds: PositiveFloat = 10.0
-    """Time budget in seconds per size, or per method with task. Each method is timed at least five times per size."""
+    """Time budget in seconds per size (at least five turns), or per method with a task that has no steps."""
     latency: NonNegativeFloat = 0.0
     """Message latency between neighbors in seconds, used for the theoretical estimate."""
     bandwidth: NonNegativeFloat = 0.0
@@ -45,13 +45,13 @@ class BenchConfig:
     folder: str | None = None
     """Folder with the task's data."""
     target: float | None = None
-    """Target value of the task's metric, such as 0.86 (default: the task's target)."""
+    """Target value of the task's metric, such as 0.86 (default: the task's target, or full accuracy with steps)."""
     lr: PositiveFloat | None = None
-    """Constant learning rate for all methods (default: the single-replica learning rate of the task's recipe)."""
+    """Learning rate of all methods, or its peak with steps (default: that of the task's recipe for one replica)."""
     seeds: PositiveInt = 1
     """Number of consecutive seeds to train each method with."""
     methods: list[str] = field(default_factory=list)
-    """Train only the methods whose names contain one of these strings, e.g. [DDP,fit_to_link] (default: all)."""
+    """Methods to train: parts of their names, as in [DDP,fit_to_link], or KIND:option=value,… (default: all)."""
     periods: list[PositiveInt] = field(default_factory=lambda: [25])
     """Steps between averages for PyTorch's local SGD and the periodic methods. Each value is measured separately."""
     dirichlet: PositiveFloat | None = None
@@ -64,3 +64,10 @@ class BenchConfig:
     """Matrix approximation ranks for PowerSGD. Each value is measured separately."""
     validation: OpenUnitInterval | None = None
     """Fraction of the training set to hold out and evaluate on instead of the test set, for tuning."""
+    steps: list[PositiveInt] = field(default_factory=list)
+    """Lengths of complete schedules with warmup and cosine decay. Each method takes the shortest one that reaches the
+    target. By default the learning rate is constant, and training stops at the target."""
+    step_seconds: PositiveFloat | None = None
+    """Pad the forward and backward passes of the task with sleep to this mean length, to emulate hosts with GPUs."""
+    step_spread: NonNegativeFloat = 0.0
+    """Standard deviation of that length as a fraction of its mean, e.g. 0.2."""

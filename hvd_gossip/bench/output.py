@@ -14,6 +14,7 @@ from rich.table import Table
 
 from hvd_gossip import __version__
 from hvd_gossip.bench.measure import Result, Timing
+from hvd_gossip.bench.methods import is_rival
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.bench.race import Race
 from hvd_gossip.comm.runtime import mpi as MPI
@@ -61,21 +62,25 @@ def table(config: BenchConfig, result: Result, n: int) -> Table:
 
 def race_table(race: Race, seed: int, n: int) -> Table:
     """Return a table of the last seed; the best rival is the quickest one that communicates, and is not ours."""
-    curves, metric, rows = {name: curves[-1] for name, curves in race.curves.items()}, race.task.metric, []
-    rivals = [curve.seconds_to_target for name, curve in curves.items() if not name.startswith(("gossip", "no "))]
+    curves = {name: curves[-1] for name, curves in race.curves.items()}
+    task = race.workload.task
+    metric = task.metric
+    rows = []
+    rivals = [curve.seconds_to_target for name, curve in curves.items() if is_rival(name)]
     best = min(filter(None, rivals), default=None)
     for name, curve in curves.items():
         reached = curve.seconds_to_target
         rows.append(
             {
                 "": name,
+                "steps": f"{curve.steps[-1]:.0f}",
                 "ms per step": f"{1e3 * curve.seconds[-1] / curve.steps[-1]:.4g}",
                 "seconds": f"{reached:.1f}" if reached else f"over {curve.seconds[-1]:.1f}",
                 "/ best baseline": f"{reached / best:.2f}" if reached and best else "",
                 f"last {metric.name}": metric.text(curve.values[-1]),
             }
         )
-    title = f"{race.model} on {race.task.name} to {metric.text(race.target)}, {counted(n, 'rank')}, seed {seed}"
+    title = f"{race.workload.model} on {task.name} to {metric.text(race.target)}, {counted(n, 'rank')}, seed {seed}"
     return terminal_table(rows, title, wrapped=[""])
 
 
@@ -130,7 +135,7 @@ def draw(results: list[Result], n: int, path: Path, race: Race | None = None) ->
         results: the measured times.
         n: number of ranks.
         path: the PNG file.
-        race: gets a panel with the curves of its first seed.
+        race: gets a panel with the curves of its last seed.
 
     Raises:
         ValueError: the file cannot be written.
@@ -180,7 +185,8 @@ def draw_bars(axes: Any, result: Result) -> None:
 def draw_race(axes: Any, race: Race) -> None:
     """Draw the metric of each method over the seconds on its clock, and the target."""
     for index, (name, curves) in enumerate(race.curves.items()):
-        plotting.draw_curve(axes, index, name, curves[0].seconds, curves[0].values)
+        plotting.draw_curve(axes, index, name, curves[-1].seconds, curves[-1].values)
     axes.axhline(race.target, color="0.4", linewidth=0.8)
-    axes.set(title=f"{race.model} on {race.task.name}, first seed", xlabel="seconds", ylabel=race.task.metric.name)
+    task = race.workload.task
+    axes.set(title=f"{race.workload.model} on {task.name}, last seed", xlabel="seconds", ylabel=task.metric.name)
     add_legend(axes, labeled(axes), fontsize=7, bbox_to_anchor=(0.5, -0.12), loc="upper center", ncols=2)

@@ -1,36 +1,38 @@
-"""Seconds to a target: methods train one task in turns, from the same model and on the same batches.
+"""Time to accuracy: methods train one task from the same model and on the same batches.
 
-The clock runs for steps and for the exchanges that a turn leaves under way. It stands while the mean of the replicas is
-evaluated after each turn, which changes no replica. Ranks of an asynchronous method take as many steps as fit into a
-turn, each at its own pace. A method whose threads poll while it has no turn trains by itself, after the others.
+The clock runs for steps and for the exchanges that they leave in progress. It stands still while the mean of the
+replicas is evaluated, which changes no replica.
+
+At a constant learning rate, methods take turns and are evaluated after each. Ranks of an asynchronous method take as
+many steps as fit into a turn. A method whose threads poll while it has no turn trains by itself, after the others.
+
+With schedules, a method trains without interruption, and only its final model counts. The schedule of an asynchronous
+method follows the clock: it lasts as long as the given steps would take without communication.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
-from hvd_gossip import tasks
 from hvd_gossip.bench.measure import Candidate, measure
-from hvd_gossip.bench.methods import POLLING, MakeOptimizer, Method, alone
+from hvd_gossip.bench.methods import POLLING, Method, alone, gossip
 from hvd_gossip.bench.options import BenchConfig
+from hvd_gossip.bench.pacing import Pacer, step_lengths
+from hvd_gossip.bench.workload import Workload, full_accuracy, rate_factor
+from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce, horovod
 from hvd_gossip.metrics.targets import first_reached
-from hvd_gossip.tasks import Task
-from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.torch.averaging import averageable
 from hvd_gossip.train.backends.evaluation import means, totals
-from hvd_gossip.train.backends.sampling import DirichletSampler
-from hvd_gossip.train.optimizers import create_optimizer
-from hvd_gossip.train.options import OptimizerConfig
-from hvd_gossip.utils import spec_string
 
 __all__ = ["Curve", "Race"]
 
@@ -45,16 +47,23 @@ class Curve:
     """How one method has trained with one seed.
 
     Attributes:
-        steps: taken by a rank on average until the end of each turn.
+        steps: taken by a rank on average until the end of each turn, or in each schedule.
         seconds: on the clock then.
         values: the metric of the mean model then.
-        seconds_to_target: when a straight line between two turns first reaches the target, or None.
+        seconds_to_target: when a straight line between two turns first reaches the target, or the time of the first
+            schedule that reaches it. None if the target was missed.
     """
 
     steps: list[float] = field(default_factory=list)
     seconds: list[float] = field(default_factory=list)
     values: list[float] = field(default_factory=list)
     seconds_to_target: float | None = None
+
+    def add(self, steps: float, seconds: float, value: float) -> None:
+        """Append an evaluation."""
+        self.steps.append(steps)
+        self.seconds.append(seconds)
+        self.values.append(value)
 
     def next_steps(self, turn_seconds: float) -> int:
         """Return the steps that fill a turn, by the pace so far; early steps may not have met a periodic average."""
@@ -63,14 +72,115 @@ class Curve:
         return max(1, round(min(8 * self.steps[-1], turn_seconds * self.steps[-1] / self.seconds[-1])))
 
 
+class Turn(NamedTuple):
+    """The outcome of some steps.
+
+    Attributes:
+        steps: taken by a rank on average.
+        seconds: that the slowest rank took.
+        loss: of the mean model on the test set afterwards.
+        value: of the task's metric for that model.
+    """
+
+    steps: float
+    seconds: float
+    loss: float
+    value: float
+
+
+class Replica:
+    """One rank's replica while a method trains it; all ranks create and call it together.
+
+    Args:
+        world: the ranks.
+        workload: what is trained.
+        method: how it is trained.
+        seed: of the initial model and the batches.
+        lengths: the seconds that each step is padded to, or None.
+        sleep: the seconds that this rank sleeps before each step.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        workload: Workload,
+        method: Method,
+        seed: int,
+        lengths: Iterator[float] | None = None,
+        sleep: float = 0.0,
+    ) -> None:
+        self._world = world
+        self._task = workload.task
+        self._mean = workload.new_model(seed)
+        self._model = workload.new_model(seed)
+        self._pacer = Pacer(self._model, lengths) if lengths else None
+        self._sleep = sleep
+        self._batches = workload.batches(seed, world.rank)
+        self._optimizers: list[torch.optim.Optimizer] = []
+
+        def local(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
+            self._optimizers.append(workload.local_optimizer()(parameters))
+            return self._optimizers[-1]
+
+        self.training = method(self._model, local)
+        # Horovod copies the optimizer, and decent-dp keeps one for each bucket to itself.
+        optimizers = [self.training.optimizer] if self.training.optimizer else self._optimizers
+        self._rates = [(group, group["lr"]) for optimizer in optimizers for group in optimizer.param_groups]
+        torch.manual_seed(seed * world.size + world.rank)
+
+    def step(self) -> None:
+        """Take one step."""
+        if self._sleep:
+            time.sleep(self._sleep)
+        if self._pacer:
+            self._pacer.begin_step()
+        self.training.step(self._task.loss, *next(self._batches))
+
+    def train(self, steps: int, seconds: float, schedule: Callable[[float], float] | None = None) -> Turn:
+        """Take so many steps, or train for so many seconds if the method is asynchronous, and evaluate the mean.
+
+        Args:
+            steps: their number.
+            seconds: the time of an asynchronous method.
+            schedule: returns the factor of the learning rate for the part that is done.
+        """
+        self._world.comm.Barrier()
+        begin = time.perf_counter()
+        taken = 0
+        while True:
+            elapsed = time.perf_counter() - begin
+            progress = elapsed / seconds if self.training.is_asynchronous else (taken + 0.5) / steps
+            if progress >= 1:
+                break
+            if schedule:
+                for group, peak in self._rates:
+                    group["lr"] = peak * schedule(progress)
+            self.step()
+            taken += 1
+        self.training.finish()
+        counts, times = zip(*self._world.allgather((taken, time.perf_counter() - begin)), strict=True)
+        return Turn(sum(counts) / self._world.size, max(times), *self._evaluate_mean())
+
+    @torch.no_grad()
+    def _evaluate_mean(self) -> tuple[float, float]:
+        """Return the loss and the metric of the mean of all replicas on the test set."""
+        world = self._world
+        self._mean.load_state_dict(self._model.state_dict())
+        allreduce.means_(world, averageable(self._mean))
+        sums = totals(self._mean, self._task, torch.device("cpu"), world.size, world.rank)
+        return means(self._task, allreduce.sum_(world, sums).tolist())
+
+
 class Race:
-    """A task with its model, learning rate and target.
+    """The methods' curves on one workload.
 
     Args:
         world: the ranks.
         config: the options, with a task.
 
     Attributes:
+        workload: what is trained.
+        target: the value of the task's metric. With schedules and no `--target`, each seed sets it to full accuracy.
         curves: by the name of the method, one for each seed that was run.
 
     Raises:
@@ -78,120 +188,98 @@ class Race:
     """
 
     def __init__(self, world: World, config: BenchConfig) -> None:
-        assert config.task is not None
-        self._world, self._config = world, config
-        self.task: Task = tasks.load(config.task, config.folder)
-        if config.validation:
-            self.task = tasks.hold_out(self.task, config.validation, config.seed)
-        self.model, self.lr = config.model or self.task.model, float(config.lr or self.task.recipe.lr)
-        spec_string.check_choice("model", self.model, self.task.models)
-        if (target := self.task.target if config.target is None else config.target) is None:
-            raise ValueError(f"Task {self.task.name!r} has no target. Set one with --target.")
-        if self.task.metric.unit == "%" and not 0 <= target <= 1:
+        self._world = world
+        self._config = config
+        self.workload = Workload(config, world.size)
+        task = self.workload.task
+        target = task.target if config.target is None and not config.steps else config.target
+        if target is None and not config.steps:
+            raise ValueError(f"Task {task.name!r} has no target. Set one with --target, or use --steps.")
+        if target is not None and task.metric.unit == "%" and not 0 <= target <= 1:
             raise ValueError(f"--target must be between 0 and 1 (0.86 means 86 %), but got {target:g}.")
-        if len(self.task.train) < world.size * config.batch_size:
-            raise ValueError(
-                f"Task {self.task.name!r} has too few samples for one batch per rank. Reduce --batch_size."
-            )
-        if config.dirichlet:
-            skew_labels(self.task)
-        self.target, self._sleep = target, 0.0
+        self.target = math.nan if target is None else target
+        self._step_seconds = float(config.step_seconds or 0)
         self.curves: dict[str, list[Curve]] = {}
 
-    def local_optimizer(self, lr: float) -> MakeOptimizer:
-        """Return the optimizer that the task's recipe is meant for, without weight decay."""
-        return partial(create_optimizer, OptimizerConfig(name=self.task.recipe.optimizer), lr=lr)
-
-    def run(self, methods: Mapping[str, Method], seed: int, give_up: float = math.inf) -> None:
-        """Let the methods take turns until each has reached the target, used its time or diverged; on all ranks.
+    def run(self, methods: Mapping[str, Method], seed: int) -> None:
+        """Train by each method until it has reached the target, used its time or schedules, or diverged; on all ranks.
 
         Args:
             methods: by name.
-            seed: of the first model and the batches.
-            give_up: seconds after which the result is of no interest.
+            seed: of the initial model, the batches and the lengths of paced steps.
         """
+        config = self._config
         horovod.stop()
-        self._sleep, runs = self._sleep or self._lateness(seed), {}
-        for name, method in methods.items():
-            self.curves.setdefault(name, []).append(curve := Curve())
-            runs[name] = self._turns(method, seed, curve, give_up)
+        if not self._step_seconds and (config.steps or config.slow_rank > 1):
+            self._step_seconds = self._measure_step(seed)
+        if config.steps and config.target is None:
+            self.target = self._measure_full_accuracy(seed)
+        curves = {name: Curve() for name in methods}
+        for name, curve in curves.items():
+            self.curves.setdefault(name, []).append(curve)
+        if config.steps:
+            for name, method in methods.items():
+                self._run_schedules(method, seed, curves[name])
+            return
+        runs = {name: self._turns(method, seed, curves[name]) for name, method in methods.items()}
         last = [runs.pop(name) for name in methods if any(part in name for part in POLLING)]
         for heat in [list(runs.values()), *([run] for run in last)]:
             while heat:
                 heat = [run for run in heat if next(run, False)]
 
-    def _lateness(self, seed: int) -> float:
-        """Return the seconds that rank 0 sleeps in a step, by the time of one without communication."""
-        if self._config.slow_rank == 1:
-            return 0.0
-        model, batches = self.task.models[self.model](), self._batches(seed)
-        training = alone(model, self.local_optimizer(self.lr))
-        step = Candidate("step", lambda: training.step(self.task.loss, *next(batches)))
-        [timing] = measure(self._world, [step], seconds=0.0, turn_seconds=0.2, min_turns=10)
+    def _measure_step(self, seed: int) -> float:
+        """Return the seconds of a step without communication."""
+        replica = Replica(self._world, self.workload, alone, seed)
+        [timing] = measure(self._world, [Candidate("step", replica.step)], seconds=0.0, turn_seconds=0.2, min_turns=10)
         # Where ranks share cores, turns in which they were spread unevenly take longer.
-        return (self._config.slow_rank - 1) * min(timing.seconds)
+        return min(timing.seconds)
 
-    def _turns(self, method: Method, seed: int, curve: Curve, give_up: float) -> Iterator[bool]:
-        """Train by one method, and yield after each turn."""
-        world, task, limit = self._world, self.task, self._config.seconds
-        torch.manual_seed(seed)
-        model, mean = task.models[self.model](), task.models[self.model]()
-        training, batches = method(model, self.local_optimizer(self.lr)), self._batches(seed)
-        torch.manual_seed(seed * world.size + world.rank)
+    def _measure_full_accuracy(self, seed: int) -> float:
+        """Return the target that follows from allreduce with the longest schedule; this run is not paced."""
+        method = partial(gossip, algorithm="allreduce", allreduce_backend="mpi")
+        replica = Replica(self._world, self.workload, method, seed)
+        turn = replica.train(max(self._config.steps), math.inf, rate_factor)
+        if not math.isfinite(turn.loss):
+            raise collective_error(f"Allreduce diverged with --lr {self.workload.lr:g}, so there is no target.")
+        return full_accuracy(self.workload.task.metric, turn.value)
+
+    def _start(self, method: Method, seed: int) -> Replica:
+        """Return a replica whose steps are paced or delayed as the options say."""
+        config = self._config
+        world = self._world
+        if config.step_seconds:
+            pace = (config.step_seconds, config.step_spread, config.slow_rank)
+            return Replica(world, self.workload, method, seed, step_lengths(*pace, seed, world.size, world.rank))
+        sleep = (config.slow_rank - 1) * self._step_seconds if world.rank == 0 else 0.0
+        return Replica(world, self.workload, method, seed, sleep=sleep)
+
+    def _run_schedules(self, method: Method, seed: int, curve: Curve) -> None:
+        """Train from the start with ever longer schedules, until one ends at the target."""
+        for steps in sorted(self._config.steps):
+            replica = self._start(method, seed)
+            turn = replica.train(steps, steps * self._step_seconds, rate_factor)
+            replica.training.free()
+            curve.add(turn.steps, turn.seconds, turn.value)
+            if not math.isnan(self._first_reached([turn.seconds], [turn.value])):
+                curve.seconds_to_target = turn.seconds
+                return
+
+    def _turns(self, method: Method, seed: int, curve: Curve) -> Iterator[bool]:
+        """Train by one method at a constant learning rate, and yield after each turn."""
+        limit = self._config.seconds
+        replica = self._start(method, seed)
         steps = seconds = loss = 0.0
-        while seconds < min(limit, give_up) and curve.seconds_to_target is None and not math.isnan(loss):
-            turn = min(limit / TURNS, max(SHORT_TURN_SECONDS, TURN_GROWTH * seconds))
-            count = curve.next_steps(turn)
-            world.comm.Barrier()
-            begin, taken = time.perf_counter(), 0
-            while time.perf_counter() < begin + turn if training.is_asynchronous else taken < count:
-                if self._sleep and world.rank == 0:
-                    time.sleep(self._sleep)
-                training.step(task.loss, *next(batches))
-                taken += 1
-            training.finish()
-            counts, times = zip(*world.allgather((taken, time.perf_counter() - begin)), strict=True)
-            steps, seconds = steps + sum(counts) / world.size, seconds + max(times)
-            mean.load_state_dict(model.state_dict())
-            loss, value = self._evaluate_mean(mean)
-            curve.steps.append(steps)
-            curve.seconds.append(seconds)
-            curve.values.append(value)
-            reached = first_reached(curve.seconds, curve.values, self.target, task.metric.higher_is_better)
+        while seconds < limit and curve.seconds_to_target is None and not math.isnan(loss):
+            length = min(limit / TURNS, max(SHORT_TURN_SECONDS, TURN_GROWTH * seconds))
+            turn = replica.train(curve.next_steps(length), length)
+            steps += turn.steps
+            seconds += turn.seconds
+            loss = turn.loss
+            curve.add(steps, seconds, turn.value)
+            reached = self._first_reached(curve.seconds, curve.values)
             curve.seconds_to_target = None if math.isnan(reached) else reached
             yield True
-        training.free()
+        replica.training.free()
 
-    def _batches(self, seed: int) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield this rank's whole batches, epoch after epoch."""
-        world, task, size = self._world, self.task, self._config.batch_size
-        common, own = (torch.Generator().manual_seed(s) for s in (seed, (seed + 1) * world.size + world.rank))
-        skewed = self._skewed_shard(seed) if self._config.dirichlet else None
-        while True:
-            shard = torch.randperm(len(task.train), generator=common)[world.rank :: world.size]
-            if skewed is not None:
-                shard = skewed[torch.randperm(len(skewed), generator=own)]
-            for indices in shard.split(size)[: len(task.train) // (world.size * size)]:
-                inputs, targets = task.train.__getitems__(indices.tolist())
-                yield task.augment(inputs, own) if task.augment else inputs, targets
-
-    def _skewed_shard(self, seed: int) -> Tensor:
-        """Return this rank's samples, repeated as often as all ranks' epochs need.
-
-        Raises:
-            ValueError: on every rank, when one has none.
-        """
-        world, concentration = self._world, float(self._config.dirichlet or 0)
-        shard = DirichletSampler(skew_labels(self.task), concentration, world.size, world.rank, seed).indices
-        world.raise_collectively(
-            None if len(shard) else f"--dirichlet {concentration:g} leaves a rank without samples. Increase it."
-        )
-        return torch.from_numpy(shard).repeat(-(-len(self.task.train) // len(shard)))
-
-    @torch.no_grad()
-    def _evaluate_mean(self, model: nn.Module) -> tuple[float, float]:
-        """Make a model the mean of those of all ranks, and return its loss and its metric on the test set."""
-        world, task = self._world, self.task
-        allreduce.means_(world, averageable(model))
-        sums = allreduce.sum_(world, totals(model, task, torch.device("cpu"), world.size, world.rank))
-        return means(task, sums.tolist())
+    def _first_reached(self, seconds: list[float], values: list[float]) -> float:
+        return first_reached(seconds, values, self.target, self.workload.task.metric.higher_is_better)

@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.bench import methods
+from hvd_gossip.bench import method_specs, methods
 from hvd_gossip.bench.exchanges import exchanges
 from hvd_gossip.bench.measure import MIN_TURN_SECONDS, Candidate, Result, measure
 from hvd_gossip.bench.options import PATHS, BenchConfig
@@ -38,6 +38,9 @@ RACE_OPTIONS = (
     "dirichlet",
     "slow_rank",
     "validation",
+    "steps",
+    "step_seconds",
+    "step_spread",
 )
 UNITS = {"": 1, "B": 1, "KB": 1000, "MB": 1000**2, "GB": 1000**3, "KIB": 1024, "MIB": 1024**2, "GIB": 1024**3}
 
@@ -83,15 +86,18 @@ def choose_methods(world: World, config: BenchConfig) -> dict[str, methods.Metho
     """Return the methods that race.
 
     Raises:
-        ValueError: on every rank, for a part of no name.
+        ValueError: on every rank, for a part of no name or an invalid spec string.
     """
-    known = methods.rivals(world, config.periods, config.low_ranks)
+    specs = list(filter(method_specs.is_spec, config.methods))
+    parts = [text for text in config.methods or [""] if text not in specs]
+    known = methods.rivals(world, config.periods, config.low_ranks) if parts else {}
     known |= methods.settings_of_gossip(config.graphs, config.periods)
-    unknown = [part for part in config.methods if not any(part in name for name in known)]
+    unknown = [part for part in parts if not any(part in name for name in known)]
     world.raise_collectively(
         f"No method has {unknown[0]!r} in its name. Available methods: {'; '.join(known)}" if unknown else None
     )
-    return {name: method for name, method in known.items() if any(part in name for part in config.methods or [""])}
+    chosen = {name: method for name, method in known.items() if any(part in name for part in parts)}
+    return chosen | {spec: world.run_collectively(partial(method_specs.from_spec, world, spec)) for spec in specs}
 
 
 def training_steps(world: World, model: str, batch_size: int, graphs: list[str]) -> Iterator[Candidate]:
@@ -137,6 +143,10 @@ def check(config: BenchConfig, n: int) -> list[tuple[str, list[torch.Size]]]:
     for option in RACE_OPTIONS:
         if not config.task and getattr(config, option) != getattr(BenchConfig(), option):
             raise ValueError(f"--{option} requires --task. Add a task or remove the option.")
+    if config.step_spread and not config.step_seconds:
+        raise ValueError("--step_spread requires --step_seconds. Set the mean length of a step.")
+    if config.steps and config.seconds != BenchConfig().seconds and not (config.sizes or config.shapes):
+        raise ValueError("--seconds cannot be combined with --steps, because schedules run to their end. Remove one.")
     if config.slow_rank < 1:
         raise ValueError(f"--slow_rank must be at least 1, but got {config.slow_rank:g}.")
     for what, values, choices in (

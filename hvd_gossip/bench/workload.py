@@ -1,0 +1,120 @@
+"""What all methods of a benchmark share: the task, the initial model, the batches, the schedule and the target."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+
+from hvd_gossip import tasks
+from hvd_gossip.bench.methods import MakeOptimizer
+from hvd_gossip.bench.options import BenchConfig
+from hvd_gossip.tasks import Metric, Task
+from hvd_gossip.tasks.base import skew_labels
+from hvd_gossip.tasks.text import PERPLEXITY
+from hvd_gossip.train.backends.sampling import DirichletSampler
+from hvd_gossip.train.optimizers import create_optimizer
+from hvd_gossip.train.options import OptimizerConfig
+from hvd_gossip.utils import spec_string
+
+__all__ = ["Workload", "full_accuracy", "rate_factor"]
+
+WARMUP_PART = 0.1
+ACCURACY_MARGIN = 0.005
+LOSS_MARGIN = 0.015
+
+
+def rate_factor(progress: float) -> float:
+    """Return the learning rate as a fraction of its peak: a linear warmup, and then a cosine decay to zero.
+
+    Args:
+        progress: the part of the schedule that is done, from 0 to 1.
+
+    Example:
+        >>> [round(rate_factor(progress), 3) for progress in (0.05, 0.1, 0.55, 1.0)]
+        [0.5, 1.0, 0.5, 0.0]
+    """
+    if progress < WARMUP_PART:
+        return progress / WARMUP_PART
+    decayed = min(1.0, (progress - WARMUP_PART) / (1 - WARMUP_PART))
+    return (1 + math.cos(math.pi * decayed)) / 2
+
+
+def full_accuracy(metric: Metric, reference: float) -> float:
+    """Return the worst value of a metric that counts as equal to that of a reference run.
+
+    The margin is 0.5 points for a percentage, 1.5 % of the loss for a perplexity, and otherwise 1.5 % of the value.
+
+    Example:
+        >>> round(full_accuracy(tasks.ACCURACY, 0.9), 4), round(math.log(full_accuracy(PERPLEXITY, math.exp(2))), 4)
+        (0.895, 2.03)
+    """
+    if metric.name == PERPLEXITY.name:
+        return reference ** (1 + LOSS_MARGIN)
+    margin = ACCURACY_MARGIN if metric.unit == "%" else LOSS_MARGIN * abs(reference)
+    return reference - margin if metric.higher_is_better else reference + margin
+
+
+class Workload:
+    """A task with its model and learning rate, divided among some ranks.
+
+    Args:
+        config: the options, with a task.
+        size: the number of ranks.
+
+    Raises:
+        ValueError: the data or the model is not there, or there are too few samples.
+    """
+
+    def __init__(self, config: BenchConfig, size: int) -> None:
+        assert config.task is not None
+        self._config = config
+        self._size = size
+        self.task: Task = tasks.load(config.task, config.folder)
+        if config.validation:
+            self.task = tasks.hold_out(self.task, config.validation, config.seed)
+        self.model = config.model or self.task.model
+        self.lr = float(config.lr or self.task.recipe.lr)
+        spec_string.check_choice("model", self.model, self.task.models)
+        if len(self.task.train) < size * config.batch_size:
+            raise ValueError(
+                f"Task {self.task.name!r} has too few samples for one batch per rank. Reduce --batch_size."
+            )
+        if config.dirichlet and not all(len(self._skewed(config.seed, rank)) for rank in range(size)):
+            raise ValueError(f"--dirichlet {config.dirichlet:g} leaves a rank without samples. Increase it.")
+
+    def new_model(self, seed: int) -> nn.Module:
+        """Return the initial model of a seed."""
+        torch.manual_seed(seed)
+        return self.task.models[self.model]()
+
+    def local_optimizer(self) -> MakeOptimizer:
+        """Return the optimizer that the task's recipe is meant for, without weight decay."""
+        return partial(create_optimizer, OptimizerConfig(name=self.task.recipe.optimizer), lr=self.lr)
+
+    def batches(self, seed: int, rank: int) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield a rank's whole batches, epoch after epoch."""
+        task = self.task
+        batch_size = self._config.batch_size
+        common = torch.Generator().manual_seed(seed)
+        own = torch.Generator().manual_seed((seed + 1) * self._size + rank)
+        skewed = self._skewed(seed, rank) if self._config.dirichlet else None
+        if skewed is not None:
+            # A small shard is repeated until it lasts as long as the epochs of all ranks.
+            skewed = skewed.repeat(math.ceil(len(task.train) / len(skewed)))
+        while True:
+            shard = torch.randperm(len(task.train), generator=common)[rank :: self._size]
+            if skewed is not None:
+                shard = skewed[torch.randperm(len(skewed), generator=own)]
+            for begin in range(0, len(task.train) // (self._size * batch_size) * batch_size, batch_size):
+                inputs, targets = task.train.__getitems__(shard[begin : begin + batch_size].tolist())
+                yield task.augment(inputs, own) if task.augment else inputs, targets
+
+    def _skewed(self, seed: int, rank: int) -> Tensor:
+        """Return the samples of a rank's non-IID shard."""
+        concentration = float(self._config.dirichlet or 0)
+        sampler = DirichletSampler(skew_labels(self.task), concentration, self._size, rank, seed)
+        return torch.from_numpy(sampler.indices)

@@ -18,6 +18,7 @@ from hvd_gossip.models.lstm import LSTMLanguageModel
 from hvd_gossip.models.mlp import mlp
 from hvd_gossip.models.resnet import resnet20
 from hvd_gossip.models.resnet50 import resnet50
+from hvd_gossip.models.tdnn import tdnn
 
 IMAGE_MODELS: dict[str, Callable[..., nn.Module]] = {
     "cnn": SmallCNN,
@@ -29,7 +30,7 @@ IMAGE_MODELS: dict[str, Callable[..., nn.Module]] = {
 """Image classifiers by name; each is built from the shape of one image and the number of classes."""
 TEXT_MODELS: dict[str, Callable[..., nn.Module]] = {"lstm": LSTMLanguageModel, "gpt": SmallGPT}
 """Language models by name; each is built from the size of the vocabulary and the width."""
-SPEECH_MODELS: dict[str, Callable[..., nn.Module]] = {"blstm": blstm, "blstm_small": blstm_small}
+SPEECH_MODELS: dict[str, Callable[..., nn.Module]] = {"blstm": blstm, "blstm_small": blstm_small, "tdnn": tdnn}
 """Classifiers of speech frames by name; each is built from the number of features and the number of classes."""
 MODELS = {**IMAGE_MODELS, **TEXT_MODELS, **SPEECH_MODELS}
 """All models by name."""

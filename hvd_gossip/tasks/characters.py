@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from hvd_gossip.models import LSTMLanguageModel, SmallGPT
+from hvd_gossip.models.tdnn import tdnn_language_model
 from hvd_gossip.tasks.base import Recipe, Task
 from hvd_gossip.tasks.corpus import read_corpus, read_verbatim
 from hvd_gossip.tasks.folder import find_folder
@@ -65,6 +66,7 @@ def characters(folder: str | None = None, *, verbatim: bool = False) -> Task:
         {
             "gpt": partial(SmallGPT, words, WIDTH, length=SEQUENCE_LENGTH),
             "lstm": partial(LSTMLanguageModel, words, 2 * WIDTH, 2, 0.0),
+            "tdnn": partial(tdnn_language_model, words),
         },
         source=f"{folder or f'documentation of Python {platform.python_version()}'}; recipe: our own",
         loss=cross_entropy,

@@ -20,6 +20,17 @@ from hvd_gossip.cli.launch import Ranks, command_line
 sys.path.append(str(Path(__file__).parents[2] / "tests" / "jobs"))
 import nodes
 
+BURST_SECONDS = 0.005
+"""An idle link sends at once what it carries in this time. More would let small models cross slow links for free."""
+MIN_BURST_BYTES = 3200
+MAX_BURST_BYTES = 65_536
+
+
+def shaping(mbit: float) -> str:
+    """Return the arguments of `tc qdisc add` that limit a link to so many Mbit/s."""
+    burst = min(MAX_BURST_BYTES, max(MIN_BURST_BYTES, round(mbit * 1e6 / 8 * BURST_SECONDS)))
+    return f"root tbf rate {mbit}mbit burst {burst} limit 1mb"
+
 
 def main() -> None:
     """Start the hosts, and end with the status of the program."""
@@ -37,7 +48,7 @@ def main() -> None:
     with nodes.hosts(options.hosts, options.ranks_per_host) as (settings, _):
         environment = os.environ | settings | {"PATH": nodes.PATH}
         for number in range(1, options.hosts + 1):
-            limit = f"root tbf rate {options.mbit / (options.slow_link if number == 1 else 1)}mbit burst 64kb limit 1mb"
+            limit = shaping(options.mbit / (options.slow_link if number == 1 else 1))
             on_host = [settings["PRTE_MCA_plm_ssh_agent"], f"host{number}"]
             for where, device in (([], f"port{number}"), (on_host, "eth0")):
                 subprocess.run([*where, *f"tc qdisc add dev {device} {limit}".split()], env=environment, check=True)

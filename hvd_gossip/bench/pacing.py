@@ -4,24 +4,23 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
-from itertools import count
 
 from torch import nn
 
 from hvd_gossip.sim.compute_times import ComputeTimes
 
-__all__ = ["Pacer", "step_lengths"]
+__all__ = ["Pacer", "paced_times"]
 
 FORWARD_PART = 1 / 3
 """The backward pass takes twice as long as the forward pass."""
-MIN_SLEEP_SECONDS = 2e-3
-"""Shorter sleeps are added to the next one, since every wake-up takes a core from the other ranks."""
+MIN_SLEEP_PART = 0.05
+"""Sleeps below this part of a step are added to the next one, since every wake-up takes a core from the other ranks."""
 
 
-def step_lengths(seconds: float, spread: float, slow_rank: float, seed: int, size: int, rank: int) -> Iterator[float]:
-    """Yield the log-normal lengths of a rank's steps, which depend on the seed and not on the method.
+def paced_times(seconds: float, spread: float, slow_rank: float, seed: int, size: int) -> ComputeTimes:
+    """Return the log-normal lengths of all ranks' steps, which depend on the seed and not on the method.
 
     Args:
         seconds: the mean length.
@@ -29,15 +28,13 @@ def step_lengths(seconds: float, spread: float, slow_rank: float, seed: int, siz
         slow_rank: the steps of rank 0 are this many times as long.
         seed: of the random lengths.
         size: the number of ranks.
-        rank: this rank.
 
     Example:
-        >>> next(step_lengths(0.25, spread=0.0, slow_rank=2.0, seed=1, size=4, rank=0))
-        0.5
+        >>> paced_times(0.25, spread=0.0, slow_rank=2.0, seed=1, size=3)(step=0).tolist()
+        [0.5, 0.25, 0.25]
     """
     sigma = math.sqrt(math.log1p(spread**2))
-    times = ComputeTimes(size, f"lognormal:mean={seconds},sigma={sigma}", [f"slow:rank=0,factor={slow_rank}"], seed)
-    return (float(times(step)[rank]) for step in count())
+    return ComputeTimes(size, f"lognormal:mean={seconds},sigma={sigma}", [f"slow:rank=0,factor={slow_rank}"], seed)
 
 
 class Pacer:
@@ -50,12 +47,10 @@ class Pacer:
     Args:
         model: gets hooks. Create the pacer before the hooks of a method are added.
         lengths: the seconds of each step.
-        sleep: sleeps for a number of seconds.
     """
 
-    def __init__(self, model: nn.Module, lengths: Iterator[float], sleep: Callable[[float], None] = time.sleep) -> None:
+    def __init__(self, model: nn.Module, lengths: Iterator[float]) -> None:
         self._lengths = lengths
-        self._sleep = sleep
         self._length = 0.0
         self._unspent = 0.0
         self._owed = 0.0
@@ -94,9 +89,9 @@ class Pacer:
         now = time.thread_time()
         self._owed += part * self._length - (now - self._processor_time)
         self._processor_time = now
-        if self._owed > (0 if is_last else MIN_SLEEP_SECONDS):
+        if self._owed > (0 if is_last else MIN_SLEEP_PART * self._length):
             begin = time.perf_counter()
-            self._sleep(self._owed)
+            time.sleep(self._owed)
             # A rank that had to wait for a core after its sleep makes up for that in the next one.
             self._owed -= time.perf_counter() - begin
             self._processor_time = time.thread_time()

@@ -12,6 +12,7 @@ method follows the clock: it lasts as long as the given steps would take without
 
 from __future__ import annotations
 
+import itertools
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -25,7 +26,7 @@ from torch import nn
 from hvd_gossip.bench.measure import Candidate, measure
 from hvd_gossip.bench.methods import POLLING, Method, alone, gossip
 from hvd_gossip.bench.options import BenchConfig
-from hvd_gossip.bench.pacing import Pacer, step_lengths
+from hvd_gossip.bench.pacing import Pacer, paced_times
 from hvd_gossip.bench.workload import Workload, full_accuracy, rate_factor
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
@@ -248,8 +249,9 @@ class Race:
         config = self._config
         world = self._world
         if config.step_seconds:
-            pace = (config.step_seconds, config.step_spread, config.slow_rank)
-            return Replica(world, self.workload, method, seed, step_lengths(*pace, seed, world.size, world.rank))
+            times = paced_times(config.step_seconds, config.step_spread, config.slow_rank, seed, world.size)
+            lengths = (float(times(step)[world.rank]) for step in itertools.count())
+            return Replica(world, self.workload, method, seed, lengths)
         sleep = (config.slow_rank - 1) * self._step_seconds if world.rank == 0 else 0.0
         return Replica(world, self.workload, method, seed, sleep=sleep)
 

@@ -84,6 +84,11 @@ class Runner(ABC):
         return self.mixer
 
     @property
+    def may_delay(self) -> bool:
+        """Whether a step may leave its average to the next one."""
+        return bool(self.feedback and self.feedback.controller and self.feedback.controller.may_delay)
+
+    @property
     def traffic(self) -> Traffic:
         """What this process has sent so far."""
         traffic = self.mixer.traffic.plus(self._past_traffic)
@@ -109,7 +114,7 @@ class Runner(ABC):
         if not self._has_state:
             self._make_state()
         if self.feedback and (controller := self.feedback.controller):
-            self.algorithm_mixer.set_round(controller.state.round, max(0, controller.level))
+            self.algorithm_mixer.set_round(*controller.next_graph)
         else:
             self.algorithm_mixer.set_round(self.algorithm.round_of(self.step_count), self.epoch)
 
@@ -140,15 +145,30 @@ class Runner(ABC):
             self._is_replaced,
             self._keep_result,
         )
-        if self.feedback and self.feedback.controller and not self.feedback.controller.averages:
+        controller = self.feedback.controller if self.feedback else None
+        if controller and controller.state.delayed:
+            self._apply_delayed_average(mixer or self.algorithm_mixer)
+            controller.state.delayed = None
+            self.algorithm_mixer.set_round(*controller.next_graph)
+        delays = controller and controller.delays
+        if delays or (controller and not controller.averages):
             mixer = IdentityMixer(self.mixer.size, self.mixer.traffic)
         state = self.algorithm.step(self.buffers, local, mixer or self.algorithm_mixer, self._state)
         if state is None and self._state is not None:
             raise ValueError(f"The `step` of algorithm {self.algorithm.name!r} returned None. Return its new state.")
         self._state = state
         self.step_count += 1
+        if delays:
+            self._start_delayed_average()
         if self.feedback:
             self.feedback.end_step()
+
+    def _start_delayed_average(self) -> None:  # noqa: B027
+        """Start the average that the next step begins with, if the mixer can run it in the background."""
+
+    def _apply_delayed_average(self, mixer: Mixer) -> None:
+        """Average the parameters as the last step left them. Subclasses let their optimizers follow."""
+        mixer.mix(self.buffers)
 
     def _is_replaced(self) -> bool:
         """Return whether the scripts of all replicas have replaced parameters since the last call."""
@@ -193,12 +213,13 @@ def needs_feedback_loop(algorithm: Algorithm) -> bool:
     return bool(algorithm.uses_gain) or isinstance(algorithm, AdaptiveGroups)
 
 
-def build_controller(algorithm: Algorithm, mixer: Any) -> Controller | None:
-    """Return the controller of the groups that a mixer averages in, if the algorithm has one."""
+def build_controller(algorithm: Algorithm, mixer: Any, prefers_delay: bool = False) -> Controller | None:
+    """Return the controller of a mixer's groups, if the algorithm has one; its own `delay` overrides the preference."""
     if not isinstance(algorithm, AdaptiveGroups):
         return None
     assert isinstance(mixer.schedule, GroupCycle)
-    return Controller(mixer.schedule.sizes, algorithm.tolerance, algorithm.max_period)
+    may_delay = prefers_delay if algorithm.delay is None else algorithm.delay
+    return Controller(mixer.schedule.sizes, algorithm.tolerance, algorithm.max_period, may_delay)
 
 
 def prepare_schedule(algorithm: Algorithm, graph: str | Topology | Schedule, n: int) -> Schedule:

@@ -119,6 +119,13 @@ class LocalOptimizers:
         for index in range(len(self.all)):
             self.update_block(index, feedback)
 
+    def before_delayed_average(self, feedback: Feedback) -> None:
+        """Show the feedback loop each optimizer, with the gradients and the learning rates of this step."""
+        for index, (optimizer, rows) in enumerate(zip(self.all, self.rows, strict=True)):
+            copy_options(self.lead, optimizer)
+            self._assign_gradients(index)
+            feedback.before_delayed_average(optimizer, index, rows.stop - rows.start)
+
     def update_block(self, index: int, feedback: Feedback | None = None) -> None:
         """Take the steps of one optimizer: of one replica where each has its own."""
         copy_options(self.lead, self.all[index])

@@ -109,12 +109,19 @@ class Simulator(Runner):
         check_options(method, options._replace(momentum=momentum_of(self.optimizer.param_groups)))
         warn_of_short_steps(method, self.optimizer, n)
         self._is_default = is_auto(algorithm) and isinstance(method, AdaptiveGroups)
+        self._prefers_delay = False
         self.feedback = self._build_feedback(method)
+
+    def prefer_delay(self) -> None:
+        """Before the first step, let the default algorithm delay averages as it does with `overlap` between nodes."""
+        self._prefers_delay = True
+        self.feedback = self._build_feedback(self.requested_algorithm)
 
     def _build_feedback(self, method: Algorithm) -> Feedback | None:
         if self.n == 1 or not needs_feedback_loop(method):
             return None
-        return Feedback(self.n, SimulatedMeans(self.n), method, build_controller(method, self.mixer))
+        controller = build_controller(method, self.mixer, self._prefers_delay)
+        return Feedback(self.n, SimulatedMeans(self.n), method, controller)
 
     @property
     def n(self) -> int:
@@ -156,6 +163,12 @@ class Simulator(Runner):
                 self.feedback.correct_momentum()
             self.optimizers.follow_averages()
         return losses
+
+    def _apply_delayed_average(self, mixer: Mixer) -> None:
+        assert self.feedback
+        self.optimizers.before_delayed_average(self.feedback)
+        super()._apply_delayed_average(mixer)
+        self.feedback.correct_momentum()
 
     def keep(self, rows: Sequence[int], mixer: Mixer) -> None:
         """Continue with a subset of the replicas and a new mixer. The state of the algorithm is reset.

@@ -81,12 +81,17 @@ class GossipOptimizer(torch.optim.Optimizer):
         """Whether gradients are averaged, or would be with more ranks: a single one is held to the same rules."""
         return self.gossip.requested_algorithm.centralized or self.gossip.shares_gradients
 
+    @property
+    def _takes_gradient_first(self) -> bool:
+        """Whether a closure is evaluated before the step, which then finds a delayed average complete."""
+        return self.gossip.needs_gradient_first or (self.gossip.may_delay and not requires_closure(self))
+
     def _step(self, closure: Callable[[], Any] | None) -> Any:
         loss = None
         if closure is not None and self.gossip.requested_algorithm.centralized and requires_closure(self):
             closure = partial(self._evaluate_together, closure)
             self.gossip.backward_passes.stage = Stage.FINAL
-        elif closure is not None and self.gossip.needs_gradient_first:
+        elif closure is not None and self._takes_gradient_first:
             check_closure(self)
             with torch.enable_grad():
                 loss = closure()

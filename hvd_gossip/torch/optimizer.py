@@ -101,7 +101,8 @@ def DistributedOptimizer(
             also pass "allreduce", any other name in `hvd_gossip.algorithms`, or an `Algorithm`. The option `gain=true`,
             as in "adpsgd:gain=true", makes the steps of optimizers such as Adam as long as they are with allreduce.
         allreduce_backend: the library for `algorithm="allreduce"`: "horovod", "mpi", "nccl" or "gloo".
-        overlap: pass the model to overlap communication with its forward and backward passes.
+        overlap: pass the model to overlap communication with its forward and backward passes. On several nodes, the
+            default algorithm may then apply an average one step late.
         parts: modules of that model. Each one then waits only for the average of its own parameters.
         group_size: the number of consecutive ranks that form a group and hold its mean, or "node" for the ranks of a
             node. `graph` then connects groups instead of ranks.

@@ -26,7 +26,7 @@ from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.graphs.schedules import fingerprint
-from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.base import Average, Buffers, Mixer
 from hvd_gossip.mixing.flat_buffers import FlatGradients
 from hvd_gossip.mixing.wide_parameters import WideParameters
 from hvd_gossip.torch.backward_passes import BackwardPasses, Stage
@@ -131,7 +131,9 @@ class OptimizerRunner(FlatRunner):
     def _build_feedback(self) -> RankFeedback | None:
         if self._world.size == 1 or not needs_feedback_loop(self.algorithm):
             return None
-        controller = build_controller(self.algorithm, self.mixer)
+        # On one node an average takes about as long as a copy, which is not worth a different result.
+        prefers_delay = self._overlap and self._world.spans_nodes
+        controller = build_controller(self.algorithm, self.mixer, prefers_delay)
         with self.resources.collect():
             feedback = self._new_feedback(controller)
         feedback.trained_ids = self.trained_ids
@@ -168,6 +170,7 @@ class OptimizerRunner(FlatRunner):
             self.begin_step()
             if self.feedback and self.feedback.agree() and self.feedback.controller:
                 # The loaded state has a round and a level of its own.
+                self.pending.cancel()
                 super().begin_step()
             if self.names_method:
                 self._name_method()
@@ -181,14 +184,26 @@ class OptimizerRunner(FlatRunner):
     def _averaged_steps(self) -> int:
         """Return how many of the steps so far an average has followed."""
         if self.feedback and (controller := self.feedback.controller):
-            return self.step_count - controller.state.local_steps
+            return max(0, self.step_count - controller.unaveraged_steps)
         return self.algorithm.averaged_steps(self.step_count, self._state)
+
+    def _start_delayed_average(self) -> None:
+        # Every rank gets here, whereas a single rank may run a forward pass that no step follows.
+        if self._has_background:
+            self.pending.start_early([Average(self.buffers)])
+
+    def _apply_delayed_average(self, mixer: Mixer) -> None:
+        assert self.feedback
+        self.feedback.before_delayed_average(self.optimizer)
+        super()._apply_delayed_average(mixer)
+        self.flat.scatter()
+        self.feedback.correct_momentum()
 
     def _name_method(self) -> None:
         self.names_method = False
         text = "algorithm dpsgd, since a graph was set or a state of dpsgd was loaded"
         if self.feedback:
-            text = describe_method(self.algorithm, self.optimizer, 'algorithm="dpsgd"')
+            text = describe_method(self.algorithm, self.optimizer, 'algorithm="dpsgd"', self.may_delay)
         if self._world.rank == 0:
             logger.info(text)
 
@@ -340,6 +355,8 @@ class OptimizerRunner(FlatRunner):
 
     def set_schedule(self, schedule: Schedule) -> None:
         """Follow another schedule from the next step on, on all ranks alike."""
+        if self.may_delay:
+            self.pending.cancel()
         old = self.mixer.schedule
         self.mixer.set_schedule(schedule)
         if self._mixers and self._mixers.is_default:
@@ -437,7 +454,10 @@ class OptimizerRunner(FlatRunner):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken; a rank may call it alone."""
-        if self.waits_for_neighbors:
+        if self.feedback and self.feedback.is_delayed:
+            # The other ranks would not repeat this average. It is discarded once all of them have loaded a state.
+            self.finish()
+        elif self.waits_for_neighbors:
             self.cancel_pending()
         self.backward_passes.reset(Stage.OWN)
         self.load_algorithm_state(state)

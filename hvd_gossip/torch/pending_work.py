@@ -4,8 +4,8 @@ The two belong together, because a write has to reach every copy of the paramete
 state, and those that are being averaged. Each background average is a `Work`, and is one of four kinds:
 
 - A *deferred* average ends a step and runs in place. It is awaited when the parameters are next used.
-- An *early* average starts in the forward pass, from a copy. The `mix` of the next step takes its result. If the
-  parameters are replaced first, it is discarded.
+- An *early* average starts from a copy, in the forward pass or at the end of a step. The `mix` of the next step takes
+  its result. If the parameters are replaced first, it is discarded.
 - A *late* average belongs to the state of the algorithm, which waits for it some steps later.
 - A *partial* average of `fit_to_link` is added to the parameters in the first step after it completes.
 """
@@ -237,6 +237,7 @@ class PendingWork(DelegatingMixer):
 
     def start_early(self, averages: Sequence[Average]) -> None:
         """Start averages that the next step will ask for by `mix` or `allreduce_mean`."""
+        self._blocking_mixes = 0
         for average in filter(self.can_overlap, averages):
             if self._is_bound(average.buffers):
                 work = self._mixer.start(average)

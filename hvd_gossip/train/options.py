@@ -120,7 +120,8 @@ class TrainConfig:
     compression: Literal["none", "bf16", "fp16"] = "none"
     """Reduced precision for communication. Applies to parameters, or to gradients with allreduce (fp16 only)."""
     overlap: bool = False
-    """Whether to overlap communication with the forward and backward passes. Results do not change."""
+    """Whether to overlap communication with the forward and backward passes. Results do not change, except that the
+    default algorithm may then apply averages between nodes one step late."""
     group_size: str | None = None
     """Number of ranks per group, or node for one group per node. Ranks average exactly within a group, and the groups
     gossip over the graph (default: no groups)."""

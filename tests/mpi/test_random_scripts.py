@@ -13,6 +13,7 @@ from script_actions import Script
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms import ALGORITHMS, LocalOptimizer, algorithm
+from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.comm.transport import binding
 from hvd_gossip.mixing.base import IdentityMixer
 from hvd_gossip.mixing.layout import Slot
@@ -40,6 +41,7 @@ def paths(spec):
     others = ["groups"] * can.supports_groups + ["fit_to_link", "node_peers", "overlap on node_peers"] * (
         spec == "dpsgd"
     )
+    others += ["delay with overlap", "delay with overlap by messages"] * (spec == "adaptive_groups")
     others += ["gloo", *["overlap by gloo"] * bool(overlaps)] * (spec in BY_GLOO)
     return ["rows"] + ["slices", "messages", *overlaps, *others] * (not method.centralized)
 
@@ -51,6 +53,8 @@ def case(request, here, monkeypatch):
     monkeypatch.setenv("HVD_GOSSIP_SHARED_MEMORY", "0" if "messages" in path else "1")
     if path == "slices":
         monkeypatch.setattr(binding, "MIN_SLICED_BYTES", {True: 0, False: 0})
+    if "delay" in path:
+        monkeypatch.setattr(Controller, "_max_run", property(lambda self: UNLIMITED_RUN * bool(self.state.round)))
     method, seed = algorithm(spec), zlib.crc32(f"{request.node.name} {here.size}".encode())
     may_keep_weights = "equal_data" in request.node.name and is_like_plain(spec)
     script = Script(seed, not method.capabilities.has_own_momentum, may_keep_weights)
@@ -58,7 +62,7 @@ def case(request, here, monkeypatch):
     hvd.DistributedOptimizer(
         script.optimizer,
         backward_passes_per_step=2,
-        algorithm=spec,
+        algorithm=f"{spec}:delay=true" if "delay" in path else spec,
         allreduce_backend="mpi",
         graph=None if method.centralized or spec == "adaptive_groups" else graph,
         transport="gloo" if "gloo" in path else "auto",

@@ -1,4 +1,9 @@
-"""The size of the groups, and the period between averages, as a function of the excess loss."""
+"""The size of the groups, the period between averages and their delay, as a function of the excess loss.
+
+A delayed average leaves the replicas a whole local step apart. Along sharp directions of the loss, that distance can
+grow several times in each step, faster than a measurement comes back. So delays begin like TCP's slow start: a blocking
+average ends each *run* of delayed ones, and runs get longer only while the excess loss at their end is small.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,16 @@ USUAL_PROGRESS = 3.0
 """The decrease that the samples show, to first order, of a cross-entropy that is trained from scratch."""
 PROGRESS_DECAY = 0.995
 """Per step. The decrease of the loss is summed over about 200 steps, so that gradient noise cannot add up forever."""
+DELAY_WEIGHT = 4.0
+"""Averages stay delayed up to this many times the limit, since a blocking step costs far more than a larger group."""
+DELAY_SPREAD = 0.7
+"""What a delay adds to the excess loss, where pairs without a delay have 1."""
+UNLIMITED_RUN = 16
+"""Once runs may be this long, no blocking average ends them."""
+REACTION_STEPS = 12
+"""The most steps that an unlimited run goes on before a rise of the excess loss is measured and acted on."""
+SHORT_RUN = 4
+"""The length of runs after an unlimited one has slightly exceeded its limit."""
 
 
 @dataclass
@@ -32,6 +47,10 @@ class ControllerState:
         window: the measured excess losses since the last decision.
         progress: the recent decrease of the loss.
         loss_scale: the largest progress so far.
+        delayed: the round and the level of the average that the last step has left to the next one, or None.
+        run: the number of delayed averages since the last blocking one.
+        max_run: the most that may be delayed in a row.
+        first_ratio: the last excess loss after a single delayed average, as a multiple of the limit.
     """
 
     level: int = 0
@@ -40,6 +59,10 @@ class ControllerState:
     window: list[float] = field(default_factory=list)
     progress: float = 0.0
     loss_scale: float = 0.0
+    delayed: tuple[int, int] | None = None
+    run: int = 0
+    max_run: int = 0
+    first_ratio: float = 0.0
 
 
 class Controller:
@@ -52,6 +75,7 @@ class Controller:
         sizes: the group size of each level from 0 on.
         tolerance: in units of the loss.
         max_period: the most steps from one average to the next.
+        may_delay: whether an average may arrive after the next gradient has been computed.
 
     Example:
         >>> controller = Controller([2, 4, 8], tolerance=0.01)
@@ -62,8 +86,9 @@ class Controller:
         1
     """
 
-    def __init__(self, sizes: Sequence[int], tolerance: float, max_period: int = 1) -> None:
+    def __init__(self, sizes: Sequence[int], tolerance: float, max_period: int = 1, may_delay: bool = False) -> None:
         self.sizes = sizes
+        self.may_delay = may_delay
         self._tolerance = tolerance
         self._max_period = max_period
         self._lowest = -(max_period - 1).bit_length()
@@ -79,7 +104,11 @@ class Controller:
     @property
     def group_size(self) -> int:
         """The number of ranks in the largest group."""
-        return self.sizes[max(0, self.level)]
+        return self.size_of(self.level)
+
+    def size_of(self, level: int) -> int:
+        """Return the number of ranks in the largest group of a level."""
+        return self.sizes[min(max(0, level), len(self.sizes) - 1)]
 
     @property
     def period(self) -> int:
@@ -91,22 +120,49 @@ class Controller:
 
     def _spread(self, level: int) -> float:
         """Return a number that the excess loss of a level is roughly proportional to."""
-        return self._period_of(level) / max(1, self.sizes[max(0, level)] - 1)
+        return self._period_of(level) / max(1, self.size_of(level) - 1) + DELAY_SPREAD * bool(self._max_run)
 
     @property
     def averages(self) -> bool:
         """Whether this step ends with an average."""
         return self.state.local_steps + 1 >= self.period
 
+    @property
+    def _max_run(self) -> int:
+        # A loaded state may come from a job that delayed its averages.
+        return self.state.max_run if self.may_delay else 0
+
+    @property
+    def delays(self) -> bool:
+        """Whether this step leaves its average to the next step."""
+        return self.averages and (self.state.run < self._max_run or self._max_run >= UNLIMITED_RUN)
+
+    @property
+    def ends_run(self) -> bool:
+        """Whether this step's gradient is the last of a run, where the replicas are furthest apart."""
+        return self.state.run > 0 and self.averages and not self.delays
+
+    @property
+    def next_graph(self) -> tuple[int, int]:
+        """The round and the level of the next average that is applied."""
+        return self.state.delayed or (self.state.round, max(0, self.level))
+
+    @property
+    def unaveraged_steps(self) -> int:
+        """The most steps that no average has followed yet."""
+        return self._max_period if self.state.delayed else self.state.local_steps
+
     def count_step(self) -> None:
         """Advance to the next step."""
+        self.state.delayed = self.next_graph if self.delays else None
         if self.averages:
+            self.state.run = self.state.run + 1 if self.state.delayed else 0
             self.state.round += 1
             self.state.local_steps = 0
         else:
             self.state.local_steps += 1
 
-    def observe(self, level: int, excess: float, decrease: float, steps: int) -> None:
+    def observe(self, level: int, excess: float, decrease: float, steps: int, run: int = 0) -> None:
         """Take a measurement into account, and change the level if it calls for that.
 
         Args:
@@ -114,22 +170,72 @@ class Controller:
             excess: the excess loss in that step.
             decrease: of the loss of the mean model in that step, to first order.
             steps: the number of steps that the measurement stands for.
+            run: the number of delayed averages that preceded that step.
         """
         state = self.state
         state.progress = PROGRESS_DECAY**steps * state.progress + steps * decrease
         state.loss_scale = max(state.loss_scale, abs(state.progress))
-        if level != self.level:
+        limit = self._tolerance * min(1.0, state.loss_scale / USUAL_PROGRESS)
+        if 0 < self._max_run < UNLIMITED_RUN:
+            self._adjust_run(run, ratio_of([excess], limit))
+            return
+        if level != self.level or bool(run) != bool(self._max_run):
             return
         state.window.append(excess)
-        limit = self._tolerance * min(1.0, state.loss_scale / USUAL_PROGRESS)
-        total = max(sum(state.window), -DRIFT_WEIGHT * sum(state.window))
-        if len(state.window) < WINDOW * math.ceil(self.period / WINDOW) and total <= ALARM * limit:
+        ratio = ratio_of(state.window, limit)
+        alarm = ALARM * (DELAY_WEIGHT if self._max_run else 1)
+        if len(state.window) < WINDOW * math.ceil(self.period / WINDOW) and ratio * len(state.window) <= alarm:
             return
-        ratio = total / len(state.window) / limit if limit else 0.0
         state.window = []
+        if not (self.may_delay and self._switch_delay(ratio)):
+            self._adjust_level(ratio)
+
+    def _adjust_level(self, ratio: float) -> None:
+        """Choose the next level, given the excess loss over the limit."""
+        level = self.level
         if ratio > 1:
             highest = len(self.sizes) - 1
             enough = (up for up in range(level + 1, highest) if ratio * self._spread(up) <= self._spread(level))
-            state.level = next(enough, highest)
+            self.state.level = next(enough, highest)
         elif ratio < 0.5:
-            state.level = max(self._lowest, level - 1)
+            self.state.level = max(self._lowest, level - 1)
+
+    def _switch_delay(self, ratio: float) -> bool:
+        """Begin with delays, or end an unlimited run, if the excess loss calls for it; return whether it does."""
+        highest = len(self.sizes) - 1
+        if self._max_run:
+            with_all_ranks = ratio * self._spread(highest) / self._spread(self.level)
+            if with_all_ranks <= DELAY_WEIGHT:
+                return False
+            self.state.max_run = SHORT_RUN if with_all_ranks < 2 * DELAY_WEIGHT else 0
+        else:
+            # A single group has no excess loss from which that of a delay could be predicted.
+            is_predicted = self.level < highest or not highest
+            if not is_predicted or ratio * DELAY_SPREAD > DELAY_WEIGHT * self._spread(self.level):
+                return False
+            self.state.max_run = 1
+        self.state.level = highest
+        return True
+
+    def _adjust_run(self, run: int, ratio: float) -> None:
+        """Let runs be longer than a measured one whose excess loss was small, and else make them shorter."""
+        state = self.state
+        if not run:
+            return
+        if run == 1:
+            state.first_ratio = ratio
+        if ratio > DELAY_WEIGHT:
+            state.max_run = min(state.max_run, run - 1 if ratio < 2 * DELAY_WEIGHT else 0)
+            return
+        longer = run + 1 + run // 2
+        added = longer - run if longer < UNLIMITED_RUN else REACTION_STEPS
+        # With little gradient noise, the excess loss can be tiny and yet grow exponentially along a run.
+        growth = ratio / state.first_ratio if state.first_ratio else 1.0
+        if ratio * min(growth, 1e12) ** (added / max(1, run - 1)) <= ALARM * DELAY_WEIGHT:
+            state.max_run = max(state.max_run, longer)
+
+
+def ratio_of(excesses: Sequence[float], limit: float) -> float:
+    """Return the magnitude of the mean excess loss, as a multiple of the limit."""
+    total = max(sum(excesses), -DRIFT_WEIGHT * sum(excesses))
+    return total / len(excesses) / limit if limit else 0.0

@@ -90,11 +90,14 @@ class Gains:
         return 2 * sum(local > CANCELING * replicas * mean for local, mean in measured) > len(measured)
 
 
-def describe_method(algorithm: Algorithm, optimizer: torch.optim.Optimizer, old_default: str) -> str:
+def describe_method(
+    algorithm: Algorithm, optimizer: torch.optim.Optimizer, old_default: str, may_delay: bool = False
+) -> str:
     """Return the start-up line of an algorithm that is measured; `old_default` is how the user would name D-PSGD."""
     gain = describe_gain(optimizer) if algorithm.uses_gain else "updates are not scaled"
     if isinstance(algorithm, AdaptiveGroups):
-        return f"algorithm {algorithm.name} ({old_default} gives the previous default); {gain}"
+        delay = "; averages may arrive one step late (adaptive_groups:delay=false prevents that)" if may_delay else ""
+        return f"algorithm {algorithm.name} ({old_default} gives the previous default); {gain}{delay}"
     return f"algorithm {algorithm.name}; {gain}"
 
 

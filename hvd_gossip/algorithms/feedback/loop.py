@@ -38,6 +38,8 @@ __all__ = ["Feedback"]
 
 LAG = 2
 """Steps from a measurement to its use."""
+DELAYED_LAG = 4
+"""The same where averages may be delayed. Ranks then drift further apart, and the sum advances only inside MPI."""
 MAX_GAP, STEPS_PER_GAP = 7, 48
 """The gaps between measurements are random, so that no period can alias them. Their limit starts at one step, since
 training changes fastest in the beginning, and grows by one after so many steps."""
@@ -60,6 +62,7 @@ class FeedbackState:
         gain_sum: the sum of the mean gain over these steps.
         excess_sum: the sum of the excess loss over these steps.
         group_steps: of these steps, how many had each group size; 1 stands for no average.
+        delayed_steps: how many of them left their average to the next step.
     """
 
     step: int = 0
@@ -71,6 +74,7 @@ class FeedbackState:
     gain_sum: float = 0.0
     excess_sum: float = 0.0
     group_steps: dict[int, int] = field(default_factory=dict)
+    delayed_steps: int = 0
 
 
 class Measurement(NamedTuple):
@@ -83,6 +87,7 @@ class Measurement(NamedTuple):
         positions: of the same tensors.
         epsilons: what the optimizer adds to the size of each one's gradient; empty if it needs no gain.
         by_update: whether each one's update has a fixed length, so that the gain follows from the updates.
+        run: the number of delayed averages that preceded that step.
     """
 
     step: int
@@ -91,6 +96,7 @@ class Measurement(NamedTuple):
     positions: list[int]
     epsilons: list[float]
     by_update: list[bool]
+    run: int = 0
 
 
 class Sampling(NamedTuple):
@@ -113,7 +119,8 @@ class Feedback:
     """Measure the replicas, scale their updates by the gain, and let a controller choose their groups.
 
     A runner calls `before_update` and `after_update` around each optimizer's step, `correct_momentum` once the average
-    has arrived, and finally `end_step`.
+    has arrived, and finally `end_step`. A step that begins with a delayed average calls `before_delayed_average` and
+    `correct_momentum` around it.
 
     Args:
         size: the number of replicas.
@@ -142,6 +149,7 @@ class Feedback:
         self._stepping: list[Trained] = []
         self._filled: list[Tensor] = []
         self._samples: dict[int, Tensor] = {}
+        self._before_average: dict[int, Tensor] = {}
         self._sampling: Sampling | None = None
         self._measurement: Measurement | None = None
         self._pending: deque[tuple[Measurement, PendingMean]] = deque()
@@ -168,9 +176,39 @@ class Feedback:
         return self.controller.period if self.controller else 1
 
     @property
+    def is_delayed(self) -> bool:
+        """Whether the average of the last step arrives only after the next gradient has been computed."""
+        return bool(self.controller and self.controller.state.delayed)
+
+    @property
     def is_measured(self) -> bool:
         """Whether this step is measured."""
+        if self.controller and self.controller.ends_run:
+            return True
         return self.state.step >= self.state.due and not (self.is_asynchronous and self._pending)
+
+    def before_delayed_average(self, optimizer: torch.optim.Optimizer, block: int = 0, rows: int = 1) -> None:
+        """Remember the parameters at which the gradients were computed; the arguments are those of `before_update`."""
+        assert self.controller
+        assert self.controller.state.delayed
+        trained = trained_parameters(optimizer, self.trained_ids)
+        if not trained:
+            return
+        parameters = [t.parameter for t in trained]
+        if self.is_measured:
+            _, coordinates, like = self._choose_sample(parameters, rows)
+            self._before_average[block] = self._take(parameters, parameters, coordinates, rows, like)
+        self.gains.extend(trained[-1].position + 1)
+        # A replica that has run out of data steps with gradients of zero.
+        stepping = [t for t in trained if t.parameter.grad is not None] or trained
+        _, level = self.controller.state.delayed
+        factors = self._correction_factors(optimizer, self.controller.size_of(level))
+        self._update_of(block).prepare_correction(optimizer, stepping, self.gains.values, factors)
+
+    def _update_of(self, block: int) -> LocalUpdate:
+        if block not in self._updates:
+            self._updates[block] = LocalUpdate()
+        return self._updates[block]
 
     def before_update(
         self, optimizer: torch.optim.Optimizer, block: int = 0, rows: int = 1, skips: bool = False
@@ -191,10 +229,8 @@ class Feedback:
             self.gains.extend(trained[-1].position + 1)
         if trained and self.is_measured:
             self._begin_sample(optimizer, trained, rows, skips)
-        if block not in self._updates:
-            self._updates[block] = LocalUpdate()
         if self._needs_gain(optimizer):
-            self._updates[block].begin(optimizer, self._stepping, self.gains.values)
+            self._update_of(block).begin(optimizer, self._stepping, self.gains.values)
         elif self._uses_gain and self._stepping and self.clipping.gain > 1:
             # Scaling the update instead would scale the weight decay too.
             gradients: list[Any] = [t.parameter.grad for t in self._stepping]
@@ -203,21 +239,28 @@ class Feedback:
     def _needs_gain(self, optimizer: torch.optim.Optimizer) -> bool:
         return self._uses_gain and optimizer_kinds.normalizes(optimizer)
 
-    def _begin_sample(self, optimizer: torch.optim.Optimizer, trained: list[Trained], rows: int, skips: bool) -> None:
-        parameters = [t.parameter for t in trained]
+    def _choose_sample(self, parameters: list[Tensor], rows: int) -> tuple[tuple[int, ...], list[slice], Tensor]:
+        """Return the lengths of the parameters, this step's coordinates, and an empty tensor of the samples' kind."""
         lengths = tuple(statistics.real_length(whole_of(p)) // rows for p in parameters)
         # Asynchronous replicas agree on the number of the measurement, but not on that of the step.
         seed = self._started if self.is_asynchronous else self.state.step
         coordinates = statistics.sampler(lengths).coordinates(seed)
         is_double = parameters[0].dtype.to_real() == torch.float64
         like = parameters[0].new_empty(0, dtype=torch.float64 if is_double else torch.float32)
+        return lengths, coordinates, like
+
+    def _begin_sample(self, optimizer: torch.optim.Optimizer, trained: list[Trained], rows: int, skips: bool) -> None:
+        parameters = [t.parameter for t in trained]
+        lengths, coordinates, like = self._choose_sample(parameters, rows)
         gradients = [None if skips else p.grad for p in parameters]
         samples = [self._take(tensors, parameters, coordinates, rows, like) for tensors in (gradients, parameters)]
         groups = [optimizer.param_groups[t.group_index] for t in trained]
         epsilons = list(map(optimizer_kinds.epsilon, groups)) if self._needs_gain(optimizer) else []
         by_update = [optimizer_kinds.orthogonalizes(optimizer, p) for p in parameters]
         level = self.controller.level if self.controller else 0
-        measurement = Measurement(self.state.step, level, lengths, [t.position for t in trained], epsilons, by_update)
+        run = self.controller.state.run if self.controller else 0
+        positions = [t.position for t in trained]
+        measurement = Measurement(self.state.step, level, lengths, positions, epsilons, by_update, run)
         self._sampling = Sampling(measurement, parameters, coordinates, samples)
 
     def _take(
@@ -237,33 +280,36 @@ class Feedback:
 
     def after_update(self, optimizer: torch.optim.Optimizer, block: int = 0) -> None:
         """Complete the step of an optimizer: apply the gain, and remember what the average will change."""
-        update = self._updates[block]
+        update = self._update_of(block)
         update.apply_gain()
         if self._sampling:
             self._measurement, parameters, coordinates, samples = self._sampling
             updated = self._take(parameters, parameters, coordinates, len(samples[0]), samples[0])
+            if (x := self._before_average.pop(block, None)) is not None:
+                # The excess loss belongs to the point of the gradient, and the average is no part of the update.
+                updated += x - samples[1]
+                samples[1] = x
             self._samples[block] = self._complete_samples(torch.stack([*samples, updated]))
             self._sampling = None
-        if self.controller:
-            update.prepare_correction(optimizer, self._stepping, self.gains.values, self._correction_factors(optimizer))
+        if controller := self.controller:
+            # The first average removes differences that the momentum has not caused.
+            is_corrected = controller.averages and controller.state.round and not controller.delays
+            factors = self._correction_factors(optimizer, controller.group_size)
+            update.prepare_correction(optimizer, self._stepping if is_corrected else [], self.gains.values, factors)
         for parameter in self._filled:
             parameter.grad = None
         self._stepping = []
         self._filled = []
 
-    def _correction_factors(self, optimizer: torch.optim.Optimizer) -> list[float]:
+    def _correction_factors(self, optimizer: torch.optim.Optimizer, group_size: int) -> list[float]:
         """Return for each parameter group the share of the average that is fed back, over the learning rate."""
         assert self.controller
-        controller = self.controller
         if not isinstance(optimizer, optimizer_kinds.WITH_MOMENTUM):
             return [0.0] * len(optimizer.param_groups)
         rates = [float(group["lr"]) for group in optimizer.param_groups]
         peaks = self.state.peak_rates + rates[len(self.state.peak_rates) :]
         self.state.peak_rates = list(map(max, rates, peaks))
-        # The first average removes differences that the momentum has not caused.
-        if not controller.averages or not controller.state.round:
-            return [0.0] * len(rates)
-        share = momentum_share(controller.group_size, self.size) / controller.period
+        share = momentum_share(group_size, self.size) / self.controller.period
         divisors = (max(rate, MIN_RATE_PART * peak) for rate, peak in zip(rates, peaks, strict=False))
         return [share / divisor if divisor else 0.0 for divisor in divisors]
 
@@ -289,7 +335,10 @@ class Feedback:
         state.step += 1
 
     def _is_due(self, measurement: Measurement, pending: PendingMean) -> bool:
-        return pending.is_done() if self.is_asynchronous else self.state.step >= measurement.step + LAG
+        if self.is_asynchronous:
+            return pending.is_done()
+        lag = DELAYED_LAG if self.controller and self.controller.may_delay else LAG
+        return self.state.step >= measurement.step + lag
 
     def _start_mean(self, measurement: Measurement) -> None:
         stacked = torch.cat([self._samples[block] for block in sorted(self._samples)], dim=1)
@@ -324,6 +373,7 @@ class Feedback:
         if self.controller:
             size = self.controller.group_size if self.controller.averages else 1
             state.group_steps[size] = state.group_steps.get(size, 0) + 1
+            state.delayed_steps += self.controller.delays
             self.controller.count_step()
 
     def _use(self, measurement: Measurement, estimates: statistics.Estimates) -> None:
@@ -338,7 +388,7 @@ class Feedback:
             epsilons = np.where(by_update, 0.0, measurement.epsilons).tolist()
             self.gains.update(measurement.positions, squares, epsilons, steps, self.size)
         if self.controller:
-            self.controller.observe(measurement.level, estimates.excess, estimates.decrease, steps)
+            self.controller.observe(measurement.level, estimates.excess, estimates.decrease, steps, measurement.run)
 
     def summary(self) -> dict[str, Any]:
         """Return the means over the steps since the last call, as entries of a record."""
@@ -349,9 +399,12 @@ class Feedback:
             entries["group_size"] = sum(size * count for size, count in state.group_steps.items()) / steps
             entries["group_steps"] = {str(size): count for size, count in sorted(state.group_steps.items())}
             entries["excess_loss"] = state.excess_sum / steps
+        if self.controller and self.controller.may_delay and steps:
+            entries["delayed_part"] = state.delayed_steps / steps
         state.counted_steps = 0
         state.gain_sum = state.excess_sum = 0.0
         state.group_steps = {}
+        state.delayed_steps = 0
         return entries
 
     def resize(self, size: int, means: BackgroundMeans, group_sizes: Sequence[int]) -> None:
@@ -398,7 +451,7 @@ class Feedback:
             return
         self._pending.clear()
         for saved in state["pending"] if state["size"] == self.size else ():
-            measurement = Measurement(*(saved[name] for name in Measurement._fields))
+            measurement = Measurement(**{name: value for name, value in saved.items() if name != "values"})
             self._pending.append((measurement, self.means.start(saved["values"].cpu().numpy().copy)))
 
 

@@ -156,6 +156,11 @@ class World(CollectiveChecks):
         self.register_cleanup(part.free)
         return part
 
+    @property
+    def spans_nodes(self) -> bool:
+        """Whether the ranks are on more than one node."""
+        return self.local_size < self.size
+
     def nodes(self) -> list[int]:
         """Return the node of each rank, named by its first rank."""
         return list(self.node_of)

@@ -66,6 +66,9 @@ class SimulatedBackend(Backend):
             uneven=is_uneven or setup.algorithm.asynchronous or bool(self._failures),
             seed=config.seed,
         )
+        # Without a clock, the replicas stand for ranks on one node.
+        if config.overlap and config.clock != ClockConfig() and n > config.clock.ranks_per_node:
+            self.sim.prefer_delay()
         self.optimizer, self.stepper = self.sim.optimizer, self.sim
         for optimizer, parameters in zip(self.sim.optimizers.all, self.sim.optimizers.parameters, strict=True):
             initial_model.install_optimizer_state(

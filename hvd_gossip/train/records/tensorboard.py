@@ -24,6 +24,7 @@ SCALARS = {
     "group_size": "replicas/group size",
     "gain": "replicas/gain",
     "excess_loss": "replicas/excess loss",
+    "delayed_part": "replicas/delayed averages",
     "effective_rate": "probes/effective rate",
     "noise": "probes/noise",
     "lr": "training/learning rate",

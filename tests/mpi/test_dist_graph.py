@@ -40,8 +40,14 @@ def test_the_communicator_knows_the_neighbors_of_the_row(here, graph):
     row = topology.row(here.rank)
     with DistGraphs(here) as graphs:
         sources, destinations, weights = graphs[topology].Get_dist_neighbors()
-        assert (list(sources), list(destinations)) == (row.sources.tolist(), row.destinations.tolist())
+        assert (list(sources), sorted(destinations)) == (row.sources.tolist(), row.destinations.tolist())
         assert weights is None
+
+
+def test_in_a_clique_no_two_ranks_send_to_the_same_rank_at_the_same_time(here):
+    with DistGraphs(here) as graphs:
+        _, destinations, _ = graphs[complete(here.size)].Get_dist_neighbors()
+    assert list(destinations) == [(here.rank + distance) % here.size for distance in range(1, here.size)]
 
 
 def test_a_graph_that_comes_back_is_built_once(here):

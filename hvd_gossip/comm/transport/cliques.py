@@ -24,7 +24,7 @@ from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.transport import batches
 from hvd_gossip.comm.transport.base import EAGER_BYTES, Steps, Transport
 from hvd_gossip.comm.transport.chunks import MAX_IN_FLIGHT_BYTES, Arrivals, Edges, Neighbors, Window, memory_of
-from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
+from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs, sending_order
 from hvd_gossip.comm.transport.messages import NeighborAverage, check_buffer
 from hvd_gossip.comm.transport.pieces import Piece, Slices, call_order
 from hvd_gossip.comm.transport.staging import Staging
@@ -56,12 +56,14 @@ class Clique(NamedTuple):
         row: this rank's row of it.
         average: the arithmetic.
         places: the place in the clique of each neighbor, in the order of their ranks.
+        sending_order: the indices of the neighbors in the order in which this rank sends to them.
     """
 
     edges: Topology
     row: Row
     average: CliqueAverage
     places: list[int]
+    sending_order: list[int]
 
 
 def find_clique(rank: int, compression: torch.dtype | None, topology: Topology) -> Clique:
@@ -75,7 +77,8 @@ def find_clique(rank: int, compression: torch.dtype | None, topology: Topology) 
         replicas = np.arange(topology.n)
     row = edges.row(rank)
     average = CliqueAverage(topology, int(replicas[rank]), compression)
-    return Clique(edges, row, average, np.searchsorted(average.members, replicas[row.sources]).tolist())
+    places = np.searchsorted(average.members, replicas[row.sources]).tolist()
+    return Clique(edges, row, average, places, sending_order(row, rank))
 
 
 class Call(NamedTuple):
@@ -152,7 +155,8 @@ class CliqueTransport(Transport):
 
     def _cut(self, x: Buffers, out: Buffers) -> Iterator[Piece]:
         """Yield the pieces of all buffers."""
-        _, _, average, places = self._clique
+        average = self._clique.average
+        places = self._clique.places
         for index, (buffer, result) in enumerate(zip(x, out, strict=True)):
             check_buffer(buffer)
             # Results are never returned in a narrower dtype than that of the slices.
@@ -282,6 +286,7 @@ class MessageCliqueTransport(CliqueTransport):
 
     def _exchange(self, sent: Slices, received: Slices) -> Callable[[], bool]:
         """Start a message to and from each neighbor, and return a function that tells whether all are complete."""
+        sent = sent.reordered(self._clique.sending_order)
         if isinstance(self._graph, Edges):
             return self._graph.start(list(map(memory_of, sent.views())), list(map(memory_of, received.views())))
         return self._graph.Ineighbor_alltoallv(mpi_slices(sent), mpi_slices(received)).Test
@@ -335,4 +340,5 @@ class BatchCliqueTransport(CliqueTransport):
         neighbors = self._clique.row.sources.tolist()
         sends = list(zip(neighbors, sent.views(), strict=True))
         receives = list(zip(neighbors, received.views(), strict=True))
+        sends = [sends[index] for index in self._clique.sending_order]
         return self._group.batch(sends, receives, self._clique.edges.short_fingerprint)

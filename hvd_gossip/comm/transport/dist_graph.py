@@ -21,7 +21,7 @@ from hvd_gossip.graphs.topologies.derived import Shuffled
 if TYPE_CHECKING:
     from mpi4py.MPI import Distgraphcomm, Intracomm
 
-__all__ = ["CACHED_GRAPHS", "DistGraphs", "edge_balance", "raise_edge"]
+__all__ = ["CACHED_GRAPHS", "DistGraphs", "edge_balance", "raise_edge", "sending_order"]
 
 CACHED_GRAPHS = 32
 """Graphs whose communicators and rows are kept: enough for the partitions of all group sizes of a `GroupCycle`."""
@@ -82,8 +82,9 @@ class DistGraphs:
         if not isinstance(topology, Shuffled) or nbytes > MAX_DIRECT_BYTES:
             return self[topology]
         row = without_neighbors(row, self._exclude)
+        destinations = row.destinations[sending_order(row, self.world.rank)]
         # Ranks that are in different rounds by mistake do not take each other's messages.
-        return Edges(self.comm, row.sources.tolist(), row.destinations.tolist(), topology.short_fingerprint % stall.TAG)
+        return Edges(self.comm, row.sources.tolist(), destinations.tolist(), topology.short_fingerprint % stall.TAG)
 
     @contextmanager
     def of_row(self, row: Row) -> Iterator[Distgraphcomm]:
@@ -131,9 +132,18 @@ def build(checks: CollectiveChecks, row: Row, name: str) -> Distgraphcomm:
     """
     check_edges(checks, row, name)
     # MPI's edge weights are integers: W stays in Python and the communicator knows neighbors only.
+    destinations = row.destinations[sending_order(row, checks.rank)]
     return checks.comm.Create_dist_graph_adjacent(
-        row.sources.tolist(), row.destinations.tolist(), MPI.UNWEIGHTED, MPI.UNWEIGHTED, reorder=False
+        row.sources.tolist(), destinations.tolist(), MPI.UNWEIGHTED, MPI.UNWEIGHTED, reorder=False
     )
+
+
+def sending_order(row: Row, rank: int) -> list[int]:
+    """Return the indices of a rank's destinations in the order in which it sends, which begins after its own rank.
+
+    If all ranks sent in ascending order, their messages would queue up on the link of one receiver after the other.
+    """
+    return np.roll(np.arange(len(row.destinations)), -np.count_nonzero(row.destinations < rank)).tolist()
 
 
 def check_edges(checks: CollectiveChecks, row: Row, name: str) -> None:

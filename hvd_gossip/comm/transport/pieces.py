@@ -31,6 +31,10 @@ class Slices(NamedTuple):
     begins: Sequence[int]
     lengths: Sequence[int]
 
+    def reordered(self, order: Sequence[int]) -> Slices:
+        """Return the slices of the neighbors with these indices."""
+        return Slices(self.vector, [self.begins[index] for index in order], [self.lengths[index] for index in order])
+
     def views(self) -> list[Tensor]:
         """Return the slices as vectors."""
         return [self.vector[begin : begin + length] for begin, length in zip(self.begins, self.lengths, strict=True)]

@@ -17,7 +17,6 @@ from race_design import CONDITIONS, SLOW_HOSTS, Heat, Start, next_heat
 from results import PAGES, ROOT, TUNING_SEED, Results
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.bench.methods import Method
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.bench.race import Curve, Race
 from hvd_gossip.bench.run import choose_methods
@@ -41,12 +40,6 @@ def row_of(start: Start, curve: Curve) -> dict[str, object]:
     }
 
 
-def method_of(start: Start, race: Race) -> Method:
-    """Return the method that the start's own command would take, with its own rate."""
-    [method] = choose_methods(worlds.current(), BenchConfig(**start.options)).values()
-    return lambda model, _: method(model, race.local_optimizer(start.rate))
-
-
 def run_on_ranks(results: Results, model: str, slow_rank: int) -> None:
     """Run the next heat of a condition, and those that follow with its seed."""
     hvd.init()
@@ -55,16 +48,16 @@ def run_on_ranks(results: Results, model: str, slow_rank: int) -> None:
     heat: Heat | None = world.bcast(next_heat(results, model, slow_rank))
     assert heat
     seed = heat.starts[0].seed
-    # One race for all heats with the same limit, so that a slow rank is equally slow in them.
-    races: dict[float, Race] = {}
     while heat and heat.starts[0].seed == seed:
-        if (config := BenchConfig(**heat.starts[0].options)).seconds not in races:
-            races[config.seconds] = Race(world, config)
-        race = races[config.seconds]
-        race.run({start.name: method_of(start, race) for start in heat.starts}, seed, heat.give_up or math.inf)
-        for start in heat.starts if world.rank == 0 else ():
-            results.add(start.command, row := row_of(start, race.curves[start.name][-1]))
-            print(json.dumps({name: value for name, value in row.items() if "by_turn" not in name}), flush=True)
+        for start in heat.starts:
+            config = BenchConfig(**start.options)
+            config.seconds = min(config.seconds, heat.give_up or math.inf)
+            race = Race(world, config)
+            race.run(choose_methods(world, config), seed)
+            [curve], *_ = race.curves.values()
+            if world.rank == 0:
+                results.add(start.command, row := row_of(start, curve))
+                print(json.dumps({name: value for name, value in row.items() if "by_turn" not in name}), flush=True)
         heat = world.bcast(next_heat(results, model, slow_rank))
 
 

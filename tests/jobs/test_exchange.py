@@ -142,6 +142,41 @@ def test_chosen_methods_race_on_skewed_shards_beside_a_slow_rank(cli, tmp_path):
     assert all(curve["seconds"][-1] >= 0.4 and curve["steps"][-1] > 0 for [curve] in race.values())
 
 
+def test_each_method_takes_the_shortest_schedule_that_reaches_full_accuracy(cli, tmp_path):
+    methods = ["ddp:buckets=2", "gossip:overlap=true,algorithm=(adaptive_groups:delay=true)", "local_sgd:period=500"]
+    options = ["--sizes=[]", "--task=digits", "--model=mlp", "--steps=[60,2]", f"--methods={json.dumps(methods)}"]
+    cli(2, "bench", *options, "--dirichlet=0.05", "--json", tmp_path / "race.json").check()
+    [ddp], [gossip], [alone] = json.loads((tmp_path / "race.json").read_text())["race"].values()
+    assert ddp["steps"] == gossip["steps"] == alone["steps"] == [2, 60]
+    assert ddp["seconds_to_target"] == ddp["seconds"][1]
+    assert gossip["values"][1] == pytest.approx(ddp["values"][1], abs=0.02)
+    assert alone["seconds_to_target"] is None
+
+
+def test_paced_steps_make_synchronous_methods_wait_for_a_straggler_but_not_asynchronous_ones(cli, tmp_path):
+    methods = ["ddp:fp16=true", "gossip:graph=ring,algorithm=adpsgd"]
+    options = ["--sizes=[]", "--task=digits", "--model=mlp", "--steps=[8]", "--target=0", "--step_seconds=0.05"]
+    cli(2, "bench", *options, "--slow_rank=4", f"--methods={json.dumps(methods)}", "--json", tmp_path / "r").check()
+    [ddp], [gossip] = json.loads((tmp_path / "r").read_text())["race"].values()
+    # Sleep only gives lower bounds.
+    assert ddp["seconds_to_target"] > 0.95 * 8 * 0.2
+    assert gossip["seconds_to_target"] >= 8 * 0.05 and gossip["steps"][0] <= (9 + 3) / 2
+
+
+@pytest.mark.parametrize(
+    ("option", "message"),
+    [
+        ('--methods=["ddp:bukets=2"]', "buckets"),
+        ('--methods=["gossip:algorithm=adpsgd,compression=bf16"]', "compression"),
+        ("--step_spread=0.2", "--step_spread requires --step_seconds"),
+        ("--seconds=3", "--seconds cannot be combined with --steps"),
+    ],
+)
+def test_a_benchmark_with_schedules_refuses_bad_options_in_one_line(cli, option, message):
+    job = cli(2, "bench", "--sizes=[]", "--task=digits", "--model=mlp", "--steps=[3]", option)
+    assert job.status and message in job.err and "Traceback" not in job.err
+
+
 def test_a_race_is_tuned_on_held_out_samples_with_the_optimizer_of_its_recipe(cli, tmp_path):
     options = ["--sizes=[]", "--task=characters", "--target=1", "--seconds=0.01", "--lr=1e-9", "--batch_size=2"]
     options += ["--methods=[PowerSGD]", "--low_ranks=[1,2]", "--json", tmp_path / "race.json"]

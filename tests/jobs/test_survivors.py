@@ -63,6 +63,8 @@ DEATHS = SCRIPTS / "deaths.py"
 STAGES = "notice,adopt,agree,build,shrink,bind,confirm,resume,rejoin"
 PATHS = {
     "default": {"overlap": True},
+    "delayed": {"overlap": True, "algorithm": "adaptive_groups:delay=true,tolerance=1e6"},
+    "delayed messages": {"overlap": True, "algorithm": "adaptive_groups:delay=true", "width": 10_000},
     "overlap": {"graph": "one_peer_exponential", "overlap": True},
     "slices": {"graph": "ring", "width": 150_000},
     "messages": {"graph": "one_peer_exponential", "overlap": True, "algorithm": "dpsgd:order=awc", "width": 10_000},
@@ -79,7 +81,7 @@ def test_another_rank_dies_at_each_stage_of_a_recovery(python, path):
     stages, tolerance = ("notice,adopt,agree,confirm,shrink,resume", 0.45) if path == "adpsgd" else (STAGES, 1e-3)
     n = len(stages.split(",")) + 3
     command = ("--with-ft", "ulfm", *python, DEATHS, stages, json.dumps(PATHS[path]))
-    job = finish(start(n, *command, HVD_GOSSIP_SHARED_MEMORY=str(int(path != "messages")))).check()
+    job = finish(start(n, *command, HVD_GOSSIP_SHARED_MEMORY=str(int("messages" not in path)))).check()
     results = [json.loads(line) for line in job.out.splitlines() if line.startswith("[")]
     assert results == [pytest.approx([2, n - 1.5, n - 1.5], abs=tolerance)] * 2, job.text
     assert "Traceback" not in job.err

@@ -11,6 +11,7 @@ import sys
 import torch
 
 import hvd_gossip.torch as hvd
+from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.cli.main import main
 from hvd_gossip.comm.runtime import recovery, world
 from hvd_gossip.torch.mixer_builder import MixerBuilder
@@ -45,6 +46,9 @@ def die_before(owner, name, condition):
 
 def train(target, width=3, overlap=False, **options):
     """Print the least and the largest bias of the mean model, which each rank draws to its own target."""
+    if "delay=true" in options.get("algorithm", ""):
+        # The first rank dies before the controller would have begun to delay.
+        Controller._max_run = property(lambda self: UNLIMITED_RUN * bool(self.state.round))
     model = torch.nn.Linear(width, 4)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.25)
     hvd.DistributedOptimizer(optimizer, overlap=model if overlap else None, **options)

@@ -18,7 +18,7 @@ __all__ = ["TDNN", "tdnn", "tdnn_language_model"]
 
 
 class TDNN(nn.Module):
-    """Layers that each combine a few frames and apply a ReLU, followed by a linear classifier.
+    """Layers that each combine a few frames, apply a ReLU and normalize, followed by a linear classifier.
 
     Args:
         features: number of features per frame.
@@ -48,7 +48,8 @@ class TDNN(nn.Module):
             margin = max(map(abs, offsets))
             padded = F.pad(frames, (0, 0, margin, margin))
             spliced = torch.cat([padded.narrow(1, margin + offset, length) for offset in offsets], dim=2)
-            frames = layer(spliced).relu()
+            # Without normalization, SGD at its best learning rate kills all units in some seeds.
+            frames = F.layer_norm(layer(spliced).relu(), (self.classifier.in_features,))
         return self.classifier(frames)
 
 

@@ -83,8 +83,14 @@ def gossip_kind(
 ) -> Method:
     """Return `hvd.DistributedOptimizer` with these arguments."""
     spec_string.check_choice("compression", compression, COMPRESSION_DTYPES)
-    options = {"algorithm": algorithm, "graph": graph, "compression": COMPRESSION_DTYPES[compression]}
-    method = partial(gossip, overlap=check_flag("overlap", overlap), fit_to_link=fit_to_link, **options)
+    method: Method = partial(
+        gossip,
+        algorithm=algorithm,
+        graph=graph,
+        compression=COMPRESSION_DTYPES[compression],
+        overlap=check_flag("overlap", overlap),
+        fit_to_link=fit_to_link,
+    )
     # Arguments that do not fit together should be reported now, and not after other methods have trained for an hour.
     method(nn.Linear(1, 1), torch.optim.SGD).free()
     return method

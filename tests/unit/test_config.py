@@ -63,7 +63,7 @@ def test_what_can_be_trained_passes(graph: str, algorithm: str, n: int) -> None:
         (
             TrainConfig(model="cn"),
             "unknown model 'cn': expected one of blstm, blstm_small, cnn, densenet100, gpt, lstm, mlp, "
-            "resnet20, resnet50; did you mean 'cnn'?",
+            "resnet20, resnet50, tdnn; did you mean 'cnn'?",
         ),
         (
             TrainConfig(group_size="3"),

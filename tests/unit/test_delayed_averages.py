@@ -1,6 +1,7 @@
 """Delayed averages of the default algorithm: their equation, their slow start, and the models that they train."""
 
 from functools import partial
+from itertools import pairwise
 
 import pytest
 import torch
@@ -54,7 +55,7 @@ def new_controller(sizes=(2, 4, 8, 16)):
 @pytest.mark.parametrize("sizes", [(2,), (2, 4, 8, 16), (16, 32)])
 def test_runs_grow_step_by_step_until_no_average_blocks(sizes):
     runs = drive(new_controller(sizes), lambda run, size: 0.9 * DELAY_WEIGHT * bool(run), 200)
-    assert [run for run, following in zip(runs, runs[1:], strict=False) if run and not following][-3:] == [4, 7, 11]
+    assert [run for run, following in pairwise(runs) if run and not following][-3:] == [4, 7, 11]
     assert runs[-1] > 100
 
 

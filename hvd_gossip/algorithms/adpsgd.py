@@ -24,7 +24,7 @@ from typing import Any
 import torch
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
-from hvd_gossip.algorithms.requirements import Capabilities, Pairing
+from hvd_gossip.algorithms.requirements import Pairing
 from hvd_gossip.asynchronous.momentum import Momentum
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import PROBED_ROUNDS
@@ -58,7 +58,6 @@ class ADPSGD(Algorithm):
 
     name = "adpsgd"
     asynchronous = True
-    capabilities = Capabilities(allows_compression=False)
 
     def __init__(
         self,

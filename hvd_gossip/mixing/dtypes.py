@@ -7,7 +7,17 @@ from functools import cache
 import torch
 from torch import Tensor
 
-__all__ = ["COMPRESSION_DTYPES", "accumulation_dtype", "as_real", "is_inexact", "round_to", "sent_dtype"]
+__all__ = [
+    "COMPRESSION_DTYPES",
+    "accumulation_dtype",
+    "as_real",
+    "from_sent",
+    "is_inexact",
+    "round_to",
+    "sent_bytes",
+    "sent_dtype",
+    "to_sent",
+]
 
 COMPRESSION_DTYPES = {"none": None, "bf16": torch.bfloat16, "fp16": torch.float16}
 """What exchanged values can be rounded to, by the name of the option."""
@@ -47,3 +57,19 @@ def round_to(values: Tensor, dtype: torch.dtype) -> Tensor:
         wide = values.to(accumulation_dtype(values.dtype))
         values = torch.where(wide.isinf(), wide, wide.clamp(-largest, largest))
     return values.to(dtype)
+
+
+def to_sent(vector: Tensor, compression: torch.dtype | None) -> Tensor:
+    """Return the real numbers that are sent for a vector. Without rounding, this is a view."""
+    return round_to(as_real(vector), sent_dtype(vector.dtype, compression))
+
+
+def from_sent(values: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return the vector of a dtype that the result of `to_sent` stands for."""
+    real = values.to(dtype.to_real())
+    return torch.view_as_complex(real.view(-1, 2)) if dtype.is_complex else real
+
+
+def sent_bytes(vector: Tensor, compression: torch.dtype | None) -> int:
+    """Return the size of the message for a vector."""
+    return len(as_real(vector)) * sent_dtype(vector.dtype, compression).itemsize

@@ -59,7 +59,7 @@ class MatrixMixer(Mixer):
     def __init__(self, schedule: Schedule, compression: torch.dtype | None = None) -> None:
         self.schedule = schedule
         self.size = schedule.n
-        self._compression = getattr(compression, "dtype", compression)  # of hvd.Compression
+        self.compression = getattr(compression, "dtype", compression)  # of hvd.Compression
         self.traffic = Traffic()
         self.sent, self._messages = np.zeros(self.size, np.int64), np.zeros(self.size, np.int64)
         self._neighbors = 0
@@ -81,7 +81,7 @@ class MatrixMixer(Mixer):
     def count_mix(self, buffers: Buffers) -> None:
         """Add what the replicas send to mix these buffers in this round."""
         for index, buffer in enumerate(buffers):
-            sent = volume(self._topology, real_numbers(buffer[0]), buffer.dtype, self._compression)
+            sent = volume(self._topology, real_numbers(buffer[0]), buffer.dtype, self.compression)
             self._add(sent.bytes, sent.messages, int(sent.neighbors.sum()) if index == 0 else 0)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
@@ -131,9 +131,9 @@ class MatrixMixer(Mixer):
             return
         if isinstance(self._topology, Partition) and self._topology.cliques:
             for piece in column_pieces(torch.view_as_real(buffer).flatten(1) if buffer.is_complex() else buffer):
-                partition_means(self._topology).mix(piece, self._compression)
+                partition_means(self._topology).mix(piece, self.compression)
             return
-        exact = sent_dtype(buffer.dtype, self._compression) == buffer.dtype and compiled_mean.can_average(buffer)
+        exact = sent_dtype(buffer.dtype, self.compression) == buffer.dtype and compiled_mean.can_average(buffer)
         # The rounding errors of a running mean would decide the ties of 16-bit numbers.
         means = matrix_average(self._topology, None).compiled() if exact and buffer.itemsize > 2 else None
         if means:
@@ -154,13 +154,13 @@ class MatrixMixer(Mixer):
         means, between = buffer.new_empty(len(groups), buffer.shape[1]), StaticSchedule(topology.between)
         for mean, members in zip(means, groups, strict=True):
             WeightedMean([1 / len(members)] * len(members)).compute(mean, members)
-        mixer = MatrixMixer(between, self._compression)
+        mixer = MatrixMixer(between, self.compression)
         mixer.set_round(0, 0)
         mixer._mix_buffer(means)
         torch.index_select(means, 0, torch.from_numpy(topology.groups).to(buffer.device), out=buffer)
 
     def _mix_piece(self, piece: Tensor) -> None:
-        dtype, compressed = accumulation_dtype(piece.dtype), sent_dtype(piece.dtype, self._compression)
+        dtype, compressed = accumulation_dtype(piece.dtype), sent_dtype(piece.dtype, self.compression)
         if compressed == piece.dtype.to_real():
             piece.copy_(self._product(piece.to(dtype)))
         else:

@@ -109,7 +109,14 @@ class EventSimulator:
         self._pairing = pairing = method.pairing(sim.mixer.schedule)
         self.momentum = StackedMomentum(buffers, pairing.momentum, pairing.weight, self.queue)
         self.exchanges = Exchanges(
-            buffers, pairing.weight, machine or Machine(), *clock, sim.mixer.traffic, self._choose, self.momentum
+            buffers,
+            pairing.weight,
+            machine or Machine(),
+            *clock,
+            sim.mixer.traffic,
+            self._choose,
+            self.momentum,
+            sim.mixer.compression,
         )
         self._partners = [Partners(sim.mixer.schedule, rank, seed) for rank in range(n)]
         self._mixer = NewestMixer(sim.mixer)

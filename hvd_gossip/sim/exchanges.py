@@ -20,7 +20,7 @@ from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.asynchronous.protocol import Agent, Stage, Wish
 from hvd_gossip.graphs.analysis.machine import Machine
 from hvd_gossip.mixing.base import Buffers
-from hvd_gossip.mixing.dtypes import accumulation_dtype
+from hvd_gossip.mixing.dtypes import accumulation_dtype, from_sent, sent_bytes, to_sent
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim.event_queue import Event, EventQueue, to_seconds, to_ticks
 
@@ -161,6 +161,7 @@ class Exchanges:
         traffic: counts what one learner sends, the mean over all.
         choose: return the partner of a learner in a round and epoch, or None.
         momentum: between x and its copies, if any.
+        compression: the dtype that messages between nodes are rounded to, or None.
 
     Attributes:
         agents: one for each learner.
@@ -179,6 +180,7 @@ class Exchanges:
         traffic: Traffic,
         choose: Callable[[int, int, int], int | None],
         momentum: StackedMomentum,
+        compression: torch.dtype | None = None,
     ) -> None:
         n, size = len(buffers[0]), machine.ranks_per_node
         nodes = [range(start, min(start + size, n)) for start in range(0, n, size)]
@@ -187,6 +189,9 @@ class Exchanges:
         self.is_held, self.changes, self._choose = [False] * n, [0] * n, choose
         self._buffers, self._weight, self._queue, self._pace, self._traffic = buffers, weight, queue, pace, traffic
         self._links, self._nbytes = Links(machine), sum(buffer[0].nbytes for buffer in buffers)
+        self._compression = compression
+        self._message_bytes = sum(sent_bytes(buffer[0], compression) for buffer in buffers)
+        self._saved_bytes = 0  # by compression, of all learners
         self._sent, self._held_since, self._momentum = 0, [0] * n, momentum
         self._waiting: list[list[int]] = [[] for _ in range(n)]  # by learner, the agents that wait for its release
         self._ready: deque[int] = deque()
@@ -256,7 +261,7 @@ class Exchanges:
             return False
         self._momentum.flow(lower)
         values = [x[lower].clone() for x in self._buffers]
-        self._add(lower, self._move_towards(higher, values))
+        self._add(lower, self._move_towards(higher, values, None))
         return True
 
     def offer(self, rank: int, is_requested: bool) -> bool:
@@ -265,18 +270,20 @@ class Exchanges:
             self._is_over[own] = False
             self._momentum.flow(own)
             self._offers[own] = [x[own].clone() for x in self._buffers]
-            first, self._last_bytes[own] = self._links.send(now, own, rank, self._nbytes)
+            first, self._last_bytes[own] = self._links.send(now, own, rank, self._message_bytes)
             self._queue.schedule(first, ("offer", rank, own, is_requested))
         if not self._end_transfer():
             return False
+        self._saved_bytes += self._nbytes - self._message_bytes
         self._add(own, self._offers.pop(own))
         return True
 
     def answer(self, rank: int) -> bool:
         own, now = self._acting, self._queue.now
         if own not in self._is_over:
-            self._offers[rank] = self._move_towards(own, self._offers[rank])
-            arrival = self._links.send(now, own, rank, self._nbytes, after=self._last_bytes.pop(rank))
+            self._saved_bytes += self._nbytes - self._message_bytes
+            self._offers[rank] = self._move_towards(own, self._offers[rank], self._compression)
+            arrival = self._links.send(now, own, rank, self._message_bytes, after=self._last_bytes.pop(rank))
             self._begin_transfer(arrival.last, rank, own)
         return self._end_transfer()
 
@@ -294,13 +301,14 @@ class Exchanges:
         return True
 
     @torch.no_grad()
-    def _move_towards(self, rank: int, values: list[Tensor]) -> list[Tensor]:
+    def _move_towards(self, rank: int, values: list[Tensor], compression: torch.dtype | None) -> list[Tensor]:
         """Move x of a learner towards other values by the weight, and return by how much these have to move."""
         self._momentum.flow(rank)
         moves = []
         for x, value in zip(self._buffers, values, strict=True):
             dtype = accumulation_dtype(x.dtype)
-            moves.append(self._weight * (x[rank].to(dtype) - value.to(dtype)))
+            difference = as_sent(x[rank], compression).to(dtype) - as_sent(value, compression).to(dtype)
+            moves.append(as_sent(self._weight * difference, compression))
         self._add(rank, [-move for move in moves])
         return moves
 
@@ -316,7 +324,8 @@ class Exchanges:
     def _count_sent(self, total: int) -> None:
         """Set how many copies of x all learners have sent, one for each change."""
         n, self._sent = len(self.agents), total
-        self._traffic.bytes, self._traffic.neighbors = total * self._nbytes // n, total // n
+        self._traffic.bytes = (total * self._nbytes - self._saved_bytes) // n
+        self._traffic.neighbors = total // n
         self._traffic.messages = total * len(self._buffers) // n
 
     def state_dict(self) -> dict[str, Any]:
@@ -329,6 +338,7 @@ class Exchanges:
             "rounds": [list(rounds) for rounds in self.rounds],
             **{name: getattr(self, name) for name in SAVED},
             "links": self._links.state_dict(),
+            "saved_bytes": self._saved_bytes,
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -340,8 +350,15 @@ class Exchanges:
         self.rounds = [deque((t, epoch) for t, epoch in rounds) for rounds in state["rounds"]]
         for name in SAVED:
             setattr(self, name, copy.deepcopy(state[name]))
+        # Releases that did not store this could not compress.
+        self._saved_bytes = state.get("saved_bytes", 0)
         self._count_sent(sum(self.changes))
         self._links.load_state_dict(state["links"])
+
+
+def as_sent(vector: Tensor, compression: torch.dtype | None) -> Tensor:
+    """Return a vector as its receiver sees it."""
+    return from_sent(to_sent(vector, compression), vector.dtype)
 
 
 SAVED = ("is_held", "changes", "_held_since", "_waiting", "_is_over", "_offers", "_last_bytes")

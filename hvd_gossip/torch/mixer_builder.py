@@ -198,7 +198,7 @@ class MixerBuilder:
 
     def _build_pairwise(self) -> RankMixer:
         graph, groups = self._prepare(self._graph)
-        options = self._method.pairing(graph)._asdict()
+        options = self._method.pairing(graph)._asdict() | {"compression": self._compression}
         if self._group_size == 1:
             return PairwiseMixer(self._ranks, graph, **options)
         return SuperLearnerMixer(self._ranks, graph, groups, **options)

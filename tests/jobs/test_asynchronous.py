@@ -89,7 +89,6 @@ def test_fast_ranks_do_more_where_all_share_the_samples(train, tmp_path):
 MISTAKES = {
     "`norms_every` cannot be combined with algorithm 'adpsgd'": ["--norms_every", "3"],
     "'adpsgd', which always averages in the background": ["--overlap", "true"],
-    "cannot round what it sends": ["--compression", "bf16"],
     "or a divisor of the 3 ranks": ["--group_size", "2"],
     "`data.dirichlet` cannot be combined with `data.sharding=dynamic`": [
         "--data.sharding",

@@ -167,7 +167,7 @@ def test_paced_steps_make_synchronous_methods_wait_for_a_straggler_but_not_async
     ("option", "message"),
     [
         ('--methods=["ddp:bukets=2"]', "buckets"),
-        ('--methods=["gossip:algorithm=adpsgd,compression=bf16"]', "compression"),
+        ('--methods=["gossip:algorithm=push_diging,compression=bf16"]', "compression"),
         ("--step_spread=0.2", "--step_spread requires --step_seconds"),
         ("--seconds=3", "--seconds cannot be combined with --steps"),
     ],

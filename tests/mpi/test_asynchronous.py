@@ -41,11 +41,13 @@ def total(tensor: torch.Tensor) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("size", [1, 12_167, 1_000_003])
-@pytest.mark.parametrize("graph", ["ring", "random_matching"])
-def test_the_sum_changes_by_updates_alone(here, path, size, graph):
+@pytest.mark.parametrize(
+    ("graph", "compression"), [("ring", None), ("random_matching", None), ("random_matching", torch.bfloat16)], ids=str
+)
+def test_the_sum_changes_by_updates_alone(here, path, size, graph, compression):
     """x summed over ranks, less all updates, stays what it was, to the rounding of float64."""
     start = torch.randn(size, dtype=torch.float64, generator=torch.Generator().manual_seed(here.rank))
-    (x,), optimizer = wrapped([start], graph=graph)
+    (x,), optimizer = wrapped([start], graph=graph, compression=compression)
     before, applied = total(x), 0.0
     for step in range(200 if size < 1_000_000 else 20):
         update = ((step * (here.rank + 3)) % 17 - 8) / 8
@@ -74,6 +76,22 @@ def test_values_of_any_dtype_reach_consensus(here, path, dtype):
     expected = [(torch.arange(40_000) % 13 + mean).to(dtype), torch.full((3, 5), 2 * mean, dtype=dtype)]
     for parameter, value in zip(parameters, expected, strict=True):
         assert (parameter.detach() - value).abs().max() <= tolerance
+
+
+@pytest.mark.parametrize("compression", [torch.bfloat16, torch.float16], ids=str)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.complex64], ids=str)
+def test_compression_halves_messages_and_still_reaches_consensus(here, path, dtype, compression):
+    start = torch.rand(40_000, dtype=dtype, generator=torch.Generator().manual_seed(here.rank))
+    (x,), optimizer = wrapped([start], graph="complete", compression=compression)
+    mean = sum(here.allgather(start)) / here.size
+    for _ in range(60):
+        x.grad = torch.zeros_like(x)
+        optimizer.step()
+        newest(optimizer)
+    assert (x.detach() - mean).abs().max() < torch.finfo(compression).eps
+    traffic = optimizer.gossip.mixer.traffic
+    if traffic.neighbors:
+        assert traffic.bytes / traffic.neighbors / x.nbytes == pytest.approx(1 if path == "shared" else 0.5, rel=0.01)
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16], ids=str)
@@ -326,7 +344,6 @@ def test_needs_a_second_thread_between_nodes_only(here, monkeypatch):
         ({"algorithm": "adpsgd:rate=0"}, "got rate = 0, expected a number above 0"),
         ({"algorithm": "adpsgd:staleness=-1"}, "got staleness = -1, expected an integer of at least 1"),
         ({"algorithm": "adpsgd:partner=nobody"}, "partner"),
-        ({"compression": hvd.Compression.fp16}, "cannot round what it sends"),
     ],
 )
 def test_mistakes_are_found_before_training(here, options, message):

@@ -33,7 +33,14 @@ def batch_of(rank, step, size=4):
 
 
 def build(
-    n, algorithm="adpsgd", graph="ring", machine=SLOW, times="lognormal:mean=0.1,sigma=0.5", stragglers=(), seed=0
+    n,
+    algorithm="adpsgd",
+    graph="ring",
+    machine=SLOW,
+    times="lognormal:mean=0.1,sigma=0.5",
+    stragglers=(),
+    seed=0,
+    compression=None,
 ):
     """Return a simulation of small linear models in float64, which takes the batches of a replica in order."""
     torch.manual_seed(0)
@@ -43,6 +50,7 @@ def build(
         lambda p: torch.optim.SGD(p, lr=0.1, momentum=0.5),
         graph=schedule(graph, n, seed),
         algorithm=algorithm,
+        compression=compression,
         uneven=True,
     )
     taken = [0] * n
@@ -65,9 +73,10 @@ def drain(events):
 
 @pytest.mark.parametrize("machine", [SLOW, Machine(1, FREE, FREE), Machine(8, FREE, FREE), Machine(3)])
 @pytest.mark.parametrize("algorithm", ["adpsgd", "adpsgd:weight=0.3,rate=2,partner=free", "adpsgd:staleness=1"])
-def test_exchanges_preserve_the_sum(machine, algorithm):
+@pytest.mark.parametrize("compression", [None, torch.bfloat16], ids=str)
+def test_exchanges_preserve_the_sum(machine, algorithm, compression):
     """The sum of all x changes by the learners' own updates alone."""
-    events, _ = build(8, algorithm, "exponential", machine)
+    events, _ = build(8, algorithm, "exponential", machine, compression=compression)
     x = events.sim.stack.buffers[0]
     expected, update = x.sum(dim=0), events.sim.optimizers.update_block
 
@@ -82,6 +91,20 @@ def test_exchanges_preserve_the_sum(machine, algorithm):
     torch.testing.assert_close(x.sum(dim=0), expected, rtol=0, atol=1e-12)
     assert all(agent.is_idle for agent in events.exchanges.agents) and not any(events.exchanges.is_held)
     assert min(events.exchanges.changes) > 2
+
+
+def test_compression_lets_a_busy_link_carry_more_exchanges():
+    busy = Machine(1, FREE, Link(0.0, 200.0))
+    traffic = {}
+    for compression in (None, torch.bfloat16):
+        events, _ = build(4, "adpsgd:rate=8", "random_matching", busy, compression=compression)
+        events.run(400)
+        traffic[compression] = events.sim.mixer.traffic
+    exact, rounded = traffic.values()
+    values = events.sim.stack.buffers[0].shape[1]
+    assert exact.bytes / exact.neighbors == pytest.approx(8 * values, rel=0.05)
+    assert rounded.bytes / rounded.neighbors == pytest.approx(2 * values, rel=0.05)
+    assert rounded.neighbors > 3.5 * exact.neighbors
 
 
 def test_the_momentum_keeps_the_mean_of_both_copies_and_mixes_faster():

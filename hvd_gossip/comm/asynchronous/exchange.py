@@ -2,7 +2,8 @@
 
 Between nodes the lower rank offers its x in parts, the higher rank averages each with its own and answers by how far
 the two move, and both directions of the link are in use at once. Whatever owners do to x meanwhile stays: an answer is
-a difference, which is added.
+a difference, which is added. With compression, the offer and the answer are both rounded. The two learners still move
+by the same amount in opposite directions, so rounding does not change their mean.
 
 A learner whose script has replaced parameters does not average with one that has yet to reach that place of the script:
 the old values would come back.
@@ -29,6 +30,7 @@ from hvd_gossip.comm.asynchronous.memory import MEETING, Learner, Stamp
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.failures import create_side_lock, failures_ignored, is_complete, is_rank_failure
 from hvd_gossip.comm.transport.staging import mpi_buffer
+from hvd_gossip.mixing.dtypes import as_real, from_sent, sent_bytes, sent_dtype, to_sent
 from hvd_gossip.mixing.traffic import Traffic
 
 if TYPE_CHECKING:
@@ -67,6 +69,7 @@ class PairwiseExchanger:
         comm: for messages between nodes, in the agent's thread alone; None on a single node.
         chunk_bytes: at most so many bytes travel in one message.
         traffic: what is counted.
+        compression: the dtype that messages are rounded to, or None. Averages in shared memory are not rounded.
 
     Attributes:
         max_nap: seconds that the thread may sleep, by the pace of the last exchange by messages.
@@ -80,6 +83,7 @@ class PairwiseExchanger:
         comm: Intracomm | None,
         chunk_bytes: int,
         traffic: Traffic,
+        compression: torch.dtype | None = None,
     ) -> None:
         self._own, self._node, self._average, self._comm, self._traffic = node[rank], node, average, comm, traffic
         self._chunk_bytes, count = chunk_bytes, SLICES_OF_PART
@@ -89,6 +93,8 @@ class PairwiseExchanger:
             for first in range(0, len(buffer.moved), count)
         ]
         self._nbytes = sum(buffer.pair[0].nbytes for buffer in self._own.buffers)
+        self._compression = compression
+        self._message_bytes = sum(sent_bytes(buffer.pair[0], compression) for buffer in self._own.buffers)
         self._under_way: Iterator[None] | None = None
         self._requests: deque[Request] = deque()
         self._receives: list[Request] = []  # of the exchange under way
@@ -125,7 +131,7 @@ class PairwiseExchanger:
         self._average.average(self._node[lower], self._node[higher], (a.replaced, b.replaced))
         self._node[lower].count_exchange()
         self._node[higher].count_exchange()
-        self._count(0)
+        self._count(self._nbytes, 0)
         return True
 
     def _may_average(self, partner: int, a: Stamp, b: Stamp) -> bool:
@@ -169,11 +175,11 @@ class PairwiseExchanger:
         self._requests.extend(self._receives)
         self._receives.clear()
         self._own.count_exchange()
-        self._count(-(-self._nbytes // self._chunk_bytes))
+        self._count(self._message_bytes, -(-self._message_bytes // self._chunk_bytes))
         return True
 
-    def _count(self, messages: int) -> None:
-        self._traffic.bytes += self._nbytes
+    def _count(self, nbytes: int, messages: int) -> None:
+        self._traffic.bytes += nbytes
         self._traffic.messages += messages
         self._traffic.neighbors += 1
 
@@ -216,6 +222,11 @@ class PairwiseExchanger:
         self._receives += requests
         return deque(requests)
 
+    def _values(self, part: Part) -> Tensor:
+        """Return a vector with the length and the dtype of a part."""
+        buffer = self._own.buffers[part.buffer]
+        return buffer.pair[0][buffer.values(part.slices)]
+
     def _offering(self, rank: int, is_requested: bool) -> Iterator[None]:
         """Send x part by part, and add what comes back; yield whenever there is something to wait for."""
         stamp = self._own.stamp
@@ -228,13 +239,13 @@ class PairwiseExchanger:
                 if has_arrived(requests):
                     with self._own.locked():
                         if self._own.stamp.replaced == stamp.replaced:
-                            self._average.move(self._own, *done, difference)
+                            self._average.move(self._own, *done, from_sent(difference, self._values(done).dtype))
                     waiting.popleft()
                 else:
                     yield
             if part is not None:
                 with self._own.locked():
-                    values = self._average.flow(self._own, *part, flow).clone()
+                    values = to_sent(self._average.flow(self._own, *part, flow), self._compression).clone()
                 difference = torch.empty_like(values)
                 waiting.append((part, difference, self._receive(difference, rank, ANSWER)))
                 self._send(mpi_buffer(values), rank, VALUES)
@@ -247,8 +258,8 @@ class PairwiseExchanger:
         may_average = self._may_average(rank, stamp, self._offered[rank])
         for part in self._parts:
             while len(arriving) < WINDOW and (ahead := next(parts, None)):
-                buffer = self._own.buffers[ahead.buffer]
-                values = torch.empty_like(buffer.pair[0][buffer.values(ahead.slices)])
+                like = as_real(self._values(ahead))
+                values = torch.empty_like(like, dtype=sent_dtype(like.dtype, self._compression))
                 arriving.append((values, self._receive(values, rank, VALUES)))
             values, requests = arriving.popleft()
             while not has_arrived(requests):
@@ -256,10 +267,10 @@ class PairwiseExchanger:
             with self._own.locked():
                 own = self._average.flow(self._own, *part, flow)
                 # Rounded before it is used, so that both move by the same.
-                difference = self._average.difference(values, own).to(own.dtype)
+                difference = self._average.difference(values, to_sent(own, self._compression)).to(values.dtype)
                 if not may_average or self._own.stamp.replaced != stamp.replaced:
                     difference.zero_()
-                self._average.move(self._own, *part, -difference)
+                self._average.move(self._own, *part, -from_sent(difference, own.dtype))
             self._send(mpi_buffer(difference), rank, ANSWER)
 
 

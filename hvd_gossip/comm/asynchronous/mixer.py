@@ -9,6 +9,8 @@ from contextlib import contextmanager
 from itertools import accumulate
 from typing import Any
 
+import torch
+
 from hvd_gossip.asynchronous.momentum import Momentum
 from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.asynchronous.partners import MAX_ROUNDS_LATE, Partners, remaining_learners, rounds_of_step
@@ -53,6 +55,7 @@ class PairwiseMixer(RankMixer):
         momentum: that of A²CiD² between learners, or None.
         shared_memory: whether ranks of a node use it (default: the environment variable HVD_GOSSIP_SHARED_MEMORY, or
             yes).
+        compression: the dtype that messages are rounded to, or None.
 
     Attributes:
         elapsed: steps that all learners have taken on average since this one's last.
@@ -74,6 +77,7 @@ class PairwiseMixer(RankMixer):
         staleness: int | None = None,
         momentum: Momentum | None = None,
         shared_memory: bool | None = None,
+        compression: torch.dtype | None = None,
     ) -> None:
         check_schedule(world, schedule, len(groups) or None)
         self.size, self.schedule, self.traffic = world.size, schedule, Traffic()
@@ -83,6 +87,7 @@ class PairwiseMixer(RankMixer):
         sizes = groups or [1] * world.size
         self._groups = [range(end - size, end) for size, end in zip(sizes, accumulate(sizes), strict=True)]
         self._dead: set[int] = set()
+        self._compression = compression
         self._average, self._prefers_free = PairwiseAverage(weight, momentum), prefers_free
         shared = world.run_collectively(lambda: use_shared_memory(shared_memory)) and library() is not None
         self._shares_memory = all(world.allgather(shared))
@@ -110,7 +115,9 @@ class PairwiseMixer(RankMixer):
         self._own, self._recorded = node[self._rank], (0, 0.0)
         self._parameters = PairwiseParameters(parameters, self._own)
         size = base.chunk_bytes(self._world)
-        exchanger = PairwiseExchanger(self._rank, node, self._average, self._comm, size, self.traffic)
+        exchanger = PairwiseExchanger(
+            self._rank, node, self._average, self._comm, size, self.traffic, self._compression
+        )
         # Nobody may average values that are not there yet.
         self._world.barrier("bind its parameters")
         agent = Agent(self._rank, node)

@@ -14,6 +14,7 @@ from rich.table import Table
 
 from hvd_gossip.graphs import Schedule, plots, registry, schedule, simulate_consensus
 from hvd_gossip.graphs.analysis.consensus import MAX_DECAY_ROUNDS
+from hvd_gossip.graphs.analysis.methods import Method
 from hvd_gossip.graphs.analysis.recommend import OVERLAP, Choice, Recommendation
 from hvd_gossip.graphs.analysis.summary import Description
 from hvd_gossip.utils.plotting import counted
@@ -25,6 +26,7 @@ __all__ = [
     "check_size",
     "description_json",
     "description_table",
+    "method_table",
     "plot_graphs",
     "plot_recommendation",
     "recommendation_json",
@@ -142,8 +144,12 @@ def plot_graphs(
     return plots.plot_consensus(curves, descriptions[0].n, descriptions[0].epsilon, path)
 
 
-def recommendation_json(result: Recommendation, n: int, epsilon: float, assumptions: str = "") -> str:
-    """Return one JSON object with the ranked graphs, best first, and the skipped ones; infinite values are null."""
+def recommendation_json(methods: list[Method], result: Recommendation, n: int, epsilon: float, assumptions: str) -> str:
+    """Return one JSON object with the ranked methods and graphs, and the skipped graphs; infinite values are null."""
+    ranked = [
+        {"method": method.name, "options": method.options, "seconds_per_step": method.seconds, "steps": method.steps}
+        for method in methods
+    ]
     choices = [
         {
             "graph": choice.graph,
@@ -160,12 +166,31 @@ def recommendation_json(result: Recommendation, n: int, epsilon: float, assumpti
         for choice in result.choices
     ]
     others = {"skipped": result.skipped, "faster": result.faster, "assumptions": assumptions}
-    return json.dumps({"n": n, "epsilon": epsilon, "choices": choices, **others})
+    return json.dumps({"n": n, "epsilon": epsilon, "methods": ranked, "choices": choices, **others})
+
+
+def method_table(methods: list[Method]) -> Table:
+    """Return a table with one row for each method, best first."""
+    allreduce = next(method.cost for method in methods if method.name == "allreduce")
+    rows: list[dict[str, object]] = [
+        {
+            "method": method.name,
+            "ms/step": _format_number(1e3 * method.seconds),
+            "steps": f"{method.steps:.2f}",
+            "time": f"{method.cost / allreduce:.2f}" if allreduce else "-",
+            "options": method.options,
+        }
+        for method in methods
+    ]
+    return terminal_table(rows, "Steps and time to full accuracy, relative to allreduce", wrapped=["options"])
 
 
 def recommendation_table(result: Recommendation, n: int, epsilon: float, max_steps: float) -> Table:
     """Return a table with one row for each ranked graph, best first."""
-    title = f"n = {n}; steps until {epsilon:g} of the disagreement remains; graphs above {max_steps:g} steps come last"
+    title = (
+        f"Fixed graphs, which can lose accuracy. n = {n}; steps until {epsilon:g} of the disagreement remains; "
+        f"graphs above {max_steps:g} steps come last"
+    )
     return terminal_table(list(map(_recommendation_row, result.choices)), title, left=["options"], wrapped=["reason"])
 
 
@@ -184,18 +209,16 @@ def _recommendation_row(choice: Choice) -> dict[str, object]:
     }
 
 
-def recommended_command(result: Recommendation) -> str:
-    """Return the commands that train with the best choice and the best graph, and options with shorter steps."""
-    first, best = result.choices[0], next(c for c in result.choices if not c.graph.startswith("allreduce"))
-    lines = [f"best graph: hvd-gossip train --graph {shlex.quote(best.graph)} {best.options}".rstrip()]
-    if first is not best:
-        lines.insert(
-            0,
-            "best: an allreduce, with DistributedDataParallel or hvd-gossip train --algorithm allreduce",
-        )
+def recommended_command(methods: list[Method], result: Recommendation) -> str:
+    """Return the commands that train with the best method and the best graph, and options with shorter steps."""
+    best = next(choice for choice in result.choices if not choice.graph.startswith("allreduce"))
+    lines = [f"best: hvd-gossip train {methods[0].options}".rstrip()]
+    if methods[0].name != "default":
+        lines.append("  Tune its learning rate, and train for as many more steps as the first table says.")
+    lines.append(f"best fixed graph: hvd-gossip train --graph {shlex.quote(best.graph)} {best.options}".rstrip())
     if result.faster:
         lines.append(
-            f"these options take less than {_format_number(1e3 * first.seconds)} ms per step, but may need more steps "
+            "these options shorten its steps, but can lose accuracy or need more steps "
             "(hvd-gossip dbench compares the time to accuracy):"
         )
     for options, seconds in result.faster.items():

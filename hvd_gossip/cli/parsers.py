@@ -142,10 +142,11 @@ def recommend_parser() -> Parser:
     from hvd_gossip.graphs.analysis.recommend import MAX_STEPS
 
     parser = Parser(
-        description="Rank graphs and allreduce by estimated time per training step. Graphs that need more than "
-        "--max_steps steps to reach consensus are listed last. Given the results of an experiment, rank its "
-        "implementations by time to accuracy. The default links are assumptions, not measurements: 20 GB/s shared "
-        "memory within a node and a 100 Gb/s network.",
+        description="Rank methods by their estimated time to the accuracy of allreduce. The default algorithm comes "
+        "first unless another method is clearly faster. A second table ranks fixed graphs by their time per step; "
+        "those that need more than --max_steps steps to reach consensus are listed last. Given the results of an "
+        "experiment, rank its implementations by their measured steps instead. The default links are assumptions, "
+        "not measurements: 20 GB/s shared memory within a node and a 100 Gb/s network.",
     )
     parser.add_option("graphs", nargs="*", type=str, default=[], help="graphs to rank (default: all that support n)")
     parser.add_option(
@@ -362,7 +363,7 @@ SUBCOMMANDS: dict[str, tuple[Callable[[], Parser], str]] = {
     "launch": (launch_parser, "start a job under Slurm, LSF, PBS or Flux, or without a scheduler"),
     "simulate": (simulate_parser, "train n replicas in one process, without MPI"),
     "graph": (graph_parser, "show the degree, spectral gap and cost of graphs"),
-    "recommend": (recommend_parser, "rank methods for a machine by step time or time to accuracy"),
+    "recommend": (recommend_parser, "rank methods for a machine by time to accuracy"),
     "dbench": (dbench_parser, "run an experiment with many training runs"),
     "report": (report_parser, "compare runs by time to accuracy, with tables and plots"),
     "bench": (bench_parser, "benchmark gossip against PyTorch, Horovod and MPI"),

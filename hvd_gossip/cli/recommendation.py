@@ -1,4 +1,4 @@
-"""The subcommand `recommend`: by the duration of a step, or with an experiment's results by the time to a target."""
+"""The subcommand `recommend`: methods by their time to accuracy, from a model or from an experiment's results."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hvd_gossip.cli import graph_tables
-from hvd_gossip.graphs.analysis.machine import describe_links, parse_links
-from hvd_gossip.graphs.analysis.recommend import MAX_STEPS, recommend
+from hvd_gossip.graphs.analysis.machine import Machine, describe_links, parse_links
+from hvd_gossip.graphs.analysis.methods import rank_methods
+from hvd_gossip.graphs.analysis.recommend import MAX_STEPS, Training, recommend
 from hvd_gossip.graphs.analysis.step_time import HIDDEN
 from hvd_gossip.utils.tables import print_table, terminal_table
 from hvd_gossip.utils.terminal import printable
@@ -112,27 +113,30 @@ def options_of(run: Run) -> str:
 
 
 def rank_by_step(arguments: Any) -> None:
-    """Print the graphs and allreduce by the duration of a step, and plot them on request."""
+    """Print methods by their estimated time to accuracy and graphs by their step time, and plot graphs on request."""
     graph_tables.check_size(n := arguments.n)
+    job = {
+        "n": n,
+        "parameters": arguments.parameters or RESNET50_PARAMETERS,
+        "bytes_per_parameter": arguments.bytes_per_parameter,
+        "compute": arguments.compute or 0.0,
+        "epsilon": arguments.epsilon,
+        "seed": arguments.seed,
+        "slowdown": arguments.slowdown or 1.0,
+    }
+    ranks_per_node = arguments.ranks_per_node or 1
+    links = parse_links(arguments.link)
     result = recommend(
-        n,
-        arguments.parameters or RESNET50_PARAMETERS,
-        arguments.ranks_per_node or 1,
-        parse_links(arguments.link),
-        arguments.epsilon,
-        arguments.bytes_per_parameter,
-        tuple(arguments.graphs),
-        arguments.seed,
-        arguments.compute or 0.0,
-        arguments.max_steps,
-        arguments.slowdown or 1.0,
+        ranks_per_node=ranks_per_node, links=links, graphs=tuple(arguments.graphs), max_steps=arguments.max_steps, **job
     )
+    methods = rank_methods(Training(machine=Machine(ranks_per_node, **links), **job))
     if arguments.json:
-        print(graph_tables.recommendation_json(result, n, arguments.epsilon, assumptions(arguments)))
+        print(graph_tables.recommendation_json(methods, result, n, arguments.epsilon, assumptions(arguments)))
     else:
+        print_table(graph_tables.method_table(methods))
         print_table(graph_tables.recommendation_table(result, n, arguments.epsilon, arguments.max_steps))
         print(f"computed for: {assumptions(arguments)}")
-        print(graph_tables.recommended_command(result))
+        print(graph_tables.recommended_command(methods, result))
         for name, reason in result.skipped.items():
             print(f"skipped: {reason if name in reason else f'{name}: {reason}'}")
     if arguments.plot:

@@ -136,7 +136,7 @@ def test_recommend_prints_a_table_and_writes_a_plot(capsys: pytest.CaptureFixtur
         "allreduce (ring)",
         "--group_size node",
         "exact after one round",
-        "best graph: hvd-gossip train --graph",
+        "best fixed graph: hvd-gossip train --graph",
     ):
         assert message in out
     assert (tmp_path / "times.png").read_bytes().startswith(b"\x89PNG")

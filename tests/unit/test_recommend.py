@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import csv
+import json
 import re
+import shlex
 from itertools import combinations
 from pathlib import Path
 from typing import Any
@@ -11,6 +13,7 @@ from typing import Any
 import pytest
 
 from hvd_gossip.cli.main import main
+from hvd_gossip.cli.parsers import make_parser
 from hvd_gossip.graphs import schedule
 from hvd_gossip.graphs.analysis.cost import ring_allreduce_cost, schedule_cost
 from hvd_gossip.graphs.analysis.machine import Link, Machine
@@ -135,7 +138,7 @@ def test_a_slow_replica_and_a_slow_link_call_for_other_methods():
     assert all(any(part in name for name in even) for part in ("periodic_gossip", "diloco", "fit_to_link", "bf16"))
 
 
-def test_the_command_says_what_it_assumes_and_names_allreduce(capsys):
+def test_the_command_says_what_it_assumes_and_names_the_default(capsys):
     main(["recommend", "-n", "16", "ring"])
     shown = capsys.readouterr().out
     assert "no computation at all (assumed" in shown and "between nodes (assumed)" in shown
@@ -143,7 +146,46 @@ def test_the_command_says_what_it_assumes_and_names_allreduce(capsys):
         ["recommend", "-n", "16", "ring", "--compute", "1", "--parameters", "1e6", "--link", "inter_node:bandwidth=1e9"]
     )
     shown = capsys.readouterr().out
-    assert "assumed" not in shown and "best: an allreduce" in shown
+    assert "assumed" not in shown and "best: hvd-gossip train\n" in shown
+
+
+def ranked_methods(capsys, *arguments):
+    main(["recommend", "ring", "--json", *arguments])
+    return json.loads(capsys.readouterr().out)["methods"]
+
+
+JOB = "--parameters 60000 --compute 0.4 --link inter_node:latency=1e-4,bandwidth="
+
+
+@pytest.mark.parametrize(
+    ("arguments", "first"),
+    [
+        ("-n 1", "default"),
+        ("-n 4 --ranks_per_node 4 --compute 0.1", "default"),
+        ("-n 1008 --ranks_per_node 6", "default"),
+        ("-n 16", "default"),
+        (f"-n 16 {JOB}1.25e6", "default"),
+        (f"-n 16 {JOB}1.25e5", "CHOCO"),
+        (f"-n 16 {JOB}1.25e6 --slowdown 3", "AD-PSGD"),
+        (f"-n 16 {JOB}1.25e6 --slowdown 1.2", "default"),
+        # The link carries too few exchanges for AD-PSGD.
+        (f"-n 12 {JOB}1.25e5 --slowdown 3", "default"),
+        # The accuracy of the others has not been measured at this scale.
+        (f"-n 128 {JOB}1.25e5 --slowdown 3", "default"),
+    ],
+)
+def test_the_default_comes_first_unless_another_method_reaches_the_same_accuracy_sooner(capsys, arguments, first):
+    methods = ranked_methods(capsys, *arguments.split())
+    assert methods[0]["method"] == first
+    assert {"default", "allreduce"} <= {method["method"] for method in methods}
+    for method in methods:
+        make_parser().parse_args(["train", *shlex.split(method["options"])])
+
+
+def test_overlap_and_compression_are_recommended_only_between_nodes_that_need_them(capsys):
+    assert ranked_methods(capsys, *f"-n 16 {JOB}1.25e6".split())[0]["options"] == "--overlap true --compression bf16"
+    assert ranked_methods(capsys, *f"-n 16 {JOB}1.25e9".split())[0]["options"] == ""
+    assert ranked_methods(capsys, "-n", "8", "--ranks_per_node", "8")[0]["options"] == ""
 
 
 def measured_jobs():

@@ -1,0 +1,89 @@
+"""Training methods, ranked by their estimated time to the accuracy of allreduce.
+
+The time is the duration of a step, as `step_time` models it, times the number of steps. Step counts cannot be derived,
+so they come from the study of time to accuracy, and a method is ranked only under conditions like those of the study.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from hvd_gossip.graphs.analysis.cost import edge_cost, ring_allreduce_cost, schedule_cost, tree_allreduce_cost
+from hvd_gossip.graphs.analysis.recommend import TIE, Training
+from hvd_gossip.graphs.registry import schedule
+
+__all__ = ["Method", "rank_methods"]
+
+STEPS = {"default": 1.05, "AD-PSGD": 1.42, "CHOCO": 1.28}
+"""The steps to full accuracy relative to allreduce, on the task of the study on which a method needs the most."""
+MEASURED_REPLICAS = 16
+"""Pairs and fixed graphs need more steps as they grow, so they are not ranked for more replicas than the study has."""
+MARGIN = 1.2
+"""The default needs no tuning, so another method comes first only if the default takes this many times as long."""
+EXCHANGES_PER_STEP = 2
+"""With fewer, AD-PSGD needs many more steps."""
+
+
+class Method(NamedTuple):
+    """A way to train.
+
+    Attributes:
+        name: what it is called.
+        options: the options of `hvd-gossip train` that select it.
+        seconds: the duration of a step.
+        steps: the number of steps to full accuracy, relative to allreduce.
+    """
+
+    name: str
+    options: str
+    seconds: float
+    steps: float
+
+    @property
+    def cost(self) -> float:
+        """The seconds that the method takes to learn as much as allreduce does in one step."""
+        return self.seconds * self.steps
+
+
+def rank_methods(training: Training) -> list[Method]:
+    """Return the methods that are known to reach the accuracy of allreduce in a job like this one, best first."""
+    default = default_method(training)
+    allreduce = Method("allreduce", "--algorithm allreduce", training.times.in_turn(mean_seconds(training)), 1.0)
+    methods = [default, allreduce, *specialized_methods(training)]
+    return sorted(methods, key=lambda method: method.cost / (MARGIN if method is default else 1))
+
+
+def mean_seconds(training: Training, bytes_per_parameter: float | None = None) -> float:
+    """Return the duration of an average over all replicas."""
+    width = bytes_per_parameter or training.bytes_per_parameter
+    costs = (ring_allreduce_cost, tree_allreduce_cost)
+    return min(cost(training.n, training.parameters, training.machine, width).seconds for cost in costs)
+
+
+def default_method(training: Training) -> Method:
+    """Return the default algorithm with its largest groups, and with overlap and 16 bits where they shorten a step."""
+    plain = training.times.in_turn(mean_seconds(training))
+    overlapped = training.times.overlapped(mean_seconds(training, min(2, training.bytes_per_parameter)))
+    if training.n > training.machine.ranks_per_node and TIE * overlapped < plain:
+        return Method("default", "--overlap true --compression bf16", overlapped, STEPS["default"])
+    return Method("default", "", plain, STEPS["default"])
+
+
+def specialized_methods(training: Training) -> Iterator[Method]:
+    """Yield AD-PSGD for a straggler, and CHOCO for links on which even 16 bits take longer than the computation."""
+    n = training.n
+    if not (training.compute and 1 < n <= MEASURED_REPLICAS):
+        return
+    width = min(2, training.bytes_per_parameter)
+    pair = schedule_cost(schedule("random_matching", n), training.parameters, training.machine, width).seconds
+    if training.slowdown > 1 and EXCHANGES_PER_STEP * pair <= TIE * training.compute:
+        options = (
+            f"--graph random_matching --algorithm adpsgd:rate={EXCHANGES_PER_STEP},gain=true --compression bf16 "
+            "--data.sharding dynamic"
+        )
+        yield Method("AD-PSGD", options, training.times.asynchronous(pair, 1), STEPS["AD-PSGD"])
+    if n.bit_count() == 1 and mean_seconds(training, width) > training.slowdown * training.compute:
+        signs = edge_cost(schedule("hypercube", n)(0), training.parameters / 8, training.machine).seconds
+        options = "--graph hypercube --algorithm choco:compressor=sign,gamma=0.7,gain=true"
+        yield Method("CHOCO", options, training.times.in_turn(signs), STEPS["CHOCO"])

@@ -49,6 +49,7 @@ VARIANTS = {
 RIVALS = (*VARIANTS, "DDP, PowerSGD", "local SGD", "DiLoCo")
 OURS = {EQUAL: OVERLAPPED, SLOW_LINK: CHOCO, STRAGGLER: ASYNCHRONOUS}
 """The method that runs in full with every seed."""
+CASES = [(task, condition) for condition in OURS for task in TASKS]
 FIRST_STEPS = 4
 """DDP rebuilds its buckets during these, and PowerSGD does not compress yet."""
 TIMED_SECONDS = 30
@@ -84,6 +85,11 @@ class Time(NamedTuple):
     def mean(self) -> float:
         """The mean seconds."""
         return fmean(self.seconds)
+
+
+def fastest_rival(times: dict[str, Time]) -> Time:
+    """Return the shortest time among the rivals."""
+    return min((times[name] for name in RIVALS), key=lambda time: time.mean)
 
 
 class Study(NamedTuple):
@@ -143,7 +149,7 @@ class Study(NamedTuple):
     def times(self, task: str, condition: str) -> dict[str, Time]:
         """Return the time of every method in a condition. The control misses the target however long it trains."""
         times = self.rival_times(task, condition)
-        fastest = min(times.values(), key=lambda time: time.mean).run
+        fastest = fastest_rival(times).run
         times[fastest.name] = self.complete([fastest])
         for name in METHODS:
             if name in RIVALS or condition not in conditions_of(name):
@@ -162,10 +168,9 @@ class Study(NamedTuple):
 
     def missing(self) -> Iterator[Run]:
         """Yield the runs that are needed next, those that decide the goals first."""
-        cases = [(task, condition) for condition in OURS for task in TASKS]
-        questions = [(method, case) for case in cases for method in (self.rival_times, self.our_time)]
+        questions = [(method, case) for case in CASES for method in (self.rival_times, self.our_time)]
         questions += [(self.fast_link_time, (task,)) for task in TASKS]
-        questions += [(self.times, case) for case in cases]
+        questions += [(self.times, case) for case in CASES]
         for question, arguments in questions:
             try:
                 question(*arguments)

@@ -50,7 +50,7 @@ LEARNERS = {
     "asynchronous ring": "--graph ring --algorithm adpsgd --data.sharding dynamic",
     "asynchronous random ring": "--graph random_ring --algorithm adpsgd --data.sharding dynamic",
 }
-FASHION_LEVELS, SPEECH_LEVELS = {1008: 2, 336: 2, 96: 2, 24: 0, 12: -2}, {128: 8, 64: 8, 16: 6}
+FASHION_LEVELS, SPEECH_LEVELS = {1008: 2, 336: 2, 96: 2, 24: 0, 12: -2}, {128: 10, 64: 10, 16: 8}
 """Where the search for the rate begins, by the number of replicas."""
 ADA_NEIGHBORS = {96: 8, 1008: 56}
 """On average over its run, rounded down to the even number that a lattice needs."""
@@ -292,7 +292,7 @@ def baselines(results: Results) -> dict[str, Search]:
     """Return by their titles the searches of allreduce that the default is compared with, on the task of a file."""
     allreduce = GRAPHS["allreduce"]
     if results.path.stem == "acoustic":
-        return {"synthetic speech": speech_search(results, "allreduce", 64)}
+        return {"speech": speech_search(results, "allreduce", 64)}
     if results.path.stem == "characters":
         firsts = (
             Run("allreduce", f"{CHARACTERS} --epochs {epochs} {allreduce}", n, level)

@@ -17,7 +17,7 @@ from hvd_gossip.metrics.targets import first_reached
 from hvd_gossip.utils import plotting
 
 SCALES = sorted(SPEECH_LEVELS)
-TARGET = 84.0
+TARGET = 60.0
 """Percent of frames."""
 REPAIRS = {"synchronous": ("random ring", "ring"), "asynchronous": ("asynchronous random ring", "asynchronous ring")}
 
@@ -106,11 +106,11 @@ def pictures(folder: Path) -> dict[str, Any]:
                 np.mean([numbers(row, f"{what}_by_epoch") for row in rows], axis=0) for what in ("seconds", "accuracy")
             )
             plotting.draw_curve(axis, index, name, x, y)
-    by_scale.set(xlabel="replicas", ylabel="frame accuracy (%)", title="After five epochs (95 % CI)")
+    by_scale.set(xlabel="replicas", ylabel="frame accuracy (%)", title="After eight epochs (95 % CI)")
     log_ticks(by_scale, SCALES)
     for axis, title in zip(by_time, ("no straggler", "10× straggler"), strict=True):
         axis.axhline(TARGET, color="0.5", linestyle="--", linewidth=1)
-        axis.set(xlabel="simulated time (s)", title=f"{SCALES[-1]} replicas, {title}", ylim=(74, 88), xlim=(0, None))
+        axis.set(xlabel="simulated time (s)", title=f"{SCALES[-1]} replicas, {title}", ylim=(40, 75), xlim=(0, None))
         axis.grid(alpha=0.3)
     plotting.legend(figure, len(LEARNERS))
     return {"gap.png": figure}

@@ -1,4 +1,4 @@
-"""The bundled speech, with one bidirectional LSTM layer of which the simulator computes many replicas at once."""
+"""Recorded speech, with one bidirectional LSTM layer of which the simulator computes many replicas at once."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from torch import Tensor, nn
 
 from hvd_gossip.tasks import Recipe, Task
 from hvd_gossip.tasks.acoustic import acoustic
+
+VOICE = "/usr/share/festival/voices/russian/msu_ru_nsh_clunits"
 
 
 class UnrolledBLSTM(nn.Module):
@@ -40,11 +42,11 @@ class UnrolledBLSTM(nn.Module):
 
 
 def task(folder: str | None) -> Task:
-    """Return the task, whose speech is drawn from a hidden Markov model."""
+    """Return the task for the recordings of Debian's package festvox-ru."""
     return replace(
-        acoustic(),
+        acoustic(folder or VOICE),
         name="small_acoustic",
-        models={"blstm": lambda: UnrolledBLSTM(features=13, cells=16, classes=15)},
+        models={"blstm": lambda: UnrolledBLSTM(features=40, cells=24, classes=51)},
         target=None,
-        recipe=Recipe(epochs=5, batch_size=8, lr=0.01, warmup_epochs=1.0),
+        recipe=Recipe(epochs=8, batch_size=8, lr=0.01, warmup_epochs=1.0),
     )

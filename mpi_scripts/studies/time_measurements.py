@@ -1,8 +1,9 @@
 """The runs on emulated hosts that the study of time to accuracy needs, and the times that follow from them.
 
 Complete runs of everything would take days. Our methods run in full with every seed. The other methods are timed for
-a few dozen steps, which gives their time for the schedule that the simulator has found, and the fastest rival then runs
-in full with one seed. Like those of `time_design`, the functions raise `MissingRunsError`.
+a few dozen steps, which gives their time for the schedule that the simulator has found. On equal hosts, the fastest
+rival then runs in full with one seed, which checks these projections. Like those of `time_design`, the functions raise
+`MissingRunsError`.
 """
 
 from __future__ import annotations
@@ -149,8 +150,9 @@ class Study(NamedTuple):
     def times(self, task: str, condition: str) -> dict[str, Time]:
         """Return the time of every method in a condition. The control misses the target however long it trains."""
         times = self.rival_times(task, condition)
-        fastest = fastest_rival(times).run
-        times[fastest.name] = self.complete([fastest])
+        if condition == EQUAL:
+            fastest = fastest_rival(times).run
+            times[fastest.name] = self.complete([fastest])
         for name in METHODS:
             if name in RIVALS or condition not in conditions_of(name):
                 continue

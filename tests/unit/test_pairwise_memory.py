@@ -11,6 +11,7 @@ import torch
 
 from hvd_gossip.comm.asynchronous import memory as pairwise_memory
 from hvd_gossip.comm.asynchronous.average import PairwiseAverage
+from hvd_gossip.comm.asynchronous.exchange import split_into_parts
 from hvd_gossip.comm.asynchronous.memory import SLICE_BYTES, Learner, map_learners, segment_bytes
 
 pytestmark = pytest.mark.skipif(
@@ -92,3 +93,14 @@ def test_a_held_learner_is_left_to_its_exchange() -> None:
     a.release()
     assert a.try_hold()
     a.release()
+
+
+@pytest.mark.parametrize(
+    ("slice_counts", "lengths"),
+    [([], []), ([1], [1]), ([4], [1] * 4), ([17, 1], [2] * 8 + [1, 1]), ([100, 3], [8] * 12 + [4, 3])],
+)
+def test_a_small_model_travels_in_several_parts_so_that_the_answer_overlaps_the_offer(slice_counts, lengths):
+    parts = split_into_parts(slice_counts)
+    assert [part.slices.stop - part.slices.start for part in parts] == lengths
+    covered = [(part.buffer, number) for part in parts for number in range(part.slices.start, part.slices.stop)]
+    assert covered == [(index, number) for index, count in enumerate(slice_counts) for number in range(count)]

@@ -15,7 +15,7 @@ import threading
 import time
 import warnings
 from collections import deque
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -42,6 +42,8 @@ ASK, OFFER, VALUES, ANSWER = range(4)
 """Tags of messages: a request to offer, the announcement of an offer, slices of x, and how far they move."""
 SLICES_OF_PART = 8
 """Slices that are averaged at once between nodes, where Python's own time for a single one would count."""
+MIN_PARTS = 8
+"""A small model travels in shorter parts. The answer starts after the first one, and until then one direction idles."""
 WINDOW = 5
 """Parts on their way to a partner before its answers are waited for: about 2 MiB."""
 MAX_SECONDS_APART, MAX_EXCHANGES_APART = 5.0, 20
@@ -57,6 +59,16 @@ class Part(NamedTuple):
 
     buffer: int
     slices: slice
+
+
+def split_into_parts(slice_counts: Sequence[int]) -> list[Part]:
+    """Return the parts in which buffers with these numbers of slices are exchanged."""
+    length = min(max(1, sum(slice_counts) // MIN_PARTS), SLICES_OF_PART)
+    return [
+        Part(index, slice(first, min(first + length, count)))
+        for index, count in enumerate(slice_counts)
+        for first in range(0, count, length)
+    ]
 
 
 class PairwiseExchanger:
@@ -86,12 +98,8 @@ class PairwiseExchanger:
         compression: torch.dtype | None = None,
     ) -> None:
         self._own, self._node, self._average, self._comm, self._traffic = node[rank], node, average, comm, traffic
-        self._chunk_bytes, count = chunk_bytes, SLICES_OF_PART
-        self._parts = [
-            Part(index, slice(first, min(first + count, len(buffer.moved))))
-            for index, buffer in enumerate(self._own.buffers)
-            for first in range(0, len(buffer.moved), count)
-        ]
+        self._chunk_bytes = chunk_bytes
+        self._parts = split_into_parts([len(buffer.moved) for buffer in self._own.buffers])
         self._nbytes = sum(buffer.pair[0].nbytes for buffer in self._own.buffers)
         self._compression = compression
         self._message_bytes = sum(sent_bytes(buffer.pair[0], compression) for buffer in self._own.buffers)

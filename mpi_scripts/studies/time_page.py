@@ -1,137 +1,185 @@
-"""Tables and pictures of the study of time."""
+"""Tables and pictures of the study of time to accuracy."""
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-from layout import Table, paired, ratio_text
-from race_design import ALONE, CONDITIONS, METHODS, MODELS, SLOW_RANK, Heat, methods_of, search, seconds_allowed
-from results import Results, Row, number, numbers
+from layout import Table
+from time_design import (
+    ALONE,
+    CONDITIONS,
+    EQUAL,
+    HOSTS,
+    METHODS,
+    METRICS,
+    SLOW_LINK,
+    STEP_SECONDS,
+    STEP_SPREAD,
+    STRAGGLER,
+    TASKS,
+    MissingRunsError,
+    Run,
+    chosen,
+    modeled_step,
+    parameter_shapes,
+    score,
+    targets,
+    values,
+)
+from time_measurements import CASES, OURS, RIVALS, Study, Time, fastest_rival, read as read_study
 
-from hvd_gossip.dbench.statistics import geometric_mean
-from hvd_gossip.utils import plotting
+from hvd_gossip.utils import plotting, spec_string
 
-TITLES = {"gpt": "GPT", "mlp": "MLP"}
-TARGETS = {"gpt": "GPT to perplexity {target:g}", "mlp": "MLP on Fashion-MNIST to {target:.0%}"}
-PYTORCH = ("DDP", "DDP, fp16", "DDP, PowerSGD", "local SGD")
-
-Condition = tuple[str, int]
-Finals = dict[Condition, dict[str, list[Row]]]
-"""The rows of all seeds by model and slow rank, and by method."""
-
-
-def read(folder: Path) -> Finals:
-    """Return the races of the settings that the searches have chosen."""
-    results, finals = Results("races", folder), {}
-    for model, slow_rank in CONDITIONS:
-        finals[model, slow_rank] = {}
-        for name in methods_of(slow_rank):
-            best = search(results, name, model, slow_rank)
-            if isinstance(best, Heat) or any(start.command not in results.rows for start in best.seeds()):
-                raise SystemExit(f"races of {name} are missing: run race.py")
-            finals[model, slow_rank][name] = [results.rows[start.command] for start in best.seeds()]
-    return finals
-
-
-def seconds(rows: list[Row]) -> list[float]:
-    """Return the seconds to the target of each seed; one that missed it counts all it had, though it diverged early."""
-    return [number(row, "seconds_to_target", seconds_allowed(row["method"])) for row in rows]
-
-
-def misses(rows: list[Row]) -> int:
-    """Return the number of seeds that did not reach the target."""
-    return sum(not row["seconds_to_target"] for row in rows)
+GOALS = {EQUAL: 0.8, SLOW_LINK: 0.9, STRAGGLER: 0.5}
+"""The highest ratio of our time to that of the fastest rival."""
+STEP_GOAL = 1.05
+NAMES = (*RIVALS, *(name for name in METHODS if name not in RIVALS))
+SETTINGS = ("buckets", "rank", "period")
+"""The options of a rival that depend on the condition."""
 
 
-def best_of_pytorch(methods: dict[str, list[Row]]) -> str:
-    """Return the quickest method that PyTorch ships."""
-    return min(PYTORCH, key=lambda name: geometric_mean(seconds(methods[name])).estimate)
+def read(folder: Path) -> Study:
+    """Return the results, if they are complete."""
+    study = read_study(folder)
+    if run := next(study.missing(), None):
+        raise SystemExit(str(MissingRunsError([run])))
+    return study
 
 
-def seconds_table(finals: Finals, slow_rank: int) -> Table:
-    """Return the seconds of each method, and their ratio to those of PyTorch's quickest one with the same seed."""
-    races = {model: finals[model, slow_rank] for model in MODELS}
-    ratios = paired(
-        {
-            (model, name): (np.log(seconds(rows)), np.log(seconds(methods[best_of_pytorch(methods)])))
-            for model, methods in races.items()
-            for name, rows in methods.items()
-            if name != best_of_pytorch(methods) and not misses(rows)
-        }
-    )
+def physical_limit(run: Run, condition: str) -> float:
+    """Return the seconds that a rival needs for its schedule if only the pacing and the payload take time."""
+    return run.steps * modeled_step(run, condition)
 
-    def cells(model: str, name: str) -> list[str]:
-        rows = races[model][name]
-        mean = geometric_mean(seconds(rows)).estimate
-        if missed := misses(rows):
-            return [f"over {mean:.0f}", f"{missed} of {len(rows)} seeds missed"]
-        return [f"{mean:.1f}", ratio_text(ratios[model, name]) if (model, name) in ratios else "1"]
+
+def metric_text(task: str, metrics: list[float]) -> str:
+    """Return the mean accuracy, or the perplexity of the mean loss."""
+    mean = score(task, metrics)
+    return f"{100 * mean:.1f} %" if METRICS[task].higher_is_better else f"{math.exp(-mean):.2f}"
+
+
+def control_text(study: Study, task: str) -> str:
+    """Return the result of the longest schedule without communication."""
+    return metric_text(task, values(study.simulated, chosen(study.simulated, task, ALONE, EQUAL).seeds()))
+
+
+def goals_table(study: Study) -> Table:
+    """Return our ratios to the fastest rival, with the range over seeds, and to the best limit of any rival."""
+    table = [["condition", "our method", "task", "fastest rival", "ratio (range)", "goal", "ratio to the limit"]]
+    for condition, name in OURS.items():
+        for task in TASKS:
+            times = study.times(task, condition)
+            ours = times[name]
+            rival = fastest_rival(times)
+            limit = min(physical_limit(times[other].run, condition) for other in RIVALS)
+            spread = f"{min(ours.seconds) / rival.mean:.2f} to {max(ours.seconds) / rival.mean:.2f}"
+            ratio = f"{ours.mean / rival.mean:.2f} ({spread})"
+            goal = f"{GOALS[condition]:g}"
+            table.append([condition, name, task, rival.run.name, ratio, goal, f"{ours.mean / limit:.2f}"])
+    return table
+
+
+def methods_table(study: Study, text: Callable[[Time], str]) -> Table:
+    """Return a row for each method, with a cell for each task and condition."""
+    columns = [study.times(*case) for case in CASES]
+    header = ["", *(f"{condition}, {task}" for task, condition in CASES)]
+    rows = [[name, *(text(times[name]) if name in times else "–" for times in columns)] for name in NAMES]
+    return [header, *rows]
+
+
+def seconds_text(time: Time) -> str:
+    """Return the mean seconds, marked if they are projected."""
+    if math.isinf(time.mean):
+        return "never"
+    return f"{'≈ ' * time.is_projected}{time.mean:,.0f}"
+
+
+def settings_text(time: Time) -> str:
+    """Return the length of a schedule, and the setting that was tuned for it."""
+    _, options = spec_string.parse(time.run.spec)
+    settings = [f" ({options[key]})" for key in SETTINGS if key in options]
+    return f"{time.run.steps:,}{''.join(settings)}"
+
+
+def steps_table(study: Study) -> Table:
+    """Return the mean step of the overlapped default with the first seed, on the usual links and on fast ones."""
+    table = [["task", f"{CONDITIONS[EQUAL].mbit:g} Mbit/s", "10 Gbit/s", "ratio", "goal"]]
+    for task in TASKS:
+        slow = study.our_time(task, EQUAL)
+        seconds = slow.seconds[0], study.fast_link_time(task).mean
+        steps = [f"{1e3 * total / slow.run.steps:.0f} ms" for total in seconds]
+        table.append([task, *steps, f"{seconds[0] / seconds[1]:.2f}", f"{STEP_GOAL:g}"])
+    return table
+
+
+def accuracy_table(study: Study) -> Table:
+    """Return the targets, what our methods have reached on the emulated hosts, and what the control reaches."""
+
+    def measured(task: str, condition: str) -> str:
+        return metric_text(task, values(study.measured, study.our_time(task, condition).run.seeds()))
 
     return [
-        ["", *(text for model in races for text in (f"{TITLES[model]} (s)", "ratio to PyTorch's best"))],
-        *([name, *(text for model in races for text in cells(model, name))] for name in methods_of(slow_rank)),
-    ]
-
-
-def settings_table(finals: Finals) -> Table:
-    """Return the rate and the setting that each search has chosen, and the time of a step without a slow rank."""
-
-    def chosen(model: str, name: str) -> str:
-        rows = [methods[name][0] for (raced, _), methods in finals.items() if raced == model and name in methods]
-        texts = (", ".join(filter(None, (f"{number(row, 'rate'):g}", row["setting"]))) for row in rows)
-        return " / ".join(dict.fromkeys(texts))
-
-    def step(model: str, name: str) -> str:
-        ends = [
-            [numbers(row, f"{what}_by_turn")[-1] for what in ("seconds", "steps")] for row in finals[model, 1][name]
-        ]
-        return f"{1e3 * np.divide(*np.sum(ends, axis=0)):.0f}"
-
-    return [
-        ["", *(text for model in MODELS for text in (f"{TITLES[model]} settings", "ms/step"))],
-        *([name, *(column(model, name) for model in MODELS for column in (chosen, step))] for name in METHODS),
+        ["", "speech (frame accuracy)", "text (perplexity)"],
+        ["target", *(metric_text(task, targets(study.simulated, task)) for task in TASKS)],
+        *([name, *(measured(task, condition) for task in TASKS)] for condition, name in OURS.items()),
+        [f"{ALONE} (simulated)", *(control_text(study, task) for task in TASKS)],
     ]
 
 
 def tables(folder: Path) -> dict[str, Table]:
     """Return the tables of the page by their names."""
-    finals = read(folder)
+    study = read(folder)
     return {
-        "equal ranks": seconds_table(finals, 1),
-        "a slow rank": seconds_table(finals, SLOW_RANK),
-        "settings": settings_table(finals),
+        "goals": goals_table(study),
+        "seconds": methods_table(study, seconds_text),
+        "steps": steps_table(study),
+        "accuracy": accuracy_table(study),
+        "settings": methods_table(study, settings_text),
     }
 
 
+def draw_times(axis: Any, study: Study, task: str, condition: str) -> None:
+    """Draw a bar for each method, and a dotted line at the fastest rival."""
+    times = study.times(task, condition)
+    longest = max(time.mean for time in times.values() if math.isfinite(time.mean)) / 60
+    # The white box keeps the dotted line out of the labels.
+    style = {"fontsize": 8, "va": "center", "bbox": {"facecolor": "white", "linewidth": 0, "pad": 0.5}}
+    margin = 0.015 * longest
+    for place, name in enumerate(NAMES):
+        if name == ALONE:
+            target = metric_text(task, targets(study.simulated, task))
+            text = f"never: {control_text(study, task)}, target {target}"
+            axis.text(margin, place, text, **style)
+        elif name in times:
+            time = times[name]
+            color = "0.6" if name in RIVALS else plotting.COLORS[0]
+            axis.barh(place, time.mean / 60, height=0.7, color=color)
+            text = f"{'≈ ' * time.is_projected}{time.mean / 60:.1f}"
+            axis.text(time.mean / 60 + margin, place, text, **style)
+        else:
+            axis.text(margin, place, "not run", color="0.45", **style)
+    axis.axvline(fastest_rival(times).mean / 60, ymin=1.2 / len(NAMES), color="black", linestyle=":", linewidth=1)
+    axis.set_xlim(0, 1.22 * longest)
+
+
 def pictures(folder: Path) -> dict[str, Any]:
-    """Return the seconds of all methods that communicate, in a plot for each model."""
-    finals, names = read(folder), [name for name in METHODS if name != ALONE]
-    figure = plotting.blank_figure(9, 4.1)
-    axes = figure.subplots(1, len(MODELS), sharey=True)
-    for axis, model in zip(axes, MODELS, strict=True):
-        for index, (slow_rank, label) in enumerate(
-            ((1, "no straggler"), (SLOW_RANK, f"with a {SLOW_RANK}× straggler"))
-        ):
-            methods, color = finals[model, slow_rank], plotting.COLORS[index]
-            means, lows, highs = zip(*(geometric_mean(seconds(methods[name])) for name in names), strict=True)
-            places = np.arange(len(names)) + 0.36 * index - 0.18
-            plotting.draw_curve(axis, index, label, means, places, linestyle="none", markersize=5)
-            axis.hlines(places, lows, highs, color=color, linewidth=1.2)
-            for name, mean, high, place in zip(names, means, highs, places, strict=True):
-                text = "over " * bool(misses(methods[name])) + f"{mean:.{int(mean < 9.95)}f}"
-                axis.text(1.05 * high, place, text, color=color, fontsize=8, va="center")
-            axis.axvline(means[names.index(best_of_pytorch(methods))], color=color, linestyle=":", linewidth=1)
-        axis.set(xscale="log", title=TARGETS[model].format(**MODELS[model]).replace("%", " %"))
-        axis.set_xlim(right=1.25 * axis.get_xlim()[1])
-        axis.axhspan(names.index("gossip, D-PSGD") - 0.5, len(names) - 0.5, color="0.93", zorder=0)
-        ticks = [tick for tick in (2, 5, 10, 20, 50, 100, 200) if np.clip(tick, *axis.get_xlim()) == tick]
-        axis.set_xticks(ticks, list(map(str, ticks)))
-        axis.minorticks_off()
-        axis.set_xlabel("seconds (dotted: fastest PyTorch method)")
-    axes[0].set_yticks(range(len(names)), names)
-    axes[0].set_ylim(len(names) - 0.5, -0.5)
-    figure.suptitle("Time to accuracy on four emulated hosts at 100 Mbit/s")
-    plotting.legend(figure, 2)
+    """Return the minutes of all methods, in a plot for each task and condition."""
+    study = read(folder)
+    figure = plotting.blank_figure(10, 7.2)
+    rows = figure.subplots(len(TASKS), len(OURS), sharey=True)
+    for axes, task in zip(rows, TASKS, strict=True):
+        for axis, condition in zip(axes, OURS, strict=True):
+            draw_times(axis, study, task, condition)
+            mbit, slow_rank = CONDITIONS[condition]
+            straggler = f", one host {slow_rank:g}× slower" if slow_rank > 1 else ""
+            axis.set_title(f"{mbit:g} Mbit/s{straggler}", fontsize=10)
+        parameters = sum(map(math.prod, parameter_shapes(task)))
+        axes[0].set_ylabel(f"{task}, {parameters:,} parameters", fontweight="bold")
+        axes[0].set_yticks(range(len(NAMES)), NAMES)
+        axes[0].set_ylim(len(NAMES) - 0.5, -0.5)
+    figure.supxlabel("minutes (blue: hvd_gossip; dotted: fastest rival; ≈: projected from the first steps)", size=10)
+    pacing = f"steps paced to {1e3 * STEP_SECONDS:.0f} ms ± {100 * STEP_SPREAD:.0f} %"
+    figure.suptitle(f"Time to full accuracy on {HOSTS} emulated hosts, {pacing}")
     return {"time.png": figure}

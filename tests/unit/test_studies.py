@@ -15,10 +15,8 @@ ROOT = Path(__file__).parents[2]
 sys.path.append(str(ROOT / "mpi_scripts" / "studies"))
 import designs  # noqa: E402
 import pages  # noqa: E402
-import race_design  # noqa: E402
 import simulate  # noqa: E402
-import time_page  # noqa: E402
-from results import PAGES, SEEDS, TUNING_SEED, Results, number  # noqa: E402
+from results import PAGES, SEEDS, Results, number  # noqa: E402
 from small_acoustic import UnrolledBLSTM  # noqa: E402
 from small_fashion import DEBIAN  # noqa: E402
 
@@ -88,38 +86,6 @@ def test_the_search_for_a_target_ends_where_none_gives_the_bytes_of_ada(tmp_path
     for _ in range(designs.FEEDBACK_TRIES):
         results.add(designs.feedback_search(results, "Ada by feedback", ada).tried[-1].command, {"bytes": 0.5})
     assert designs.feedback_search(results, "Ada by feedback", ada).best
-
-
-def test_every_method_races_with_the_setting_that_is_best_on_validation_samples(tmp_path):
-    results, finals = Results("planted", tmp_path), []
-    while heat := race_design.next_heat(results, "mlp", 4):
-        for start in heat.starts:
-            seconds = 1 + abs(math.log2(start.rate / 0.02)) + abs(math.log2((start.setting or 8) / 8 / start.slow_rank))
-            row = {"model": "mlp", "seconds_to_target": seconds, "seconds_by_turn": [seconds], "metric_by_turn": [0.9]}
-            results.add(start.command, row)
-        if heat.starts[0].seed != TUNING_SEED:
-            finals.append(heat.starts)
-    assert [[start.name for start in starts] for starts in finals] == [race_design.methods_of(4)] * len(SEEDS)
-    assert {(start.rate, start.setting) for starts in finals for start in starts} == {(0.02, None), (0.02, 32)}
-
-
-def test_of_settings_that_all_miss_the_target_the_closest_one_is_chosen(tmp_path):
-    results = Results("planted", tmp_path)
-    while isinstance(found := race_design.search(results, "gossip, D-PSGD", "gpt", 1), race_design.Heat):
-        [start] = found.starts
-        values = [20.0, math.nan if start.rate > 0.01 else 8 + abs(math.log2(start.rate / 0.0025))]
-        row = {"model": "gpt", "seconds_to_target": None, "seconds_by_turn": [1, 2], "metric_by_turn": values}
-        results.add(start.command, row)
-    assert found.rate == 0.0025
-
-
-def test_a_method_that_diverges_early_is_not_the_quickest():
-    def row(to_target):
-        return {"method": "DDP", "seconds_to_target": to_target, "seconds_by_turn": to_target or "2"}
-
-    methods = {name: [row("50")] * 2 for name in time_page.PYTORCH}
-    methods |= {"DDP": [row(""), row("45")], "local SGD": [row("40")] * 2}
-    assert time_page.best_of_pytorch(methods) == "local SGD"
 
 
 def test_the_unrolled_model_is_a_bidirectional_lstm():

@@ -14,7 +14,7 @@ sys.path.append(str(Path(__file__).parents[2] / "mpi_scripts" / "studies"))
 import time_design as design
 import time_runs
 from results import PAGES, Results
-from time_measurements import OURS, RIVALS, Study, Timing
+from time_measurements import RIVALS, Study, Timing, read
 
 SIMULATED = Results("time_simulated", PAGES)
 
@@ -35,9 +35,10 @@ def test_every_method_reaches_full_accuracy_and_the_control_is_far_from_it(task)
     ("method", "condition"), [("default", design.EQUAL), ("CHOCO", design.SLOW_LINK), ("AD-PSGD", design.STRAGGLER)]
 )
 def test_recommend_assumes_the_steps_that_the_study_has_found(method, condition):
+    study = read(PAGES)
+
     def relative_steps(task):
-        ours, allreduce = (design.chosen(SIMULATED, task, name, condition) for name in (OURS[condition], "DDP"))
-        return ours.steps / allreduce.steps
+        return study.our_time(task, condition).run.steps / study.scheduled(task, "DDP", condition).steps
 
     # An asynchronous schedule is a time, in which the straggler takes fewer steps.
     taken = (design.HOSTS - 1 + 1 / design.CONDITIONS[condition].slow_rank) / design.HOSTS

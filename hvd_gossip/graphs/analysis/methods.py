@@ -15,7 +15,7 @@ from hvd_gossip.graphs.registry import schedule
 
 __all__ = ["Method", "rank_methods"]
 
-STEPS = {"default": 1.05, "AD-PSGD": 1.42, "CHOCO": 1.28}
+STEPS = {"default": 1.05, "AD-PSGD": 1.49, "CHOCO": 1.28}
 """The steps to full accuracy relative to allreduce, on the task of the study on which a method needs the most."""
 MEASURED_REPLICAS = 16
 """Pairs and fixed graphs need more steps as they grow, so they are not ranked for more replicas than the study has."""

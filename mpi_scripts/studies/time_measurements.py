@@ -159,8 +159,8 @@ class Study(NamedTuple):
             run = self.scheduled(task, name, condition)
             if name == OURS[condition]:
                 times[name] = self.our_time(task, condition)
-            elif name in (DEFAULT, OVERLAPPED) and condition != STRAGGLER:
-                # Unless a straggler sets the pace, these steps get shorter as the learning rate decays.
+            elif name == DEFAULT:
+                # Its steps get shorter as the learning rate decays, so the first ones would say little.
                 times[name] = self.complete([run])
             elif name == ALONE:
                 times[name] = Time(run, [math.inf], True)

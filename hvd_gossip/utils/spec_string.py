@@ -220,15 +220,20 @@ def make(
         ValueError: an option is unknown or missing, or the factory refuses a value.
     """
     parameters = {key: value for key, value in inspect.signature(factory).parameters.items() if key not in fixed}
+    nested = ""
     for option in options:
         if not (parameters or also):
             raise ValueError(f"{what} {name!r} has no options, got {option!r}")
         try:
             check_choice("option", option, list(dict.fromkeys([*parameters, *also])), owner=f"{what} {name!r}")
         except ValueError as error:
-            if PATH not in options or PATH not in parameters:
-                raise
-            raise ValueError(f"{error} (if the comma belongs to the path, write {name}:{PATH}=(PATH))") from None
+            if PATH in options and PATH in parameters:
+                raise ValueError(f"{error} (if the comma belongs to the path, write {name}:{PATH}=(PATH))") from None
+            if nested:
+                raise ValueError(f"{error} (if it belongs to the value of {nested}, write {nested}=(VALUE))") from None
+            raise
+        if ":" in str(options[option]):
+            nested = option
     for option, parameter in parameters.items():
         if parameter.default is parameter.empty and option not in options:
             raise ValueError(f"{what} {name!r} needs the option {option}: give {name}:{option}=…")

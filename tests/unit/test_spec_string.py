@@ -135,6 +135,7 @@ def test_build_hands_options_to_the_factory(text: str, made: tuple) -> None:
         ("latice", "unknown graph 'latice': expected one of lattice, star; did you mean 'lattice'?"),
         ("lattice:kid=1", "unknown option 'kid' of graph 'lattice': expected one of k, kind; did you mean 'kind'?"),
         ("lattice:n=3", "unknown option 'n' of graph 'lattice': expected one of k, kind"),
+        ("lattice:kind=odd:a=1,b=2", "(if it belongs to the value of kind, write kind=(VALUE))"),
         ("star:k=2", "graph 'star' has no options, got 'k'"),
         ("lattice:k=9", "graph 'lattice:k=9': got k = 9, expected at most n = 6"),
         ("lattice:k=many", "graph 'lattice:k=many': "),

@@ -34,8 +34,11 @@ from hvd_gossip.comm.transport import allreduce, horovod
 from hvd_gossip.metrics.targets import first_reached
 from hvd_gossip.torch.averaging import averageable
 from hvd_gossip.train.backends.evaluation import means, totals
+from hvd_gossip.utils.logs import get_logger
 
 __all__ = ["Curve", "Race"]
+
+logger = get_logger(__name__)
 
 TURNS = 20
 """A method that misses the target takes at least about so many."""
@@ -220,7 +223,7 @@ class Race:
             self.curves.setdefault(name, []).append(curve)
         if config.steps:
             for name, method in methods.items():
-                self._run_schedules(method, seed, curves[name])
+                self._run_schedules(name, method, seed, curves[name])
             return
         runs = {name: self._turns(method, seed, curves[name]) for name, method in methods.items()}
         last = [runs.pop(name) for name in methods if any(part in name for part in POLLING)]
@@ -255,9 +258,11 @@ class Race:
         sleep = (config.slow_rank - 1) * self._step_seconds if world.rank == 0 else 0.0
         return Replica(world, self.workload, method, seed, sleep=sleep)
 
-    def _run_schedules(self, method: Method, seed: int, curve: Curve) -> None:
+    def _run_schedules(self, name: str, method: Method, seed: int, curve: Curve) -> None:
         """Train from the start with ever longer schedules, until one ends at the target."""
         for steps in sorted(self._config.steps):
+            if self._world.rank == 0:
+                logger.info("training %s with a schedule of %d steps", name, steps)
             replica = self._start(method, seed)
             turn = replica.train(steps, steps * self._step_seconds, rate_factor)
             replica.training.free()

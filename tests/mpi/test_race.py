@@ -34,3 +34,9 @@ def test_a_method_that_has_diverged_gets_no_more_turns(here, events):
     (diverging := race_of(here, seconds=60, lr=1e30)).run({"alone": methods.alone}, 1)
     [curve] = diverging.curves["alone"]
     assert curve.seconds_to_target is None and len(curve.steps) <= 2
+
+
+def test_rank_0_announces_each_schedule(here, events, caplog):
+    race_of(here, steps=[2, 3]).run({"alone": methods.alone}, seed=1)
+    expected = [f"training alone with a schedule of {steps} steps" for steps in (2, 3)]
+    assert caplog.messages == (expected if here.rank == 0 else [])

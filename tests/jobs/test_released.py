@@ -2,9 +2,16 @@
 
 import json
 import shutil
+import zlib
+from pydoc_data.topics import topics
 
 import pytest
 from harness import ROOT, records
+
+needs_the_stored_text = pytest.mark.skipif(
+    zlib.crc32(repr(sorted(topics.items())).encode()) != 4273299383,
+    reason="the run was trained on the help topics of Python 3.11.7, and this Python has other ones",
+)
 
 
 @pytest.mark.parametrize(
@@ -15,7 +22,7 @@ from harness import ROOT, records
         ("502d5da", "dpsgd", 0),
         ("502d5da", "gradient_tracking", 0),
         ("502d5da", "adpsgd", 0),
-        ("d3c5e6e", "characters", 0),
+        pytest.param("d3c5e6e", "characters", 0, marks=needs_the_stored_text),
         ("d3c5e6e", "diloco", 0),
     ],
 )

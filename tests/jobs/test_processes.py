@@ -14,6 +14,7 @@ from harness import SCRIPTS, finish, start
         ("abort dpsgd error all", 1),
         ("abort dpsgd error endless", 1),
         ("abort dpsgd thread", 1),
+        ("abort dpsgd error slow", 1),
         ("continue dpsgd error overlap", 0),
         ("continue adpsgd error mpi4py", 0),
         ("continue dpsgd exit all", 3),

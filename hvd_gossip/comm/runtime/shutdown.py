@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from types import TracebackType
+from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, NoReturn, Protocol
 
 from hvd_gossip.comm.runtime import job, mpi as MPI, process, progress_thread
@@ -35,6 +35,8 @@ THREAD_SECONDS, HANDLER_SECONDS = 3.0, 10.0
 """Time from a failure to the end of the rank's threads, and to that of its handlers and finalizers."""
 FINALIZER_SECONDS = 0.3
 """How much longer than this rank others may need for their finalizers, when it can no longer ask them."""
+POLL_SECONDS = 0.01
+"""The pause between two checks whether the other ranks have run their finalizers."""
 FINALIZE_SECONDS = 60.0
 """Time for finalizers and MPI_Finalize, which has no limit of its own, once all ranks have run their handlers."""
 
@@ -408,13 +410,38 @@ def _leave() -> None:
 
 def _wait_for_handlers() -> None:
     """Let the other ranks get as far as this one: the launcher kills them when it leaves with an error status."""
+    comms = _usable_failure_comms()
+    can_meet_again = False
     if _ending is _abort_now:
-        barriers = [comm.Ibarrier() for comm in _usable_failure_comms()]
-        _wait_until(lambda: MPI.Request.Testall(barriers), EXIT_GRACE_SECONDS)
+        barriers = [comm.Ibarrier() for comm in comms]
+        can_meet_again = bool(comms) and _wait_until(lambda: MPI.Request.Testall(barriers), EXIT_GRACE_SECONDS)
     else:
         _meets_survivors_within(EXIT_GRACE_SECONDS)
     _limit_by_system(HANDLER_SECONDS)
-    process.after_finalizers(partial(time.sleep, FINALIZER_SECONDS))
+    if can_meet_again:
+        # Without globals, the function keeps no module alive, and so no object of the user from its finalizer.
+        barrier = FunctionType(_last_barrier.__code__, {})
+        polls = range(round(EXIT_GRACE_SECONDS / POLL_SECONDS))
+        pause = partial(time.sleep, POLL_SECONDS)
+        process.after_finalizers(partial(barrier, comms, MPI.Is_finalized, polls, pause))
+    else:
+        process.after_finalizers(partial(time.sleep, FINALIZER_SECONDS))
+
+
+def _last_barrier(
+    comms: list[Intracomm], is_finalized: Callable[[], bool], polls: range, pause: Callable[[], None]
+) -> None:
+    """Wait a limited time for the finalizers of the other ranks; neither globals nor built-ins exist by then."""
+    if is_finalized():
+        return
+    barriers = [comm.Ibarrier() for comm in comms]
+    for _ in polls:
+        if is_finalized():
+            return
+        barriers = [barrier for barrier in barriers if not barrier.Test()]
+        if not barriers:
+            return
+        pause()
 
 
 def _end_threads(seconds: float) -> None:

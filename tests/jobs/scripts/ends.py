@@ -21,7 +21,10 @@ class Model(torch.nn.Linear):
 
 
 class Finalized:
-    def __del__(self, make=os.mkdir, path=f"{folder}/finalizer{rank}"):
+    seconds = 1.5 if "slow" in ways and rank == 0 else 0
+
+    def __del__(self, sleep=time.sleep, make=os.mkdir, path=f"{folder}/finalizer{rank}"):
+        sleep(self.seconds)
         make(path)
 
 

@@ -3,13 +3,14 @@
 import json
 import shutil
 import zlib
-from pydoc_data.topics import topics
 
 import pytest
 from harness import ROOT, records
 
+from hvd_gossip.tasks.python_topics import read_topics
+
 needs_the_stored_text = pytest.mark.skipif(
-    zlib.crc32(repr(sorted(topics.items())).encode()) != 4273299383,
+    zlib.crc32("".join(read_topics("characters")).encode()) != 3328411364,
     reason="the run was trained on the help topics of Python 3.11.7, and this Python has other ones",
 )
 

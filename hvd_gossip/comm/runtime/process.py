@@ -85,7 +85,10 @@ def after_exit_handlers(function: Callable[[], None]) -> None:
 
 
 def after_finalizers(function: Callable[[], object]) -> None:
-    """Call a built-in function when Python has dropped its modules and their objects; the first one given first."""
+    """Call a function when Python has dropped its modules and their objects; the first one given first.
+
+    The function must be built in or have no globals, which it would keep from their finalizers.
+    """
     if not _last_calls:
         # Python keeps handlers of forks for longer than modules. A function written in Python would keep its module.
         call_all: Callable[[], object] = partial(list, map(methodcaller("__call__"), _last_calls))

@@ -90,7 +90,9 @@ def init(
 def shutdown() -> None:
     """Free the resources that `init` created. MPI stays initialized until the process exits.
 
-    After the next `init`, wrap your optimizers and register your process sets again.
+    Ranks may call this function at different times. A rank waits at most a second for the others, and keeps answering
+    their asynchronous exchanges until they have called it too. After the next `init`, wrap your optimizers and register your
+    process sets again.
     """
     if world.started():
         finish_exchanges()

@@ -52,7 +52,7 @@ class Counters:
         world.raise_collectively(check_allowed(self._numbers is None and world.size > 1))
         if self._numbers is None:
             self._keeper = CounterKeeper(world.duplicate(), count, world.may_lose_ranks, is_awaited)
-            world.register_cleanup(self._keeper.free)
+            world.register_service(self._keeper)
 
     def fetch_and_add(self, index: int, amount: int = 1) -> int:
         """Add to a number, and return what it was before; no two ranks get the same."""
@@ -115,7 +115,6 @@ class CounterKeeper:
         self._thread = threading.Thread(target=self._work, name="hvd_gossip counters", daemon=True)
         if comm.Get_size() > 1 and (can_fail or self._rank == 0):
             self._thread.start()
-        shutdown.register_service(self)
 
     def add(self, index: int, amount: int) -> np.ndarray:
         """Add to a number, and return what all numbers were before."""
@@ -246,6 +245,7 @@ class StepCounts:
         # One number for each rank, and behind them their sum.
         self._counters = Counters(world, world.size + 1, shared_memory, is_awaited)
         self._read = 0
+        self._has_left = False
         self._estimates = not is_awaited and world.rank > 0
         self._pace, self._steps_since, self._fraction = world.size - 1.0, 0, 0.0
 
@@ -276,10 +276,13 @@ class StepCounts:
 
     def leave(self) -> None:
         """Let others no longer wait for steps of this rank."""
-        if self._limit is not None:
+        # The keeper of the counters may be gone once all ranks have left.
+        if self._limit is not None and not self._has_left:
+            self._has_left = True
             self._counters.fetch_and_add(self._rank, GONE)
 
     def come_back(self) -> None:
         """Count steps from zero again, as all others do."""
+        self._has_left = False
         if self._limit is not None:
             self._counters.fetch_and_add(self._rank, -int(self._counters.values()[self._rank]))

@@ -96,8 +96,7 @@ class PairwiseMixer(RankMixer):
         self._comm = world.duplicate() if spans_nodes and world.size > 1 else None
         self._steps, self._pace = StepCounts(world, self._shares_memory, staleness), Pace(1)
         self._connect(list(remaining_learners(self._groups)), schedule)
-        world.register_cleanup(self.free)
-        shutdown.register_service(self)
+        world.register_service(self)
         self._waiting_for = StallContext(lambda rank: "the exchanges of other ranks to end")
         self._thread: ExchangeThread | None = None
         self._round = self._epoch = 0
@@ -287,7 +286,8 @@ class PairwiseMixer(RankMixer):
 
     def leave(self) -> None:
         """Let others no longer wait for steps of this rank; it still averages with them."""
-        self._steps.leave()
+        if not self.is_freed:
+            self._steps.leave()
 
     def is_idle(self) -> bool:
         """Return whether this rank has begun no exchange that is not complete."""

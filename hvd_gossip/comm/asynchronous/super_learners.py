@@ -62,8 +62,7 @@ class SuperLearnerMixer(RankMixer):
             firsts = world.split(min(self._group.rank, 1))
             self._learner = PairwiseMixer(firsts, schedule, **options) if self._group.rank == 0 else None
         self.traffic = self._learner.traffic if self._learner else Traffic()
-        self.is_freed, self._writes = False, WriteDetector()
-        world.register_cleanup(self.free)
+        self._writes = WriteDetector()
 
     def _in_group(self, operation: Callable[[World], T]) -> T | None:
         """Return the result of an operation of the group, or None when it has lost a rank."""
@@ -173,12 +172,6 @@ class SuperLearnerMixer(RankMixer):
         """Tell that all ranks have called `follow` at the same place of their script."""
         if self._learner:
             self._learner.meet()
-
-    def free(self) -> None:
-        """End the exchanges between groups."""
-        self.is_freed = True
-        if self._learner:
-            self._learner.free()
 
     def any_of_group(self, value: bool) -> bool:
         """Return whether any rank of the group says so."""

@@ -45,7 +45,7 @@ class InterruptibleChecks(CollectiveChecks):
 
     serve: Callable[[], None] | None = None
     """What this rank does for others while it waits for them, once it has joined."""
-    _is_interrupted = _is_abandoned = False
+    _is_interrupted = False
 
     def wait(self, done: Callable[[], bool], purpose: str) -> None:
         if self.serve is None:
@@ -62,17 +62,11 @@ class InterruptibleChecks(CollectiveChecks):
                     stall.monitor.inspect(self._waiting_for, None, True)
                 time.sleep(min(max(stall.MIN_NAP_SECONDS, waited / 8), stall.MAX_NAP_SECONDS))
         if self._is_interrupted:
-            self._is_abandoned = True
             raise HorovodInternalError(SHUT_DOWN)
 
     def interrupt(self) -> None:
         """Let waits for other ranks end with an error."""
         self._is_interrupted = True
-
-    def free(self) -> None:
-        """Give the communicator back to MPI, unless an exchange on it has not ended."""
-        if not self._is_abandoned:
-            self.comm.Free()
 
 
 class Coordinator:
@@ -291,8 +285,6 @@ class Coordinator:
         if self._thread is not None:
             self._thread.free()
         self._fail_all(HorovodInternalError(SHUT_DOWN))
-        if isinstance(self._ranks, InterruptibleChecks):
-            self._ranks.free()
 
 
 class Handle:

@@ -18,22 +18,21 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import numpy as np
 
 from hvd_gossip.comm.collectives.coordinator import Coordinator
 from hvd_gossip.comm.runtime import mpi as MPI, stall, world
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
+from hvd_gossip.comm.runtime.communicators import receive_notices, send_notice, start_allreduce
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod
 
-if TYPE_CHECKING:
-    from mpi4py.MPI import Request
-
 __all__ = ["Steps", "announce_step", "prepare_requests", "register_steps", "serve_until_all_join", "take_missing_steps"]
 
-JOINED_TAG, STEP_TAG = 4, 5
+JOINED, STEPS = "joined", "steps"
+"""The kinds of notices."""
 LOOK_SECONDS = 0.01
 """Time between two looks in steps; a look takes a tenth of the shortest steps."""
 REMEMBERED_STEPS = 256
@@ -56,7 +55,6 @@ class StepRequests:
         self._steps: deque[tuple[int, int]] = deque(maxlen=REMEMBERED_STEPS)
         self._newest: dict[int, int] = {}
         self._count = 0
-        self._sent: list[Request] = []
         self._next_look = 0.0
         # A thread that waits in an operation looks too.
         self._lock = threading.Lock()
@@ -64,7 +62,7 @@ class StepRequests:
     def announce_join(self) -> None:
         """Tell the other ranks that this one has joined."""
         others = [rank for rank in range(self._comm.Get_size()) if rank != self._comm.Get_rank()]
-        self._send(others, JOINED_TAG, self._phase)
+        send_notice(self._comm, others, JOINED, self._phase)
 
     def announce_step(self, optimizer: int, step: int) -> None:
         """Tell ranks that have joined that this one takes a step.
@@ -81,28 +79,23 @@ class StepRequests:
         if (now := time.monotonic()) > self._next_look:
             self._next_look = now + LOOK_SECONDS
             self.look()
-        self._send([rank for phase, rank in self._joined if phase == self._phase], STEP_TAG, [(optimizer, step)])
+        joined = [rank for phase, rank in self._joined if phase == self._phase]
+        send_notice(self._comm, joined, STEPS, [(optimizer, step)])
 
     def look(self) -> None:
         """Find out who has joined since the last time, and tell them which steps this rank takes."""
-        status = MPI.Status()
-        while (message := self._comm.improbe(tag=JOINED_TAG, status=status)) is not None:
-            rank = status.Get_source()
-            phase = message.recv()
+        for rank, phase in receive_notices(self._comm, JOINED):
             with self._lock:
                 # A fast rank may have joined again already.
                 self._joined.append((phase, rank))
                 steps = list(self._steps)
             # A rank whose notice is from the last join must not take a step of this phase without its data.
             if steps and phase >= self._phase:
-                self._send([rank], STEP_TAG, steps)
+                send_notice(self._comm, [rank], STEPS, steps)
 
     def requested_steps(self) -> list[tuple[int, int]]:
         """Return optimizers and their steps that other ranks have announced."""
-        found = []
-        while (message := self._comm.improbe(tag=STEP_TAG)) is not None:
-            found += message.recv()
-        return found
+        return [step for _, steps in receive_notices(self._comm, STEPS) for step in steps]
 
     def order_marks(self) -> list[int]:
         """Return the last steps as numbers whose maxima over all ranks `steps_in_order` can read.
@@ -123,8 +116,8 @@ class StepRequests:
             numbers: of this rank, equally many on all ranks.
             serve: what this rank does for those that it waits for, called again and again.
         """
-        sent, result = np.array(numbers, np.int64), np.empty(len(numbers), np.int64)
-        request = self._comm.Iallreduce(sent, result, op=MPI.MAX)
+        result = np.array(numbers, np.int64)
+        request = start_allreduce(self._comm, result, MPI.MAX)
 
         def done() -> bool:
             if request.Test():
@@ -143,13 +136,6 @@ class StepRequests:
             self._newest.clear()
             self._count = 0
             self._joined = [entry for entry in self._joined if entry[0] >= self._phase]
-
-    def _send(self, ranks: list[int], tag: int, value: object) -> None:
-        if not ranks:
-            return
-        with self._lock:
-            self._sent = [request for request in self._sent if not request.Test()]
-            self._sent += [self._comm.isend(value, rank, tag) for rank in ranks]
 
 
 def steps_in_order(marks: Sequence[int]) -> list[tuple[int, int]]:

@@ -13,6 +13,7 @@ from hvd_gossip.comm.collectives.coordinator import Coordinator, InterruptibleCh
 from hvd_gossip.comm.collectives.joined_steps import prepare_requests, take_missing_steps
 from hvd_gossip.comm.collectives.operation import CollectiveError
 from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.runtime.communicators import Communicators, finish_sweeps
 from hvd_gossip.comm.runtime.job import check_communicator, create_group
 from hvd_gossip.comm.runtime.progress_thread import is_allowed
 from hvd_gossip.comm.runtime.world import World
@@ -98,11 +99,13 @@ class Added:
     Attributes:
         process_set: the set.
         coordinator: carries out its operations; None on a rank outside of it.
+        communicators: owns the communicator of the coordinator; None on a rank outside of the set.
         world: in which its ranks train, once they do.
     """
 
     process_set: ProcessSet
-    coordinator: Coordinator | None
+    coordinator: Coordinator | None = None
+    communicators: Communicators | None = None
     world: World | None = None
 
 
@@ -195,7 +198,7 @@ def world_of(process_set: ProcessSet) -> World:
         comm = create_group(ranks.comm, numbers if ranks.rank in numbers else [ranks.rank])
         added.world = World(comm)
         comm.Free()
-        ranks.register_cleanup(added.world.free)
+        ranks.register_cleanup(added.world.close)
     return added.world
 
 
@@ -205,7 +208,7 @@ def prepare_global_set() -> Coordinator:
     ranks = world.current()
     if _global is None or _global[0] is not ranks:
         if ranks.recovery is None:
-            checks = InterruptibleChecks(ranks.comm.Dup(), ranks.name and ranks.unique_name("operations"))
+            checks = InterruptibleChecks(ranks.duplicate(), ranks.name and ranks.unique_name("operations"))
             coordinator = Coordinator(checks, is_allowed(), take_missing_steps)
             prepare_requests(ranks)
         else:
@@ -254,8 +257,10 @@ def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
     comm = duplicate(added, ranks) if added.ranks is None else split(added, ranks)
     _ids += 1
     added.process_set_id = _ids
-    name = f"process set {added.ranks}"
-    _sets[_ids] = Added(added, Coordinator(InterruptibleChecks(comm, name), is_allowed()) if comm else None)
+    _sets[_ids] = Added(added)
+    if comm:
+        coordinator = Coordinator(InterruptibleChecks(comm, f"process set {added.ranks}"), is_allowed())
+        _sets[_ids] = Added(added, coordinator, Communicators(comm))
     ranks.register_cleanup(lambda: free(added))
     return added
 
@@ -319,13 +324,15 @@ def remove_process_set(process_set: ProcessSet) -> bool:
         return False
     world.current().barrier("remove a process set")
     free(process_set)
+    finish_sweeps()
     return True
 
 
 def free(process_set: ProcessSet) -> None:
     """Give back what a set needs; calling it again does nothing."""
     if process_set.process_set_id in _sets:
-        coordinator = _sets.pop(process_set.process_set_id).coordinator
+        added = _sets.pop(process_set.process_set_id)
         process_set.process_set_id = None
-        if coordinator is not None:
-            coordinator.free()
+        if added.coordinator and added.communicators:
+            added.coordinator.free()
+            added.communicators.close()

@@ -29,6 +29,7 @@ from torch import Tensor
 from hvd_gossip.comm.mixers.base import RankMixer, check_schedule
 from hvd_gossip.comm.runtime import mpi as MPI, progress_thread, stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
+from hvd_gossip.comm.runtime.communicators import start_allreduce
 from hvd_gossip.comm.runtime.progress_thread import ProgressThread, result_of
 from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
@@ -326,7 +327,7 @@ class StreamingMixer(RankMixer):
         correlation = None
         if updates is not None:
             total = updates.clone()
-            ranks.wait(ranks.comm.Iallreduce(MPI.IN_PLACE, total.numpy()).Test, purpose)
+            ranks.wait(start_allreduce(ranks.comm, total.numpy(), MPI.SUM).Test, purpose)
             correlation = self._drift.correlation(updates - total / self.size)
         # The sums are of nonnegative integers, because those of floats could be rounded differently on each rank.
         microseconds = math.ceil(1e6 * controller.step_seconds)
@@ -339,7 +340,7 @@ class StreamingMixer(RankMixer):
             return Pace(controller.long_period(step_seconds), drifts)
         times = [controller.transfer_seconds(rank, sketch.least_bytes) for rank, sketch in self._low_rank.items()]
         period = np.array([controller.short_period(step_seconds, max(times, default=0.0))])
-        ranks.wait(ranks.comm.Iallreduce(MPI.IN_PLACE, period, MPI.MAX).Test, purpose)
+        ranks.wait(start_allreduce(ranks.comm, period, MPI.MAX).Test, purpose)
         return Pace(int(period[0]), drifts)
 
     def _describe_wait(self) -> Waiting:

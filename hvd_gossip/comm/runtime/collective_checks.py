@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import numpy as np
 
 from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.comm.runtime.communicators import start_allreduce
 from hvd_gossip.comm.runtime.stall import StallReporter, Waiting, rank_list
 
 if TYPE_CHECKING:
@@ -28,9 +29,6 @@ HEADER_NUMBERS = 3
 """So many numbers travel in the message with which every exchange begins."""
 MAX_PURPOSE = 300
 """Characters of an operation in a message."""
-
-_abandoned: list[object] = []
-"""Buffers of sums that nobody waits for any longer: MPI may still write to them, and mpi4py does not keep them."""
 
 
 class CollectiveChecks:
@@ -64,7 +62,7 @@ class CollectiveChecks:
         self._waiting_for = self.stall_reporter.context(
             "check", lambda: self._calls, lambda: Waiting(others, f"to {self._purpose}")
         )
-        self._maxima: tuple[np.ndarray, np.ndarray, Any] | None = None
+        self._maxima: tuple[np.ndarray, Request] | None = None
 
     def revoke(self) -> None:
         """Let operations fail on all ranks when one has died: some wait for a rank that has noticed it and left."""
@@ -99,17 +97,9 @@ class CollectiveChecks:
         return totals[: len(numbers)] if len(numbers) <= HEADER_NUMBERS else self._sum(numbers, purpose)
 
     def _sum(self, numbers: Sequence[int], purpose: str) -> list[int]:
-        values, totals = np.array(numbers, np.uint64), np.empty(len(numbers), np.uint64)
-        self.wait_for_sum(self.comm.Iallreduce(values, totals), (values, totals), purpose)
+        totals = np.array(numbers, np.uint64)
+        self.wait(start_allreduce(self.comm, totals, MPI.SUM).Test, purpose)
         return totals.tolist()
-
-    def wait_for_sum(self, request: Request, buffers: object, purpose: str) -> None:
-        """Wait for a nonblocking allreduce, and keep its buffers alive if the wait is interrupted."""
-        try:
-            self.wait(request.Test, purpose)
-        except BaseException:
-            _abandoned.append(buffers)
-            raise
 
     def attempt(self, operation: Callable[[], T]) -> T:
         """Return the result of an operation of all ranks."""
@@ -126,11 +116,10 @@ class CollectiveChecks:
     def _maxima_of_last(self, values: Sequence[int]) -> list[int]:
         maxima = np.zeros(len(values), np.int64)
         if self._maxima is not None:
-            _, maxima, request = self._maxima
+            maxima, request = self._maxima
             self.wait(request.Test, "compare requests")
-        # Of a reduction under way mpi4py keeps neither buffer alive.
-        sent, result = np.array(values, np.int64), np.empty(len(values), np.int64)
-        self._maxima = sent, result, self.comm.Iallreduce(sent, result, op=MPI.MAX)
+        result = np.array(values, np.int64)
+        self._maxima = result, start_allreduce(self.comm, result, MPI.MAX)
         return maxima.tolist()
 
     def wait(self, done: Callable[[], bool], purpose: str) -> None:

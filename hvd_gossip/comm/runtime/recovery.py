@@ -16,8 +16,9 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from hvd_gossip.comm.runtime import mpi as MPI, stall
+from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
+from hvd_gossip.comm.runtime.communicators import NOTICE_TAG
 from hvd_gossip.comm.runtime.failures import RankFailedError, agree, failed_ranks, is_failure_on, shrink
 from hvd_gossip.comm.runtime.progress_thread import are_others_resting
 from hvd_gossip.comm.runtime.stall import StallContext, rank_list
@@ -34,7 +35,7 @@ T = TypeVar("T")
 ON_FAILURE = ("abort", "continue", "replace")
 """What the other ranks do when one dies: end too, go on without it, or also start another one in its place later."""
 TO_REST = StallContext(lambda rank: "its background exchanges to finish")
-EXIT_TAG = stall.TAG - 1
+EXIT_TAG = NOTICE_TAG - 1
 """Of the messages by which ranks wait for each other at the end."""
 
 

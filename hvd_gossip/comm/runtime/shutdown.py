@@ -18,9 +18,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from types import FunctionType, TracebackType
-from typing import TYPE_CHECKING, NoReturn, Protocol
+from typing import TYPE_CHECKING, NoReturn
 
 from hvd_gossip.comm.runtime import job, mpi as MPI, process, progress_thread
+from hvd_gossip.comm.runtime.communicators import Service, keep_open_buffers
 from hvd_gossip.comm.runtime.process import format_error
 from hvd_gossip.utils.logs import get_logger, with_prefix
 
@@ -49,6 +50,7 @@ __all__ = [
     "end_alone",
     "end_job_on_uncaught_error",
     "exit_comm",
+    "leave_services",
     "log_reason",
     "register_service",
     "remove_service",
@@ -60,14 +62,6 @@ logger = get_logger(__name__)
 
 class RankEndsError(RuntimeError):
     """This rank ends, for a reason that has been printed, and waits for no other one."""
-
-
-class Service(Protocol):
-    """Something that other ranks may need until they leave too."""
-
-    def leave(self) -> None: ...
-    def is_idle(self) -> bool: ...
-    def free(self) -> None: ...
 
 
 _services: list[Service] = []
@@ -271,9 +265,7 @@ def _meets_survivors_within(seconds: float) -> bool:
 
 def _meet_survivors() -> None:
     assert _wait_for_survivors
-    for service in _services:
-        service.leave()
-    _wait_until(lambda: all(service.is_idle() for service in _services), math.inf)
+    leave_services()
     _wait_for_survivors()
 
 
@@ -339,6 +331,13 @@ def remove_service(service: Service) -> None:
     _services[:] = [other for other in _services if other is not service]
 
 
+def leave_services() -> None:
+    """Complete what this rank has started, so that no other rank waits for its steps; it still answers them."""
+    for service in _services:
+        service.leave()
+    _wait_until(lambda: all(service.is_idle() for service in _services), math.inf)
+
+
 def _wait_at_exit() -> None:
     _handlers_run.set()
     if not takes_part() or MPI.Is_finalized():
@@ -401,6 +400,7 @@ def _leave() -> None:
     if _failure and _ending is not _die:
         _wait_for_handlers()
     _end_threads(ERROR_GRACE_SECONDS if _failure else HANDLER_SECONDS)
+    keep_open_buffers()
     if _ending is _abort_now:
         MPI.abort_at_exit(_failure)
     elif _wait_for_survivors:

@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
-from hvd_gossip.comm.runtime import job, mpi as MPI, process, shutdown
+from hvd_gossip.comm.runtime import communicators, job, process, shutdown
 from hvd_gossip.compat.spellings import read_variable
 from hvd_gossip.utils.logs import get_logger, with_prefix
 from hvd_gossip.utils.profiling import is_profiling, profiled
 
 if TYPE_CHECKING:
-    from mpi4py.MPI import Intracomm, Request
+    from mpi4py.MPI import Intracomm
 
 __all__ = [
     "Monitor",
@@ -137,7 +137,11 @@ def wait(done: Callable[[], bool], rank: int | None = None, needs_all: bool = Tr
     # Most waits are over at once, and should not pay for the profiler's range.
     if not nap and done():
         return time.monotonic() - start
-    return _poll(done, rank, needs_all, nap, start)
+    try:
+        return _poll(done, rank, needs_all, nap, start)
+    except BaseException:
+        communicators.abandon_all()
+        raise
 
 
 @profiled("wait")
@@ -198,10 +202,6 @@ def report(waited: float, missing: str) -> None:
     shutdown.abort(1)
 
 
-TAG = 32_767
-"""Of the messages in which ranks announce that they wait; nothing else on the communicator has it."""
-
-
 class Waiting(NamedTuple):
     """An operation that a rank waits in.
 
@@ -236,7 +236,7 @@ class StallReporter:
     Whoever has not announced by the time of the report is late, dead, or somewhere else.
 
     Args:
-        comm: the ranks; messages with `TAG` on it belong to the reporter.
+        comm: the ranks.
         name: the same on all these ranks, and of no other reporter; without one no wait is inspected.
 
     Attributes:
@@ -246,7 +246,6 @@ class StallReporter:
 
     def __init__(self, comm: Intracomm, name: str | None = None) -> None:
         self.comm, self.name = comm, name
-        self._sent: list[Request] = []
         self._numbers: dict[tuple[int, str], int] = {}
         self.counts: dict[str, Callable[[], int]] = {}
         if name is not None:
@@ -267,7 +266,7 @@ class StallReporter:
             return f"{missing_ranks(missing, ranks)} {where}"
 
         def announce() -> None:
-            self._sent += [self.comm.isend((operation, count()), rank, TAG) for rank in waiting().ranks]
+            communicators.send_notice(self.comm, waiting().ranks, "waiting", (operation, count()))
 
         self.counts[operation] = count
         return StallContext(describe, announce, ReportedOperation(self, operation, count, waiting))
@@ -279,10 +278,8 @@ class StallReporter:
     def missing(self, operation: str, number: int, ranks: Iterable[int]) -> list[int]:
         """Return the ranks that have not announced to wait in this operation, or in a later one of its kind."""
         # Announcements are read only now: nobody pays for them while all ranks are on time.
-        status = MPI.Status()
-        while (message := self.comm.improbe(tag=TAG, status=status)) is not None:
-            name, latest = message.recv()
-            key = (status.Get_source(), name)
+        for sender, (name, latest) in communicators.receive_notices(self.comm, "waiting"):
+            key = (sender, name)
             self._numbers[key] = max(latest, self._numbers.get(key, latest))
         return [rank for rank in ranks if self._numbers.get((rank, operation), -1) < number]
 

@@ -7,10 +7,12 @@ import timeit
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from hvd_gossip.comm.runtime import job, launcher, mpi as MPI, shutdown, stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error
+from hvd_gossip.comm.runtime.communicators import Communicators, Service, finish_sweeps, retire
 from hvd_gossip.comm.runtime.failures import check_support
 from hvd_gossip.comm.runtime.job import check_communicator, communicator_of
 from hvd_gossip.comm.runtime.process import clear_time_limit, set_time_limit
@@ -85,11 +87,13 @@ class World(CollectiveChecks):
     def adopt(self, comm: Intracomm) -> None:
         """Use another communicator, which belongs to nobody else, from now on."""
         super().adopt(comm)
+        # After a death, requests on the earlier communicators never end, so these are never freed.
+        self._communicators = Communicators(comm)
         # Launchers may number the ranks of a node in an order of their own.
         launched = launcher.read_variable(launcher.LOCAL_RANK)
         # Only processes that share memory, whatever host names or containers say.
         node = self.comm.Split_type(MPI.COMM_TYPE_SHARED, key=launched[1] if launched else self.rank)
-        self.node = cast("Intracomm", node)
+        self.node = self._communicators.own(cast("Intracomm", node))
         self.local_rank: int = self.node.Get_rank()
         self.local_size: int = self.node.Get_size()
         # Without a message: after a death, nobody could revoke one on a communicator that not all ranks have got.
@@ -138,10 +142,15 @@ class World(CollectiveChecks):
         """Let `free` call this function, the last one registered first."""
         self._cleanups.append(free)
 
+    def register_service(self, service: Service) -> None:
+        """Let a service run until all ranks have called `free`, or have reached the end of the program."""
+        shutdown.register_service(service)
+        self.register_cleanup(lambda: self._communicators.retire_service(service))
+
     def duplicate(self) -> Intracomm:
         """Return another communicator of the same ranks, for use in other threads; `free` gives it back."""
-        comm = self.comm.Dup()
-        self.register_cleanup(comm.Free)
+        comm = self._communicators.duplicate()
+        self.register_cleanup(partial(retire, comm))
         return comm
 
     def split(self, color: int, key: int | None = None) -> World:
@@ -153,7 +162,7 @@ class World(CollectiveChecks):
         part = World(comm)
         part.may_lose_ranks, part.needs_all = self.may_lose_ranks, False
         comm.Free()
-        self.register_cleanup(part.free)
+        self.register_cleanup(part.close)
         return part
 
     @property
@@ -166,15 +175,21 @@ class World(CollectiveChecks):
         return list(self.node_of)
 
     def free(self) -> None:
-        """Give the communicators back to MPI; calling it again, or after MPI has ended, does nothing."""
+        """Give the communicators back to MPI; calling it again, or after MPI has ended, does nothing.
+
+        If other ranks are late, this one waits only briefly for them, and its communicators are freed later.
+        """
         if MPI.Is_finalized() or not shutdown.takes_part():
             return
+        self.close()
+        finish_sweeps()
+
+    def close(self) -> None:
+        """Do `free` without waiting, in a cleanup of another world, which then waits for both."""
         while self._cleanups:
             self._cleanups.pop()()
         self.is_freed = True
-        for comm in (self.node, self.comm):
-            if comm != MPI.COMM_NULL:
-                comm.Free()
+        self._communicators.close()
 
     def __enter__(self) -> World:
         return self
@@ -215,6 +230,8 @@ class Resources:
         self.world.barrier("free an optimizer")
         self._free()
         self.world._cleanups.remove(self._free)
+        self.world._communicators.start_sweep()
+        finish_sweeps()
         for operation in self._reported:
             self.world.stall_reporter.counts.pop(operation, None)
         reporters = self.world.monitor.reporters
@@ -268,6 +285,7 @@ def start(comm: Intracomm | None = None, on_failure: str = "abort") -> World:
             set_time_limit(job.JOIN_SECONDS if job.comm() != MPI.COMM_WORLD else MPI.START_SECONDS)
         stall.monitor = stall.Monitor()
         _current = World(comm, on_failure, "world" if on_failure == "abort" else None)
+        finish_sweeps(_current.comm)
         shutdown.barrier_at_exit(_current.comm, stall.STALL_SHUTDOWN_TIME_SECONDS)
         inspect_stalls(_current)
         if on_failure == "replace":
@@ -362,6 +380,8 @@ def stop() -> None:
     global _current, _has_stopped
     if not shutdown.takes_part():
         return
+    if _current is not None and _current.recovery:
+        shutdown.leave_services()
     # As often as a rank that ends without this call.
     wait_for_survivors()
     wait_for_survivors()

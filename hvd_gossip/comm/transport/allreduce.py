@@ -11,6 +11,7 @@ from torch import Tensor
 
 from hvd_gossip.comm.runtime import mpi as MPI, stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
+from hvd_gossip.comm.runtime.communicators import start_allreduce, start_barrier
 from hvd_gossip.comm.runtime.interrupts import DeferredInterrupt
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import base
@@ -165,7 +166,7 @@ class Sums:
         """Return the mean over ranks in half the bytes of a sum in float32; None where the network is no TCP."""
         if self._ring is None:
             return None
-        self._ranks.wait(self._ranks.comm.Ibarrier().Test, purpose)
+        self._ranks.wait(start_barrier(self._ranks.comm).Test, purpose)
         return self._ring.mean_of_16_bits(tensor.detach().flatten()).view(tensor.shape)
 
     def add_up(self, values: Tensor, purpose: str, divisor: int = 1) -> None:
@@ -178,10 +179,10 @@ class Sums:
         if values.nbytes <= MAX_NONBLOCKING_BYTES:
             self._add_up_few(values, purpose, divisor)
             return
-        ranks.wait(ranks.comm.Ibarrier().Test, purpose)
+        ranks.wait(start_barrier(ranks.comm).Test, purpose)
         with DeferredInterrupt() as interrupt:
             # A rank that was interrupted in the first barrier still counts as having entered it.
-            request = ranks.comm.Ibarrier()
+            request = start_barrier(ranks.comm)
             ranks.wait(lambda: request.Test() or interrupt.raise_if_overdue(), purpose)
             if self._ring and values.is_floating_point() and values.nbytes >= ranks.size * MIN_SLICE_BYTES:
                 slices = self._ring.slices(values)
@@ -195,8 +196,7 @@ class Sums:
 
     def _add_up_few(self, values: Tensor, purpose: str, divisor: int) -> None:
         total = values.clone()
-        request = self._ranks.comm.Iallreduce(MPI.IN_PLACE, total.numpy(), op=MPI.SUM)
-        self._ranks.wait_for_sum(request, total, purpose)
+        self._ranks.wait(start_allreduce(self._ranks.comm, total.numpy(), MPI.SUM).Test, purpose)
         divide(total, divisor)
         values.copy_(total)
 

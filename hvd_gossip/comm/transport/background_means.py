@@ -10,6 +10,7 @@ import numpy as np
 
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
+from hvd_gossip.comm.runtime.communicators import start_allreduce
 from hvd_gossip.comm.runtime.world import World
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ class Mean:
         self._contribution: np.ndarray | None = None
         self._result: np.ndarray | None = None
         self.request: Request | None = None
-        self._memory: Any = None
+        self._total: np.ndarray
 
     def contribution(self) -> np.ndarray:
         """Return this rank's vector."""
@@ -41,19 +42,14 @@ class Mean:
 
     def post(self, ranks: CollectiveChecks) -> None:
         """Start the allreduce."""
-        values = self.contribution()
-        # The last sums may still be open when Python frees its own memory.
-        self._memory = MPI.Alloc_mem(values.nbytes)
-        total = np.frombuffer(self._memory, values.dtype)
-        total[:] = values
-        self.request = ranks.comm.Iallreduce(MPI.IN_PLACE, total, op=MPI.SUM)
+        self._total = self.contribution().copy()
+        self.request = start_allreduce(ranks.comm, self._total, MPI.SUM)
 
     def test(self, size: int) -> bool:
         """Return whether the allreduce is complete, and take its result if so."""
         if self.request is None or not self.request.Test():
             return False
-        self._result = np.frombuffer(self._memory, self.contribution().dtype) / size
-        MPI.Free_mem(self._memory)
+        self._result = self._total / size
         return True
 
     def is_done(self) -> bool:

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hvd_gossip.comm.runtime import mpi as MPI, stall
+from hvd_gossip.comm.runtime import communicators, mpi as MPI
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error, raise_collectively
+from hvd_gossip.comm.runtime.communicators import NOTICE_TAG
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.chunks import Edges, Neighbors
 from hvd_gossip.graphs import Row, Topology
@@ -53,12 +54,13 @@ class DistGraphs:
         self.world = world
         self.limit = limit
         # Communicators are also built in the background, while the main thread uses the world's own.
-        self._checks = CollectiveChecks(world.comm.Dup(), world.name and world.unique_name("graphs"))
+        self._checks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("graphs"))
         self.comm, self._exclude = self._checks.comm, list(exclude)
         self.built = 0
         self._cache: OrderedDict[Hashable, Distgraphcomm] = OrderedDict()
         self._last: tuple[Topology | None, Any] = None, None
-        world.register_cleanup(self.free)
+        # A cleanup of the world could run while a thread still averages on one of them.
+        communicators.own_graphs(self.comm, self._cache.values())
 
     def __getitem__(self, topology: Topology) -> Distgraphcomm:
         if topology is self._last[0]:
@@ -68,7 +70,7 @@ class DistGraphs:
         if key not in self._cache:
             self._last = None, None
             while len(self._cache) >= self.limit:
-                self._cache.popitem(last=False)[1].Free()
+                self._free_graph(self._cache.popitem(last=False)[1])
             row = without_neighbors(topology.row(self.world.rank), self._exclude)
             self._cache[key] = build(self._checks, row, topology.name)
             self.built += 1
@@ -84,7 +86,7 @@ class DistGraphs:
         row = without_neighbors(row, self._exclude)
         destinations = row.destinations[sending_order(row, self.world.rank)]
         # Ranks that are in different rounds by mistake do not take each other's messages.
-        return Edges(self.comm, row.sources.tolist(), destinations.tolist(), topology.short_fingerprint % stall.TAG)
+        return Edges(self.comm, row.sources.tolist(), destinations.tolist(), topology.short_fingerprint % NOTICE_TAG)
 
     @contextmanager
     def of_row(self, row: Row) -> Iterator[Distgraphcomm]:
@@ -93,15 +95,19 @@ class DistGraphs:
         try:
             yield graph
         finally:
-            graph.Free()
+            self._free_graph(graph)
 
     def free(self) -> None:
-        """Free every communicator; calling it again does nothing."""
+        """Free every communicator before the world does; no thread may use one. Calling it again does nothing."""
         self._last = None, None
         while self._cache:
-            self._cache.popitem()[1].Free()
-        if self._checks.comm != MPI.COMM_NULL:
-            self._checks.comm.Free()
+            self._free_graph(self._cache.popitem()[1])
+        communicators.retire(self.comm)
+
+    def _free_graph(self, graph: Distgraphcomm) -> None:
+        # Every exchange on a graph is awaited, so it needs no sweep. Only an interrupted wait leaves one open.
+        if graph and not communicators.is_abandoned(self.comm):
+            graph.Free()
 
     def __enter__(self) -> DistGraphs:
         return self

@@ -26,6 +26,7 @@ from torch import Tensor
 
 from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
+from hvd_gossip.comm.runtime.communicators import NOTICE_TAG, start_barrier
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.chunks import Edges
 from hvd_gossip.mixing.layout import alias
@@ -197,7 +198,7 @@ class TorchGroup:
         """
         sent, received = ([(rank, vector) for rank, vector in side if len(vector)] for side in (sent, received))
         peers = sorted({rank for rank, _ in (*sent, *received)})
-        notices = Edges(self._comm, peers, peers, key % stall.TAG).start(
+        notices = Edges(self._comm, peers, peers, key % NOTICE_TAG).start(
             [bytes(1)] * len(peers), [bytearray(1) for _ in peers]
         )
         if not self.blocks_host:
@@ -224,7 +225,7 @@ class TorchGroup:
 
     def add_up(self, values: Tensor) -> Callable[[], None]:
         """Start to replace a real vector by its sum over all ranks; return a function as `batch` does."""
-        self._ranks.wait(self._ranks.comm.Ibarrier().Test, f"begin a sum of {len(values)} numbers over all ranks")
+        self._ranks.wait(start_barrier(self._ranks.comm).Test, f"begin a sum of {len(values)} numbers over all ranks")
         works = [self._group.allreduce([values])] if len(values) else []
         return lambda: self._complete(works)
 

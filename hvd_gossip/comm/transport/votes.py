@@ -9,7 +9,7 @@ import numpy as np
 
 from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
-from hvd_gossip.comm.runtime.failures import is_complete
+from hvd_gossip.comm.runtime.communicators import start_allreduce
 from hvd_gossip.comm.runtime.world import World
 
 if TYPE_CHECKING:
@@ -35,18 +35,12 @@ class Votes:
         world.barrier("take its first step")
         self.ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("votes"))
         self.ranks.needs_all = world.needs_all
-        # The last votes may still be open when Python frees its own memory.
-        self._memory = MPI.Alloc_mem(4 * MAX_OPEN)
-        self._answers = deque(np.frombuffer(self._memory, np.int32).reshape(MAX_OPEN, 1))
         self._open: deque[Request] = deque()
-        world.register_cleanup(self._free)
 
     def is_unanimous(self, says_yes: bool) -> bool:
         """Cast this rank's vote, and return whether all ranks say yes."""
-        self._answers.rotate()
-        answer = self._answers[0]
-        answer[0] = says_yes
-        self._open.append(self.ranks.comm.Iallreduce(MPI.IN_PLACE, answer, op=MPI.MIN))
+        answer = np.array([says_yes], np.int64)
+        self._open.append(start_allreduce(self.ranks.comm, answer, MPI.MIN))
         limit = 1 if says_yes else MAX_OPEN
         self.ranks.wait(lambda: self._count_open(limit) < limit, "report whether its parameters were replaced")
         return says_yes and bool(answer[0])
@@ -58,7 +52,3 @@ class Votes:
         if len(self._open) > 2 and self._open[0].Test():
             self._open.popleft()
         return len(self._open)
-
-    def _free(self) -> None:
-        if all(map(is_complete, self._open)):
-            MPI.Free_mem(self._memory)

@@ -91,8 +91,9 @@ def shutdown() -> None:
     """Free the resources that `init` created. MPI stays initialized until the process exits.
 
     Ranks may call this function at different times. A rank waits at most a second for the others, and keeps answering
-    their asynchronous exchanges until they have called it too. After the next `init`, wrap your optimizers and register your
-    process sets again.
+    their asynchronous exchanges until they have called it too.
+
+    After the next `init`, wrap your optimizers and register your process sets again.
     """
     if world.started():
         finish_exchanges()

@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
-from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.runtime import communicators, world
 
 COMM = MPI.COMM_WORLD.Dup()
 RANK, SIZE = COMM.Get_rank(), COMM.Get_size()
@@ -27,6 +27,8 @@ GRACE = float(os.environ.get("HVD_GOSSIP_TEST_GRACE", "20"))
 """Seconds a rank that failed waits for the others to leave the test too."""
 LIMIT = float(os.environ.get("HVD_GOSSIP_TEST_LIMIT", "110"))
 """Seconds a rank that passed waits for the others."""
+# All ranks shut down together here, and what they have freed by then must not depend on the load of the machine.
+communicators.SWEEP_SECONDS = GRACE
 
 
 @pytest.hookimpl(tryfirst=True)

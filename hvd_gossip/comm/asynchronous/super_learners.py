@@ -57,8 +57,6 @@ class SuperLearnerMixer(RankMixer):
             # Any rank may have to exchange one day.
             self._learner: PairwiseMixer | None = PairwiseMixer(world, schedule, groups, **options)
         else:
-            # On a loaded machine, a rank has been seen to hang in a split that follows another one at once.
-            world.barrier("build its groups")
             firsts = world.split(min(self._group.rank, 1))
             self._learner = PairwiseMixer(firsts, schedule, **options) if self._group.rank == 0 else None
         self.traffic = self._learner.traffic if self._learner else Traffic()

@@ -16,6 +16,7 @@ from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.clipping import ClippingDetector
 from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.loop import Feedback
+from hvd_gossip.comm.runtime.collective_checks import digest
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.background_means import Guard, RankMeans
 from hvd_gossip.comm.transport.votes import Votes
@@ -69,7 +70,7 @@ class RankFeedback(Feedback):
         """Before a step, let loaded states take effect if all ranks have one; return whether they do."""
         if self.is_asynchronous:
             return False
-        is_unanimous = self._guard(partial(self._votes.is_unanimous, self._wants_meeting))
+        is_unanimous = self._guard(partial(self._votes.is_unanimous, self._wants_meeting, self._checksum()))
         if is_unanimous is None or (is_unanimous and not self._guard(self._meet)):
             # A rank has died, and those that are left meet once they take their steps together again.
             return False
@@ -77,13 +78,19 @@ class RankFeedback(Feedback):
         self._loaded = None
         return bool(is_unanimous)
 
+    def _checksum(self) -> int:
+        """Return a hash of what decides which messages this step sends; integers hash alike in all processes."""
+        numbers = [self.state.step, self.state.due, len(self._pending)]
+        if self.controller:
+            state = self.controller.state
+            numbers += [state.level, state.round, state.local_steps, state.run, state.max_run, *(state.delayed or ())]
+        return hash(tuple(numbers))
+
     def _meet(self) -> bool:
-        state, ranks = self.state_dict(), self._world
-        is_own = state["rank"] == ranks.rank
-        position = (state["loop"]["step"], state["loop"]["due"], repr(state["controller"]), len(state["pending"]))
-        found = self._votes.ranks.allgather((position, is_own))
-        if any(entry != (position, True) for entry in found):
-            steps = [position[0] for position, _ in found]
+        state = self.state_dict()
+        own = (state["loop"]["step"], digest(shared_part(state)), state["rank"] == self._world.rank)
+        steps, digests, are_own = zip(*self._votes.ranks.allgather(own), strict=True)
+        if len(set(digests)) > 1 or not all(are_own):
             # The sums that were under way need the part of each rank.
             state = self._votes.ranks.bcast({**state, "pending": []}, root=steps.index(max(steps)))
         self._restore(state)
@@ -186,17 +193,25 @@ class RankFeedback(Feedback):
         return result
 
 
+def shared_part(state: Mapping[str, Any]) -> list[Any]:
+    """Return the entries of a saved state that later decisions depend on, and that all ranks therefore share."""
+    loop = [state["loop"][name] for name in ("step", "due", "last_used")]
+    pending = [measurement["step"] for measurement in state["pending"]]
+    return [loop, pending, state["controller"], state["gains"], state["clipping"]]
+
+
 @contextmanager
 def inner_hooks(
     optimizer: torch.optim.Optimizer, begin: Callable[..., None] | None, end: Callable[..., None]
 ) -> Iterator[None]:
     """Call `begin` after the optimizer's pre-hooks, or at once if it has none, and `end` before its post-hooks."""
     handles = []
-    if begin and optimizer._optimizer_step_pre_hooks:
+    # A wrapper such as Lookahead does not call `Optimizer.__init__`, and has no hooks.
+    if begin and getattr(optimizer, "_optimizer_step_pre_hooks", None):
         handles.append(optimizer.register_step_pre_hook(begin))
     elif begin:
         begin()
-    if optimizer._optimizer_step_post_hooks:
+    if getattr(optimizer, "_optimizer_step_post_hooks", None):
         handles.append(optimizer.register_step_post_hook(end))
         # PyTorch has no argument that puts a step hook first.
         hooks: Any = optimizer._optimizer_step_post_hooks

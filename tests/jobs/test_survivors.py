@@ -8,6 +8,7 @@ import shutil
 import signal
 import time
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 from harness import SCRIPTS, Job, finish, newest_checkpoint, ranks_of, records, start
@@ -85,6 +86,56 @@ def test_another_rank_dies_at_each_stage_of_a_recovery(python, path):
     results = [json.loads(line) for line in job.out.splitlines() if line.startswith("[")]
     assert results == [pytest.approx([2, n - 1.5, n - 1.5], abs=tolerance)] * 2, job.text
     assert "Traceback" not in job.err
+
+
+VOTES = "before the vote,before connecting,after the vote,while connecting"
+STATISTICS = "before the statistics,before the meeting,during the statistics,during the meeting,after the statistics"
+SHARED = "before posting,after the meeting,after reading"
+PAIRS = "before the messages,before the graph,after the messages"
+CLIQUES = "before the scatter,during the graph,before the gather,after the gather"
+BACKGROUND = "before the background average,during the background average"
+DELAYED = {"algorithm": "adaptive_groups:delay=true", "overlap": True}
+DEFAULT_PATHS = {
+    "votes": (VOTES, {}),
+    "statistics": (STATISTICS, {}),
+    "shared memory": (SHARED, {}),
+    "messages of pairs": (PAIRS, {"width": 100_000}),
+    "messages of cliques": (CLIQUES, {"level": 1}),
+    "delayed votes": (VOTES, DELAYED),
+    "delayed statistics": (STATISTICS, DELAYED),
+    "delayed shared memory": (f"{SHARED},{BACKGROUND}", DELAYED),
+    "delayed messages of cliques": (CLIQUES, {**DELAYED, "level": 1}),
+}
+
+
+@pytest.mark.parametrize("path", DEFAULT_PATHS)
+def test_survivors_of_a_death_at_each_point_of_the_default_share_its_state(python, tmp_path, path):
+    points, options = DEFAULT_PATHS[path]
+    command = ("--with-ft", "ulfm", *python, SCRIPTS / "default_deaths.py", tmp_path, points, json.dumps(options))
+    n = len(points.split(",")) + 4
+    job = finish(start(n, *command, HVD_GOSSIP_SHARED_MEMORY=str(int("messages" not in path)))).check()
+    assert "Traceback" not in job.err
+    deaths, states = zip(*(json.loads((tmp_path / f"{rank}.json").read_text()) for rank in range(n)), strict=True)
+    assert list(deaths) == points.split(",") + [None] * 4
+    for step in set().union(*states):
+        assert len({own[step] for own in states if step in own}) == 1, step
+    assert all(sum(step.endswith("of 4 ranks") for step in own) >= 10 for own in states[-4:])
+
+
+@pytest.mark.parametrize(
+    ("what", "on_failure", "overlap", "shared"),
+    [
+        ("level", "abort", [], "0"),
+        ("level", "continue", ["overlap"], "0"),
+        ("period", "continue", [], "1"),
+        ("measurement", "abort", ["overlap"], "1"),
+    ],
+)
+def test_ranks_that_disagree_about_a_round_get_an_error(survive, run, what, on_failure, overlap, shared):
+    launch = survive if on_failure == "continue" else partial(run, 4)
+    job = launch(SCRIPTS / "disagrees.py", what, on_failure, *overlap, HVD_GOSSIP_SHARED_MEMORY=shared)
+    assert "RuntimeError: The ranks disagree about the round" in job.err
+    assert job.status or on_failure == "continue"
 
 
 def test_samples_are_dealt_after_recoveries_that_follow_each_other_at_once(python, tmp_path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -79,8 +80,11 @@ class RankMeans:
 
     def start(self, contribution: Callable[[], np.ndarray], is_ready: Callable[[], bool] = lambda: True) -> Mean:
         """Start a mean; it is sent once `is_ready` says that the contribution has left the GPU."""
-        self._open.append(Mean(self, contribution, is_ready))
-        return self._open[-1]
+        mean = Mean(self, contribution, is_ready)
+        # After a recovery, ranks that are behind take steps alone. If the means of these steps were sent later, they
+        # would be added to the means of other steps on the other ranks.
+        self._guard(partial(self._open.append, mean))
+        return mean
 
     def progress(self) -> None:
         """Send what is ready, and take the results that have arrived."""
@@ -93,11 +97,18 @@ class RankMeans:
                 if not mean.is_ready():
                     break
                 mean.post(self._ranks)
-        while self._open and self._open[0].test(self._ranks.size):
-            self._open.popleft()
+        try:
+            while self._open and self._open[0].test(self._ranks.size):
+                self._open.popleft()
+        except MPI.Exception:
+            # A failed request counts as complete in the next test, but its result is meaningless.
+            self._open.clear()
+            raise
 
     def wait_for(self, mean: Mean) -> None:
-        """Wait for a mean, and for those before it."""
+        """Wait for a mean, and for those before it, unless it was never sent or has failed."""
+        if mean not in self._open:
+            return
         # Only a host that is several steps ahead of its GPU has to wait for it here.
         mean.contribution()
 

@@ -9,6 +9,7 @@ import torch
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.collectives import process_set
+from hvd_gossip.comm.collectives.coordinator import Coordinator
 from hvd_gossip.comm.collectives.joined_steps import StepRequests
 
 GRAPHS = ["ring", "complete", "one_peer_exponential"]
@@ -70,6 +71,23 @@ def test_horovod_takes_part_with_zeros(here):
         x, count, last = trained(here, batches, True, algorithm="allreduce")
         assert (count, batches[last]) == (batches[here.rank], max(batches))
         assert x.isfinite().all()
+
+
+@pytest.mark.parametrize("options", [{"algorithm": "allreduce"}, {"graph": "ring"}], ids=["horovod", "gossip"])
+def test_the_rank_with_the_most_batches_is_the_last_whatever_the_clocks_say(here, monkeypatch, options):
+    """A rank may lose its core inside of `join`, so that it seems to have come later than it has."""
+    if "algorithm" in options:
+        pytest.importorskip("horovod.torch", reason="Horovod is not installed")
+    submitted = Coordinator._submitted
+
+    def with_misleading_clock(self):
+        found = submitted(self)
+        return found._replace(joined=found.joined and (found.joined[0], float(here.rank)))
+
+    monkeypatch.setattr(Coordinator, "_submitted", with_misleading_clock)
+    hvd.init()
+    _, _, last = trained(here, [2 + rank for rank in range(here.size)], True, **options)
+    assert last == here.size - 1
 
 
 @pytest.mark.parametrize("backend", ["mpi", "gloo"])

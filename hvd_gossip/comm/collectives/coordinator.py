@@ -85,7 +85,7 @@ class Coordinator:
         self._ranks, self._finish_steps = ranks, finish_steps
         self._thread = ProgressThread() if has_thread else None
         self._pending: dict[str, Operation] = {}
-        self._unnamed = self._rounds_joined = 0
+        self._unnamed = self._rounds_joined = self._steps = 0
         self._leading = threading.Lock()
         self._last_seen: list[Submitted] = []
         self._awaited: Operation | None = None
@@ -148,15 +148,17 @@ class Coordinator:
             self._lead(operation)
         return operation.done()
 
-    def join(self, serve: Callable[[], None] = lambda: None) -> int:
+    def join(self, serve: Callable[[], None] = lambda: None, steps: int = 0) -> int:
         """Take part in the operations of the others until all ranks have called this; return the last one.
 
         Args:
             serve: what else this rank does for the others meanwhile, called again and again.
+            steps: how many steps this rank has taken since the last join.
         """
         if JOIN in self._pending:
             raise ValueError("join() is already in progress in another thread. Call it only once.")
         self._rounds_joined = 0
+        self._steps = steps
         operation = self._pending[JOIN] = Operation(JOIN, lambda: Plan(JOIN, lambda comm: None))
         if isinstance(self._ranks, InterruptibleChecks):
             self._ranks.serve = serve if self._thread is None else lambda: None
@@ -254,7 +256,7 @@ class Coordinator:
         joined = (self._rounds_joined, time.monotonic() - join.submitted) if join else None
         awaited = next((name for name, operation in pending.items() if operation is self._awaited), None)
         waited = time.monotonic() - self._awaited_since if awaited and is_at_rest() else 0.0
-        return Submitted(requests, self._unnamed, joined, awaited, waited)
+        return Submitted(requests, self._unnamed, joined, awaited, waited, self._steps)
 
     def _do(self, found: Match) -> tuple[str, Any, Exception | None]:
         """Return name, value and error of an operation of all ranks."""

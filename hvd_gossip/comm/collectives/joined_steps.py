@@ -59,6 +59,11 @@ class StepRequests:
         # A thread that waits in an operation looks too.
         self._lock = threading.Lock()
 
+    @property
+    def step_count(self) -> int:
+        """The number of steps that this rank has announced since all ranks last joined."""
+        return self._count
+
     def announce_join(self) -> None:
         """Tell the other ranks that this one has joined."""
         others = [rank for rank in range(self._comm.Get_size()) if rank != self._comm.Get_rank()]
@@ -176,11 +181,14 @@ def end_requests() -> None:
 
 def serve_until_all_join(coordinator: Coordinator) -> int:
     """Take part in the operations and steps of the others until all ranks have called this; return the last one."""
-    messages, wait = _requests, horovod.join()
+    messages = _requests
+    steps = horovod.take_mean_count()
+    wait = horovod.join()
     if messages is None:
         return coordinator.join()
+    steps += messages.step_count
     messages.announce_join()
-    last = coordinator.join(take_requested_steps)
+    last = coordinator.join(take_requested_steps, steps)
     take_missing_steps()
     messages.end_phase()
     wait()

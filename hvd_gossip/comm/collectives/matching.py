@@ -48,6 +48,7 @@ class Submitted(NamedTuple):
         joined: rounds and seconds since the rank has joined, or None.
         awaited: the name of the operation that the rank waits for, or None.
         waited: seconds since then in which it does nothing else.
+        steps: how many steps the rank has taken with data of its own before it joined.
     """
 
     requests: Mapping[str, Request]
@@ -55,6 +56,7 @@ class Submitted(NamedTuple):
     joined: tuple[int, float] | None = None
     awaited: str | None = None
     waited: float = 0.0
+    steps: int = 0
 
 
 class Match(NamedTuple):
@@ -186,8 +188,9 @@ def last_joined(ranks: Sequence[Submitted]) -> int | None:
         >>> last_joined([Submitted({}, joined=(1, 0.5)), Submitted({}, joined=(1, 2.0))])
         0
     """
-    # Ranks look at their clocks at different moments, but all of them take part in each round.
-    ages = [rank.joined for rank in ranks if rank.joined is not None]
+    # A rank may pause at any time, so its clock only decides between ranks that have done equally much. All of them
+    # take part in each round, and a rank that has taken more steps has needed the others after they joined.
+    ages = [(rank.joined[0], -rank.steps, rank.joined[1]) for rank in ranks if rank.joined is not None]
     return ages.index(min(ages)) if len(ages) == len(ranks) else None
 
 

@@ -16,7 +16,16 @@ from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
 
-__all__ = ["HorovodMean", "check_installed", "installation_problem", "installed", "join", "start", "stop"]
+__all__ = [
+    "HorovodMean",
+    "check_installed",
+    "installation_problem",
+    "installed",
+    "join",
+    "start",
+    "stop",
+    "take_mean_count",
+]
 
 SUMMED_DTYPES = (torch.float32, torch.float64)
 """What Horovod can sum as it is: it sums 16-bit floats in 16 bits, and bfloat16 not at all on a CPU."""
@@ -26,6 +35,7 @@ CURE = (
 )
 
 _mixers = 0
+_means = 0
 
 
 def installed() -> bool:
@@ -73,6 +83,7 @@ class HorovodMean:
 
     def mean_(self, buffer: Tensor, index: int) -> None:
         """Replace a buffer by its mean over all ranks; `index` tells the buffers of one mixer apart."""
+        global _means
         if self._gpu_problem and buffer.is_cuda:
             raise collective_error(f"{self._gpu_problem}. {CURE}", RuntimeError)
         # Sums of 16-bit floats are taken in float32 unless the user asks for compression.
@@ -81,6 +92,7 @@ class HorovodMean:
             real = torch.view_as_real(buffer)
             self.mean_(real, index)
             return
+        _means += 1
         sent = buffer.to(dtype)
         handle = self._horovod.allreduce_async_(sent, op=self._horovod.Average, name=f"{self._name}.{index}")
         # Horovod's own wait spins in the same way, but never reacts to Ctrl-C.
@@ -118,6 +130,14 @@ def stop() -> None:
     """End Horovod if it runs, on all ranks together: its thread polls even while there is nothing to average."""
     if (horovod := sys.modules.get("horovod.torch")) and horovod.is_initialized():
         horovod.shutdown()
+
+
+def take_mean_count() -> int:
+    """Return the number of means that this rank has started since the last call."""
+    global _means
+    count = _means
+    _means = 0
+    return count
 
 
 def join() -> Callable[[], None]:

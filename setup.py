@@ -26,7 +26,7 @@ FLAGS = Extension("hvd_gossip.comm.transport._flags", ["hvd_gossip/comm/transpor
 PAIRWISE = Extension(
     "hvd_gossip.comm.asynchronous._pairwise",
     ["hvd_gossip/comm/asynchronous/pairwise.c"],
-    extra_compile_args=["-O3", "-ffp-contract=off"],
+    extra_compile_args=["-O3", "-ffp-contract=off", "-fno-trapping-math"],
     libraries=["pthread"],
     optional=True,
 )

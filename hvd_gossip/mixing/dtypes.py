@@ -11,6 +11,7 @@ __all__ = [
     "COMPRESSION_DTYPES",
     "accumulation_dtype",
     "as_real",
+    "drop_non_finite",
     "from_sent",
     "is_inexact",
     "round_to",
@@ -45,6 +46,17 @@ def sent_dtype(dtype: torch.dtype, compression: torch.dtype | None) -> torch.dty
 def as_real(vector: Tensor) -> Tensor:
     """Return a view of a complex vector in which real and imaginary parts alternate; a real vector as it is."""
     return torch.view_as_real(vector).view(-1) if vector.is_complex() else vector
+
+
+def drop_non_finite(differences: Tensor) -> Tensor:
+    """Replace NaN and infinity by 0 in what an asynchronous exchange adds to the parameters, in place.
+
+    Such an exchange ends at a time that the script does not know. If it carried the NaN of one rank to the others, that
+    NaN could come back after they have loaded a checkpoint.
+    """
+    real = torch.view_as_real(differences) if differences.is_complex() else differences
+    real.nan_to_num_(0.0, 0.0, 0.0)
+    return differences
 
 
 def round_to(values: Tensor, dtype: torch.dtype) -> Tensor:

@@ -60,14 +60,19 @@ class Write(NamedTuple):
         return self.replaced or self.masks
 
     def apply(self, kept: Buffers, scale: float | Tensor = 1.0) -> None:
-        """Repeat the write in another version of `scale * x`. A small write is added to it as a difference."""
+        """Repeat the write in another version of `scale * x`. A small write is added to it as a difference.
+
+        A value that is not finite is overwritten in any case. After a rollback, the NaN of another rank would otherwise
+        come back with an average that was in progress.
+        """
         for index, values in enumerate(kept):
             after = scale * self.after[index]
             old = values.to(after.device)
             new = after + (old - scale * self.before[index])
             if self.replaces:
                 new = torch.where(self.replaced_masks[index], after, new)
-            values.copy_(torch.where(self.masks[index], new, old))
+            new = torch.where(self.masks[index], new, old)
+            values.copy_(torch.where(old.isfinite(), new, after))
 
     def shift(self, kept: Buffers) -> None:
         """Add the change of x to another version of x, so that their difference is preserved."""

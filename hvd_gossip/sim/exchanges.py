@@ -20,7 +20,7 @@ from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.asynchronous.protocol import Agent, Stage, Wish
 from hvd_gossip.graphs.analysis.machine import Machine
 from hvd_gossip.mixing.base import Buffers
-from hvd_gossip.mixing.dtypes import accumulation_dtype, from_sent, sent_bytes, to_sent
+from hvd_gossip.mixing.dtypes import accumulation_dtype, drop_non_finite, from_sent, sent_bytes, to_sent
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim.event_queue import Event, EventQueue, to_seconds, to_ticks
 
@@ -308,7 +308,7 @@ class Exchanges:
         for x, value in zip(self._buffers, values, strict=True):
             dtype = accumulation_dtype(x.dtype)
             difference = as_sent(x[rank], compression).to(dtype) - as_sent(value, compression).to(dtype)
-            moves.append(as_sent(self._weight * difference, compression))
+            moves.append(as_sent(drop_non_finite(self._weight * difference), compression))
         self._add(rank, [-move for move in moves])
         return moves
 

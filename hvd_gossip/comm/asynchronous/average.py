@@ -9,7 +9,7 @@ from torch import Tensor
 
 from hvd_gossip.asynchronous.momentum import Momentum
 from hvd_gossip.comm.asynchronous.memory import SLICE_BYTES, Learner, library
-from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real
+from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real, drop_non_finite
 
 __all__ = ["PairwiseAverage"]
 
@@ -83,9 +83,9 @@ class PairwiseAverage:
                 library().unlock_pair(a.address, b.address)
 
     def difference(self, x: Tensor, y: Tensor) -> Tensor:
-        """Return `w (y - x)` in float32 or better."""
+        """Return `w (y - x)` in float32 or better, and 0 where that is not finite."""
         dtype = accumulation_dtype(x.dtype)
-        return (y.to(dtype) - x.to(dtype)).mul_(self._weight)
+        return drop_non_finite((y.to(dtype) - x.to(dtype)).mul_(self._weight))
 
     def flow(self, learner: Learner, index: int, slices: slice, flow: float) -> Tensor:
         """Return the newest values of some slices, after they have taken this part of their momentum."""

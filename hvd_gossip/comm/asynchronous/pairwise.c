@@ -126,6 +126,9 @@ unlock_pair(struct learner *a, struct learner *b)
 #define CLONES
 #endif
 
+/* A value, or 0 for NaN and infinity; `drop_non_finite` in mixing/dtypes.py tells why. */
+#define FINITE(value) ((value) - (value) == 0 ? (value) : 0)
+
 /* Both learners move towards each other, slice by slice: x_a, x_b <- x_a + weight (x_b - x_a), x_b - weight (x_b - x_a).
 
    A slice that is still as its owner has left it is written to the second vector, and marked as moved. The exchange
@@ -136,7 +139,7 @@ unlock_pair(struct learner *a, struct learner *b)
     {                                                                                                                  \
         _Pragma("GCC ivdep") for (size_t i = 0; i < length; i++)                                                       \
         {                                                                                                              \
-            const REAL from_a = a[i], from_b = b[i], move = weight * (from_b - from_a);                                \
+            const REAL from_a = a[i], from_b = b[i], full = weight * (from_b - from_a), move = FINITE(full);           \
             new_a[i] = from_a + move;                                                                                  \
             new_b[i] = from_b - move;                                                                                  \
         }                                                                                                              \
@@ -147,7 +150,7 @@ unlock_pair(struct learner *a, struct learner *b)
         _Pragma("GCC ivdep") for (size_t i = 0; i < length; i++)                                                       \
         {                                                                                                              \
             const REAL from_a = a[i] + flow_a * z_a[i], from_b = b[i] + flow_b * z_b[i];                               \
-            const REAL move = weight * (from_b - from_a);                                                              \
+            const REAL full = weight * (from_b - from_a), move = FINITE(full);                                         \
             new_a[i] = from_a + move;                                                                                  \
             new_b[i] = from_b - move;                                                                                  \
             z_a[i] = (1 - 2 * flow_a) * z_a[i] + ratio * move;                                                         \

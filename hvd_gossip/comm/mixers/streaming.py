@@ -38,6 +38,7 @@ from hvd_gossip.comm.transport.chunks import Edges, memory_of
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.metrics.drift import Drift
 from hvd_gossip.mixing.base import Average, Buffers
+from hvd_gossip.mixing.dtypes import drop_non_finite
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.layout import Slot
 from hvd_gossip.mixing.link_controller import LinkController, Pace
@@ -313,6 +314,8 @@ class StreamingMixer(RankMixer):
             self.controller.record(exchange.rank, bandwidth, sum(buffer.nbytes for buffer in self._x))
             # Rounding gives the difference the same magnitude at both ends, so the mean of the replicas is kept.
             exchange.differences = [other.sub_(own) for own, other in zip(sent, received, strict=True)]
+            for difference in exchange.differences:
+                drop_non_finite(difference)
             sign = 1 if self._world.rank < exchange.rank else -1
             exchange.sketches.learn(exchange.differences, sign)
             return True

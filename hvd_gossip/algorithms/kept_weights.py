@@ -152,15 +152,18 @@ class KeptWeights:
     def _judge(self, name: str, pairs: Pairs) -> None:
         """Accept or reject the tensors of a name, unless they have not moved yet."""
         parameters, tensors = zip(*pairs, strict=True)
-        gradients: list[Any] = [parameter.grad for parameter in parameters]
-        away = distance(tensors, parameters)
-        is_close = away <= MAX_DISTANCE * math.hypot(*norms(parameters))
         if name == STARTING_POINT:
             self.names.add(name)
-        elif not is_close or not away < distance(tensors, gradients):
-            self._rejected.add(name)
-        elif self._has_moved(name, tensors, [self._before[id(parameter)] for parameter in parameters]):
+            return
+        # While Lookahead's slow weights rest, the parameters leave them behind, further on some ranks than on others.
+        if not self._has_moved(name, tensors, [self._before[id(parameter)] for parameter in parameters]):
+            return
+        gradients: list[Any] = [parameter.grad for parameter in parameters]
+        away = distance(tensors, parameters)
+        if away <= MAX_DISTANCE * math.hypot(*norms(parameters)) and away < distance(tensors, gradients):
             self.names.add(name)
+        else:
+            self._rejected.add(name)
 
     def _has_moved(self, name: str, tensors: Sequence[Tensor], before: Sequence[Tensor]) -> bool:
         norm = math.hypot(*norms(tensors))
@@ -195,7 +198,7 @@ def trainable(optimizer: torch.optim.Optimizer) -> list[Tensor]:
 def find_tensors(optimizer: torch.optim.Optimizer) -> dict[str, Pairs]:
     """Return the tensors that an optimizer keeps for its parameters: in its state, its groups or its attributes."""
     found: dict[str, Pairs] = {}
-    for parameter, entries in optimizer.state.items():
+    for parameter, entries in getattr(optimizer, "state", {}).items():
         if isinstance(parameter, Tensor) and isinstance(entries, Mapping):
             for name, value in entries.items():
                 if name != "step":

@@ -63,7 +63,8 @@ class GossipOptimizer(torch.optim.Optimizer):
         Raises:
             ValueError: If called inside `skip_synchronize` while the gradients still need to be averaged.
         """
-        if not self.state and is_initializing():
+        # A wrapper such as Lookahead may have no state of its own.
+        if not getattr(self, "state", True) and is_initializing():
             return super().step()
         self._opt_called = True
         passes = self.gossip.backward_passes

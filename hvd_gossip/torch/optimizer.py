@@ -180,7 +180,8 @@ def DistributedOptimizer(
         for message in option_warnings(method, options):
             warn_user(message)
         warn_of_short_steps(method, optimizer, replicas)
-    if ranks.rank == 0 and replicas > 1 and not method.centralized and STEP_SIZE_OPTIONS & optimizer.defaults.keys():
+    estimates_step_size = not STEP_SIZE_OPTIONS.isdisjoint(getattr(optimizer, "defaults", ()))
+    if ranks.rank == 0 and replicas > 1 and not method.centralized and estimates_step_size:
         warn_user(
             f"{type(optimizer).__name__} estimates its step size from the gradients of one rank, which can diverge "
             "with gossip, especially on non-IID data. Use algorithm='allreduce'."

@@ -2,6 +2,7 @@
 
 import copy
 import io
+import math
 import random
 from functools import partial
 
@@ -59,6 +60,43 @@ class ScheduleFree(MasterSGD):
         z.sub_(p.grad, alpha=lr)
 
 
+class Lookahead(torch.optim.Optimizer):
+    """A wrapper that does not call `Optimizer.__init__`, as is common (Zhang et al., arXiv:1907.08610)."""
+
+    def __init__(self, inner, period=3):
+        self.inner = inner
+        self.period = period
+        self.count = 0
+        self.slow = [p.detach().clone() for p in self.param_groups[0]["params"]]
+
+    @property
+    def param_groups(self):
+        return self.inner.param_groups
+
+    @property
+    def state(self):
+        return self.inner.state
+
+    def zero_grad(self, set_to_none=True):
+        self.inner.zero_grad(set_to_none)
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        self.inner.step()
+        self.count += 1
+        if self.count % self.period == 0:
+            for p, slow in zip(self.param_groups[0]["params"], self.slow, strict=True):
+                p.copy_(slow.lerp_(p.to(slow), 0.5))
+
+    def state_dict(self):
+        return {**self.inner.state_dict(), "count": self.count, "slow": self.slow}
+
+    def load_state_dict(self, state):
+        self.inner.load_state_dict(state)
+        self.count = state["count"]
+        self.slow = copy.deepcopy(state["slow"])
+
+
 def tied():
     model = nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 4))
     model[2].weight = model[0].weight
@@ -100,7 +138,8 @@ class Script:
         return torch.cat([p.detach().flatten() for p in self.parameters])
 
     def backward(self, factor=1.0):
-        (factor * self.model(torch.randn(3, 4, dtype=torch.float64)).square().mean()).backward()
+        inputs = torch.randn(3, 4, dtype=torch.float64).to(self.parameters[0].dtype)
+        (factor * self.model(inputs).square().mean()).backward()
 
 
 def plain_step(script):
@@ -259,6 +298,30 @@ def swap_weights_for_validation(script):
 
 def freeze_or_thaw(script):
     script.parameters[-1].requires_grad ^= True
+
+
+def roll_back_after_nan(script):
+    """One rank has a bad batch soon after a checkpoint, so that loading it is only a small write on the others."""
+    weights, state = copy.deepcopy((script.model.state_dict(), script.optimizer.state_dict()))
+    bad_rank, later_steps = torch.randint(hvd.size(), ()).item(), torch.randint(3, ()).item()
+    for factor in [1.0, math.nan if hvd.rank() == bad_rank else 1.0] + [1.0] * later_steps:
+        script.optimizer.zero_grad()
+        script.backward(factor)
+        script.optimizer.step()
+        hvd.allreduce(torch.zeros(1))
+    script.model.load_state_dict(weights)
+    script.optimizer.load_state_dict(state)
+
+
+def convert_for_good(script):
+    script.model.float()
+    for entries in script.optimizer.state.values():
+        entries.update({name: value.float() for name, value in entries.items() if torch.is_tensor(value)})
+
+
+def convert_and_back(script):
+    dtype = script.parameters[0].dtype
+    script.model.to(torch.float64 if dtype == torch.float32 else torch.float32).to(dtype)
 
 
 STEPS = [plain_step, accumulated_step, clipped_step, frozen_step]

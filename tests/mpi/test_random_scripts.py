@@ -46,6 +46,11 @@ def paths(spec):
     return ["rows"] + ["slices", "messages", *overlaps, *others] * (not method.centralized)
 
 
+def wrapper_of(seed):
+    """Return where a script has Lookahead: inside of the distributed optimizer, outside of it, or nowhere."""
+    return ("inside", "outside", None)[seed % 3]
+
+
 @pytest.fixture(params=[(s, path, i) for s in SPECS for path in paths(s) for i in SEEDS], ids=str)
 def case(request, here, monkeypatch):
     """The spec of an algorithm, a seed, and a distributed script."""
@@ -58,6 +63,8 @@ def case(request, here, monkeypatch):
     method, seed = algorithm(spec), zlib.crc32(f"{request.node.name} {here.size}".encode())
     may_keep_weights = "equal_data" in request.node.name and is_like_plain(spec)
     script = Script(seed, not method.capabilities.has_own_momentum, may_keep_weights)
+    if "wrappers" in request.node.name and wrapper_of(seed) == "inside":
+        script.optimizer = actions.Lookahead(script.optimizer)
     graph = "node_peers:ranks_per_node=2" if "node_peers" in path else "ring:weights=lazy"
     hvd.DistributedOptimizer(
         script.optimizer,
@@ -167,3 +174,25 @@ def test_parameters_stay_where_they_are_and_at_a_rate_of_zero_as_they_were_writt
         assert places[0] == places[1] == places[2] or isinstance(script.optimizer, actions.ReplacingSGD)
     if all(write is not actions.load_vector for write, *_ in seen):
         assert [p.untyped_storage().nbytes() for p in script.parameters] == [p.nbytes for p in script.parameters]
+
+
+@pytest.mark.filterwarnings("ignore:rank .*not finite")
+def test_wrappers_rollbacks_and_conversions_leave_the_model_that_a_script_gets_alone(here, case):
+    spec, seed, script = case
+    draw = random.Random(seed)
+    twin = Script(seed, not algorithm(spec).capabilities.has_own_momentum)
+    if wrapper_of(seed):
+        twin.optimizer = actions.Lookahead(twin.optimizer)
+    if wrapper_of(seed) == "outside":
+        script.optimizer = actions.Lookahead(script.optimizer)
+    done = [actions.plain_step] * draw.randint(1, 3)
+    for event in draw.sample([actions.roll_back_after_nan, actions.convert_for_good, actions.convert_and_back], 3):
+        done += [event] + [actions.plain_step] * draw.randint(1, 3)
+    for number, action in enumerate(done):
+        do(action, seed + number, script, twin)
+    with hvd.averaged(script.model):
+        mean = script.values()
+    names = [action.__name__ for action in done]
+    assert mean.dtype == torch.float32 and mean.isfinite().all(), names
+    if is_like_plain(spec):
+        torch.testing.assert_close(mean, twin.values(), rtol=1e-4, atol=1e-5, msg=lambda text: f"{text}\n{names}")

@@ -49,3 +49,34 @@ def test_a_script_continues_its_stored_states_with_the_previous_default(run):
     for found, then in zip(json.loads(job.out), expected, strict=True):
         assert found["parameters"] == pytest.approx(then["parameters"], abs=1e-6)
     assert "hvd_gossip: algorithm dpsgd, since" in job.err and "'dpsgd:gain=true'" in job.err
+
+
+@pytest.mark.parametrize("name", ["default", "adamw_delayed"])
+def test_a_stored_run_of_the_default_goes_on_in_the_middle_of_its_epoch(train, tmp_path, monkeypatch, name):
+    folder = shutil.copytree(ROOT / "tests/released/stored_2d6ca6c", tmp_path / "stored")
+    monkeypatch.chdir(folder)
+    expected = json.loads((folder / "expected.json").read_text())["runs"][name]
+    stored = records(folder / name)
+    job = train(expected["ranks"], *expected["options"].split(), "--run", name).check()
+    assert f"{len(stored)} of 6 epochs are already done, and" in job.out
+    resumed = records(folder / name)
+    assert resumed[: len(stored)] == stored
+    # Other processors round differently.
+    for entry, value in expected["resumed_last_record"].items():
+        assert resumed[-1][entry] == pytest.approx(value, abs=0.01)
+
+
+def test_a_script_continues_its_stored_states_of_the_default(run):
+    folder = ROOT / "tests/released/stored_2d6ca6c"
+    expected = json.loads((folder / "expected.json").read_text())["script"]
+    job = run(4, folder / "script.py", folder / "script").check()
+    for found, then in zip(json.loads(job.out), expected, strict=True):
+        assert found["losses"] == pytest.approx(then["losses"], abs=1e-5)
+        assert found["parameters"] == pytest.approx(then["parameters"], abs=1e-5)
+
+
+def test_a_sharded_script_continues_its_stored_replicas(run):
+    folder = ROOT / "tests/released/stored_2d6ca6c"
+    expected = json.loads((folder / "expected.json").read_text())["sharded"]
+    job = run(4, folder / "sharded.py", folder / "sharded").check()
+    assert json.loads(job.out) == [pytest.approx(losses, abs=1e-5) for losses in expected]

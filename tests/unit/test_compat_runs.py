@@ -92,6 +92,14 @@ def test_stored_runs_of_the_previous_default_are_reported_under_its_name():
     assert found[0].label == "dpsgd, exponential"
 
 
+def test_stored_runs_that_a_signal_has_stopped_are_reported(enter, capsys):
+    enter("stored_2d6ca6c")
+    expected = json.loads(Path("expected.json").read_text())["runs"]
+    main(["report", *expected])
+    shown = capsys.readouterr().out
+    assert all(f"{100 * run['last_stored_record']['accuracy']:.2f}" in shown for run in expected.values()), shown
+
+
 def test_a_report_shows_the_learning_rate_that_an_experiment_chose():
     data = groups.load([RELEASED / "small_0c97a42/tuned"])
     assert [run.folder.name for run in data.runs] == ["Local-n4-s1-r0.1", "Local-n4-s2-r0.1"]

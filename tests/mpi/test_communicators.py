@@ -82,6 +82,13 @@ def test_nothing_is_freed_after_a_wait_was_interrupted_on_one_rank():
     assert ranks.comm and graph
 
 
+def test_graphs_that_are_built_after_an_interrupted_wait_are_freed():
+    with World() as ranks, DistGraphs(ranks) as graphs:
+        communicators.abandon_all()
+        graph = graphs[ring(SIZE)]
+    assert not graph
+
+
 @needs_others
 def test_a_rank_that_comes_early_goes_on_and_keeps_answering(monkeypatch):
     class Service:

@@ -171,6 +171,11 @@ class SuperLearnerMixer(RankMixer):
         if self._learner:
             self._learner.meet()
 
+    def free(self) -> None:
+        """End the exchanges between groups before the world does, once all ranks have called `flush`."""
+        if self._learner:
+            self._learner.free()
+
     def any_of_group(self, value: bool) -> bool:
         """Return whether any rank of the group says so."""
         total = self._in_group(lambda group: group.allreduce_sum([value], "take a step with its group")[0])

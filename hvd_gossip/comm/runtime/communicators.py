@@ -19,7 +19,7 @@ import os
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import suppress
 from itertools import compress, count
 from typing import TYPE_CHECKING, Any, Protocol
@@ -37,9 +37,9 @@ __all__ = [
     "Service",
     "abandon_all",
     "finish_sweeps",
-    "is_abandoned",
+    "free_graph",
     "keep_open_buffers",
-    "own_graphs",
+    "own_graph",
     "receive_notices",
     "retire",
     "send_notice",
@@ -80,7 +80,7 @@ class Usage:
         sends: the requests of notices that may still be open.
         unread: the number of notices sent minus the number received. Its sum over all ranks is what is in flight.
         inbox: the sender and the value of each notice that nobody has asked for yet, by kind.
-        graphs: the graph communicators that were built from this one, and are freed with it.
+        graphs: the graph communicators that were built from this one, by id; those that are left are freed with it.
     """
 
     def __init__(self, comm: Intracomm) -> None:
@@ -90,7 +90,7 @@ class Usage:
         self.sends: list[Request] = []
         self.unread = 0
         self.inbox: defaultdict[str, list[tuple[int, Any]]] = defaultdict(list)
-        self.graphs: Iterable[Distgraphcomm] = ()
+        self.graphs: dict[int, Usage] = {}
         self.is_retired = False
         self.is_abandoned = False
         self.is_freed = False
@@ -123,11 +123,13 @@ class Usage:
         return not any(requests) or bool(MPI.Request.Testall(requests))
 
     def free(self) -> None:
-        """Give the communicator back to MPI."""
-        del _usages[id(self.comm)]
-        self.is_freed = True
-        for comm in (*self.graphs, self.comm):
-            comm.Free()
+        """Give the communicator back to MPI, unless requests may have been left on it."""
+        while self.graphs:
+            self.graphs.popitem()[1].free()
+        if not self.is_abandoned:
+            del _usages[id(self.comm)]
+            self.is_freed = True
+            self.comm.Free()
 
 
 def can_free(totals: Sequence[int], size: int) -> bool:
@@ -190,14 +192,20 @@ def retire(comm: Intracomm) -> None:
         _usage_of(comm).is_retired = True
 
 
-def own_graphs(comm: Intracomm, graphs: Iterable[Distgraphcomm]) -> None:
-    """Free the graph communicators that a collection still holds when the one that they were built from is freed."""
-    _usage_of(comm).graphs = graphs
+def own_graph(comm: Intracomm, graph: Distgraphcomm) -> None:
+    """Free a graph communicator with the one that it was built from, unless `free_graph` does so earlier."""
+    _usage_of(comm).graphs[id(graph)] = _usage_of(graph)
+
+
+def free_graph(comm: Intracomm, graph: Distgraphcomm) -> None:
+    """Free a graph communicator that no thread uses. It needs no sweep, since each exchange on it is awaited."""
+    if graph:
+        _usage_of(comm).graphs.pop(id(graph)).free()
 
 
 def keep_open_buffers() -> None:
     """Keep the buffers of open collectives forever: MPI is finalized only after Python has freed its objects."""
-    for usage in _usages.values():
+    for usage in list(_usages.values()):
         for request, buffer in usage.collectives:
             if request or usage.is_abandoned:
                 ctypes.pythonapi.Py_IncRef(ctypes.py_object(buffer))
@@ -207,11 +215,6 @@ def abandon_all() -> None:
     """Never free the communicators that exist now: an interrupted wait has left requests on one of them."""
     for usage in list(_usages.values()):
         usage.is_abandoned = True
-
-
-def is_abandoned(comm: Intracomm) -> bool:
-    """Return whether a wait has been interrupted since a communicator was created."""
-    return bool(comm) and _usage_of(comm).is_abandoned
 
 
 class Communicators:
@@ -284,7 +287,7 @@ class Communicators:
                 return
             self._sweeps.popleft()
         _sweeping.remove(self)
-        if self._is_closed and not is_abandoned(self._sweeps_comm):
+        if self._is_closed:
             _usage_of(self._sweeps_comm).free()
 
     def _sweep(self, usages: list[Usage], services: list[Service]) -> Iterator[None]:
@@ -347,6 +350,9 @@ def finish_sweeps(ranks: Intracomm | None = None) -> None:
     awaited = [owner for owner in _sweeping if not owner.is_overdue or (ranks and owner.has_ranks_of(ranks))]
     deadline = time.monotonic() + SWEEP_SECONDS
     for polls in count():
+        # Horovod, where it has started MPI, may end it at any time.
+        if MPI.Is_finalized():
+            return
         with _sweep_lock:
             for owner in _sweeping.copy():
                 owner.advance()

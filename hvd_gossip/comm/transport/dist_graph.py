@@ -59,8 +59,6 @@ class DistGraphs:
         self.built = 0
         self._cache: OrderedDict[Hashable, Distgraphcomm] = OrderedDict()
         self._last: tuple[Topology | None, Any] = None, None
-        # A cleanup of the world could run while a thread still averages on one of them.
-        communicators.own_graphs(self.comm, self._cache.values())
 
     def __getitem__(self, topology: Topology) -> Distgraphcomm:
         if topology is self._last[0]:
@@ -70,13 +68,19 @@ class DistGraphs:
         if key not in self._cache:
             self._last = None, None
             while len(self._cache) >= self.limit:
-                self._free_graph(self._cache.popitem(last=False)[1])
+                communicators.free_graph(self.comm, self._cache.popitem(last=False)[1])
             row = without_neighbors(topology.row(self.world.rank), self._exclude)
-            self._cache[key] = build(self._checks, row, topology.name)
+            self._cache[key] = self._build(row, topology.name)
             self.built += 1
         self._cache.move_to_end(key)
         self._last = topology, self._cache[key]
         return self._cache[key]
+
+    def _build(self, row: Row, name: str) -> Distgraphcomm:
+        graph = build(self._checks, row, name)
+        # A cleanup of the world could free it while a thread still averages on it.
+        communicators.own_graph(self.comm, graph)
+        return graph
 
     def neighbors(self, topology: Topology, row: Row, nbytes: int) -> Neighbors:
         """Return the way to the neighbors of this rank's row for vectors of so many bytes."""
@@ -91,23 +95,18 @@ class DistGraphs:
     @contextmanager
     def of_row(self, row: Row) -> Iterator[Distgraphcomm]:
         """Build the communicator of the graph in which this rank has this row, for one use."""
-        graph = build(self._checks, row, "of this call")
+        graph = self._build(row, "of this call")
         try:
             yield graph
         finally:
-            self._free_graph(graph)
+            communicators.free_graph(self.comm, graph)
 
     def free(self) -> None:
         """Free every communicator before the world does; no thread may use one. Calling it again does nothing."""
         self._last = None, None
         while self._cache:
-            self._free_graph(self._cache.popitem()[1])
+            communicators.free_graph(self.comm, self._cache.popitem()[1])
         communicators.retire(self.comm)
-
-    def _free_graph(self, graph: Distgraphcomm) -> None:
-        # Every exchange on a graph is awaited, so it needs no sweep. Only an interrupted wait leaves one open.
-        if graph and not communicators.is_abandoned(self.comm):
-            graph.Free()
 
     def __enter__(self) -> DistGraphs:
         return self

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import lru_cache
 
 import numpy as np
 
@@ -77,7 +78,8 @@ def cut(order: np.ndarray, count: int) -> np.ndarray:
     return numbered(groups.tolist())
 
 
-def draw_orders(count: int) -> list[np.ndarray]:
+@lru_cache(maxsize=8)
+def draw_orders(count: int) -> Sequence[np.ndarray]:
     """Return an order of the nodes for each round of the longest cycle.
 
     All levels cut the same orders, so that a node meets few different peers in the whole run.

@@ -133,21 +133,49 @@ def execute(arguments: list[str]) -> None:
     exec(compile(code, getattr(main, "__file__", "<string>"), "exec"), main.__dict__)
 
 
+def keep_libraries(names: list[str]) -> None:
+    """Keep Python from taking modules apart when it ends, which takes longer than most tests' scripts."""
+    import ctypes
+
+    modules = [sys.modules.pop(name, None) for name in names]
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(modules))
+
+
+def skip_destructors() -> None:
+    """Let a process end before the C++ destructors of the libraries that are loaded now, for the same reason."""
+    import ctypes
+
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "on_exit"):
+        libc.on_exit(libc._exit, None)
+
+
 if __name__ == "__main__":
     if sys.argv[2:]:
         request(sys.argv[1], sys.argv[2:])
     # The server is given the number of a file descriptor, that of the listening socket.
     import gc
+    import importlib
+    from functools import partial
 
     for name in LIBRARIES:
         __import__(name)
+    others = {*sys.stdlib_module_names, "__main__"}
+    libraries = [name for name in sys.modules if name.partition(".")[0] not in others]
+    skip_destructors()
     listener = socket.socket(fileno=int(sys.argv[1]))
-    # The first process compiles the package for all others, without leaving files in the checkout.
-    sys.dont_write_bytecode, sys.pycache_prefix = False, f"{listener.getsockname()}.pycache"
+    if sys.dont_write_bytecode:
+        # The first process compiles the package for all others, without leaving files in the checkout.
+        sys.dont_write_bytecode, sys.pycache_prefix = False, f"{listener.getsockname()}.pycache"
     for name in ROOMS:
         __import__(f"hvd_gossip.{name}")
+    # The package's own last handlers, which are registered later, run earlier and may still import something.
+    process = importlib.import_module("hvd_gossip.comm.runtime.process")
+    process.after_exit_handlers(partial(keep_libraries, libraries))
     # The first parser is slow: it imports what reads the docstrings of options.
     sys.modules["hvd_gossip.cli.parsers"].make_parser("train")
+    for ranks in range(1, 5):
+        sys.modules["hvd_gossip.graphs.families.group_cycle"].draw_orders(ranks)
     # What is frozen is not looked through, and so not copied, when a forked process ends.
     gc.freeze()
     execute(serve(listener))

@@ -41,6 +41,12 @@ class Job:
         return self
 
 
+def restore_signals() -> None:
+    """Processes that a shell starts in the background begin with interrupts ignored."""
+    for number in (signal.SIGINT, signal.SIGHUP):
+        signal.signal(number, signal.SIG_DFL)
+
+
 def start(n: int, *command: str | Path, **environment: str) -> subprocess.Popen[str]:
     """Start a command on n ranks, or without mpirun for n = 0."""
     launcher = ["mpirun", "-n", str(n)] if n else []
@@ -50,8 +56,7 @@ def start(n: int, *command: str | Path, **environment: str) -> subprocess.Popen[
         stderr=subprocess.PIPE,
         text=True,
         env={**os.environ, **environment},
-        # Processes that a shell starts in the background begin with interrupts ignored.
-        preexec_fn=lambda: [signal.signal(number, signal.SIG_DFL) for number in (signal.SIGINT, signal.SIGHUP)],
+        preexec_fn=restore_signals,
     )
 
 
@@ -124,6 +129,7 @@ def forked_python(folder: Path) -> Iterator[tuple[str, ...]]:
     path, server = folder / "socket", Path(__file__).with_name("fork_server.py")
     with socket.create_server(str(path), family=socket.AF_UNIX, backlog=64) as listener:
         command = [sys.executable, server, str(listener.fileno())]
-        process = subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=[listener.fileno()], start_new_session=True)
+        options = {"pass_fds": [listener.fileno()], "start_new_session": True, "preexec_fn": restore_signals}
+        process = subprocess.Popen(command, stdin=subprocess.PIPE, **options)
     with process:
         yield sys.executable, "-I", "-S", str(server), str(path)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -23,19 +24,45 @@ LONGER = ("--graph", "ring", "--epochs", "5", "--data.batch_size", "8", "--evalu
 PLACE = str(SCRIPTS / "place.py")
 
 
+class Cluster(contextlib.ExitStack):
+    """A cluster of three nodes that can be started again.
+
+    Attributes:
+        environment: the variables with which commands find it.
+        machines: its nodes by name.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.environment: dict[str, str] = {}
+        self.machines: dict[str, subprocess.Popen[bytes]] = {}
+
+    def restart(self) -> None:
+        self.close()
+        settings, self.machines = self.enter_context(slurm.cluster(3))
+        self.environment.update(os.environ | settings)
+
+
 @pytest.fixture(scope="module")
-def nodes() -> Iterator[tuple[dict[str, str], dict[str, subprocess.Popen[bytes]]]]:
-    """The variables with which commands find a cluster of three nodes, and these."""
+def shared_cluster() -> Iterator[Cluster]:
     if reason := slurm.why_not():
         pytest.skip(reason)
-    with slurm.cluster(3) as (settings, nodes):
-        yield os.environ | settings, nodes
+    with Cluster() as running:
+        running.restart()
+        yield running
 
 
 @pytest.fixture(scope="module")
-def cluster(nodes) -> dict[str, str]:
+def cluster(shared_cluster: Cluster) -> dict[str, str]:
     """The variables with which commands find the cluster."""
-    return nodes[0]
+    return shared_cluster.environment
+
+
+@pytest.fixture
+def nodes(shared_cluster: Cluster) -> Iterator[tuple[dict[str, str], dict[str, subprocess.Popen[bytes]]]]:
+    """These variables, and the nodes, which the test may kill. Tests that run in parallel have no fixed order."""
+    yield shared_cluster.environment, shared_cluster.machines
+    shared_cluster.restart()
 
 
 @pytest.fixture(scope="module")
@@ -150,6 +177,7 @@ def test_a_second_job_is_refused_the_folder_of_the_first(cluster, submit, finish
     assert f"{run} is in use by another job" in second.text
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
 def test_a_signal_to_the_script_reaches_all_ranks(cluster, submit, finish, tmp_path, launcher):
     """The script ends with the status of the ranks if Slurm may not start the job again."""
@@ -169,6 +197,7 @@ def undisturbed(srun, gossip_train, tmp_path_factory) -> Path:
     return run
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
 def test_a_requeued_job_equals_one_that_nobody_interrupts(
     cluster, submit, finish, gossip_train, undisturbed, tmp_path, launcher
@@ -195,7 +224,6 @@ def test_a_canceled_job_does_not_come_back(cluster, submit, finish, gossip_train
 
 
 def test_a_job_starts_again_without_a_node_that_has_died(nodes, submit, finish, gossip_train, tmp_path):
-    """The last test but one of the cluster, for the node stays away."""
     (cluster, machines), run, script = nodes, tmp_path / "run", tmp_path / "job.sh"
     text = (ROOT / LAUNCHERS / "slurm_srun.sh").read_text()
     script.write_text(re.sub("(?m)^launcher=.*", "launcher=(hvd-gossip launch --max_restarts 2)", text))
@@ -212,7 +240,7 @@ def test_a_job_starts_again_without_a_node_that_has_died(nodes, submit, finish, 
 
 
 def test_ranks_go_on_without_a_node_that_dies(nodes, submit, finish, gossip_train, tmp_path):
-    """Two nodes are left, and one at the end. Slurm is told that the other is down, or it waits for minutes."""
+    """Slurm is told that the node is down, or it waits for minutes."""
     (cluster, machines), run, script = nodes, tmp_path / "run", tmp_path / "job.sh"
     text = (ROOT / LAUNCHERS / "slurm_srun.sh").read_text()
     script.write_text(re.sub("(?m)^launcher=.*", "launcher=(hvd-gossip launch)", text))

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from mpi4py import MPI
 
 DOCS = Path(__file__).parents[1] / "docs"
 
@@ -19,7 +18,7 @@ def needs(*packages: str) -> list[pytest.MarkDecorator]:
     missing = [package for package in packages if importlib.util.find_spec(package) is None]
     return [
         pytest.mark.skipif(bool(missing), reason=f"{', '.join(missing)} is not installed"),
-        pytest.mark.skipif(MPI.COMM_WORLD.Get_size() != 2, reason="two ranks show it, and the imports take long"),
+        pytest.mark.ranks(2, reason="two ranks show it, and the imports take long"),
         pytest.mark.filterwarnings("ignore"),
     ]
 

@@ -1,23 +1,74 @@
-"""The option `--quick`: the first case of each test that is not slow, and at least one test of each file."""
+"""Which cases run: cross products pairwise by default, fewer with --sample or --quick, and all with --exhaustive."""
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 import pytest
+from case_selection import every, factors, pairwise
 from hypothesis import settings
 
-# A property test draws the same cases in every run, so that a failure belongs to a change.
-settings.register_profile("seeded", derandomize=True, deadline=None)
-settings.load_profile("seeded")
+from hvd_gossip.comm.runtime import launcher
+
+SAMPLE_STRIDE = 7
+"""A prime, so that a sample does not keep meeting the same value of a short factor."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick", action="store_true", help="run the first case of each test that is not slow")
+    parser.addoption("--sample", action="store_true", help="run a seventh of the cases of each test, and at least one")
+    parser.addoption("--exhaustive", action="store_true", help="run all cases, and the tests marked exhaustive")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    # A property test draws the same cases in every run, so that a failure belongs to a change.
+    examples = 100 if config.option.exhaustive else 30
+    settings.register_profile("seeded", derandomize=True, deadline=None, max_examples=examples)
+    settings.load_profile("seeded")
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if not config.option.quick:
+    found = launcher.read_variable(launcher.SIZE)
+    ranks = found[1] if found else 1
+    for item in items:
+        if (mark := item.get_closest_marker("ranks")) and ranks not in mark.args:
+            item.add_marker(pytest.mark.skip(reason=mark.kwargs["reason"]))
+        if item.get_closest_marker("exhaustive") and not config.option.exhaustive:
+            item.add_marker(pytest.mark.skip(reason="takes long, and runs with --exhaustive"))
+    if config.option.quick:
+        kept = first_cases(items)
+    elif config.option.exhaustive:
         return
+    else:
+        kept = {case for cases in by_test(items) for case in choose(cases, config.option.sample, ranks)}
+    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+    items[:] = [item for item in items if item in kept]
+
+
+def by_test(items: list[pytest.Item]) -> list[list[pytest.Item]]:
+    """Return the cases of each test function."""
+    tests = defaultdict(list)
+    for item in items:
+        tests[item.nodeid.partition("[")[0]].append(item)
+    return list(tests.values())
+
+
+def choose(cases: list[pytest.Item], is_sample: bool, ranks: int) -> list[pytest.Item]:
+    """Return the cases of one test that run on so many ranks."""
+    if len(factors(cases[0])) > 2:
+        cases = pairwise({case: factors(case) for case in cases})
+    if mark := cases[0].get_closest_marker("sampled"):
+        cases = every(mark.args[0], cases, **mark.kwargs)
+    if not is_sample:
+        return cases
+    # A case that cannot run on more ranks would be in no complete run.
+    needed = [case for case in cases if (mark := case.get_closest_marker("ranks")) and max(mark.args) == ranks]
+    return needed + every(SAMPLE_STRIDE, cases, shift=ranks)
+
+
+def first_cases(items: list[pytest.Item]) -> set[pytest.Item]:
+    """Return the first case of each test that is not slow, and at least one test of each file."""
     first = {}
     with_fast_tests = {item.path for item in items if not item.get_closest_marker("slow")}
     for item in items:
@@ -25,6 +76,4 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             first.setdefault(item.path, item)
         elif not item.get_closest_marker("slow"):
             first.setdefault(item.nodeid.partition("[")[0], item)
-    kept = set(first.values())
-    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
-    items[:] = first.values()
+    return set(first.values())

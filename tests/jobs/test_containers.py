@@ -35,6 +35,7 @@ SECONDS_KEPT = 7 * 86400
 OWN_MEMORY = ["--tmpfs", "/dev/shm"]
 OWN_NAMESPACES = ["--unshare-pid", "--unshare-ipc"]
 MESSAGES = "Ranks on the same node will send messages instead"
+pytestmark = pytest.mark.exhaustive
 
 
 def read_definition() -> dict[str, str]:

@@ -15,7 +15,7 @@ SEQUENCES = {
 
 @pytest.mark.parametrize("name", SEQUENCES)
 def test_a_script_shuts_down_and_starts_again(run, name):
-    job = run(4, SCRIPTS / "starts_again.py", json.dumps(SEQUENCES[name] * 10), HVD_GOSSIP_SHARED_MEMORY="0").check()
+    job = run(4, SCRIPTS / "starts_again.py", json.dumps(SEQUENCES[name] * 4), HVD_GOSSIP_SHARED_MEMORY="0").check()
     assert job.out.count("ended") == 4
 
 

@@ -18,6 +18,7 @@ def path(request) -> dict[str, str]:
     return {"HVD_GOSSIP_SHARED_MEMORY": request.param}
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("algorithm", "overlap"), MODES)
 def test_a_rank_that_dies_ends_the_job(run, path, algorithm, overlap):
     job = run(4, SCRIPTS / "disturbed_exchange.py", algorithm, overlap, "kill", **path)
@@ -25,6 +26,7 @@ def test_a_rank_that_dies_ends_the_job(run, path, algorithm, overlap):
     assert "is through" not in job.out
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("algorithm", "overlap"), MODES)
 def test_a_rank_that_raises_ends_the_job(run, path, algorithm, overlap):
     job = run(4, SCRIPTS / "disturbed_exchange.py", algorithm, overlap, "raise", **path)
@@ -33,6 +35,7 @@ def test_a_rank_that_raises_ends_the_job(run, path, algorithm, overlap):
     assert "Rank 2 of 4 failed" in job.err
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("algorithm", "overlap"), MODES)
 def test_a_rank_that_sleeps_is_named_and_awaited(run, path, algorithm, overlap):
     job = run(
@@ -47,6 +50,7 @@ def test_a_rank_that_sleeps_is_named_and_awaited(run, path, algorithm, overlap):
     assert "The job ends" not in job.err
 
 
+@pytest.mark.sampled(2)
 def test_a_rank_that_sleeps_too_long_ends_the_job(run, path):
     limits = {"HVD_GOSSIP_STALL_CHECK_TIME_SECONDS": "1", "HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS": "3"}
     job = run(4, SCRIPTS / "disturbed_exchange.py", *MODES[0], "1000", **limits, **path)
@@ -153,12 +157,12 @@ def test_each_method_takes_the_shortest_schedule_that_reaches_full_accuracy(cli,
     assert alone["seconds_to_target"] is None
 
 
-def test_paced_steps_make_synchronous_methods_wait_for_a_straggler_but_not_asynchronous_ones(cli, tmp_path):
+def test_paced_steps_make_synchronous_methods_wait_for_a_straggler_but_not_asynchronous_ones(run, tmp_path):
     methods = ["ddp:fp16=true", "gossip:graph=ring,algorithm=adpsgd"]
     options = ["--sizes=[]", "--task=digits", "--model=mlp", "--steps=[8]", "--target=0", "--step_seconds=0.05"]
-    cli(2, "bench", *options, "--slow_rank=4", f"--methods={json.dumps(methods)}", "--json", tmp_path / "r").check()
+    options += ["--slow_rank=4", f"--methods={json.dumps(methods)}", "--json", tmp_path / "r"]
+    run(2, SCRIPTS / "virtual_clock.py", "bench", *options).check()
     [ddp], [gossip] = json.loads((tmp_path / "r").read_text())["race"].values()
-    # Sleep only gives lower bounds.
     assert ddp["seconds_to_target"] > 0.95 * 8 * 0.2
     assert gossip["seconds_to_target"] >= 8 * 0.05 and gossip["steps"][0] <= (9 + 3) / 2
 

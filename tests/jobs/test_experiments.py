@@ -7,7 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from harness import LIMIT, ROOT
+
+pytestmark = pytest.mark.exhaustive
 
 
 def experiment(name: str, *options: str) -> list[list[str]]:

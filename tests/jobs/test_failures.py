@@ -39,6 +39,7 @@ def test_an_error_in_a_thread_ends_the_job(run):
     assert "ArithmeticError: in a thread" in job.err
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("status", "expected"), [(3, 3), ("no data on this rank", 1)])
 def test_a_rank_that_leaves_with_an_error_ends_the_job(run, status, expected):
     job = run(4, SCRIPTS / "fails_in_a_step.py", "dpsgd", json.dumps(status))
@@ -64,6 +65,7 @@ def test_a_rank_that_waits_long_names_the_missing_rank(run):
     assert job.err.count(warning) == 1
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_to_mpirun_ends_every_rank(number):
     process = start(2, sys.executable, SCRIPTS / "forever.py")
@@ -106,6 +108,7 @@ def undisturbed(train, tmp_path_factory):
     return run
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["rank_00001.pt", "manifest.json"])
 def test_a_rank_killed_in_a_checkpoint_leaves_a_run_that_goes_on_as_if_undisturbed(
     run, train, undisturbed, tmp_path, name
@@ -120,6 +123,7 @@ def test_a_rank_killed_in_a_checkpoint_leaves_a_run_that_goes_on_as_if_undisturb
     assert all((place / "manifest.json").exists() for place in (folder / "checkpoints").iterdir())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["rank_00001.pt", "manifest.json", "about.json", "metrics.jsonl"])
 def test_a_full_disk_ends_the_job_with_one_line_that_names_the_file(run, tmp_path, name):
     job = run(

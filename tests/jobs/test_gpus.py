@@ -10,6 +10,7 @@ OPTIONS = ["--task", "digits", "--graph", "random_ring", "--device", "cpu", "--p
 CHECK = ROOT / "mpi_scripts" / "benchmarks" / "gpu_check.sh"
 
 
+@pytest.mark.exhaustive
 def test_the_check_of_a_machine_gives_its_verdicts(tmp_path):
     out, _ = (process := start(0, "bash", CHECK, tmp_path / "check.txt")).communicate(timeout=600)
     assert process.returncode == 0 and out == (tmp_path / "check.txt").read_text(), out
@@ -28,6 +29,7 @@ def test_the_check_of_sharded_replicas_says_why_it_is_skipped():
     assert "SKIP all: sharded replicas need an even number of at least 4 ranks, but there are 2" in job.out
 
 
+@pytest.mark.exhaustive
 def test_the_benchmark_of_sharded_replicas_holds_the_default_at_pairs():
     options = ["--shard_size", "2", "--width", "16", "--layers", "2", "--seconds", "0"]
     job = finish(start(4, "python", CHECK.with_name("sharded_step.py"), *options)).check()

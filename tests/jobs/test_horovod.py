@@ -43,6 +43,7 @@ def train(run, n: int, checkpoint: Path, module: str = "horovod.torch", norm: st
     return result
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("n", "loss_of_accuracy"), [(2, 0.02), (4, 0.1)])
 def test_a_horovod_script_turns_decentralized_by_its_import_line(run, tmp_path, n, loss_of_accuracy):
     """After so few steps, 42 on four ranks, replicas are still apart."""

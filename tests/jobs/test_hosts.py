@@ -83,6 +83,7 @@ def test_a_placement_changes_what_leaves_a_host_and_nothing_else(train, tmp_path
     assert sent[1] < 0.75 * sent[0]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["auto", "dpsgd"])
 def test_by_default_one_model_leaves_a_host_in_a_step_and_a_run_keeps_its_graph(train, tmp_path, algorithm):
     options = ("--algorithm", algorithm, "--epochs", "2", "--data.batch_size", "4", "--progress", "lines")

@@ -26,6 +26,7 @@ from harness import (
 OPTIONS = ["--graph", "random_ring", "--epochs", "3", "--data.batch_size", "8", "--norms_every", "7"]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("algorithm", ["dpsgd", "gradient_tracking", "allreduce"])
 def test_a_run_resumed_within_an_epoch_equals_the_undisturbed_one(train, tmp_path, algorithm):
     """The newest checkpoints are removed until one within an epoch is left."""
@@ -41,6 +42,7 @@ def test_a_run_resumed_within_an_epoch_equals_the_undisturbed_one(train, tmp_pat
     assert_same_run(run, tmp_path / "whole")
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("algorithm", ["dpsgd", "adpsgd"])
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
 def test_a_signal_saves_within_the_epoch_and_ends_with_status_75(start_cli, tmp_path, algorithm, number):
@@ -61,6 +63,7 @@ def test_a_signal_saves_within_the_epoch_and_ends_with_status_75(start_cli, tmp_
     assert (newest_checkpoint(run) / "manifest.json").exists()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
 def test_workers_outlast_a_signal_to_all_processes_of_a_rank(tmp_path, number):
     process = start(1, "hvd-gossip", "train", "--epochs", "400", "--data.workers", "1", "--run", tmp_path)
@@ -114,6 +117,7 @@ def test_launch_starts_a_run_again_whose_rank_has_died(train, python, tmp_path):
     assert_same_run(run, tmp_path / "whole")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["dpsgd", "adpsgd"])
 def test_a_simulation_goes_on_within_an_epoch(simulate, tmp_path, algorithm):
     options = ["-n", "4", *OPTIONS[:-2], "--epochs", "2", "--algorithm", algorithm]
@@ -155,6 +159,7 @@ def of_four_ranks(train, tmp_path_factory):
     return run
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("n", [2, 6])
 def test_another_number_of_ranks_goes_on_from_the_mean(train, simulate, of_four_ranks, tmp_path, n):
     """Saved by 4 ranks after 2 of 3 epochs; on ranks and in the simulator."""
@@ -191,6 +196,7 @@ def test_a_run_starts_from_the_mean_of_another(train, of_four_ranks, tmp_path):
     assert job.status == 2 and "Expected a folder written by hvd-gossip train" in job.err
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("algorithm", "length", "backend"),
     [

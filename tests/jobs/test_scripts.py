@@ -230,7 +230,7 @@ def test_the_commands_of_the_readme_run_and_learn(cli, tmp_path, monkeypatch):
     ):
         words = [path for word in line.split() for path in (sorted(tmp_path.glob(word)) if "*" in word else [word])]
         # Most of the time would go into evaluating every replica after every epoch, which changes no step.
-        cli(int(n or 0), *words, *["--evaluate_every=10"] * (words[0] == "simulate")).check()
+        cli(int(n or 0), *words, *["--evaluate_every=99"] * (words[0] in ("train", "simulate"))).check()
     accuracies = [records(run)[-1]["accuracy"] for run in (tmp_path / "runs").iterdir()]
     assert len(accuracies) == 4 and min(accuracies) >= 0.9
     assert (tmp_path / "page/report.html").exists()

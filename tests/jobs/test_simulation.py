@@ -23,6 +23,7 @@ EVALUATED = {"metric", "accuracy", "accuracy_mean", "accuracy_worst", "accuracy_
 CLOSE = ("train_loss", "train_loss_replicas", "loss", "loss_replicas", "consensus_distance")
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize(
     "options",
     [

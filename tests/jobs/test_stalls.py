@@ -21,6 +21,7 @@ WHERE = {
 }
 
 
+@pytest.mark.sampled(3, shift=1)
 @pytest.mark.parametrize(
     ("n", "operation", "rank", "ending"),
     [
@@ -48,6 +49,7 @@ def test_a_rank_that_ends_while_others_need_it_ends_the_job(run, n, operation, r
     assert "Traceback" not in job.err
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("n", "pair"),
     [
@@ -74,6 +76,7 @@ def test_ranks_in_different_operations_end_the_job(run, n, pair):
     assert re.search(pattern, lines[0]), lines[0]
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("n", [2, 4])
 def test_ranks_that_come_late_or_end_early_are_no_failure(run, n):
     """They compute for longer than others wait before they are inspected, and join, end and stop at different times."""

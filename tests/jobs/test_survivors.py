@@ -25,6 +25,7 @@ def survive(python: tuple[str, ...]) -> Callable[..., Job]:
     return lambda *arguments, **environment: finish(start(0, *MPIRUN, *python, *arguments, **environment))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("algorithm", "graph", "group_size", "shared"),
     [
@@ -44,6 +45,7 @@ def test_survivors_reach_the_minimum_of_their_own_functions(survive, algorithm, 
     assert "rank 0 died; training continues with world size 2" in job.err
 
 
+@pytest.mark.sampled(3, shift=1)
 @pytest.mark.parametrize(
     ("graph", "group_size", "shared"),
     [("ring", "0", "1"), ("random_ring", "0", "0"), ("ring", "2", "1"), ("ring", "2", "0"), ("ring", "4", "1")],
@@ -76,6 +78,7 @@ PATHS = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("path", PATHS)
 def test_another_rank_dies_at_each_stage_of_a_recovery(python, path):
     """The last two ranks are left, and reach the mean of their numbers. Pairs build nothing anew."""
@@ -98,19 +101,24 @@ DELAYED = {"algorithm": "adaptive_groups:delay=true", "overlap": True}
 DEFAULT_PATHS = {
     "votes": (VOTES, {}),
     "statistics": (STATISTICS, {}),
-    "shared memory": (SHARED, {}),
     "messages of pairs": (PAIRS, {"width": 100_000}),
-    "messages of cliques": (CLIQUES, {"level": 1}),
-    "delayed votes": (VOTES, DELAYED),
-    "delayed statistics": (STATISTICS, DELAYED),
     "delayed shared memory": (f"{SHARED},{BACKGROUND}", DELAYED),
     "delayed messages of cliques": (CLIQUES, {**DELAYED, "level": 1}),
 }
+OTHER_DEFAULT_PATHS = {
+    "shared memory": (SHARED, {}),
+    "messages of cliques": (CLIQUES, {"level": 1}),
+    "delayed votes": (VOTES, DELAYED),
+    "delayed statistics": (STATISTICS, DELAYED),
+}
+"""The same points once more, with the other kind of average."""
 
 
-@pytest.mark.parametrize("path", DEFAULT_PATHS)
+@pytest.mark.parametrize(
+    "path", [*DEFAULT_PATHS, *(pytest.param(path, marks=pytest.mark.exhaustive) for path in OTHER_DEFAULT_PATHS)]
+)
 def test_survivors_of_a_death_at_each_point_of_the_default_share_its_state(python, tmp_path, path):
-    points, options = DEFAULT_PATHS[path]
+    points, options = (DEFAULT_PATHS | OTHER_DEFAULT_PATHS)[path]
     command = ("--with-ft", "ulfm", *python, SCRIPTS / "default_deaths.py", tmp_path, points, json.dumps(options))
     n = len(points.split(",")) + 4
     job = finish(start(n, *command, HVD_GOSSIP_SHARED_MEMORY=str(int("messages" not in path)))).check()
@@ -162,6 +170,7 @@ def check_values(job: Job, tolerance: float) -> None:
         assert json.loads(line.split(maxsplit=2)[2]) == pytest.approx([2.0] * 3, abs=tolerance)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("algorithm", "blocks"),
     [("dpsgd", False), ("dpsgd:order=awc", False), ("local_sgd:period=2", True), ("push_sum:stale=true", True)],
@@ -240,6 +249,7 @@ def test_a_job_goes_on_without_the_rank_that_keeps_the_records(python, tmp_path)
     assert records(run)[:5] == lines[:5] and records(run)[-1]["accuracy"] > 0.9
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("groups", [[], ["--group_size", "2"]])
 def test_ranks_without_a_common_clock_share_all_samples_also_without_the_rank_that_counts_them(
     python, tmp_path, groups
@@ -253,6 +263,7 @@ def test_ranks_without_a_common_clock_share_all_samples_also_without_the_rank_th
     assert len(steps) == 2 and sum(steps) == -(-1437 // 32)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("algorithm", "options", "replicas"),
     [

@@ -206,6 +206,7 @@ def test_the_package_runs_as_a_module():
     assert "train" in job.out
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("method", ["forkserver", "spawn"])
 def test_workers_of_a_script_do_not_become_ranks(run, method):
     """A spawned worker imports the script again, hvd_gossip.torch included: that starts no MPI."""

@@ -8,6 +8,7 @@ within a time limit and reports the reason.
 from __future__ import annotations
 
 import gc
+import itertools
 import os
 import shutil
 import sys
@@ -27,6 +28,8 @@ GRACE = float(os.environ.get("HVD_GOSSIP_TEST_GRACE", "20"))
 """Seconds a rank that failed waits for the others to leave the test too."""
 LIMIT = float(os.environ.get("HVD_GOSSIP_TEST_LIMIT", "110"))
 """Seconds a rank that passed waits for the others."""
+FROZEN_EVERY = 25
+TESTS = itertools.count()
 # All ranks shut down together here, and what they have freed by then must not depend on the load of the machine.
 communicators.SWEEP_SECONDS = GRACE
 
@@ -106,7 +109,8 @@ def _collected():
     modules = len(sys.modules)
     yield
     gc.collect()
-    if len(sys.modules) > modules:
+    # Imports and pytest's reports would make each later collection slower.
+    if len(sys.modules) > modules or next(TESTS) % FROZEN_EVERY == 0:
         gc.freeze()
 
 

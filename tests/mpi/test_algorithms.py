@@ -6,67 +6,19 @@ import io
 
 import pytest
 import torch
+from algorithm_entries import ENTRIES, SIZE, STEPS, WHOLE, Quadratic, trajectory
 from graph_specs import GRAPH_SPECS
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.algorithms import ALGORITHMS, LocalOptimizer, Solo, algorithm
-from hvd_gossip.algorithms.optimizer_state import state_tensors
+from hvd_gossip.algorithms import LocalOptimizer, algorithm
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.graphs import complete, exponential, ring, schedule
 from hvd_gossip.graphs.analysis.spectral import smallest_eigenvalue
 from hvd_gossip.mixing.matrix import MatrixMixer
 
-ENTRIES = [
-    "allreduce",
-    "solo",
-    "dpsgd:order=atc",
-    "dpsgd:order=awc",
-    "delayed",
-    "delayed:average=global",
-    "gradient_tracking",
-    "gradient_tracking:order=atc",
-    "d2",
-    "exact_diffusion",
-    "push_diging",
-    "push_sum",
-    "push_sum:stale=true",
-    "quasi_global",
-    "quasi_global:nesterov=false,momentum=0.5,decay=0.8",
-    "decentlam",
-    "choco:compressor=none,gamma=1",
-    "choco:compressor=(top_k:fraction=0.3),gamma=0.4",
-    "choco:compressor=(random_k:fraction=0.5)",
-    "choco:compressor=sign,gamma=0.2",
-    "dsgd_ac:power=0.5",
-    "periodic_gossip:period=3",
-    "periodic_gossip:period=2,base=(choco:compressor=fp16,gamma=0.5)",
-    "periodic_global_average:period=4,base=(periodic_gossip:period=2)",
-    "gossip_pga:period=3,order=awc",
-    "local_sgd:period=3",
-    "adaptive_period:period=2,initial=6",
-    "average_state",
-    "average_state:base=(dpsgd:order=awc)",
-    "average_state:base=(local_sgd:period=3)",
-    "dasgd:period=3,delay=1,xi=0.3",
-    "dasgd:period=2,delay=0,xi=0",
-    "diloco:period=2",
-    "diloco:period=3,delay=2,xi=0.5",
-    "diloco:period=3,delay=1,compression=bf16",
-    "noloco:period=2,outer_momentum=0.2",
-    "noloco:period=3,outer_momentum=0.2,delay=2,xi=0.5",
-]
-SIZE, WHOLE, STEPS = 37, 40, 10
-"""An odd number, and one without gaps in a flat buffer, which compressors see too."""
 ROUNDED = {"choco:compressor=(top_k:fraction=0.3),gamma=0.4", "choco:compressor=sign,gamma=0.2"}
 """In float32 a last bit decides which number is sent, or its sign: only float64 keeps both sides together."""
-
-
-def test_every_entry_of_the_table_is_tested():
-    # The default needs more than a mixer, and has tests of its own.
-    assert {entry.partition(":")[0] for entry in ENTRIES} | {"adaptive_groups"} == {
-        name for name, build in ALGORITHMS.items() if not getattr(build, "asynchronous", False)
-    }
 
 
 class Changing:
@@ -104,43 +56,6 @@ def rounds_of(method, graph, n):
             method.prepare(rounds)
         return None
     return method.prepare(rounds)
-
-
-class Quadratic:
-    """`f_i(x) = |a_i * (x - b_i)|^2 / 2`, another one for each replica; rows of stacked tensors."""
-
-    def __init__(self, n: int, dtype: torch.dtype, size: int = SIZE) -> None:
-        generator = torch.Generator().manual_seed(5)
-        self.a = torch.rand(n, size, generator=generator, dtype=torch.float64).add(0.5).to(dtype)
-        self.b = torch.randn(n, size, generator=generator, dtype=torch.float64).to(dtype)
-
-    def gradient(self, x: torch.Tensor, rows) -> torch.Tensor:
-        return self.a[rows] ** 2 * (x - self.b[rows])
-
-
-def trajectory(name, mixer, x, gradient, steps=STEPS):
-    """Run an algorithm with torch's SGD with momentum, weight decay and a falling rate as the local update."""
-    method, points = algorithm(name) if mixer.size > 1 else Solo(), []
-    momentum = 0.0 if algorithm(name).capabilities.has_own_momentum else 0.9
-    parameter = torch.nn.Parameter(x)
-    optimizer = torch.optim.SGD([parameter], lr=0.1, momentum=momentum, weight_decay=0.01)
-    decay = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.97)
-    buffers = [parameter.data]
-    state = method.init(buffers)
-    for step in range(steps):
-        local = LocalOptimizer(
-            optimizer.step,
-            step,
-            lambda: [optimizer.param_groups[0]["lr"]],
-            lambda: state_tensors(optimizer, [parameter]),
-        )
-        mixer.set_round(method.round_of(step), 0)
-        parameter.grad = gradient(parameter.detach())
-        state = method.transform_gradient(buffers, [parameter.grad], local, mixer, state)
-        state = method.step(buffers, local, mixer, state)
-        decay.step()
-        points.append(parameter.detach().clone())
-    return points
 
 
 def compare(here, entry, graph, dtype=torch.float64, tolerance=1e-12, steps=STEPS):
@@ -182,18 +97,13 @@ def test_mpi_equals_the_simulator_on_every_graph(here, entry):
         compare(here, entry, graph, steps=5)
 
 
+@pytest.mark.parametrize("graph", ["ring:weights=lazy", "random_ring"])
 @pytest.mark.parametrize("entry", ENTRIES)
-def test_a_whole_optimizer_equals_the_simulator_and_resumes(here, entry):
+def test_a_whole_optimizer_equals_the_simulator_and_resumes(here, entry, graph):
     """Through `DistributedOptimizer`, its flat buffers and its state, saved in the midst and loaded elsewhere."""
-    for graph in ("ring:weights=lazy", "random_ring"):
-        whole(here, entry, graph)
-
-
-def whole(here, entry, graph):
-    """The optimizer beside the simulator, saved before its sixth step and loaded into another one."""
     n, method = here.size, algorithm(entry)
     if not method.centralized and rounds_of(method, graph, n) is None:
-        return
+        pytest.skip("the algorithm refuses this graph")
     task = Quadratic(n, torch.float64, WHOLE)
 
     def make():
@@ -226,21 +136,6 @@ def whole(here, entry, graph):
     start = torch.ones(n, WHOLE, dtype=torch.float64)
     everyone = trajectory(entry, MatrixMixer(rounds), start, lambda x: task.gradient(x, slice(None)))
     close(points, everyone, here.rank, 1e-12, graph)
-
-
-@pytest.mark.parametrize("entry", ENTRIES)
-def test_one_replica_is_the_plain_optimizer_bit_for_bit(entry):
-    task, momentum = Quadratic(1, torch.float32), 0.0 if algorithm(entry).capabilities.has_own_momentum else 0.9
-    mixer = MatrixMixer(schedule("ring", 1))
-    points = trajectory(entry, mixer, torch.ones(1, SIZE), lambda x: task.gradient(x, slice(None)))
-    parameter = torch.nn.Parameter(torch.ones(1, SIZE))
-    optimizer = torch.optim.SGD([parameter], lr=0.1, momentum=momentum, weight_decay=0.01)
-    decay = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.97)
-    for point in points:
-        parameter.grad = task.gradient(parameter.detach(), slice(None))
-        optimizer.step()
-        decay.step()
-        assert torch.equal(point, parameter.detach())
 
 
 def test_gossip_on_equal_quadratics_contracts_as_the_graph_says(here):

@@ -165,11 +165,9 @@ def test_mpi_is_the_matrix_form_step_by_step(here, kind, entry, graph):
     assert min(moved) > 0.01, "a step that does nothing would pass as well"
 
 
+@pytest.mark.ranks(1, reason="needs a single rank")
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 def test_one_replica_is_the_plain_optimizer_bit_for_bit(here, kind):
-    """On a single rank through the distributed optimizer; on more, replicas of equal data stay together."""
-    if here.size > 1:
-        return
     plain = Replica(0, kind, [torch.nn.Parameter(t) for t in begin()])
     for point in over_mpi(here, kind, "dpsgd", "ring"):
         if kind not in NEEDS_CLOSURE:

@@ -201,13 +201,12 @@ def test_optimizers_that_one_rank_has_forgotten_hold_up_nobody(here, path):
 def test_a_slow_rank_does_not_hold_up_the_others(here, path):
     """Rank 0 takes a step while the others take twenty."""
     (x,), optimizer = wrapped([torch.ones(10)])
-    steps, end = 0, time.monotonic() + 0.5
-    here.barrier()
-    while time.monotonic() < end:
-        time.sleep(0.2 if here.rank == 0 else 0.005)
+    steps = 20 if here.rank else 1
+    for _ in range(steps):
         x.grad = torch.zeros_like(x)
         optimizer.step()
-        steps += 1
+    # Rank 0 takes no further step while it waits here.
+    steps = optimizer.gossip.step_count
     counts = here.allgather(steps)
     newest(optimizer)
     if here.size > 1:

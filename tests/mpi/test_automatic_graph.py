@@ -2,13 +2,14 @@
 
 import pytest
 import torch
-from test_neighbor import stacked
-from test_optimizer import backward, model, parameters_equal
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import schedule
+
+from .test_neighbor import stacked
+from .test_optimizer import backward, model, parameters_equal
 
 
 @pytest.fixture

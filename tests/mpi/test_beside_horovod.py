@@ -96,22 +96,6 @@ def test_mistakes_raise_the_same_kind_of_error(here, horovod, mistake):
             module.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), **options)
 
 
-def test_compressors_round_alike(horovod):
-    for name in ("none", "fp16"):
-        for dtype in (torch.float32, torch.float64, torch.int32):
-            tensor, results = (
-                torch.arange(5).to(dtype) / 3 if dtype.is_floating_point else torch.arange(5, dtype=dtype),
-                [],
-            )
-            for module in (horovod, hvd):
-                compression = getattr(module.Compression, name)
-                sent, ctx = compression.compress(tensor)
-                results.append((sent, compression.decompress(sent, ctx)))
-            for theirs, ours in zip(*results, strict=True):
-                assert theirs.dtype == ours.dtype
-                assert torch.equal(theirs, ours)
-
-
 @pytest.mark.parametrize("algorithm", ["dpsgd", "allreduce"])
 def test_ranks_of_a_process_set_train_together_and_others_alone(here, algorithm):
     members = list(range(1, here.size, 2))

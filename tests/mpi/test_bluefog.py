@@ -50,7 +50,7 @@ def test_nonblocking_collectives(here):
 def test_machines_average_their_means(here, monkeypatch, machines):
     """As if the ranks were on two machines, of which the first keeps 3/4 of its own mean."""
     if here.size < machines:
-        return
+        pytest.skip("each machine needs a rank")
     per_machine = here.size // machines
     monkeypatch.setattr(hierarchical, "ranks_of_node", lambda world: per_machine)
     x = torch.tensor([float(here.rank), 1.0])

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 import torch
 from pretended_gpu import Streams, strict_groups
-from test_neighbor import CHUNK, DTYPES, reference, stacked
 
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.mixers.overlap import OverlapMixer
@@ -27,6 +26,8 @@ from hvd_gossip.mixing.base import Average, assign
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.matrix import MatrixMixer
+
+from .test_neighbor import CHUNK, DTYPES, reference, stacked
 
 LENGTHS = [0, 1, 5, 64, 3001]
 COMPRESSIONS = [None, torch.bfloat16, torch.float16]

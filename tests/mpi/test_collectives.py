@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
-
 import pytest
 import torch
 from torch import nn
@@ -96,20 +94,3 @@ def test_a_root_that_does_not_exist_is_refused(here, root):
     for call in (lambda: hvd.broadcast_object(1, root), lambda: hvd.broadcast_parameters({}, root)):
         with pytest.raises(ValueError, match=f"root_rank must be .* but got {root}"):
             call()
-
-
-HOROVOD_NAMES = [
-    "init", "shutdown", "is_initialized", "rank", "size", "local_rank", "local_size", "broadcast_parameters",
-    "broadcast_optimizer_state", "broadcast_object", "allreduce", "Average", "Sum", "Adasum", "Compression",
-    "DistributedOptimizer", "nccl_built", "mpi_built",
-]  # fmt: skip
-
-
-def test_the_names_and_arguments_are_horovods():
-    horovod = pytest.importorskip("horovod.torch", reason="Horovod is not installed")
-    assert [name for name in HOROVOD_NAMES if not (hasattr(hvd, name) and hasattr(horovod, name))] == []
-    for name in ("DistributedOptimizer", "broadcast_parameters", "broadcast_optimizer_state", "broadcast_object"):
-        theirs, ours = (list(inspect.signature(getattr(module, name)).parameters) for module in (horovod, hvd))
-        # One communicator takes the place of Horovod's process sets.
-        assert [name for name in ours if name in theirs] == [name for name in theirs if name in ours]
-        assert set(theirs) - set(ours) <= {"process_set"}

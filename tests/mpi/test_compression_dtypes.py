@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 import torch
-from test_neighbor import stacked
 
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.graphs import schedule
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.matrix import MatrixMixer
+
+from .test_neighbor import stacked
 
 GRAPHS = ["ring", "exponential", "complete", "random_ring"]
 COMPRESSION_DTYPES = [torch.bfloat16, torch.float16]

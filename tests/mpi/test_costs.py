@@ -82,7 +82,7 @@ def test_the_page_has_every_algorithm():
 @pytest.mark.parametrize("name", SYNCHRONOUS)
 def test_the_table_tells_what_is_kept_and_sent(here, name):
     if here.size == 1:
-        return
+        pytest.skip("one rank sends nothing")
     _, promised_kept, promised_sent, _ = table_rows()[name]
     kept, sent = measure(here, name)
     assert kept == pytest.approx(KEPT_BY_BASE if promised_kept == "as base" else float(promised_kept), abs=2 / LENGTH)

@@ -6,7 +6,6 @@ from contextlib import nullcontext
 
 import pytest
 import torch
-from mpi4py import MPI
 from pretended_cuda import check_groups, pretended_cuda
 from torch import nn
 
@@ -46,7 +45,7 @@ CASES = [
 ]
 STEPS = 4
 
-on_two_ranks = pytest.mark.skipif(MPI.COMM_WORLD.size != 2, reason="two ranks show which devices are used")
+on_two_ranks = pytest.mark.ranks(2, reason="two ranks show which devices are used")
 pytestmark = pytest.mark.filterwarnings("ignore:Instead of nccl, gossip uses mpi.* in a second thread")
 
 

@@ -3,12 +3,13 @@
 import pytest
 import torch
 from adaptive_reference import OPTIMIZERS, batch, build_model, flat, loss
-from test_adaptive_groups import Script
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.sim import Simulator
+
+from .test_adaptive_groups import Script
 
 DELAYED = "adaptive_groups:delay=true,tolerance=0.05"
 

@@ -6,13 +6,15 @@ import time
 
 import pytest
 import torch
-from test_optimizer import OPTIMIZERS, model
+from stragglers import straggler
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.graphs import MatrixTopology, schedule
+
+from .test_optimizer import OPTIMIZERS, model
 
 
 def last(here) -> bool:
@@ -98,7 +100,7 @@ def test_operations_and_graphs_that_differ_are_told_each_time(here):
 def test_pairs_that_disagree(here):
     other = here.rank ^ 1
     if other >= here.size:
-        return
+        pytest.skip("this rank has no partner")
     x = torch.ones(3, dtype=torch.float64 if here.rank % 2 else torch.float32)
     with pytest.raises(ValueError, match="two ranks called different operations: this rank called"):
         hvd.pair_gossip(x, other)
@@ -149,16 +151,18 @@ def test_models_roots_and_graphs_that_differ(here):
     refused(here, lambda: hvd.set_topology("rng" if last(here) else "ring"), "did you mean 'ring'")
 
 
-def late(here, seconds: float) -> None:
-    if last(here):
-        time.sleep(seconds)
-
-
 def test_a_rank_that_does_not_come_is_named(here, monkeypatch, caplog):
     """Also where others wait too, in an operation, for a communicator, and between neighbors that send messages."""
     if here.size == 1:
         pytest.skip("one rank waits for nobody")
-    monkeypatch.setattr(stall, "STALL_CHECK_TIME_SECONDS", 0.6)
+    find_missing = stall.StallReporter.missing
+
+    def missing_once_all_have_announced(*arguments):
+        while len(ranks := find_missing(*arguments)) > 1:
+            time.sleep(0.01)
+        return ranks
+
+    monkeypatch.setattr(stall, "STALL_CHECK_TIME_SECONDS", 0.2)
     missing, others = f"rank {here.size - 1}", not last(here)
     hvd.neighbor_allreduce(torch.ones(2), graph="ring")
     mixer = NeighborMixer(here, schedule("complete", here.size), shared_memory=False)
@@ -173,8 +177,10 @@ def test_a_rank_that_does_not_come_is_named(here, monkeypatch, caplog):
         mixer.set_round(7, 0)
         here.comm.Barrier()
         caplog.clear()
-        late(here, 1.2)
-        act()
+        with monkeypatch.context() as patch, straggler(here.size - 1, stall, "report"):
+            if others:
+                patch.setattr(stall.StallReporter, "missing", missing_once_all_have_announced)
+            act()
         told = caplog.text
         assert (f"for {missing} {text}" in told) == others, told
 
@@ -185,9 +191,8 @@ def test_who_waits_too_is_not_named(here):
     if not last(here):
         waiting_for.announce()
     here.comm.Barrier()
-    deadline = time.monotonic() + 5
     expected = f"rank {here.size - 1} to come"
-    while not last(here) and here.size > 1 and waiting_for.describe(None) != expected and time.monotonic() < deadline:
+    while not last(here) and here.size > 1 and waiting_for.describe(None) != expected:
         time.sleep(0.01)
     if here.size > 1 and not last(here):
         assert waiting_for.describe(None) == expected

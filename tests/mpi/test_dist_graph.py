@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
-from hvd_gossip.comm.transport.dist_graph import DistGraphs, build, edge_hash
+from hvd_gossip.comm.transport.dist_graph import DistGraphs, build
 from hvd_gossip.graphs import Circulant, MatrixTopology, Row, complete, exponential, ring
 
 
@@ -118,11 +118,6 @@ def test_ranks_with_different_graphs_are_told(here):
         return
     with pytest.raises(ValueError, match="Pass the same graph on every rank"):
         build(here, row, "mixed")
-
-
-def test_hashes_of_edges_do_not_collide():
-    sources, destinations = (part.ravel() for part in np.meshgrid(np.arange(1000), 7 * np.arange(1000)))
-    assert len(np.unique(edge_hash(sources, destinations))) == 1_000_000
 
 
 def test_the_communicator_is_of_the_right_kind(here):

@@ -30,7 +30,7 @@ def messages(here, spoil, algorithm="dpsgd", steps=12) -> list[str]:
 @pytest.mark.parametrize("algorithm", ["dpsgd", "dpsgd:order=awc", "allreduce", "gradient_tracking", "adpsgd"])
 def test_the_rank_of_a_spoiled_batch_is_named_once(here, algorithm):
     if here.size == 1:
-        return
+        pytest.skip("one rank has no others to tell it from")
     last = here.size - 1
     told = messages(here, lambda x, step: x / 0 - x / 0 if step == 4 and here.rank == last else x, algorithm)
     assert len(told) == 1

@@ -8,7 +8,7 @@ from contextlib import nullcontext
 
 import pytest
 import torch
-from test_algorithms import ENTRIES
+from algorithm_entries import ENTRIES
 from torch import nn
 
 from hvd_gossip import torch as hvd
@@ -90,10 +90,11 @@ class Script:
         self.scaler.scale(loss * self.factor).backward()
 
 
+on_few_ranks = pytest.mark.ranks(1, 2, reason="two ranks show it, and Horovod is slow where ranks share cores")
+
+
 @pytest.fixture
 def horovod(here):
-    if here.size > 2:
-        pytest.skip("two ranks show it, and Horovod is slow where ranks share cores")
     pytest.importorskip("horovod.torch", reason="Horovod is not installed")
     return transport.start(here)
 
@@ -102,6 +103,7 @@ def allreduce_script(**options):
     return Script(hvd, algorithm="allreduce", allreduce_backend="mpi", **options)
 
 
+@on_few_ranks
 @pytest.mark.parametrize("op", ["Average", "Sum"])
 @pytest.mark.parametrize("order", ORDERS)
 def test_an_order_gives_the_parameters_of_horovod(here, horovod, order, op):
@@ -112,6 +114,7 @@ def test_an_order_gives_the_parameters_of_horovod(here, horovod, order, op):
     torch.testing.assert_close(ours, theirs)
 
 
+@on_few_ranks
 @pytest.mark.parametrize(("order", "for_horovod"), SCALED_ORDERS.items())
 def test_an_overflow_on_one_rank_gives_the_parameters_and_scales_of_horovod(horovod, order, for_horovod):
     theirs = Script(horovod, scaled=True, overflows=(0, 3)).run(for_horovod or order)

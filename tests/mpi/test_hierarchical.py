@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from test_neighbor import CHUNK, DTYPES, SIZES, stacked
 
 from hvd_gossip.comm.mixers.hierarchical import check_group_size, ranks_of_node
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
@@ -15,6 +14,8 @@ from hvd_gossip.graphs import Topology, schedule
 from hvd_gossip.mixing.base import Average, assign, mean_scalar
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.matrix import GroupedMixer
+
+from .test_neighbor import CHUNK, DTYPES, SIZES, stacked
 
 
 def divisions(n: int) -> list[list[int]]:

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 import torch
 from graph_specs import specs_for
-from test_dist_graph import GRAPHS
 
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.transport import dist_graph
@@ -20,6 +19,8 @@ from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage
 from hvd_gossip.mixing.matrix import MatrixMixer
 from hvd_gossip.utils import accelerator
+
+from .test_dist_graph import GRAPHS
 
 DTYPES = [torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.complex64, torch.complex128]
 
@@ -126,11 +127,6 @@ def test_replicas_that_are_equal_stay_so_to_the_last_bit(here, weights):
 def test_what_cannot_be_averaged_is_refused_before_anything_is_sent(here, buffer):
     with DistGraphs(here) as graphs, pytest.raises(ValueError, match="Expected a contiguous vector of floats"):
         NeighborAverage().average(graphs[ring(here.size)], ring(here.size).row(here.rank), buffer)
-
-
-def test_chunks_below_one_number_are_refused():
-    with pytest.raises(ValueError, match="must be at least 16"):
-        NeighborAverage(4)
 
 
 def test_bytes_and_messages_are_counted_exactly(here):

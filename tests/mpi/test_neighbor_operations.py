@@ -134,7 +134,7 @@ def test_a_gather_is_in_the_order_of_ranks_and_may_have_different_lengths(here):
 def test_pairs_need_nobody_else(here):
     x, other = values(here.size), here.rank ^ 1
     if other >= here.size:
-        return
+        pytest.skip("this rank has no partner")
     for _ in range(3 if here.rank < 2 else 1):  # the first pair meets more often than the second
         torch.testing.assert_close(hvd.pair_gossip(x[here.rank], other), (x[here.rank] + x[other]) / 2)
     result = hvd.pair_gossip(x[here.rank], other, self_weight=0.2, pair_weight=0.9)

@@ -72,7 +72,7 @@ def test_without_a_state_trained_parameters_get_gradients_of_zeros(here):
 
 def test_optimizers_that_differ_are_told_on_every_rank(here):
     if here.size == 1:
-        return
+        pytest.skip("one rank agrees with itself")
     layer = nn.Linear(2, 2)
     kind = torch.optim.SGD if here.rank else torch.optim.Adam
     with pytest.raises(ValueError, match=r"rank 0 has \('Adam', \[2\]\), rank 1 has \('SGD', \[2\]\)"):

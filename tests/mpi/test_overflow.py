@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from test_algorithms import ENTRIES
+from algorithm_entries import ENTRIES
 from torch import nn
 
 from hvd_gossip import torch as hvd

@@ -8,7 +8,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from test_optimizer import OPTIMIZERS, backward, model, parameters_equal
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
@@ -17,6 +16,8 @@ from hvd_gossip.comm.runtime import progress_thread
 from hvd_gossip.graphs import FunctionSchedule, MatrixTopology, complete, ring, schedule
 from hvd_gossip.mixing.base import Average
 from hvd_gossip.mixing.flat_buffers import FlatParameters
+
+from .test_optimizer import OPTIMIZERS, backward, model, parameters_equal
 
 ORDERS = ["dpsgd:order=awc", "dpsgd:order=atc"]
 GRAPHS = ["ring", "random_ring", "ada:k0=4,gamma=1", "one_peer_exponential", "node_peers:ranks_per_node=2"]

@@ -117,7 +117,8 @@ class DenseReference:
 
 def do(action, seed, *scripts):
     for script in scripts:
-        torch.manual_seed(seed)
+        # `torch.manual_seed` takes longer than most actions.
+        torch.default_generator.manual_seed(seed)
         script.optimizer.zero_grad()
         action(script)
 
@@ -126,6 +127,7 @@ def addresses(script):
     return [p.data_ptr() for p in script.parameters]
 
 
+@pytest.mark.sampled(2)
 def test_with_equal_data_a_script_gets_what_it_gets_alone(here, case):
     spec, seed, script = case
     method, draw = algorithm(spec), random.Random(seed)
@@ -150,6 +152,7 @@ def test_with_equal_data_a_script_gets_what_it_gets_alone(here, case):
         torch.testing.assert_close(got, expected, msg=lambda text: f"{text}\n{[action.__name__ for action in done]}")
 
 
+@pytest.mark.sampled(2, shift=1)
 def test_parameters_stay_where_they_are_and_at_a_rate_of_zero_as_they_were_written(here, case):
     _, seed, script = case
     draw, seen = random.Random(seed), []
@@ -176,6 +179,7 @@ def test_parameters_stay_where_they_are_and_at_a_rate_of_zero_as_they_were_writt
         assert [p.untyped_storage().nbytes() for p in script.parameters] == [p.nbytes for p in script.parameters]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.filterwarnings("ignore:rank .*not finite")
 def test_wrappers_rollbacks_and_conversions_leave_the_model_that_a_script_gets_alone(here, case):
     spec, seed, script = case

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import gc
 import os
-import time
 import warnings
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-from test_neighbor import stacked
+from stragglers import straggler
 
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
@@ -22,6 +21,8 @@ from hvd_gossip.graphs import FunctionSchedule, MatrixTopology, ring, schedule
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.kernels import weighted_average
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
+
+from .test_neighbor import stacked
 
 GRAPHS = ["ring", "exponential", "star", "complete", "random_ring", "random_matching", "base_k:k=1", "od_equidyn"]
 SHAPES = [(3, 5), (1,), (0,), (4097,)]
@@ -292,11 +293,10 @@ def test_a_rank_that_waits_says_for_which_rank_round_and_graph(here, monkeypatch
         pytest.skip("one rank waits for nobody")
     mixer, flat = bound(here, "complete", parameters(here.rank))
     late = here.size - 1
-    if here.rank == late:
-        time.sleep(1.0)
     mixer.set_round(3, 0)
-    mixer.mix(flat.buffers)
-    assert here.rank == late or mixer.traffic.waited > 0.5
+    with straggler(late, stall, "report", lambda waited, missing: missing.startswith(f"rank {late} ")):
+        mixer.mix(flat.buffers)
+    assert here.rank == late or mixer.traffic.waited > 0.2
     told = caplog.text
     assert (f"for rank {late} in round 3 of graph 'complete'" in told) == (here.rank != late)
 

@@ -5,7 +5,6 @@ from functools import partial
 
 import pytest
 import torch
-from test_optimizer import backward, model
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms import LocalOptimizer, algorithm
@@ -17,6 +16,8 @@ from hvd_gossip.mixing import link_controller
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.link_controller import LinkController, Pace
 from hvd_gossip.torch.pending_work import PendingWork
+
+from .test_optimizer import backward, model
 
 GRAPHS = ["base_k", "ring", "random_matching", "star"]
 

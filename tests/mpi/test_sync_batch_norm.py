@@ -110,7 +110,7 @@ def test_recalibration_takes_ranks_with_different_numbers_of_batches(here):
 
 def test_ranks_that_differ_are_told(here):
     if here.size == 1:
-        return
+        pytest.skip("one rank agrees with itself")
     width = 3 + (here.rank == 1)
     with pytest.raises(
         ValueError, match="ranks called different operations: rank 0 called SyncBatchNorm of 3 channels"

@@ -91,11 +91,9 @@ def test_a_rank_that_has_joined_takes_the_steps_of_two_optimizers_in_their_order
         assert mean(model) == pytest.approx(-total / here.size)
 
 
+@pytest.mark.ranks(2, reason="two ranks show it, and compiling takes long")
 @pytest.mark.parametrize("form", ["module", "function"])
 def test_a_full_graph_trains_with_overlap_or_says_that_it_waits(here, form, recwarn):
-    if here.size != 2:
-        pytest.skip("two ranks show it, and compiling takes long")
-
     class Net(nn.Module):
         def __init__(self):
             super().__init__()

@@ -6,9 +6,8 @@ from contextlib import nullcontext
 
 import pytest
 import torch
+from algorithm_entries import ENTRIES
 from pretended_gpu import Stream, Streams, StrictGroup, check_batches, strict_groups
-from test_algorithms import ENTRIES
-from test_join_training import trained as joined
 from torch import nn
 
 from hvd_gossip import torch as hvd
@@ -21,6 +20,8 @@ from hvd_gossip.graphs import schedule
 from hvd_gossip.mixing.base import Average, assign
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.utils import accelerator
+
+from .test_join_training import trained as joined
 
 GLOBAL = ("global", "pga", "local_sgd", "dasgd", "diloco", "adaptive_period")
 """Parts of the names of methods with means over all ranks, whose terms each library adds in an order of its own."""

@@ -1,18 +1,18 @@
 """`Mixer.start` and `Work` in a user's algorithm, and the ranges that a step shows in `torch.profiler`."""
 
-import time
-
 import pytest
 import torch
-from test_optimizer import OPTIMIZERS, backward, model, parameters_equal
-from test_overlap import pair, step
+from stragglers import straggler
 from torch.profiler import ProfilerActivity, profile
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms import Algorithm, Capabilities
-from hvd_gossip.comm.runtime import progress_thread
+from hvd_gossip.comm.runtime import progress_thread, stall
 from hvd_gossip.compat.warning import warn_renamed
 from hvd_gossip.mixing.base import Average, DelegatingMixer, assign, mix_last
+
+from .test_optimizer import OPTIMIZERS, backward, model, parameters_equal
+from .test_overlap import pair, step
 
 
 @pytest.fixture
@@ -190,7 +190,8 @@ def test_a_profile_shows_the_wait_for_a_straggler(here, background):
     step(module, optimizer, 0)
     with profile(activities=[ProfilerActivity.CPU]) as profiler:
         here.barrier()
-        time.sleep(0.3 * (here.rank == 0))
-        step(module, optimizer, 1)
+        # Rank 0 is late until the others poll for a post in its shared memory.
+        with straggler(0, stall, "_poll", lambda done, rank, *_: rank == 0):
+            step(module, optimizer, 1)
     waits = [event for event in profiler.events() if event.name == "hvd_gossip::wait" and event.cpu_parent]
     assert here.rank == 0 or any(event.cpu_parent.name == "hvd_gossip::exchange" for event in waits)

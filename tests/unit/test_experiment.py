@@ -335,6 +335,7 @@ def test_an_experiment_grows_and_its_finished_runs_count(tmp_path):
     assert (saved.scales, saved.seeds, list(saved.implementations)) == ([2, 4], [1, 2], [*IMPLEMENTATIONS, "star"])
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("before", "changes", "what"),
     [

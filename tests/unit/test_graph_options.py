@@ -44,7 +44,7 @@ def test_integer_options_refuse_other_values(name: str, option: str, minimum: in
 @pytest.mark.parametrize("n", [1, 12])
 def test_seeds_are_integers_of_at_least_0_for_every_n(name: str, seed: Any, n: int) -> None:
     if n == 1 and name in ("random_regular", "watts_strogatz"):
-        return
+        pytest.skip("this graph does not exist for one replica")
     with pytest.raises(ValueError, match=re.escape(f"got seed = {seed!r}, expected an integer of at least 0")):
         GRAPHS[name](n, seed=seed, **SEEDED[name])
 

@@ -34,6 +34,7 @@ def from_file(text, encoding="utf-8"):
     return from_flags("--config=own.yaml")
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("text", TEXTS)
 def test_text_stays_as_it_is_written(text):
     config = from_file(f"run: {text}\ndata:\n  folder: {text}\n")
@@ -43,6 +44,7 @@ def test_text_stays_as_it_is_written(text):
     assert (config.run, config.init_from) == (f"{text}/01-n2-s1", text)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("text", ["#12", "~", "a: b", "[a]", "{a}", "*a", "&a", "!a", "Null", "a #b", "---", "001"])
 def test_an_argument_is_no_yaml(text):
     assert from_flags(f"--init_from={text}").init_from == from_file(f"init_from: '{text}'").init_from == text

@@ -288,6 +288,7 @@ WISHES = {
 }
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("nodes", partitions(4))
 def test_four_learners(nodes: tuple[int, ...]) -> None:
     assert all(search(World(nodes, wishes)) > 10 for wishes in WISHES.values())
@@ -297,6 +298,7 @@ def test_two_wishes_and_an_update_each() -> None:
     assert search(World((0, 0, 1), [(1, 2), (2, 0), (0, 1)], updates=1)) > 1000
 
 
+@pytest.mark.sampled(3, shift=1)
 @pytest.mark.parametrize("nodes", partitions(3))
 def test_two_of_three_learners_die(nodes: tuple[int, ...]) -> None:
     """Whoever dies, and whenever: the others come to rest, and hold nothing."""
@@ -308,6 +310,7 @@ def test_one_of_four_learners_dies() -> None:
     assert search(World((0, 0, 1, 1), WISHES["pairs that want each other"], deaths=1)) > 1000
 
 
+@pytest.mark.sampled(3, shift=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [(0, 0, 0, 0, 0), (0, 0, 1, 1, 1), (0, 1, 0, 1, 2)])
 def test_an_odd_ring_of_five(nodes: tuple[int, ...]) -> None:

@@ -7,7 +7,7 @@ from itertools import combinations
 
 import numpy as np
 import pytest
-from hypothesis import given, settings, strategies as st
+from hypothesis import assume, given, settings, strategies as st
 
 from hvd_gossip import graphs
 from hvd_gossip.graphs import Topology, erdos_renyi, random_regular, ring_lattice, watts_strogatz
@@ -25,8 +25,7 @@ def edge_mask(topology: Topology) -> np.ndarray:
 @settings(deadline=None)
 @given(st.integers(2, 40), st.integers(1, 39), st.integers(0, 100))
 def test_regular_graphs_are_simple_and_regular(n: int, d: int, seed: int) -> None:
-    if d >= n or n * d % 2 or (d == 1 and n > 2):
-        return
+    assume(d < n and n * d % 2 == 0 and (d > 1 or n == 2))
     assert (edge_mask(random_regular(n, d, seed)).sum(axis=1) == d).all()
 
 
@@ -69,8 +68,7 @@ def test_pairs_are_connected_independently() -> None:
 @settings(deadline=None)
 @given(st.integers(3, 40), st.integers(1, 10), st.floats(0, 1), st.integers(0, 20))
 def test_rewired_edges_keep_their_number_and_their_start(n: int, half: int, p: float, seed: int) -> None:
-    if 2 * half >= n:
-        return
+    assume(2 * half < n)
     mask = edge_mask(watts_strogatz(n, 2 * half, p, seed))
     assert mask.sum() == n * 2 * half
     assert (mask.sum(axis=1) >= half).all()

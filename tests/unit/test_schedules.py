@@ -15,7 +15,7 @@ from typing import Any
 import networkx as nx
 import numpy as np
 import pytest
-from hypothesis import given, settings, strategies as st
+from hypothesis import assume, given, settings, strategies as st
 
 from hvd_gossip import graphs
 from hvd_gossip.graphs import GRAPHS, FunctionSchedule, reweight
@@ -142,7 +142,7 @@ def test_an_invalid_seed_is_refused(spec: str, seed: Any) -> None:
 @pytest.mark.parametrize("n", [1, 2, 6, 12])
 def test_graphs_repeat_after_a_period(spec: str, n: int) -> None:
     if "groups=6" in spec and n % 6:
-        return
+        pytest.skip("six groups need a multiple of six replicas")
     schedule = graphs.schedule(spec, n)
     assert schedule.period is not None
     period = schedule.period
@@ -163,7 +163,7 @@ def test_schedules_without_a_period(spec: str) -> None:
 @pytest.mark.parametrize("n", [1, 2, 3, 6, 12])
 def test_the_degree_is_the_largest_of_all_rounds(spec: str, n: int) -> None:
     if "groups=6" in spec and n % 6:
-        return
+        pytest.skip("six groups need a multiple of six replicas")
     schedule: Any = graphs.schedule(spec, n)
     rounds = range(schedule.period or 60)
     assert max(max_degree(W(schedule, t)) for t in rounds) == schedule.degree
@@ -173,7 +173,7 @@ def test_the_degree_is_the_largest_of_all_rounds(spec: str, n: int) -> None:
 @pytest.mark.parametrize("n", [1, 2, 3, 7, 12])
 def test_every_round_is_doubly_stochastic_and_knows_whether_it_is_symmetric(spec: str, n: int) -> None:
     if "groups=6" in spec and n % 6:
-        return
+        pytest.skip("six groups need a multiple of six replicas")
     schedule = graphs.schedule(spec, n)
     for t in range(12):
         topology, matrix = schedule(t, epoch=t), W(schedule, t, t)
@@ -189,8 +189,7 @@ def test_every_round_is_doubly_stochastic_and_knows_whether_it_is_symmetric(spec
 @settings(deadline=None, max_examples=15)
 @given(n=st.sampled_from([1, 2, 3, 6, 12, 18]), t=st.integers(0, 200))
 def test_rows_agree_with_the_matrix(spec: str, n: int, t: int) -> None:
-    if "groups=6" in spec and n % 6:
-        return
+    assume("groups=6" not in spec or n % 6 == 0)
     topology = graphs.schedule(spec, n)(t)
     matrix = topology.matrix().toarray()
     in_degrees, out_degrees = topology.degrees()

@@ -148,6 +148,7 @@ def test_links_planted_in_a_run_folder_lead_to_no_other_file(tmp_path: Path, nam
     assert (tmp_path / "precious").read_text() == "mine"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("mask", [0o027, 0o077])
 def test_all_files_of_runs_and_reports_follow_the_umask(tmp_path: Path, mask: int) -> None:

@@ -224,7 +224,7 @@ def test_the_gap_of_one_replica_is_1(spec: str) -> None:
 @pytest.mark.parametrize("n", [2, 12, 16, 36])
 def test_contraction_is_the_norm_of_the_deviation(spec: str, n: int) -> None:
     if not SPECS[spec](n):
-        return
+        pytest.skip("this graph does not exist for so many replicas")
     topology = build_silently(spec, n)
     W = topology.matrix().toarray()
     assert contraction(topology) == pytest.approx(np.linalg.norm(W - 1 / n, 2), abs=1e-10)

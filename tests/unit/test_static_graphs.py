@@ -10,7 +10,7 @@ import networkx as nx
 import numpy as np
 import pytest
 from graph_specs import STATIC, cases
-from hypothesis import given, settings, strategies as st
+from hypothesis import assume, given, settings, strategies as st
 from scipy.sparse import csgraph
 
 from hvd_gossip import graphs
@@ -106,8 +106,7 @@ def test_the_degree_of_exponential_graphs_is_the_logarithm_rounded_up(n: int, ba
 @given(cases({spec: fits for spec, fits in STATIC.items() if spec.split(":")[0] not in ("hierarchical",)}), st.data())
 def test_cayley_graphs_are_the_same_from_every_rank(case: tuple[str, int], data: st.DataObject) -> None:
     topology = graphs.schedule(*case)(0)
-    if not isinstance(topology, Cayley):
-        return
+    assume(isinstance(topology, Cayley))
     W, n = dense(topology), topology.n
     step = data.draw(st.tuples(*(st.integers(0, length - 1) for length in topology.shape)))
     coordinates = np.stack(np.unravel_index(np.arange(n), topology.shape), axis=1)
@@ -122,8 +121,7 @@ def test_cayley_graphs_are_the_same_from_every_rank(case: tuple[str, int], data:
 @given(cases(STATIC, max_n=24))
 def test_conversion_to_networkx_and_back(case: tuple[str, int]) -> None:
     topology = graphs.schedule(*case)(0)
-    if topology.n == 1:
-        return
+    assume(topology.n > 1)
     back = from_networkx(topology.to_networkx())
     np.testing.assert_allclose(dense(back), dense(topology), atol=1e-12)
 

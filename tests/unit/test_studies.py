@@ -43,6 +43,7 @@ def test_all_rows_fit_into_two_megabytes():
     assert 0 < sum(path.stat().st_size for path in PAGES.glob("*.csv")) < 2e6
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not Path(DEBIAN).exists(), reason="Debian's package dataset-fashion-mnist is not installed")

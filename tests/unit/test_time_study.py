@@ -58,6 +58,7 @@ def good_metric(run):
     return 0.9 if run.task == "speech" else 2.0
 
 
+@pytest.mark.exhaustive
 def test_short_timings_project_to_the_time_of_a_complete_run(tmp_path):
     study = measure(tmp_path, lambda run: 0.1 if run.spec == "ddp:fp16=true,buckets=2" else 1.0, good_metric)
     times = study.times("speech", design.EQUAL)

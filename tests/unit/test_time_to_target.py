@@ -30,6 +30,7 @@ CLOCK = {
 }
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "options",
     [
@@ -90,6 +91,7 @@ def plant(tmp_path, **budget):
     return folder
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("equal", "order"),
     [

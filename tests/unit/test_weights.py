@@ -68,6 +68,7 @@ def test_rules_agree_with_the_reference(rule: str, case: tuple[str, int]) -> Non
     np.testing.assert_allclose(dense(reweight_silently(topology, rule)), reference(dense(topology), rule), atol=1e-12)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("rule", ["uniform", "max_degree", "1/n", "lazy"])
 @settings(deadline=None)
 @given(st.integers(1, 9), st.integers(0, 10**6))

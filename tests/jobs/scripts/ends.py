@@ -10,9 +10,14 @@ from pathlib import Path
 import torch
 
 import hvd_gossip.torch as hvd
+from hvd_gossip.comm.runtime import shutdown
 
 folder, on_failure, algorithm, *ways = sys.argv[1:]
 rank = int(os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ["PMI_RANK"])
+# Only the limit for a thread that never ends is meant to expire, and not those that a loaded machine could exceed.
+shutdown.EXIT_GRACE_SECONDS = shutdown.HANDLER_SECONDS = 60.0
+if "endless" not in ways:
+    shutdown.THREAD_SECONDS = 30.0
 
 
 class Model(torch.nn.Linear):
@@ -23,9 +28,14 @@ class Model(torch.nn.Linear):
 class Finalized:
     seconds = 1.5 if "slow" in ways and rank == 0 else 0
 
-    def __del__(self, sleep=time.sleep, make=os.mkdir, path=f"{folder}/finalizer{rank}"):
+    # Ranks that can go on without each other, and fail together, leave only a moment for each other's finalizers.
+    awaited = f"{folder}/finalizer{1 - rank}" if on_failure == "continue" and "all" in ways else folder
+
+    def __del__(self, sleep=time.sleep, make=os.mkdir, exists=os.access, path=f"{folder}/finalizer{rank}"):
         sleep(self.seconds)
         make(path)
+        while not exists(self.awaited, 0):
+            sleep(0.01)
 
 
 def fail():

@@ -1,13 +1,19 @@
-"""Add up the checks and junit files of a folder: print `N passed, N failed, N skipped`, exit 1 when anything failed.
+"""Add up the checks and junit files of a folder, and exit with status 1 if anything failed.
 
-A run of pytest that wrote no junit file, or that failed without a failed test, counts as one failure.
+    python mpi_scripts/count_results.py FOLDER [SECONDS]
+
+It prints the time of each check, the slowest tests, and last `N passed, N failed, N skipped`. A run of pytest that
+wrote no junit file, or that failed without a failed test, counts as one failure.
 """
 
 from __future__ import annotations
 
 import sys
 import xml.etree.ElementTree as ET
+from collections import Counter
 from pathlib import Path
+
+SLOWEST = 15
 
 
 def count(path: Path) -> tuple[int, int, int]:
@@ -19,11 +25,33 @@ def count(path: Path) -> tuple[int, int, int]:
     return tests - errors - failures - skipped, errors + failures, skipped
 
 
-def main(folder: Path) -> int:
-    """Print the sum of all checks in `folder`, and return the exit status."""
+def seconds_by_test(path: Path) -> Counter[str]:
+    """Return the time of each test function of a junit file, summed over its cases."""
+    seconds: Counter[str] = Counter()
+    for case in ET.parse(path).getroot().iter("testcase"):
+        module = case.get("classname", "").rpartition(".")[2]
+        function = case.get("name", "").partition("[")[0]
+        seconds[f"{path.stem}: {module}::{function}"] += float(case.get("time", 0))
+    return seconds
+
+
+def print_times(heading: str, times: list[tuple[str, float]]) -> None:
+    """Print names with their times in minutes and seconds."""
+    print(f"\n== {heading} ==")
+    for name, seconds in times:
+        print(f"{round(seconds) // 60:3}:{round(seconds) % 60:02}  {name}")
+
+
+def main(folder: Path, total_seconds: float | None = None) -> int:
+    """Print the times and the sum of all checks in `folder`, and return the exit status."""
+    checks = [line.split() for line in (folder / "checks").read_text().splitlines()]
+    times = [(name, float(seconds)) for name, _, seconds in checks]
+    print_times("time of each part", times + ([("all", total_seconds)] if total_seconds else []))
+    tests = sum(map(seconds_by_test, sorted(folder.glob("*.xml"))), Counter())
+    print_times("slowest tests, with all their cases", tests.most_common(SLOWEST))
+    print()
     totals = [0, 0, 0]
-    for line in (folder / "checks").read_text().splitlines():
-        name, status = line.split()
+    for name, status, _ in checks:
         path = folder / f"{name}.xml"
         passed, failed, skipped = count(path) if path.exists() else (int(status == "0"), 0, 0)
         if status != "0" and failed == 0:
@@ -36,4 +64,4 @@ def main(folder: Path) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(Path(sys.argv[1])))
+    sys.exit(main(Path(sys.argv[1]), *map(float, sys.argv[2:])))

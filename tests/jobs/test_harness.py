@@ -49,12 +49,16 @@ def test_a_rank_that_hangs_ends_the_run(session):
 def test_results_of_several_runs_are_added_up(tmp_path):
     import subprocess
 
-    junit = '<testsuites><testsuite tests="5" errors="0" failures="{}" skipped="1"></testsuite></testsuites>'
+    cases = '<testcase classname="a.test_b" name="test_c[1]" time="31"/>' * 2
+    junit = (
+        '<testsuites><testsuite tests="5" errors="0" failures="{}" skipped="1">' + cases + "</testsuite></testsuites>"
+    )
     (tmp_path / "unit.xml").write_text(junit.format(0))
     (tmp_path / "mpi-n2.xml").write_text(junit.format(2))
-    (tmp_path / "checks").write_text("lint 0\ntypes 1\nunit 0\nmpi-n2 1\nmpi-n4 9\n")
+    (tmp_path / "checks").write_text("lint 0 1\ntypes 1 2\nunit 0 125\nmpi-n2 1 4\nmpi-n4 9 5\n")
     command = [sys.executable, str(ROOT / "mpi_scripts" / "count_results.py"), str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert done.stdout.splitlines()[-1] == "7 passed, 4 failed, 2 skipped"
+    assert "2:05  unit\n" in done.stdout and "1:02  mpi-n2: test_b::test_c\n" in done.stdout
     assert Path(tmp_path / "checks").exists()

@@ -81,6 +81,7 @@ class Usage:
         unread: the number of notices sent minus the number received. Its sum over all ranks is what is in flight.
         inbox: the sender and the value of each notice that nobody has asked for yet, by kind.
         graphs: the graph communicators that were built from this one, by id; those that are left are freed with it.
+        is_swept: whether a sweep has disposed of it. Unlike the other flags, this is the same on all ranks.
     """
 
     def __init__(self, comm: Intracomm) -> None:
@@ -93,7 +94,7 @@ class Usage:
         self.graphs: dict[int, Usage] = {}
         self.is_retired = False
         self.is_abandoned = False
-        self.is_freed = False
+        self.is_swept = False
 
     def track(self, request: Request, buffer: np.ndarray | None) -> Request:
         """Remember a collective, and forget those that their callers have completed."""
@@ -124,11 +125,11 @@ class Usage:
 
     def free(self) -> None:
         """Give the communicator back to MPI, unless requests may have been left on it."""
+        self.is_swept = True
         while self.graphs:
             self.graphs.popitem()[1].free()
         if not self.is_abandoned:
             del _usages[id(self.comm)]
-            self.is_freed = True
             self.comm.Free()
 
 
@@ -199,8 +200,8 @@ def own_graph(comm: Intracomm, graph: Distgraphcomm) -> None:
 
 def free_graph(comm: Intracomm, graph: Distgraphcomm) -> None:
     """Free a graph communicator that no thread uses. It needs no sweep, since each exchange on it is awaited."""
-    if graph:
-        _usage_of(comm).graphs.pop(id(graph)).free()
+    if comm and (usage := _usage_of(comm).graphs.pop(id(graph), None)):
+        usage.free()
 
 
 def keep_open_buffers() -> None:
@@ -298,7 +299,7 @@ class Communicators:
             yield from self._sum([0])
             yield from self._wait_until_idle(services)
             # An earlier sweep may have ended after this one was started, on some ranks only.
-            usages = [usage for usage in usages if not usage.is_freed]
+            usages = [usage for usage in usages if not usage.is_swept]
             totals = yield from self._sum([usage.report() for usage in usages])
             unused = [usage for usage, row in zip(usages, totals, strict=True) if can_free(row, self._size)]
             for service in services:
@@ -314,7 +315,7 @@ class Communicators:
             return
         for usage in unused:
             usage.free()
-        self._owned = [usage for usage in self._owned if not usage.is_freed]
+        self._owned = [usage for usage in self._owned if not usage.is_swept]
 
     def _wait_until_idle(self, services: list[Service]) -> Iterator[None]:
         while not all(service.is_idle() for service in services):

@@ -87,22 +87,31 @@ lint() {
   fi
 }
 
-# The linters and Sphinx use one core each.
-if chosen docs; then check docs sphinx-build -q -W --keep-going docs "$results/manual"; fi >"$results/docs.log" 2>&1 &
+read -ra sizes <<<"${HVD_GOSSIP_TEST_RANKS:-1 2 4}"
+# mpi_tests_at N: all MPI tests for the last number of ranks, and a sample for the others.
+mpi_tests_at() {
+  if [ "$1" = "${sizes[-1]}" ]; then mpi_tests "mpi-n$1" "$1" tests/mpi
+  else mpi_tests "mpi-n$1" "$1" tests/mpi "${sample[@]}"; fi
+}
+
+# The linters use one core, and Sphinx and a single rank use the other.
+{
+  if chosen docs; then check docs sphinx-build -q -W --keep-going docs "$results/manual"; fi
+  if chosen mpi && [[ " ${sizes[*]} " = *" 1 "* ]]; then mpi_tests_at 1; fi
+} >"$results/beside.log" 2>&1 </dev/null &
 if chosen lint || chosen quick; then lint; fi
 wait
-cat "$results/docs.log"
+cat "$results/beside.log"
 if chosen links; then check links sphinx-build -q -b linkcheck docs "$results/links"; fi
 if chosen unit; then parallel_tests unit 2 tests/unit hvd_gossip --doctest-modules
 elif chosen quick; then parallel_tests unit 2 tests/unit hvd_gossip --doctest-modules --quick; fi
 # Jobs spend a third of their time waiting for timeouts and launchers.
 if chosen jobs; then parallel_tests jobs 3 tests/jobs; fi
 if chosen mpi; then
-  read -ra sizes <<<"${HVD_GOSSIP_TEST_RANKS:-1 2 4}"
-  for n in "${sizes[@]:0:${#sizes[@]}-1}"; do mpi_tests "mpi-n$n" "$n" tests/mpi "${sample[@]}"; done
-  mpi_tests "mpi-n${sizes[-1]}" "${sizes[-1]}" tests/mpi
+  for n in "${sizes[@]}"; do [ "$n" = 1 ] || mpi_tests_at "$n"; done
   mpi_tests mpi-n6 6 tests/mpi/test_sharded.py -k "equals_a_simulated or exchange or resumes" "${sample[@]}"
-  mpi_tests mpi-n7 7 "${exchange[@]}" "${sample[@]}"
+  # Thousands of communicators take long to build on so many ranks.
+  mpi_tests mpi-n7 7 "${exchange[@]}" ${sample:+-k "not five_thousand and not store_frees"} "${sample[@]}"
 elif chosen quick; then
   mpi_tests mpi-n2 2 --quick \
     tests/mpi/test_{neighbor,shared,optimizer,algorithms,asynchronous,collective_operations,neighbor_operations}.py

@@ -146,6 +146,7 @@ def test_least_squares(example):
     assert numbers(text, "solution #")[0] < 1e-6
 
 
+@pytest.mark.exhaustive
 def test_slow_rank(example):
     """The ranks together take more steps without a common clock."""
     synchronous, asynchronous = (line.partition(" steps/s")[0] for line in example("slow_rank").splitlines())
@@ -167,6 +168,7 @@ def test_slurm_job_is_a_valid_script():
         assert checked.returncode == 0, checked.stdout
 
 
+@pytest.mark.exhaustive
 def test_slurm_job_goes_on_after_its_time_limit():
     """The signal is the one that Slurm sends before the limit, of which the shortest is a minute."""
     if reason := slurm.why_not():

@@ -24,6 +24,7 @@ CASES = [
 ]
 CHUNKS = 3
 """Messages in which the model travels over TCP."""
+FASHION = "/usr/share/datasets/fashion-mnist"
 
 if reason := nodes.why_not():
     pytest.skip(reason, allow_module_level=True)
@@ -142,6 +143,19 @@ def test_a_run_goes_on_without_a_host_that_has_died(python, tmp_path):
     assert "restart 1 of 1 with 2 ranks on host1\n" in errors
     replicas = [len(record["train_loss_replicas"]) for record in records(Path(f"{run}-part2"))]
     assert len(replicas) == 5 and replicas[0] == 4 and replicas[-1] == 2
+
+
+@pytest.mark.skipif(not Path(FASHION).exists(), reason="Debian's package dataset-fashion-mnist is not installed")
+def test_the_default_learns_fashion_mnist_on_four_hosts_after_a_rank_is_killed(python, tmp_path):
+    train = [*python, shutil.which("hvd-gossip"), "train", "--task", "fashion_mnist", "--data.folder", FASHION]
+    options = ["--data.fraction", "0.04", "--epochs", "3", "--evaluate_every", "3"]
+    options += ["--on_failure", "continue", "--failures", "2@25", "--run", tmp_path / "run"]
+    with nodes.hosts(4, 1) as (settings, _):
+        finish(start(4, "--with-ft", "ulfm", *train, *options, **settings)).check()
+    lines = records(tmp_path / "run")
+    assert [failure["ranks"] for line in lines for failure in line.get("failures", [])] == [[2]]
+    assert len(lines[-1]["accuracy_replicas"]) == 3 and "group_size" in lines[-1]
+    assert lines[-1]["accuracy"] > 0.65
 
 
 @pytest.mark.skipif(shutil.which("sshd", path=nodes.PATH) is None, reason="openssh-server is not installed")

@@ -70,10 +70,13 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo):
     if SIZE == 1:
         return report
     failed = bool(report.failed)
-    if not meet(failed, GRACE if failed else LIMIT):
+    failures = meet(failed, GRACE if failed else LIMIT)
+    if failures is None:
         end_run(item, report, failed)
+    if not failures:
+        return report
     outcomes = COMM.allgather((report.outcome, report.longreprtext if failed else ""))
-    if not failed and any(outcome == "failed" for outcome, _ in outcomes):
+    if not failed:
         parts = [
             f"rank {rank} of {SIZE}:\n{text}" for rank, (outcome, text) in enumerate(outcomes) if outcome == "failed"
         ]
@@ -81,15 +84,16 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo):
     return report
 
 
-def meet(failed: bool, limit: float) -> bool:
-    """Wait until every rank has finished this phase; False when the limit passes first."""
-    request = COMM.Iallgather(np.array([failed], "b"), np.empty(SIZE, "b"))
+def meet(failed: bool, limit: float) -> int | None:
+    """Wait until every rank has finished this phase; return how many have failed, or None if the limit passes first."""
+    own, flags = np.array([failed], "b"), np.empty(SIZE, "b")
+    request = COMM.Iallgather(own, flags)
     begin = time.monotonic()
     while not request.Test():
         if time.monotonic() - begin > limit:
-            return False
+            return None
         time.sleep(1e-4)
-    return True
+    return int(flags.sum())
 
 
 def end_run(item: pytest.Item, report: pytest.TestReport, failed: bool) -> None:

@@ -72,6 +72,7 @@ def test_the_number_of_matchings_is_minimal(base: str, n: int, count: int) -> No
     assert len(split_into_matchings(build_static(base, n))) == count
 
 
+@pytest.mark.sampled(5)
 @for_each_base
 @for_each_budget
 def test_a_round_uses_some_matchings_with_the_same_weight(base: str, n: int, budget: float) -> None:
@@ -114,6 +115,7 @@ def test_no_probabilities_on_a_grid_are_better(base: str, n: int, budget: float)
     assert best * (1 - 1e-6) <= optimized <= best * 1.05
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(("base", "n"), [*BASES[:2], *BASES[3:5], *BASES[-2:]])
 @for_each_budget
 def test_no_small_change_of_the_probabilities_is_better(base: str, n: int, budget: float) -> None:

@@ -156,6 +156,7 @@ def test_the_time_to_a_target_lies_between_two_evaluations(tmp_path):
     assert math.isnan(time_to_target.seconds_to(run, 29))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("target", [50.0, 80.0])
 def test_equal_implementations_seldom_have_a_lead(target):
     """At most 5 %, though the winner is picked afterwards; half of the runs miss the higher target."""

@@ -108,8 +108,8 @@ class FiniteCheck:
             return
         self._is_done = True
         warn_user(
-            f"rank {self._rank}: the gradient of step {step} is not finite. It has corrupted the parameters, which the "
-            "other ranks receive. Lower the learning rate, or check this rank's data.",
+            f"rank {self._rank}: the gradient of step {step} is not finite. It has corrupted this rank's "
+            "parameters, and so the mean model. Lower the learning rate, or check this rank's data.",
             RuntimeWarning,
         )
 

@@ -41,7 +41,7 @@ def join(device: int = -1) -> int:
         device: Accepted for compatibility with Horovod. The zeros are always created in main memory.
 
     Returns:
-        The rank that joined last.
+        The rank that joined last. With a synchronous algorithm, a rank that has taken more steps counts as later.
 
     Example:
         >>> import torch, hvd_gossip.torch as hvd

@@ -183,10 +183,9 @@ class FlatRunner(Runner):
     def _fit_saved_state(self) -> None:
         """Adapt the state that waits to be restored to the parameters of this step, or drop it."""
         old, x = self._saved_places, self.buffers
-        can_carry_over = old is not None and self.algorithm.capabilities.has_state_per_parameter
+        can_carry_over = self.algorithm.capabilities.has_state_per_parameter
         # Another dtype changes the padding of the buffers, even if all parameters keep their places.
-        if can_carry_over and (old != self._places or not self._fits_saved_state(x)):
-            assert old is not None
+        if old is not None and can_carry_over and (old != self._places or not self._fits_saved_state(x)):
             self._packed_state = carry_over(self.algorithm, self._packed_state, old, x, self._places)
             if (saved := self.pending.saved) and saved["left"]:
                 self.pending.saved = {**saved, "left": move_values(saved["left"], old, copies(x), self._places)}

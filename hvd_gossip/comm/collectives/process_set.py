@@ -257,10 +257,11 @@ def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
     comm = duplicate(added, ranks) if added.ranks is None else split(added, ranks)
     _ids += 1
     added.process_set_id = _ids
-    _sets[_ids] = Added(added)
     if comm:
         coordinator = Coordinator(InterruptibleChecks(comm, f"process set {added.ranks}"), is_allowed())
         _sets[_ids] = Added(added, coordinator, Communicators(comm))
+    else:
+        _sets[_ids] = Added(added)
     ranks.register_cleanup(lambda: free(added))
     return added
 

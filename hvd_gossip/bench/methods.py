@@ -17,7 +17,7 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod as horovod_transport
 from hvd_gossip.comm.transport.default_group import start_default_group
-from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner
+from hvd_gossip.torch.engine.asynchronous import AsynchronousRunner
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [

@@ -65,8 +65,8 @@ MIXERS = (
     "mixing.matrix:ExactMeanMixer",
     "mixing.matrix:MatrixMixer",
     "sim:simulator.GroupedMixer",
-    "torch:mixer_builder.AllreduceMixer",
-    "torch:mixer_builder.NeighborMixer",
+    "torch:engine.mixer_builder.AllreduceMixer",
+    "torch:engine.mixer_builder.NeighborMixer",
 )
 """The mixers that a user's synchronous algorithm can be given."""
 MIXER_METHODS = {"begin": "set_round", "mean": "allreduce_mean"}
@@ -91,7 +91,7 @@ ATTRIBUTES = {
     "sim:gradients.Gradients": {"__call__": "compute"},
     "sim:optimizers.LocalOptimizers": {"rates": "learning_rates", "moments": "state_tensors"},
     "sim:random_streams.RandomStreams": {"of": "use"},
-    "torch:optimizer_runner.OptimizerRunner": {
+    "torch:engine.runner.OptimizerRunner": {
         "round": "step_count",
         "asked": "requested_algorithm",
         "interrupt": "cancel_pending",

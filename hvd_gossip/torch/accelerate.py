@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import Tensor
 
-from hvd_gossip.torch.optimizer_runner import OptimizerRunner
+from hvd_gossip.torch.engine.runner import OptimizerRunner
 
 __all__ = ["synchronize_before_clipping"]
 

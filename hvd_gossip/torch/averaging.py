@@ -18,7 +18,7 @@ from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.torch import batch_norm
 from hvd_gossip.torch.checksums import checksum
 from hvd_gossip.torch.collective_ops.submission import describe, unexpanded
-from hvd_gossip.torch.runners import (
+from hvd_gossip.torch.engine.registry import (
     cancel_exchanges,
     following_average,
     kept_weights_of,

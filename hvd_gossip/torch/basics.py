@@ -10,9 +10,9 @@ from hvd_gossip.comm.collectives.process_set import add_process_sets, prepare_gl
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.progress_thread import is_allowed
 from hvd_gossip.comm.transport import horovod
+from hvd_gossip.torch.engine.registry import finish_exchanges
 from hvd_gossip.torch.neighbor_ops.topology import operations, set_topology
 from hvd_gossip.torch.replacements import warn_of_variables
-from hvd_gossip.torch.runners import finish_exchanges
 
 __all__ = [
     "ccl_built",

@@ -11,8 +11,8 @@ import scipy
 import torch
 from torch import Tensor, nn
 
-from hvd_gossip.comm.mixers.hierarchical import ranks_of_node
 from hvd_gossip.comm.runtime import collective_checks
+from hvd_gossip.comm.runtime.group_size import ranks_of_node
 from hvd_gossip.graphs import MatrixTopology, StaticSchedule, Topology
 from hvd_gossip.torch.basics import cross_rank, cross_size
 from hvd_gossip.torch.collective_ops.allgather import allgather_async

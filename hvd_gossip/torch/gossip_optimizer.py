@@ -15,12 +15,12 @@ from hvd_gossip.algorithms.feedback.local_update import whole_of
 from hvd_gossip.comm.collectives.process_set import ProcessSet
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.torch.accelerate import synchronize_before_clipping
-from hvd_gossip.torch.backward_passes import Stage
 from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp, Sum
 from hvd_gossip.torch.distributed_checkpoint import attach_state, detach_state, is_initializing
-from hvd_gossip.torch.optimizer_runner import OptimizerRunner
-from hvd_gossip.torch.runners import are_parameters_averaged, set_graph
-from hvd_gossip.torch.trained_parameters import parameters_of
+from hvd_gossip.torch.engine.backward_passes import Stage
+from hvd_gossip.torch.engine.registry import are_parameters_averaged, set_graph
+from hvd_gossip.torch.engine.runner import OptimizerRunner
+from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["GossipOptimizer", "check_closure", "check_optimizer", "make_distributed"]

@@ -23,9 +23,9 @@ except ImportError as error:
 
 import hvd_gossip.torch as hvd
 from hvd_gossip.torch.averaging import temporary_mean
+from hvd_gossip.torch.engine.registry import cancel_exchanges, kept_weights_of, parameters_restored
+from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
-from hvd_gossip.torch.runners import cancel_exchanges, kept_weights_of, parameters_restored
-from hvd_gossip.torch.trained_parameters import parameters_of
 from hvd_gossip.utils import spec_string
 
 __all__ = ["GossipStrategy"]

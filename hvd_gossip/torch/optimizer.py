@@ -24,19 +24,19 @@ from hvd_gossip.comm.transport.choice import check_transport
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.mixing.wide_parameters import is_narrow
-from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner, SuperLearnerRunner
 from hvd_gossip.torch.collective_ops.reduce_op import Average, ReduceOp, Sum, reduction
 from hvd_gossip.torch.compression import Compression, sent_as
+from hvd_gossip.torch.engine.asynchronous import AsynchronousRunner, SuperLearnerRunner
+from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
+from hvd_gossip.torch.engine.overlap import overlap_exchanges
+from hvd_gossip.torch.engine.registry import make_way_for, register_runner
+from hvd_gossip.torch.engine.runner import OptimizerRunner
+from hvd_gossip.torch.engine.surviving import SurvivingRunner
+from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer, check_closure, check_optimizer, make_distributed
-from hvd_gossip.torch.mixer_builder import MixerBuilder
-from hvd_gossip.torch.optimizer_runner import OptimizerRunner
-from hvd_gossip.torch.overlap import overlap_exchanges
 from hvd_gossip.torch.replacements import FixedAttributes
-from hvd_gossip.torch.runners import make_way_for, register_runner
 from hvd_gossip.torch.sharded.mesh import find_sharding
-from hvd_gossip.torch.sharded_runner import ShardedRunner
-from hvd_gossip.torch.surviving_runner import SurvivingRunner
-from hvd_gossip.torch.trained_parameters import parameters_of
+from hvd_gossip.torch.sharded.runner import ShardedRunner
 from hvd_gossip.utils.option_checks import check_flag, check_integer
 from hvd_gossip.utils.user_warning import warn_user
 

@@ -9,9 +9,9 @@ import torch
 from hvd_gossip.comm.collectives.process_set import global_process_set, place_of
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.torch.collective_ops.objects import broadcast_to
+from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.sharded.mesh import find_sharding
 from hvd_gossip.torch.sharded.states import broadcast_sharded_state
-from hvd_gossip.torch.trained_parameters import parameters_of
 
 __all__ = ["broadcast_optimizer_state"]
 

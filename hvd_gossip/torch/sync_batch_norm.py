@@ -15,7 +15,7 @@ from hvd_gossip.comm.collectives.matching import check_operation
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.mixing.dtypes import accumulation_dtype
-from hvd_gossip.torch.runners import has_own_pace
+from hvd_gossip.torch.engine.registry import has_own_pace
 
 __all__ = ["SyncBatchNorm", "local_statistics"]
 

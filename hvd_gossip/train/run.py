@@ -7,8 +7,8 @@ from functools import partial
 from pathlib import Path
 
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
-from hvd_gossip.comm.mixers.hierarchical import ranks_of_node
 from hvd_gossip.comm.runtime import job, world
+from hvd_gossip.comm.runtime.group_size import ranks_of_node
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.choice import check_transport
 from hvd_gossip.graphs.analysis import placement

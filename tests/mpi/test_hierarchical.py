@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 import torch
 
-from hvd_gossip.comm.mixers.hierarchical import check_group_size, ranks_of_node
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.mixers.overlap import OverlapMixer
+from hvd_gossip.comm.runtime.group_size import check_group_size, ranks_of_node
 from hvd_gossip.comm.transport import groups as group_transport
 from hvd_gossip.graphs import Topology, schedule
 from hvd_gossip.mixing.base import Average, assign, mean_scalar

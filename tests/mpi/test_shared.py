@@ -20,7 +20,7 @@ from hvd_gossip.comm.transport import binding, shared_memory
 from hvd_gossip.graphs import FunctionSchedule, MatrixTopology, ring, schedule
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.kernels import weighted_average
-from hvd_gossip.torch.optimizer_runner import OptimizerRunner
+from hvd_gossip.torch.engine.runner import OptimizerRunner
 
 from .test_neighbor import stacked
 

@@ -9,7 +9,7 @@ from hvd_gossip.comm.collectives.joined_steps import serve_until_all_join
 from hvd_gossip.comm.collectives.operation import Plan
 from hvd_gossip.comm.collectives.process_set import ProcessSet, coordinator_of, global_process_set
 from hvd_gossip.torch.collective_ops.submission import run
-from hvd_gossip.torch.runners import meeting
+from hvd_gossip.torch.engine.registry import meeting
 
 __all__ = ["barrier", "join"]
 

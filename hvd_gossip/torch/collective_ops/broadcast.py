@@ -26,7 +26,7 @@ from hvd_gossip.torch.collective_ops.submission import (
     start,
     unexpanded,
 )
-from hvd_gossip.torch.runners import cancel_exchanges, replacing
+from hvd_gossip.torch.engine.registry import cancel_exchanges, replacing
 from hvd_gossip.torch.sharded.mesh import describe_sharding, find_sharding, is_sharded, local
 
 __all__ = ["broadcast", "broadcast_", "broadcast_async", "broadcast_async_", "broadcast_parameters"]

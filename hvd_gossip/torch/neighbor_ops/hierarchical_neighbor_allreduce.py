@@ -10,10 +10,10 @@ from torch import Tensor
 
 from hvd_gossip.comm.collectives.matching import check_operation
 from hvd_gossip.comm.mixers.base import RankMixer
-from hvd_gossip.comm.mixers.hierarchical import ranks_of_node
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.runtime.group_size import ranks_of_node
 from hvd_gossip.graphs import StaticSchedule, Topology
 from hvd_gossip.torch.collective_ops.submission import describe
 from hvd_gossip.torch.neighbor_ops.neighbor_allreduce import apply_to_vector, check_averageable, describe_name

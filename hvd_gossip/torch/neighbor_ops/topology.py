@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.comm.collectives.neighbor_queue import NeighborQueue
-from hvd_gossip.comm.mixers.hierarchical import ranks_of_node
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.runtime.group_size import ranks_of_node
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import Topology, from_networkx, reweight, schedule
 from hvd_gossip.graphs.topologies.networkx_view import NetworkxView

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from hvd_gossip.comm.mixers.hierarchical import ranks_of_node
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.collective_checks import collective_error
+from hvd_gossip.comm.runtime.group_size import ranks_of_node
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.default_group import start_default_group
 from hvd_gossip.utils.option_checks import check_integer

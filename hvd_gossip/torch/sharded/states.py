@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.comm.runtime import world
+from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.sharded.mesh import Sharding, find_sharding, is_sharded, local, reshard
-from hvd_gossip.torch.trained_parameters import parameters_of
 
 __all__ = ["ReplicaState", "broadcast_sharded_state"]
 

@@ -14,8 +14,8 @@ import hvd_gossip.torch as hvd
 from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.cli.main import main
 from hvd_gossip.comm.runtime import recovery, world
-from hvd_gossip.torch.mixer_builder import MixerBuilder
-from hvd_gossip.torch.optimizer_runner import OptimizerRunner
+from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
+from hvd_gossip.torch.engine.runner import OptimizerRunner
 
 STAGES = {
     "step": (OptimizerRunner, "step", lambda runner, _: runner.step_count == 5),

@@ -21,7 +21,7 @@ from hvd_gossip.comm.runtime import failures, world
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.transport import background_means, chunks, dist_graph, pieces, votes
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
-from hvd_gossip.torch.rank_feedback import RankFeedback, shared_part
+from hvd_gossip.torch.engine.feedback import RankFeedback, shared_part
 
 STEPS_BETWEEN_DEATHS = 8
 POINTS = {

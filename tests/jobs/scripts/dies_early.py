@@ -7,7 +7,7 @@ import sys
 import torch
 
 import hvd_gossip.torch as hvd
-from hvd_gossip.torch import mixer_builder
+from hvd_gossip.torch.engine import mixer_builder
 
 hvd.init(on_failure="continue")
 number, x = hvd.rank(), torch.nn.Parameter(torch.zeros(3))

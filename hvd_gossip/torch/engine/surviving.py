@@ -10,7 +10,7 @@ from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.transport.background_means import Guard
 from hvd_gossip.comm.transport.broadcast import broadcast_
-from hvd_gossip.torch.optimizer_runner import OptimizerRunner
+from hvd_gossip.torch.engine.runner import OptimizerRunner
 
 __all__ = ["SurvivingRunner"]
 

@@ -18,11 +18,11 @@ from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.background_means import Guard
 from hvd_gossip.mixing.flat_buffers import FlatGradients
-from hvd_gossip.torch.optimizer_runner import OptimizerRunner
-from hvd_gossip.torch.rank_feedback import RankFeedback
+from hvd_gossip.torch.engine.feedback import RankFeedback
+from hvd_gossip.torch.engine.runner import OptimizerRunner
+from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.sharded.local_view import LocalView, Shard, local_view
 from hvd_gossip.torch.sharded.mesh import Sharding
-from hvd_gossip.torch.trained_parameters import parameters_of
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.user_warning import warn_user
 

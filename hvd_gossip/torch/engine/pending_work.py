@@ -30,7 +30,7 @@ from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer, assign
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.work import Work
 from hvd_gossip.mixing.writes import WriteDetector
-from hvd_gossip.torch.overlap import STEPS_BEFORE_WARNING, ParameterGuard, outside_transforms, warn_of_blocking
+from hvd_gossip.torch.engine.overlap import STEPS_BEFORE_WARNING, ParameterGuard, outside_transforms, warn_of_blocking
 
 __all__ = ["PendingWork", "finish_averages"]
 

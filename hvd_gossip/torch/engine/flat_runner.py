@@ -22,9 +22,9 @@ from hvd_gossip.mixing.base import Buffers, copies
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.layout import check_tensors
 from hvd_gossip.mixing.wide_parameters import WideParameters, is_narrow
-from hvd_gossip.torch.loaded_state import Loaded, Places, carry_over, common_step_count, move_values, places_of
-from hvd_gossip.torch.pending_work import PendingWork
-from hvd_gossip.torch.trained_parameters import TrainedParameters, parameters_of
+from hvd_gossip.torch.engine.loaded_state import Loaded, Places, carry_over, common_step_count, move_values, places_of
+from hvd_gossip.torch.engine.pending_work import PendingWork
+from hvd_gossip.torch.engine.trained_parameters import TrainedParameters, parameters_of
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["FlatRunner"]

@@ -14,7 +14,7 @@ from hvd_gossip.comm.runtime.failures import failures_ignored
 from hvd_gossip.comm.transport.background_means import Guard
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Buffers
-from hvd_gossip.torch.optimizer_runner import OptimizerRunner
+from hvd_gossip.torch.engine.runner import OptimizerRunner
 
 __all__ = ["AsynchronousRunner", "SuperLearnerRunner"]
 

@@ -21,7 +21,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.background_means import Guard, RankMeans
 from hvd_gossip.comm.transport.votes import Votes
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
-from hvd_gossip.torch.non_finite import gradients_of, loss_scale
+from hvd_gossip.torch.engine.non_finite import gradients_of, loss_scale
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.user_warning import warn_user
 

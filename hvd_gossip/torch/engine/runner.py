@@ -29,13 +29,13 @@ from hvd_gossip.graphs.schedules import fingerprint
 from hvd_gossip.mixing.base import Average, Buffers, Mixer
 from hvd_gossip.mixing.flat_buffers import FlatGradients
 from hvd_gossip.mixing.wide_parameters import WideParameters
-from hvd_gossip.torch.backward_passes import BackwardPasses, Stage
-from hvd_gossip.torch.flat_runner import FlatRunner
-from hvd_gossip.torch.mixer_builder import MixerBuilder
-from hvd_gossip.torch.non_finite import FiniteCheck, ScalerState, SharedOverflow, unscale
-from hvd_gossip.torch.overlap import ParameterGuard, warn_of_blocking
-from hvd_gossip.torch.rank_feedback import RankFeedback
-from hvd_gossip.torch.trained_parameters import parameters_of
+from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
+from hvd_gossip.torch.engine.feedback import RankFeedback
+from hvd_gossip.torch.engine.flat_runner import FlatRunner
+from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
+from hvd_gossip.torch.engine.non_finite import FiniteCheck, ScalerState, SharedOverflow, unscale
+from hvd_gossip.torch.engine.overlap import ParameterGuard, warn_of_blocking
+from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.profiling import profiled
 

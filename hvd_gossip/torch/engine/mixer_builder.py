@@ -18,11 +18,11 @@ from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.base import RankMixer
-from hvd_gossip.comm.mixers.hierarchical import check_group_size
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.mixers.streaming import StreamingMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
+from hvd_gossip.comm.runtime.group_size import check_group_size
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.torch_group import BACKENDS

@@ -16,9 +16,15 @@ that becomes sparser during training; the feedback is our own.
 
 from __future__ import annotations
 
+from typing import Any
+
+from hvd_gossip.algorithms.base import LocalOptimizer, State
 from hvd_gossip.algorithms.dpsgd import DPSGD
+from hvd_gossip.algorithms.feedback.controller import Controller, Groups
+from hvd_gossip.algorithms.overridden_step import embed_step
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.graphs.registry import AUTO, is_auto
+from hvd_gossip.mixing.base import Buffers, Mixer, mix_early, mix_last, set_partition
 from hvd_gossip.utils.option_checks import check_flag, check_integer, check_number
 
 __all__ = ["AdaptiveGroups", "choose_algorithm"]
@@ -40,6 +46,7 @@ class AdaptiveGroups(DPSGD):
     """
 
     name = "adaptive_groups"
+    chooses_groups = True
     uses_gain = True
 
     def __init__(self, tolerance: float = 0.015, max_period: int = 1, delay: bool | None = None) -> None:
@@ -48,6 +55,63 @@ class AdaptiveGroups(DPSGD):
         self.max_period = check_integer("max_period", max_period, algorithm=self.name)
         self.delay = None if delay is None else check_flag("delay", delay, algorithm=self.name)
         self.capabilities = Capabilities(overlaps_forward=True, supports_groups=False)
+
+    def build_controller(self, mixer: Any, prefers_delay: bool = False) -> Controller:
+        may_delay = prefers_delay if self.delay is None else self.delay
+        return Controller(mixer.schedule.sizes, self.tolerance, self.max_period, may_delay)
+
+    def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
+        feedback = local.feedback
+        if feedback is None or feedback.controller is None:
+            # Another algorithm has wrapped this one, and chooses the graph itself.
+            return super().step(x, local, mixer, state)
+        controller = feedback.controller
+
+        # 1. Take the average that the last step has delayed, and correct the momentum for it.
+        if delayed := controller.delayed_groups:
+            feedback.prepare_delayed_average(local.blocks(), momentum_share(controller, delayed, feedback.size))
+            set_partition(mixer, *delayed)
+            mixer.mix(x)
+            controller.end_delay()
+            local.when_averaged(feedback.correct_momentum)
+
+        # 2. Choose the groups. This comes before the update, which has to keep its result if a correction follows.
+        groups = controller.groups
+        share = momentum_share(controller, groups, feedback.size)
+        feedback.prepare_average(share if controller.averages_now else 0.0)
+
+        # 3. Update. The feedback loop samples the replica around the optimizer's step, and applies the gain.
+        local.update()
+
+        # 4. Average later or now. With a period above 1, some steps do neither.
+        if controller.delays:
+            set_partition(mixer, *groups)
+            mix_early(mixer, x)
+        elif controller.averages_now:
+            set_partition(mixer, *groups)
+            mix_last(mixer, x)
+            # 5. Correct the momentum. With overlap, the average arrives only in the next forward pass.
+            local.when_averaged(feedback.correct_momentum)
+        return state
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if cls.step is not AdaptiveGroups.step:
+            cls.step = embed_step(AdaptiveGroups.step, cls.step)  # type: ignore[method-assign]
+
+
+def momentum_share(controller: Controller, groups: Groups, replicas: int) -> float:
+    """Return the share of an average that is fed back into the momentum.
+
+    With a share of 1 and a single group, all replicas get the momentum of allreduce. Small groups correct only a part
+    of a replica's deviation, and gained nothing from larger shares than these in our simulations.
+    """
+    if groups.round == 0:
+        # The first average removes differences that the momentum has not caused.
+        return 0.0
+    size = controller.size_of(groups.level)
+    share = 1.0 if size >= replicas else 0.85 - 1.1 / size
+    return share / controller.period
 
 
 def choose_algorithm(graph: object = AUTO, group_size: object = None, fit_to_link: bool = False) -> str:

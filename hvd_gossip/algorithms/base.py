@@ -7,24 +7,28 @@ hold one replica as [d], and in a simulator, where they hold all replicas stacke
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from torch import Tensor
 
+from hvd_gossip.algorithms.feedback.controller import Controller
+from hvd_gossip.algorithms.feedback.loop import Block, Feedback
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.requirements import Capabilities, Pairing, Requirements, check_schedule
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, assign, copies
 from hvd_gossip.mixing.writes import Write
 
-__all__ = ["Algorithm", "LearningRates", "LocalOptimizer", "State", "assign", "copies"]
+__all__ = ["AfterAverage", "Algorithm", "LearningRates", "LocalOptimizer", "State", "assign", "copies"]
 
 State = Any
 """What an algorithm remembers between steps: a named tuple of lists of tensors, numbers and such tuples, or None."""
 LearningRates = Sequence[float | Tensor]
 """The learning rate of each buffer: a number, or a vector [d] where parameters of a buffer have different ones."""
+AfterAverage = Callable[[Collection[int] | None], None]
+"""Called with the ids of the parameters whose average has arrived, or with None for all that are left."""
 
 
 @dataclass(frozen=True)
@@ -39,6 +43,10 @@ class LocalOptimizer:
         is_replaced: returns whether the scripts of all replicas have replaced parameters since the last call. All
             replicas must call it in the same steps. It is for algorithms that can only reset their state together.
         keep_result: returns a copy of the values that the step will leave in x. The copy is also used to detect writes.
+        feedback: measures the replicas and applies the gain within `update`, or None if the algorithm needs neither.
+        blocks: returns the PyTorch optimizers behind `update`, with this step's gradients and learning rates.
+        when_averaged: calls a function once the parameters hold the result of the last `mix` or `mix_last`, before the
+            optimizer or the script uses them.
     """
 
     update: Callable[[], None]
@@ -47,6 +55,9 @@ class LocalOptimizer:
     state_tensors: Callable[[], StateTensors] = StateTensors
     is_replaced: Callable[[], bool] = lambda: False
     keep_result: Callable[[Buffers], Buffers] = copies
+    feedback: Feedback | None = None
+    blocks: Callable[[], Iterable[Block]] = lambda: ()
+    when_averaged: Callable[[AfterAverage], None] = lambda callback: callback(None)
 
 
 class Algorithm(ABC):
@@ -61,6 +72,7 @@ class Algorithm(ABC):
         name: the algorithm's name in messages and in `ALGORITHMS`.
         centralized: whether its mixer is the exact mean over all replicas instead of a graph.
         asynchronous: whether replicas step at their own pace, which requires an `AsynchronousMixer`.
+        chooses_groups: whether `step` chooses the groups that it averages in, instead of following a graph.
         has_global_momentum: whether the momenta of an asynchronous algorithm decay with the steps of all replicas.
         requirements: what it requires of the mixing matrix W.
         capabilities: which options it supports.
@@ -72,6 +84,7 @@ class Algorithm(ABC):
     name: str = "custom"
     centralized: ClassVar[bool] = False
     asynchronous: ClassVar[bool] = False
+    chooses_groups: ClassVar[bool] = False
     has_global_momentum: bool = False
     requirements: Requirements = Requirements()
     capabilities: Capabilities = Capabilities()
@@ -90,6 +103,13 @@ class Algorithm(ABC):
     def pairing(self, schedule: Schedule) -> Pairing:
         """Return how replicas average in pairs on these graphs, if the method is asynchronous."""
         return Pairing()
+
+    def build_controller(self, mixer: Mixer, prefers_delay: bool = False) -> Controller | None:
+        """Return the controller that decides on the groups of a mixer, if the algorithm has `chooses_groups`.
+
+        :meta private:
+        """
+        return None
 
     def round_of(self, step_index: int) -> int:
         """Return the round of the schedule for a step, which is the number of earlier steps that have averaged."""

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.streaming import Streaming
@@ -145,8 +144,8 @@ RULES = (
         "With a sharded model, gossip supports only the optimizers of torch.optim, because others may keep weights "
         "that undo the averages. Use one of them, or algorithm='allreduce'.",
     ),
-    Rule(lambda a, o: o.graph and isinstance(a, AdaptiveGroups), conflict("`graph`", *OWN_GROUPS)),
-    Rule(lambda a, o: o.group_size and isinstance(a, AdaptiveGroups), conflict("`group_size`", *OWN_GROUPS)),
+    Rule(lambda a, o: o.graph and a.chooses_groups, conflict("`graph`", *OWN_GROUPS)),
+    Rule(lambda a, o: o.group_size and a.chooses_groups, conflict("`group_size`", *OWN_GROUPS)),
     Rule(lambda a, o: o.group_size and a.centralized, conflict("`group_size`", ALL_RANKS)),
     Rule(
         lambda a, o: o.group_size and not a.capabilities.supports_groups,

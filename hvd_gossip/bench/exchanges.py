@@ -99,15 +99,15 @@ def group_average(world: World, shapes: Sequence[torch.Size], cycle: GroupCycle,
     mixer = NeighborMixer(world, cycle, choice=choice)
     # A training run builds the communicators and connections of a cycle once, so they are not timed.
     for index in range(max(CYCLE_LENGTHS)):
-        mixer.set_round(index, level)
+        mixer.set_partition(index, level)
         mixer.mix([torch.ones(world.size)])
-    first = cycle(0, level)
+    first = cycle.partition(0, level)
     nodes = getattr(first, "between", first).degree + 1
     rounds = 0
 
     def run() -> None:
         nonlocal rounds
-        mixer.set_round(rounds, level)
+        mixer.set_partition(rounds, level)
         mixer.mix([buffer])
         rounds += 1
 

@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.algorithms import algorithm
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.dbench import experiment_file
 from hvd_gossip.train import config as configuration, norms
 from hvd_gossip.train.norms import Norms
@@ -92,7 +91,7 @@ class Run:
     @property
     def adapts_groups(self) -> bool:
         """Whether the algorithm chooses its own groups, and has no graph."""
-        return isinstance(algorithm(self.config["algorithm"]), AdaptiveGroups)
+        return algorithm(self.config["algorithm"]).chooses_groups
 
     @property
     def is_validated(self) -> bool:

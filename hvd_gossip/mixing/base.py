@@ -26,15 +26,18 @@ __all__ = [
     "IdentityMixer",
     "Mixer",
     "NeighborhoodMixer",
+    "PartitionMixer",
     "assign",
     "average_later",
     "copies",
     "copy_to",
     "finish_later",
     "mean_scalar",
+    "mix_early",
     "mix_last",
     "require_asynchronous",
     "require_neighborhood",
+    "set_partition",
 ]
 
 
@@ -134,6 +137,13 @@ class NeighborhoodMixer(Mixer, Protocol):
         """Return `W[i, i](t)`: one number, or a column of them in the simulator."""
 
 
+class PartitionMixer(Mixer, Protocol):
+    """A mixer whose schedule is a `GroupCycle`, so that the algorithm can choose the size of the groups."""
+
+    def set_partition(self, round: int, level: int) -> None:
+        """Let the next averages be those within the groups of this round, at this level of the group size."""
+
+
 class AsynchronousMixer(Mixer, Protocol):
     """A mixer whose exchanges go on at any time, while the replicas compute."""
 
@@ -166,6 +176,11 @@ def require_neighborhood(mixer: Mixer) -> NeighborhoodMixer:
     return cast("NeighborhoodMixer", mixer)
 
 
+def set_partition(mixer: Mixer, round: int, level: int) -> None:
+    """Choose the groups of the next averages. The mixer of an algorithm with `chooses_groups` supports this."""
+    cast("PartitionMixer", mixer).set_partition(round, level)
+
+
 def average_now(mixer: Mixer, average: Average) -> None:
     """Do an average in place, and block until it is complete."""
     if average.is_global:
@@ -187,8 +202,16 @@ def mix_last(mixer: Mixer, x: Buffers, is_global: bool = False) -> None:
     average = Average(x, is_global)
     if overlaps(mixer, average):
         mixer.start(average, out=x)
+    elif is_global:
+        mixer.allreduce_mean(x)
     else:
-        average_now(mixer, average)
+        mixer.mix(x)
+
+
+def mix_early(mixer: Mixer, x: Buffers) -> None:
+    """Announce that the next step begins with `mixer.mix(x)`, so that a mixer with `overlap` can start that average."""
+    if hasattr(mixer, "start_early"):
+        mixer.start_early([Average(x)])
 
 
 def average_later(mixer: Mixer, average: Average, then: Callable[[Buffers], None]) -> None:
@@ -236,6 +259,9 @@ class DelegatingMixer(Mixer):
     def set_round(self, round: int, epoch: int) -> None:
         self._mixer.set_round(round, epoch)
 
+    def set_partition(self, round: int, level: int) -> None:
+        set_partition(self._mixer, round, level)
+
     def mix(self, buffers: Buffers) -> None:
         self._mixer.mix(buffers)
 
@@ -263,6 +289,9 @@ class IdentityMixer(Mixer):
 
     def set_round(self, round: int, epoch: int) -> None:
         """Do nothing: every round is alike."""
+
+    def set_partition(self, round: int, level: int) -> None:
+        """Do nothing: there are no groups."""
 
     def mix(self, buffers: Buffers) -> None:
         """Leave the buffers as they are."""

@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import groupby
-from typing import TypeAlias
+from typing import TypeAlias, cast
 
 import numpy as np
 import scipy.sparse as sp
@@ -15,6 +15,7 @@ from torch import Tensor
 
 from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.graphs import Schedule, StaticSchedule, Topology
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.families.grouped import GroupedSchedule
 from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition
 from hvd_gossip.mixing.base import Buffers, Compressor, Mixer
@@ -68,9 +69,16 @@ class MatrixMixer(Mixer):
 
     def set_round(self, round: int, epoch: int) -> None:
         with self.traffic.timed():
-            topology = self.schedule(round, epoch)
-            if topology is not self._topology:
-                self._topology, self._matrices = topology, {}
+            self._use(self.schedule(round, epoch))
+
+    def set_partition(self, round: int, level: int) -> None:
+        with self.traffic.timed():
+            self._use(cast("GroupCycle", self.schedule).partition(round, level))
+
+    def _use(self, topology: Topology) -> None:
+        if topology is not self._topology:
+            self._topology = topology
+            self._matrices = {}
 
     def mix(self, buffers: Buffers) -> None:
         with self.traffic.timed():

@@ -8,13 +8,13 @@ sees the parameters in their own shapes.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from torch import nn, optim
 
 from hvd_gossip.algorithms.base import LearningRates
-from hvd_gossip.algorithms.feedback.loop import Feedback
+from hvd_gossip.algorithms.feedback.loop import Block, Feedback
 from hvd_gossip.algorithms.kept_weights import KeptWeights
 from hvd_gossip.algorithms.optimizer_state import StateTensors, state_tensors
 from hvd_gossip.sim.gradients import Gradients
@@ -119,12 +119,12 @@ class LocalOptimizers:
         for index in range(len(self.all)):
             self.update_block(index, feedback)
 
-    def before_delayed_average(self, feedback: Feedback) -> None:
-        """Show the feedback loop each optimizer, with the gradients and the learning rates of this step."""
+    def blocks(self) -> Iterator[Block]:
+        """Yield each optimizer with the gradients and the learning rates of this step."""
         for index, (optimizer, rows) in enumerate(zip(self.all, self.rows, strict=True)):
             copy_options(self.lead, optimizer)
             self._assign_gradients(index)
-            feedback.before_delayed_average(optimizer, index, rows.stop - rows.start)
+            yield Block(optimizer, rows.stop - rows.start)
 
     def update_block(self, index: int, feedback: Feedback | None = None) -> None:
         """Take the steps of one optimizer: of one replica where each has its own."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -10,19 +10,13 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
-from hvd_gossip.algorithms.base import LearningRates
+from hvd_gossip.algorithms.adaptive_groups import choose_algorithm
+from hvd_gossip.algorithms.base import LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of
-from hvd_gossip.algorithms.feedback.gain import warn_of_short_steps
 from hvd_gossip.algorithms.feedback.loop import Feedback
+from hvd_gossip.algorithms.notices import warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors
-from hvd_gossip.algorithms.runner import (
-    Runner,
-    began_with_dpsgd,
-    build_controller,
-    needs_feedback_loop,
-    prepare_schedule,
-)
+from hvd_gossip.algorithms.runner import Runner, began_with_dpsgd, needs_feedback_loop, prepare_schedule
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.mixing.background_means import SimulatedMeans
@@ -108,7 +102,7 @@ class Simulator(Runner):
         self.optimizer = self.optimizers.lead
         check_options(method, options._replace(momentum=momentum_of(self.optimizer.param_groups)))
         warn_of_short_steps(method, self.optimizer, n)
-        self._is_default = is_auto(algorithm) and isinstance(method, AdaptiveGroups)
+        self._is_default = is_auto(algorithm) and method.chooses_groups
         self._prefers_delay = False
         self.feedback = self._build_feedback(method)
 
@@ -120,7 +114,7 @@ class Simulator(Runner):
     def _build_feedback(self, method: Algorithm) -> Feedback | None:
         if self.n == 1 or not needs_feedback_loop(method):
             return None
-        controller = build_controller(method, self.mixer, self._prefers_delay)
+        controller = method.build_controller(self.mixer, self._prefers_delay)
         return Feedback(self.n, SimulatedMeans(self.n), method, controller)
 
     @property
@@ -159,16 +153,18 @@ class Simulator(Runner):
                 self.transform_gradient(self.gradients.values)
                 self._mark_present()
             self.finish_step(partial(self.optimizers.update, self.feedback))
-            if self.feedback:
-                self.feedback.correct_momentum()
             self.optimizers.follow_averages()
         return losses
 
-    def _apply_delayed_average(self, mixer: Mixer) -> None:
-        assert self.feedback
-        self.optimizers.before_delayed_average(self.feedback)
-        super()._apply_delayed_average(mixer)
-        self.feedback.correct_momentum()
+    def _local_optimizer(self, update: Callable[[], None]) -> LocalOptimizer:
+        return LocalOptimizer(
+            update,
+            self.step_count,
+            self.learning_rates,
+            self.state_tensors,
+            feedback=self.feedback,
+            blocks=self.optimizers.blocks,
+        )
 
     def keep(self, rows: Sequence[int], mixer: Mixer) -> None:
         """Continue with a subset of the replicas and a new mixer. The state of the algorithm is reset.
@@ -182,7 +178,7 @@ class Simulator(Runner):
         self.optimizers.keep(rows, self.gradients)
         self.replace_mixer(mixer)
         if self.feedback:
-            controller = build_controller(self.algorithm, mixer)
+            controller = self.algorithm.build_controller(mixer)
             self.feedback.resize(self.n, SimulatedMeans(self.n), controller.sizes if controller else ())
 
     def _mark_present(self) -> None:

@@ -232,12 +232,17 @@ class ClockedMixer(DelegatingMixer):
         self, mixer: Mixer, clock: StepClock, compression: torch.dtype | None, scale: float, averages_later: bool
     ) -> None:
         super().__init__(mixer)
-        self._clock, self._compression, self._round = clock, compression, (0, 0)
+        self._clock, self._compression = clock, compression
+        self._graph_of: Callable[[Any], Topology] = lambda schedule: schedule(0, 0)
         self._scale, self._averages_later = scale, averages_later
 
     def set_round(self, round: int, epoch: int) -> None:
         super().set_round(round, epoch)
-        self._round = round, epoch
+        self._graph_of = lambda schedule: schedule(round, epoch)
+
+    def set_partition(self, round: int, level: int) -> None:
+        super().set_partition(round, level)
+        self._graph_of = lambda cycle: cycle.partition(round, level)
 
     def can_overlap(self, average: Average) -> bool:
         return self._averages_later
@@ -257,7 +262,7 @@ class ClockedMixer(DelegatingMixer):
         if isinstance(self._mixer, MatrixMixer | GroupedMixer):
             schedule = self._mixer.schedule
             group_size = self._mixer.size // schedule.n
-            self._clock.gossip(schedule(*self._round), nbytes, group_size, self._compression is not None)
+            self._clock.gossip(self._graph_of(schedule), nbytes, group_size, self._compression is not None)
         else:
             self._clock.allreduce(nbytes)
 
@@ -270,7 +275,7 @@ class ClockedMixer(DelegatingMixer):
         result = super().mix_compressed(buffers, compressor, seed)
         nbytes = sum(compressor.nbytes(math.ceil(self._scale * x[0].numel()), x.dtype) for x in buffers)
         assert isinstance(self._mixer, MatrixMixer)
-        self._clock.send_payloads(self._mixer.schedule(*self._round), nbytes)
+        self._clock.send_payloads(self._graph_of(self._mixer.schedule), nbytes)
         return result
 
     def _timed_length(self, x: Tensor) -> int:

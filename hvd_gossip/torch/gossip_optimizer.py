@@ -18,6 +18,7 @@ from hvd_gossip.torch.accelerate import synchronize_before_clipping
 from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp, Sum
 from hvd_gossip.torch.distributed_checkpoint import attach_state, detach_state, is_initializing
 from hvd_gossip.torch.engine.backward_passes import Stage
+from hvd_gossip.torch.engine.feedback import Closure
 from hvd_gossip.torch.engine.registry import are_parameters_averaged, set_graph
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
@@ -46,7 +47,7 @@ class GossipOptimizer(torch.optim.Optimizer):
     @property
     def _parameter_names(self) -> dict[Tensor, str]:
         """Names by parameter: scripts for Horovod read them from its optimizer, though the attribute is private."""
-        names = self.gossip.names
+        names = self.gossip.parameters.names
         return {whole_of(p): names[id(p)] for p in parameters_of(self.gossip.optimizer) if id(p) in names}
 
     # A function compiled around `step` calls it as it is, as it does a plain optimizer's.
@@ -75,7 +76,18 @@ class GossipOptimizer(torch.optim.Optimizer):
                 "are averaged twice; write `with optimizer.skip_synchronize(): optimizer.step()`"
             )
         with passes.step():
-            return self._step(closure)
+            loss, closure = self._evaluate_early(closure)
+            if self._steps_with_mean:
+                self._check_order()
+
+            def update() -> None:
+                nonlocal loss
+                result = self._update(closure)
+                if closure is not None:
+                    loss = result
+
+            self.gossip.step(update)
+        return loss
 
     @property
     def _steps_with_mean(self) -> bool:
@@ -87,32 +99,27 @@ class GossipOptimizer(torch.optim.Optimizer):
         """Whether a closure is evaluated before the step, which then finds a delayed average complete."""
         return self.gossip.needs_gradient_first or (self.gossip.may_delay and not requires_closure(self))
 
-    def _step(self, closure: Callable[[], Any] | None) -> Any:
-        loss = None
-        if closure is not None and self.gossip.requested_algorithm.centralized and requires_closure(self):
-            closure = partial(self._evaluate_together, closure)
+    def _evaluate_early(self, closure: Closure | None) -> tuple[Any, Closure | None]:
+        """Evaluate a closure now if the algorithm needs that. Return its result, and the closure for the update."""
+        if closure is None:
+            return None, None
+        if self.gossip.requested_algorithm.centralized and requires_closure(self):
             self.gossip.backward_passes.stage = Stage.FINAL
-        elif closure is not None and self._takes_gradient_first:
+            return None, partial(self._evaluate_together, closure)
+        if self._takes_gradient_first:
             check_closure(self)
             with torch.enable_grad():
-                loss = closure()
-            closure = None
-        if self._steps_with_mean:
-            self._check_order()
+                return closure(), None
+        return None, closure
 
-        def update() -> None:
-            nonlocal loss
-            step: Callable[..., Any] = super(GossipOptimizer, self).step
-            if self.gossip.kept_weights.is_needed:
-                step = partial(self.gossip.kept_weights.update, self, step)
-            if self.gossip.feedback:
-                result = self.gossip.feedback.update(self.gossip.optimizer, step, closure)
-            else:
-                result = step() if closure is None else step(closure)
-            loss = loss if closure is None else result
-
-        self.gossip.step(update)
-        return loss
+    def _update(self, closure: Closure | None) -> Any:
+        """Return the result of the wrapped optimizer's step."""
+        step: Callable[..., Any] = super().step
+        if self.gossip.kept_weights.is_needed:
+            step = partial(self.gossip.kept_weights.update, self, step)
+        if self.gossip.feedback:
+            return self.gossip.feedback.update(self.gossip.optimizer, step, closure)
+        return step() if closure is None else step(closure)
 
     def _evaluate_together(self, closure: Callable[[], Any]) -> Any:
         """Evaluate a closure, and average gradients and loss: by both an optimizer decides whether to call it again."""

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
+from hvd_gossip.algorithms.adaptive_groups import choose_algorithm
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, option_warnings
-from hvd_gossip.algorithms.feedback.gain import warn_of_short_steps
 from hvd_gossip.algorithms.kept_weights import has_custom_step
+from hvd_gossip.algorithms.notices import warn_of_short_steps
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set, world_of
@@ -187,7 +187,7 @@ def DistributedOptimizer(
             "with gossip, especially on non-IID data. Use algorithm='allreduce'."
         )
     dtype = options.compression or implied_compression(optimizer, method)
-    is_default = is_unnamed and isinstance(method, AdaptiveGroups)
+    is_default = is_unnamed and method.chooses_groups
     ranks.check_all_same(
         {
             "algorithm": algorithm if isinstance(algorithm, str) else method.name,

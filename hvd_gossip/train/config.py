@@ -13,7 +13,7 @@ from typing import Any
 
 from hvd_gossip import tasks
 from hvd_gossip.algorithms import algorithm
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
+from hvd_gossip.algorithms.adaptive_groups import choose_algorithm
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
 from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.compat.runs import current_options, stored_options
@@ -252,7 +252,7 @@ def default_run(config: TrainConfig, n: int) -> str:
     """Return a run folder named after the main options."""
     config = with_algorithm(config)
     method = algorithm(config.algorithm)
-    graph = "" if method.centralized or isinstance(method, AdaptiveGroups) else f"-{config.graph}"
+    graph = "" if method.centralized or method.chooses_groups else f"-{config.graph}"
     wire = "" if config.compression == "none" else f"-{config.compression}"
     wire += "-fit" * config.fit_to_link
     groups = "" if config.group_size is None else f"-g{config.group_size}"

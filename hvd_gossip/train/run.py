@@ -6,7 +6,6 @@ import dataclasses
 from functools import partial
 from pathlib import Path
 
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.comm.runtime import job, world
 from hvd_gossip.comm.runtime.group_size import ranks_of_node
 from hvd_gossip.comm.runtime.world import World
@@ -117,7 +116,7 @@ def simulate(config: TrainConfig) -> Path:
         config = choose_part(config, n)
     config = setup.keep_algorithm(config, n, SIMULATED)
     if config.run is None:
-        if config.graph == AUTO and not isinstance(setup.method_of(config), AdaptiveGroups):
+        if config.graph == AUTO and not setup.method_of(config).chooses_groups:
             config = dataclasses.replace(config, graph=DENSE)
         folder = Path(configuration.default_run(config, n))
         config = dataclasses.replace(config, run=str(folder.with_name(SIMULATED + folder.name)))

@@ -54,7 +54,7 @@ class Setup(NamedTuple):
     @property
     def has_graph(self) -> bool:
         """Whether the algorithm averages on the graph of the configuration."""
-        return not self.algorithm.centralized and not isinstance(self.algorithm, AdaptiveGroups)
+        return not self.algorithm.centralized and not self.algorithm.chooses_groups
 
 
 def build(config: TrainConfig, n: int) -> Setup:
@@ -198,7 +198,7 @@ def choose_graph(config: TrainConfig, n: int, nodes: Sequence[int] = ()) -> Trai
         n: the number of replicas.
         nodes: the node of each of them (default: there is one).
     """
-    if config.graph != AUTO or isinstance(method_of(config), AdaptiveGroups):
+    if config.graph != AUTO or method_of(config).chooses_groups:
         return config
     graph = automatic_graph(method_of(config), nodes or [0] * n, config.group_size is not None)
     # Other nodes than before must find the same folder; one node, and earlier releases, name it after their graph.
@@ -246,7 +246,7 @@ def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
     """
     method = method_of(config)
     graph: Schedule
-    if isinstance(method, AdaptiveGroups):
+    if method.chooses_groups:
         # These are the nodes of a simulation; ranks find out their own.
         graph = GroupCycle([replica // config.clock.ranks_per_node for replica in range(n)])
     else:

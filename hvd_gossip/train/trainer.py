@@ -13,7 +13,7 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR
 
-from hvd_gossip.algorithms.feedback.gain import describe_method
+from hvd_gossip.algorithms.notices import describe_method
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint, needs_feedback
 from hvd_gossip.metrics.dispersion import MEASURES

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import wraps
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
-__all__ = ["is_profiling", "profiled"]
+__all__ = ["is_profiling", "profile_range", "profiled"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
+NO_RANGE = nullcontext()
 
 
 def is_profiling() -> bool:
@@ -19,17 +21,23 @@ def is_profiling() -> bool:
     return profiler is not None and profiler._is_profiler_enabled
 
 
+def profile_range(name: str) -> AbstractContextManager[Any]:
+    """Return a context that appears as the range `hvd_gossip::NAME` in a profile."""
+    # `record_function` takes microseconds even without a profiler.
+    if not is_profiling():
+        return NO_RANGE
+    return sys.modules["torch.autograd.profiler"].record_function(f"hvd_gossip::{name}")
+
+
 def profiled(name: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Return a decorator that shows each call of a function as the range `hvd_gossip::NAME` in a profile."""
-    label = f"hvd_gossip::{name}"
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            # `record_function` takes microseconds even without a profiler.
             if not is_profiling():
                 return function(*args, **kwargs)
-            with sys.modules["torch.autograd.profiler"].record_function(label):
+            with profile_range(name):
                 return function(*args, **kwargs)
 
         return call

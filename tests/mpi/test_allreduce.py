@@ -10,7 +10,6 @@ from mpi4py import MPI
 
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
-from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.comm.transport.broadcast import broadcast_
 from hvd_gossip.comm.transport.horovod import HorovodMean
@@ -96,8 +95,7 @@ def test_an_unknown_backend_and_an_impossible_wire_are_refused(here):
 @pytest.mark.parametrize("shared_memory", [True, False])
 def test_gossip_and_horovod_interleave(here, shared_memory):
     """A thousand steps in which gossip goes on in the background while Horovod averages, on a new graph in each."""
-    neighbors = NeighborMixer(here, schedule("random_ring", here.size), shared_memory=shared_memory)
-    gossip = OverlapMixer(neighbors)
+    gossip = NeighborMixer(here, schedule("random_ring", here.size), shared_memory=shared_memory, overlap=True)
     flat, mean = FlatParameters([torch.nn.Parameter(torch.full((100,), float(here.rank)))]), AllreduceMixer(here)
     gossip.bind(flat)
     for step in range(1000):
@@ -108,7 +106,7 @@ def test_gossip_and_horovod_interleave(here, shared_memory):
         assert buffer.sub((here.size - 1) / 2 + step).abs().max() < 1e-3
         assign(flat.buffers, work.wait())
     assert flat.parameters[0].detach().sub((here.size - 1) / 2).abs().max() < 1e-5
-    neighbors.free()
+    gossip.free()
 
 
 @needs_horovod

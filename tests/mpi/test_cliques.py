@@ -8,7 +8,6 @@ import torch
 from pretended_gpu import Streams, strict_groups
 
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
-from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.transport import batches, binding, cliques, shared_average
@@ -148,8 +147,9 @@ def test_partitions_give_the_bits_of_the_simulator_by_every_transport(here, monk
     for graph in partitions(here.size):
         parameters = FlatParameters([values[here.rank].clone()])
         choice.follow(parameters.buffers)
-        inner = NeighborMixer(here, StaticSchedule(graph), compression, shared_memory=way != "messages", choice=choice)
-        mixer = OverlapMixer(inner) if overlaps else inner
+        mixer = NeighborMixer(
+            here, StaticSchedule(graph), compression, shared_memory=way != "messages", choice=choice, overlap=overlaps
+        )
         mixer.bind(parameters)
         mixer.set_round(0, 0)
         x = parameters.buffers
@@ -159,7 +159,7 @@ def test_partitions_give_the_bits_of_the_simulator_by_every_transport(here, monk
         is_exact = compression is None or getattr(graph, "between", graph).cliques
         torch.testing.assert_close(parameters.buffers[0], expected[here.rank], rtol=0, atol=0 if is_exact else 1e-6)
         assert mixer.traffic.bytes == simulator.sent[here.rank]
-        inner.free()
+        mixer.free()
 
 
 @pytest.mark.parametrize("compression", COMPRESSIONS[1:], ids=str)
@@ -182,7 +182,7 @@ def test_a_cycle_of_partitions_builds_each_communicator_once(here, ranks_per_nod
         for level, round in np.ndindex(len(cycle.sizes), 8):
             mix_once(mixer, buffer.add_(here.rank), round, level)
             mix_once(simulator, values.add_(torch.arange(here.size)[:, None]), round, level)
-        mixer.join()
+        mixer.wait_for_graph()
         built.append(mixer.graphs.built)
     assert built[0] == built[1]
     torch.testing.assert_close(buffer, values[here.rank])
@@ -258,18 +258,17 @@ def test_a_large_group_of_all_ranks_is_an_allreduce(here, monkeypatch, backend, 
     for graph in (partitions(here.size)[0], partitions(here.size)[-1]):
         parameters = FlatParameters([values[here.rank].clone()])
         choice.follow(parameters.buffers)
-        inner = NeighborMixer(here, StaticSchedule(graph), torch.bfloat16, choice=choice)
-        mixer = OverlapMixer(inner) if overlaps else inner
+        mixer = NeighborMixer(here, StaticSchedule(graph), torch.bfloat16, choice=choice, overlap=overlaps)
         mixer.bind(parameters)
         mixer.set_round(0, 0)
-        assert isinstance(inner.transport_of(parameters.buffers), MeanTransport)
+        assert isinstance(mixer.transport_of(parameters.buffers), MeanTransport)
         x = parameters.buffers
         assign(x, mixer.start(Average(x), None if overlaps else x).wait())
         expected, simulator = simulated(graph, values, torch.bfloat16)
         torch.testing.assert_close(parameters.buffers[0], values.mean(dim=0))
         torch.testing.assert_close(parameters.buffers[0], expected[here.rank])
         assert mixer.traffic.bytes == simulator.sent[here.rank]
-        inner.free()
+        mixer.free()
 
 
 @pytest.mark.parametrize("compression", COMPRESSIONS[:2], ids=str)
@@ -285,8 +284,9 @@ def test_vectors_of_a_gpu_are_averaged_in_the_order_of_its_streams(here, monkeyp
         for graph, expected in zip(graphs, results, strict=True):
             parameters = FlatParameters([torch.zeros(1024)])
             choice.follow(parameters.buffers)
-            inner = NeighborMixer(here, StaticSchedule(graph), compression, shared_memory=False, choice=choice)
-            mixer = OverlapMixer(inner) if way == "nccl" else inner
+            mixer = NeighborMixer(
+                here, StaticSchedule(graph), compression, shared_memory=False, choice=choice, overlap=way == "nccl"
+            )
             mixer.bind(parameters)
             mixer.set_round(0, 0)
             with streams.late(own=True, others=True):
@@ -294,4 +294,4 @@ def test_vectors_of_a_gpu_are_averaged_in_the_order_of_its_streams(here, monkeyp
                 mixer.start(Average(parameters.buffers), parameters.buffers).wait()
             # Without the compiled functions, a correction may be rounded to the next 16-bit number.
             torch.testing.assert_close(parameters.buffers[0], expected, rtol=0, atol=0.04 if compression else 1e-6)
-            inner.free()
+            mixer.free()

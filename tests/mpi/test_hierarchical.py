@@ -7,7 +7,6 @@ import pytest
 import torch
 
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
-from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.runtime.group_size import check_group_size, ranks_of_node
 from hvd_gossip.comm.transport import groups as group_transport
 from hvd_gossip.graphs import Topology, schedule
@@ -105,10 +104,9 @@ def test_overlap_changes_no_bit(here, monkeypatch, graph, in_place):
     for sizes in divisions(here.size):
         made = schedule(graph, len(sizes))
         plain = NeighborMixer(here, made, groups=sizes)
-        inner = NeighborMixer(here, made, groups=sizes)
+        mixer = NeighborMixer(here, made, groups=sizes, overlap=True)
         expected = stacked(here.size, 512, torch.float32)[here.rank].clone()
         parameters = FlatParameters([expected.clone()])
-        mixer = OverlapMixer(inner)
         mixer.bind(parameters)
         for round in range(3):
             plain.set_round(round, 0)
@@ -120,7 +118,7 @@ def test_overlap_changes_no_bit(here, monkeypatch, graph, in_place):
             assign(parameters.buffers, work.wait())
             assert torch.equal(parameters.buffers[0], expected)
         plain.free()
-        inner.free()
+        mixer.free()
 
 
 def test_bytes_that_leave_each_rank(here):

@@ -191,22 +191,22 @@ def test_a_random_round_gets_a_communicator_only_for_large_vectors(here, monkeyp
         mixer.mix([x])
         values = torch.from_numpy(graphs(round).matrix().toarray()) @ values
     torch.testing.assert_close(x, values[here.rank], rtol=0, atol=1e-14)
-    mixer.join()
+    mixer.wait_for_graph()
     assert (mixer.graphs.built > 0) == (builds and here.size > 1)
     mixer.free()
 
 
 def test_unbinding_does_not_change_which_communicator_is_built_in_the_background(here):
     """A dropped optimizer unbinds its mixer at once, which is before the thread's work on some ranks only."""
-    mixer = NeighborMixer(here, schedule("one_peer_exponential", here.size), shared_memory=False)
+    mixer = NeighborMixer(here, schedule("one_peer_exponential", here.size), shared_memory=False, overlap=True)
     parameters = FlatParameters([torch.nn.Parameter(torch.ones(8))])
-    mixer.bind(parameters, overlap=True)
+    mixer.bind(parameters)
     gate = threading.Event()
     mixer.thread.submit(gate.wait)
     mixer.set_round(0, 0)
     mixer.mix(parameters.buffers)
     mixer.unbind()
     gate.set()
-    mixer.join()
+    mixer.wait_for_graph()
     assert mixer.graphs.built == 0
     mixer.free()

@@ -11,7 +11,6 @@ import torch
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
-from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.runtime import progress_thread
 from hvd_gossip.graphs import FunctionSchedule, MatrixTopology, complete, ring, schedule
 from hvd_gossip.mixing.base import Average
@@ -161,7 +160,8 @@ def test_a_part_is_used_while_the_average_of_a_later_one_goes_on(here, monkeypat
         pytest.skip("one rank exchanges nothing" if here.size == 1 else "MPI runs without MPI_THREAD_MULTIPLE")
     _, (module, optimizer) = pair("dpsgd", "ring", parts=True)
     mixer, reach, seen = optimizer.gossip.mixer, threading.Event(), []
-    mix = mixer._mixer.transport.average
+    transport = mixer._parameters.direct
+    mix = transport.average
 
     def slow(x, out, progress):
         messages = mix(x, out)
@@ -172,7 +172,7 @@ def test_a_part_is_used_while_the_average_of_a_later_one_goes_on(here, monkeypat
     end = optimizer.gossip.flat.end_of(0)[1]  # of the convolution's weight
     step(module, optimizer, here.rank)
     optimizer.gossip.finish()
-    monkeypatch.setattr(mixer._mixer.transport, "average", slow)
+    monkeypatch.setattr(transport, "average", slow)
     step(module, optimizer, here.rank)
 
     def reached(*_):
@@ -263,16 +263,15 @@ def memory() -> int:
 @pytest.mark.parametrize("graph", ["ring", "complete"])
 def test_memory_beyond_the_model_is_one_copy_whatever_the_degree(here, path, graph, overlap):
     """Of 80 MB of parameters: a second place for them, and 2 MiB for each neighbor that messages come from."""
-    size, mixer = 80_000_000, NeighborMixer(here, schedule(graph, here.size))
+    size, mixer = 80_000_000, NeighborMixer(here, schedule(graph, here.size), overlap=overlap)
     flat = FlatParameters([torch.nn.Parameter(torch.ones(size // 4))])
     before = memory()
-    outer = OverlapMixer(mixer) if overlap else mixer
-    outer.bind(flat)
+    mixer.bind(flat)
     for round in range(3):
-        outer.set_round(round, 0)
-        outer.start(Average(flat.buffers), flat.buffers).wait()
+        mixer.set_round(round, 0)
+        mixer.start(Average(flat.buffers), flat.buffers).wait()
     copies = 1 if mixer.bound else 0
     # What neighbors hold in shared memory is counted as held by each who reads it.
-    read = here.size - 1 if mixer.bound and mixer.transport._memory else 0
+    read = here.size - 1 if mixer.bound and mixer._parameters.direct._memory else 0
     assert memory() - before < (copies + read) * size + here.size * (2 << 20) + 20_000_000
     mixer.free()

@@ -10,7 +10,6 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms import LocalOptimizer, algorithm
 from hvd_gossip.algorithms.streaming import Streaming
 from hvd_gossip.comm.mixers.streaming import StreamingMixer
-from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.graphs import schedule
 from hvd_gossip.mixing import link_controller
 from hvd_gossip.mixing.flat_buffers import FlatParameters
@@ -33,11 +32,11 @@ class Steps:
     def __init__(self, here, graph):
         self.method = Streaming(algorithm("dpsgd"))
         self.mixer = StreamingMixer(here, schedule(graph, here.size))
-        self.pending = PendingWork(self.mixer, self.method, Resources(here))
+        self.pending = PendingWork(self.mixer, self.method.name, here)
 
     def take(self, x, update=lambda: None):
         self.method.step(x, LocalOptimizer(update), self.pending, None)
-        self.pending.after_step(x, None)
+        self.pending.end_step()
 
 
 def stream(here, graph, x, count):

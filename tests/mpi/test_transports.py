@@ -13,7 +13,6 @@ from torch import nn
 from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms import algorithm
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
-from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.transport import batches, choice, staging, torch_group
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.graphs import schedule
@@ -125,7 +124,7 @@ def exchanges(here, name, graph):
     """Return what a script reads while it writes parameters, and has them averaged in each way there is."""
     flat, chosen = FlatParameters([torch.arange(300.0) * (1 + here.rank)]), TransportChoice(here, name)
     chosen.follow(x := flat.buffers)
-    mixer = OverlapMixer(NeighborMixer(here, schedule(graph, here.size), choice=chosen))
+    mixer = NeighborMixer(here, schedule(graph, here.size), choice=chosen, overlap=True)
     mixer.bind(flat)
 
     def run():

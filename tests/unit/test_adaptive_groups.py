@@ -15,8 +15,8 @@ from torch import nn, optim
 
 from hvd_gossip.algorithms import algorithm
 from hvd_gossip.algorithms.feedback.controller import Controller
-from hvd_gossip.algorithms.feedback.gain import describe_method
 from hvd_gossip.algorithms.feedback.statistics import Sampler
+from hvd_gossip.algorithms.notices import describe_method
 from hvd_gossip.cli.main import main
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.sim import Simulator

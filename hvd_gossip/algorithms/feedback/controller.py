@@ -10,8 +10,9 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
-__all__ = ["Controller", "ControllerState"]
+__all__ = ["Controller", "ControllerState", "Groups"]
 
 WINDOW = 4
 """Measurements that a decision is based on."""
@@ -34,6 +35,13 @@ REACTION_STEPS = 12
 """The most steps that an unlimited run goes on before a rise of the excess loss is measured and acted on."""
 SHORT_RUN = 4
 """The length of runs after an unlimited one has slightly exceeded its limit."""
+
+
+class Groups(NamedTuple):
+    """The groups of one average, as the arguments of `GroupCycle.partition`."""
+
+    round: int
+    level: int
 
 
 @dataclass
@@ -138,14 +146,28 @@ class Controller:
         return self.averages and (self.state.run < self._max_run or self._max_run >= UNLIMITED_RUN)
 
     @property
-    def ends_run(self) -> bool:
-        """Whether this step's gradient is the last of a run, where the replicas are furthest apart."""
-        return self.state.run > 0 and self.averages and not self.delays
+    def averages_now(self) -> bool:
+        """Whether this step ends with an average that is not delayed."""
+        return self.averages and not self.delays
 
     @property
-    def next_graph(self) -> tuple[int, int]:
-        """The round and the level of the next average that is applied."""
-        return self.state.delayed or (self.state.round, max(0, self.level))
+    def ends_run(self) -> bool:
+        """Whether this step's gradient is the last of a run, where the replicas are furthest apart."""
+        return self.state.run > 0 and self.averages_now
+
+    @property
+    def groups(self) -> Groups:
+        """The groups of this step's average."""
+        return Groups(self.state.round, max(0, self.level))
+
+    @property
+    def delayed_groups(self) -> Groups | None:
+        """The groups of the average that the last step has left to this one, or None."""
+        return Groups(*self.state.delayed) if self.state.delayed else None
+
+    def end_delay(self) -> None:
+        """Note that the delayed average has been applied."""
+        self.state.delayed = None
 
     @property
     def unaveraged_steps(self) -> int:
@@ -154,7 +176,8 @@ class Controller:
 
     def count_step(self) -> None:
         """Advance to the next step."""
-        self.state.delayed = self.next_graph if self.delays else None
+        # Checkpoints hold plain tuples.
+        self.state.delayed = (*self.groups,) if self.delays else None
         if self.averages:
             self.state.run = self.state.run + 1 if self.state.delayed else 0
             self.state.round += 1

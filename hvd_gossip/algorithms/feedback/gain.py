@@ -14,16 +14,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
-import torch
 
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
-from hvd_gossip.algorithms.base import Algorithm
-from hvd_gossip.algorithms.feedback import optimizer_kinds
-from hvd_gossip.algorithms.solo import Solo
-from hvd_gossip.utils import spec_string
-from hvd_gossip.utils.user_warning import warn_user
-
-__all__ = ["TOLERANCE", "Gains", "describe_method", "warn_of_short_steps"]
+__all__ = ["TOLERANCE", "Gains"]
 
 DECAY = 0.99
 """Per step, of the running means."""
@@ -88,42 +80,3 @@ class Gains:
         """Return whether the mean gradient of most tensors is clearly smaller than independent noise would leave it."""
         measured = [(local, mean) for local, mean, weight in self.moments if weight and local]
         return 2 * sum(local > CANCELING * replicas * mean for local, mean in measured) > len(measured)
-
-
-def describe_method(
-    algorithm: Algorithm, optimizer: torch.optim.Optimizer, old_default: str, may_delay: bool = False
-) -> str:
-    """Return the start-up line of an algorithm that is measured; `old_default` is how the user would name D-PSGD."""
-    gain = describe_gain(optimizer) if algorithm.uses_gain else "updates are not scaled"
-    if isinstance(algorithm, AdaptiveGroups):
-        delay = "; averages may arrive one step late (adaptive_groups:delay=false prevents that)" if may_delay else ""
-        return f"algorithm {algorithm.name} ({old_default} gives the previous default); {gain}{delay}"
-    return f"algorithm {algorithm.name}; {gain}"
-
-
-def describe_gain(optimizer: torch.optim.Optimizer) -> str:
-    """Return a clause that says whether the updates of an optimizer are scaled."""
-    name = type(optimizer).__name__
-    if optimizer_kinds.normalizes(optimizer):
-        return f"updates of {name} are scaled to the length that allreduce would give"
-    if optimizer_kinds.is_linear(optimizer):
-        return f"updates of {name} are scaled only if gradients are clipped"
-    return (
-        f"updates of {name} are not scaled (if it normalizes gradients as Adam does, set "
-        "optimizer.normalizes_gradients = True)"
-    )
-
-
-def warn_of_short_steps(algorithm: Algorithm, optimizer: torch.optim.Optimizer, replicas: int) -> None:
-    """Warn if an optimizer needs the gain, and the user has neither asked for it nor declined it."""
-    averages_models = replicas > 1 and not algorithm.centralized and not isinstance(algorithm, Solo)
-    if algorithm.uses_gain is not None or not averages_models or not optimizer_kinds.normalizes(optimizer):
-        return
-    remedy = "set the algorithm's attribute uses_gain to True to match them, or to False"
-    if algorithm.built_from:
-        spec = spec_string.with_option(algorithm.built_from, gain=True)
-        remedy = f"use algorithm {spec!r} to match them, or gain=false"
-    warn_user(
-        f"steps of {type(optimizer).__name__} are up to {replicas**0.5:.2g} times shorter with this algorithm than "
-        f"with Horovod: {remedy} to silence this warning"
-    )

@@ -9,15 +9,14 @@ from __future__ import annotations
 
 import copy
 from collections import deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.feedback import optimizer_kinds, statistics
 from hvd_gossip.algorithms.feedback.clipping import Clipping
 from hvd_gossip.algorithms.feedback.controller import Controller, ControllerState
@@ -34,7 +33,7 @@ from hvd_gossip.mixing.background_means import BackgroundMeans, PendingMean
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 
-__all__ = ["Feedback"]
+__all__ = ["Block", "Feedback", "Method"]
 
 LAG = 2
 """Steps from a measurement to its use."""
@@ -46,6 +45,22 @@ training changes fastest in the beginning, and grows by one after so many steps.
 MIN_RATE_PART = 0.1
 """Corrections are divided by at least this part of the highest learning rate so far. Otherwise a rate near zero would
 inflate the momentum, and a warm restart would throw the replicas apart."""
+
+
+class Method(Protocol):
+    """What the loop needs to know about an `Algorithm`."""
+
+    @property
+    def asynchronous(self) -> bool: ...
+    @property
+    def uses_gain(self) -> bool | None: ...
+
+
+class Block(NamedTuple):
+    """A PyTorch optimizer, and the number of replicas that are stacked in its parameters. A rank has one of each."""
+
+    optimizer: torch.optim.Optimizer
+    rows: int = 1
 
 
 @dataclass
@@ -118,9 +133,9 @@ class Sampling(NamedTuple):
 class Feedback:
     """Measure the replicas, scale their updates by the gain, and let a controller choose their groups.
 
-    A runner calls `before_update` and `after_update` around each optimizer's step, `correct_momentum` once the average
-    has arrived, and finally `end_step`. A step that begins with a delayed average calls `before_delayed_average` and
-    `correct_momentum` around it.
+    A runner calls `before_update` and `after_update` around each optimizer's step, and finally `end_step`. That is all
+    that the gain needs. An algorithm that corrects the momentum also calls `prepare_average` before the update, or
+    `prepare_delayed_average` before a delayed average, and `correct_momentum` once the average has arrived.
 
     Args:
         size: the number of replicas.
@@ -134,7 +149,7 @@ class Feedback:
         trained_ids: the ids of the averaged parameters, if these differ from the parameters that require a gradient.
     """
 
-    def __init__(self, size: int, means: BackgroundMeans, algorithm: Algorithm, controller: Controller | None) -> None:
+    def __init__(self, size: int, means: BackgroundMeans, algorithm: Method, controller: Controller | None) -> None:
         self.size = size
         self.means = means
         self.controller = controller
@@ -145,6 +160,7 @@ class Feedback:
         self.trained_ids: Collection[int] | None = None
         self.is_asynchronous = algorithm.asynchronous
         self._uses_gain = bool(algorithm.uses_gain)
+        self._share = 0.0
         self._updates: dict[int, LocalUpdate] = {}
         self._stepping: list[Trained] = []
         self._filled: list[Tensor] = []
@@ -176,6 +192,16 @@ class Feedback:
         return self.controller.period if self.controller else 1
 
     @property
+    def may_delay(self) -> bool:
+        """Whether a step may leave its average to the next one."""
+        return bool(self.controller and self.controller.may_delay)
+
+    @property
+    def unaveraged_steps(self) -> int:
+        """The largest number of steps that the controller has not yet followed with an average."""
+        return self.controller.unaveraged_steps if self.controller else 0
+
+    @property
     def is_delayed(self) -> bool:
         """Whether the average of the last step arrives only after the next gradient has been computed."""
         return bool(self.controller and self.controller.state.delayed)
@@ -187,23 +213,25 @@ class Feedback:
             return True
         return self.state.step >= self.state.due and not (self.is_asynchronous and self._pending)
 
-    def before_delayed_average(self, optimizer: torch.optim.Optimizer, block: int = 0, rows: int = 1) -> None:
-        """Remember the parameters at which the gradients were computed; the arguments are those of `before_update`."""
-        assert self.controller
-        assert self.controller.state.delayed
-        trained = trained_parameters(optimizer, self.trained_ids)
-        if not trained:
-            return
-        parameters = [t.parameter for t in trained]
-        if self.is_measured:
-            _, coordinates, like = self._choose_sample(parameters, rows)
-            self._before_average[block] = self._take(parameters, parameters, coordinates, rows, like)
-        self.gains.extend(trained[-1].position + 1)
-        # A replica that has run out of data steps with gradients of zero.
-        stepping = [t for t in trained if t.parameter.grad is not None] or trained
-        _, level = self.controller.state.delayed
-        factors = self._correction_factors(optimizer, self.controller.size_of(level))
-        self._update_of(block).prepare_correction(optimizer, stepping, self.gains.values, factors)
+    def prepare_average(self, share: float) -> None:
+        """Let the next update remember its result, so that this share of the following average can be fed back."""
+        self._share = share
+
+    def prepare_delayed_average(self, blocks: Iterable[Block], share: float) -> None:
+        """Remember the parameters at which the gradients were computed, before a delayed average changes them."""
+        for block, (optimizer, rows) in enumerate(blocks):
+            trained = trained_parameters(optimizer, self.trained_ids)
+            if not trained:
+                continue
+            parameters = [t.parameter for t in trained]
+            if self.is_measured:
+                _, coordinates, like = self._choose_sample(parameters, rows)
+                self._before_average[block] = self._take(parameters, parameters, coordinates, rows, like)
+            self.gains.extend(trained[-1].position + 1)
+            # A replica that has run out of data steps with gradients of zero.
+            stepping = [t for t in trained if t.parameter.grad is not None] or trained
+            factors = self._correction_factors(optimizer, share)
+            self._update_of(block).prepare_correction(optimizer, stepping, self.gains.values, factors)
 
     def _update_of(self, block: int) -> LocalUpdate:
         if block not in self._updates:
@@ -291,25 +319,21 @@ class Feedback:
                 samples[1] = x
             self._samples[block] = self._complete_samples(torch.stack([*samples, updated]))
             self._sampling = None
-        if controller := self.controller:
-            # The first average removes differences that the momentum has not caused.
-            is_corrected = controller.averages and controller.state.round and not controller.delays
-            factors = self._correction_factors(optimizer, controller.group_size)
-            update.prepare_correction(optimizer, self._stepping if is_corrected else [], self.gains.values, factors)
+        if self.controller:
+            factors = self._correction_factors(optimizer, self._share)
+            update.prepare_correction(optimizer, self._stepping if self._share else [], self.gains.values, factors)
         for parameter in self._filled:
             parameter.grad = None
         self._stepping = []
         self._filled = []
 
-    def _correction_factors(self, optimizer: torch.optim.Optimizer, group_size: int) -> list[float]:
+    def _correction_factors(self, optimizer: torch.optim.Optimizer, share: float) -> list[float]:
         """Return for each parameter group the share of the average that is fed back, over the learning rate."""
-        assert self.controller
         if not isinstance(optimizer, optimizer_kinds.WITH_MOMENTUM):
             return [0.0] * len(optimizer.param_groups)
         rates = [float(group["lr"]) for group in optimizer.param_groups]
         peaks = self.state.peak_rates + rates[len(self.state.peak_rates) :]
         self.state.peak_rates = list(map(max, rates, peaks))
-        share = momentum_share(group_size, self.size) / self.controller.period
         divisors = (max(rate, MIN_RATE_PART * peak) for rate, peak in zip(rates, peaks, strict=False))
         return [share / divisor if divisor else 0.0 for divisor in divisors]
 
@@ -337,7 +361,7 @@ class Feedback:
     def _is_due(self, measurement: Measurement, pending: PendingMean) -> bool:
         if self.is_asynchronous:
             return pending.is_done()
-        lag = DELAYED_LAG if self.controller and self.controller.may_delay else LAG
+        lag = DELAYED_LAG if self.may_delay else LAG
         return self.state.step >= measurement.step + lag
 
     def _start_mean(self, measurement: Measurement) -> None:
@@ -399,7 +423,7 @@ class Feedback:
             entries["group_size"] = sum(size * count for size, count in state.group_steps.items()) / steps
             entries["group_steps"] = {str(size): count for size, count in sorted(state.group_steps.items())}
             entries["excess_loss"] = state.excess_sum / steps
-        if self.controller and self.controller.may_delay and steps:
+        if self.may_delay and steps:
             entries["delayed_part"] = state.delayed_steps / steps
         state.counted_steps = 0
         state.gain_sum = state.excess_sum = 0.0
@@ -453,12 +477,3 @@ class Feedback:
         for saved in state["pending"] if state["size"] == self.size else ():
             measurement = Measurement(**{name: value for name, value in saved.items() if name != "values"})
             self._pending.append((measurement, self.means.start(saved["values"].cpu().numpy().copy)))
-
-
-def momentum_share(group_size: int, replicas: int) -> float:
-    """Return the share of an average that is fed back into the momentum.
-
-    With a share of 1 and a single group, all replicas get the momentum of allreduce. Small groups correct only a part
-    of a replica's deviation, and gained nothing from larger shares than these in our simulations.
-    """
-    return 1.0 if group_size >= replicas else 0.85 - 1.1 / group_size

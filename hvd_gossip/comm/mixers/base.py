@@ -5,10 +5,10 @@ from __future__ import annotations
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint
-from hvd_gossip.mixing.base import Average, DelegatingMixer, Mixer
+from hvd_gossip.mixing.base import Average, Mixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 
-__all__ = ["MixerAround", "RankMixer", "check_schedule"]
+__all__ = ["RankMixer", "check_schedule"]
 
 
 class RankMixer(Mixer):
@@ -36,20 +36,6 @@ class RankMixer(Mixer):
 
     def can_overlap(self, average: Average) -> bool:
         return self.why_blocking(average) is None
-
-
-class MixerAround(DelegatingMixer, RankMixer):
-    """A mixer around that of a rank, on the same graphs."""
-
-    _mixer: RankMixer
-
-    @property
-    def schedule(self) -> Schedule:  # type: ignore[override]
-        """Round -> graph."""
-        return self._mixer.schedule
-
-    def set_schedule(self, schedule: Schedule) -> None:
-        self._mixer.set_schedule(schedule)
 
 
 def check_schedule(world: World, schedule: Schedule, groups: int | None = None) -> None:

@@ -8,39 +8,73 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import lru_cache, partial
 from itertools import accumulate
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import torch
 from torch import Tensor
 
+from hvd_gossip.comm.mixers.background import BackgroundAverage
 from hvd_gossip.comm.mixers.base import RankMixer, check_schedule
 from hvd_gossip.comm.runtime import progress_thread
-from hvd_gossip.comm.runtime.progress_thread import ProgressThread, result_of
+from hvd_gossip.comm.runtime.progress_thread import BufferProgress, ProgressThread, result_of
 from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce, base
 from hvd_gossip.comm.transport.base import Transport
-from hvd_gossip.comm.transport.batches import BatchTransport, exchange_now, mean_by
+from hvd_gossip.comm.transport.batches import BatchTransport, Enqueued, exchange_now, mean_by, mean_steps
 from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
 from hvd_gossip.comm.transport.messages import CompressedAverage, MessageTransport, NeighborAverage
 from hvd_gossip.comm.transport.routes import Routes
+from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.families.grouped import GroupedSchedule
 from hvd_gossip.graphs.topologies.derived import GroupMeans, sliced_cliques
-from hvd_gossip.mixing.base import Buffers, Compressor
+from hvd_gossip.mixing.base import Average, Buffers, Compressor, copy_to
 from hvd_gossip.mixing.dtypes import as_real, sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.volumes import volume
-from hvd_gossip.utils.profiling import profiled
+from hvd_gossip.mixing.work import Work
+from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.profiling import profile_range, profiled
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 __all__ = ["NeighborMixer"]
+
+
+class Channel:
+    """The transports for one kind of vector: the bound parameters, or all other vectors.
+
+    Args:
+        direct: exchanges whole vectors along the edges of a graph.
+        routes: the transports for graphs that are cheaper to average slice by slice.
+
+    Attributes:
+        current: the transport for the graph of this round.
+    """
+
+    def __init__(self, direct: Transport, routes: Routes) -> None:
+        self.direct = direct
+        self.routes = routes
+        self.current = direct
+
+    def prepare(self, topology: Topology, row: Row, is_sliced: bool) -> None:
+        """Choose the transport for a graph."""
+        self.current = self.routes.find(topology, self.direct) if is_sliced else self.direct
+        self.current.prepare(topology, row)
+
+    def connect(self, graph_of: Callable[[int], Topology], round: int) -> None:
+        """Build the communicator of a later round."""
+        # Errors are raised, and failures of ranks noticed, when that round comes.
+        with contextlib.suppress(ValueError, RuntimeError):
+            topology = graph_of(round)
+            self.routes.find(topology, self.direct).connect(topology)
 
 
 class NeighborMixer(RankMixer):
@@ -50,26 +84,25 @@ class NeighborMixer(RankMixer):
     neighborhood collectives on graph communicators, unless NCCL or Gloo is chosen, which then carry everything. Where
     W is made of cliques or takes the means of groups, vectors travel slice by slice.
 
+    A background average uses the same transport as a blocking one, so overlap does not change a bit of the result.
+
     Args:
         world: the ranks.
         schedule: round -> graph, for as many replicas as there are ranks, or groups.
         compression: the dtype that exchanged values are rounded to: torch.bfloat16, torch.float16, or None.
             `x_i <- x_i + sum_j W[i, j] (Q(x_j) - Q(x_i))` keeps the mean over all replicas, and equal replicas too.
-        chunk_bytes: at most so many bytes go to one neighbor in one call (default: by what lies between the ranks).
+        chunk_bytes: the most bytes that one call sends to one neighbor. The default depends on the network.
         shared_memory: whether ranks of a node read each other's memory (default: the environment variable
             HVD_GOSSIP_SHARED_MEMORY, or yes).
         node: the ranks that share this rank's memory (default: those of its node).
-        choice: what carries the averages, as it is now and at each `bind` (default: MPI).
-        groups: the number of ranks of each group, if `schedule` connects groups of ranks that follow each other.
+        choice: selects MPI, NCCL or Gloo. It is read now and at each `bind` (default: MPI).
+        groups: the number of ranks in each group, if `schedule` connects groups of consecutive ranks.
+        overlap: whether `start` runs averages in the background.
 
     Attributes:
-        world: the ranks.
-        choice: the same.
-        bound: the buffers of the parameters that have a transport of their own, or None.
-        transport: that one.
-        graphs: the communicators of all other vectors.
-        thread: for what is done in the background, or None where MPI allows none.
-        waiting_for: the context of this mixer's waits.
+        bound: the buffers of the parameters, if `bind` has given them a transport of their own.
+        graphs: the graph communicators for all other vectors.
+        thread: runs background averages and builds communicators ahead. None if MPI allows no second thread.
 
     Raises:
         ValueError: on every rank, when the schedule is for another number of ranks or differs between ranks.
@@ -85,12 +118,14 @@ class NeighborMixer(RankMixer):
         node: Intracomm | None = None,
         choice: TransportChoice | None = None,
         groups: Sequence[int] | None = None,
+        overlap: bool = False,
     ) -> None:
         self.size = world.size
         self.traffic = Traffic()
         self.world = world
         self._compression = compression
         self._groups = groups
+        self._overlap = overlap
         self._follow_schedule(schedule)
         self._chunk_bytes = chunk_bytes or base.chunk_bytes(world)
         self._compressed = CompressedAverage(self._chunk_bytes, world.latency)
@@ -100,23 +135,91 @@ class NeighborMixer(RankMixer):
         self.graphs = DistGraphs(world)
         self.choice = choice or TransportChoice(world)
         self._follow_choice()
-        self._sends_slices = self._overlaps = False
-        self.bound: Buffers | None = None
-        self.transport: Transport = self._messages
+        self.unbind()
+        self._overlap_routes: Routes | None = None
         self.thread = ProgressThread() if progress_thread.is_allowed() else None
-        self._next_graph: Future | None = None
+        self._connecting: Future | None = None
         # Schedules with a period use the same few graphs again and again.
         self._row_of = lru_cache(maxsize=CACHED_GRAPHS)(lambda topology: topology.row(world.rank))
         self._topology: Topology | None = None
         self._row: Row
-        self._round = self._epoch = self._mixes = self._bound_bytes = 0
-        self.waiting_for = world.stall_reporter.context(
-            world.unique_name("mixer"), lambda: self._mixes, self._describe_wait
-        )
+        self._graph_of: Callable[[int], Topology]
+        self._is_sliced = False
+        self._round = 0
+        self._rounds_begun = 0
+        name = world.unique_name("mixer")
+        self._waiting_for = world.stall_reporter.context(name, lambda: self._rounds_begun, self._describe_wait)
+        self._sums: allreduce.Sums | None = None
+        if overlap and self.thread and not world.may_lose_ranks:
+            # Global averages get their own communicator, because the script may call allreduce in the meantime.
+            self._sums = allreduce.Sums(world, world.unique_name("sums"))
         world.register_cleanup(self.free)
+
+    # Transports
 
     def _new_average(self) -> NeighborAverage:
         return NeighborAverage(self._chunk_bytes, self._compression, self.world.latency, self.choice.is_direct)
+
+    def _follow_choice(self) -> None:
+        """Create the transports for vectors that are not bound."""
+        group = self.choice.group
+        self._chosen = group, self.choice.is_direct
+        self._pooled = self._pool()
+        direct: Transport
+        if group:
+            direct = BatchTransport(group, self._compression)
+        else:
+            direct = MessageTransport(self.graphs, self._new_average())
+        self._vectors = Channel(direct, Routes(self.graphs, self._new_average(), group))
+
+    def bind(self, parameters: FlatParameters) -> None:
+        if self.size == 1:
+            return
+        self.wait_for_graph()
+        self.traffic.time_on(parameters.buffers)
+        if self.bound is not None:
+            self._free_bound()
+        if self._chosen != (self.choice.group, self.choice.is_direct):
+            self._follow_choice()
+            self.unbind()
+        if self.choice.group:
+            transport: Transport | None = BatchTransport(self.choice.group, self._compression)
+        else:
+            transport = bind_parameters(self.world, parameters, self._new_average(), self._node, self._overlap)
+        if transport:
+            if self._overlap:
+                # Ranks may average parameters and other vectors in different orders, so they share no communicator.
+                self._overlap_routes = Routes(DistGraphs(self.world), self._new_average(), self.choice.group)
+            self._parameters = Channel(transport, self._overlap_routes or self._vectors.routes)
+            self.bound = parameters.buffers
+            self._bound_bytes = self._sent_bytes(self.bound)
+        if self._topology:
+            self._prepare(self._topology)
+
+    def unbind(self) -> None:
+        self.bound: Buffers | None = None
+        self._parameters = self._vectors
+        self._spare: Buffers = ()
+        self._running: list[BackgroundAverage] = []
+
+    def _free_bound(self) -> None:
+        """Free the communicators of the parameters, on all ranks together."""
+        self._parameters.direct.free()
+        if self._overlap_routes:
+            self._overlap_routes.graphs.free()
+            self._overlap_routes = None
+        self.unbind()
+
+    def transport_of(self, buffers: Buffers) -> Transport:
+        """Return the transport that averages these buffers in this round."""
+        return self._parameters.current if buffers is self.bound else self._vectors.current
+
+    # The graph of a round
+
+    def set_schedule(self, schedule: Schedule) -> None:
+        self.wait_for_graph()
+        self._follow_schedule(schedule)
+        self._pooled = self._pool()
 
     def _follow_schedule(self, schedule: Schedule) -> None:
         check_schedule(self.world, schedule, len(self._groups) if self._groups else None)
@@ -130,145 +233,101 @@ class NeighborMixer(RankMixer):
             replica = bisect_right(list(accumulate(self._groups)), replica)
         return self.choice.pool(self.schedule, replica)
 
-    def _follow_choice(self) -> None:
-        """Make the transports of vectors that are not bound."""
-        group = self.choice.group
-        self._chosen = group, self.choice.is_direct
-        self._pooled = self._pool()
-        self._messages: Transport = (
-            BatchTransport(group, self._compression) if group else MessageTransport(self.graphs, self._new_average())
-        )
-        self._routes = self._bound_routes = Routes(self.graphs, self._new_average(), group)
-        self._carrier: Transport = self._messages
-        self._bound_carrier: Transport = self._messages
-
-    def bind(self, parameters: FlatParameters, overlap: bool = False) -> None:
-        """Move parameters to where they are mixed at the least cost, with `overlap` in the background."""
-        if self.size == 1:
-            return
-        self.join()
-        self.traffic.time_on(parameters.buffers)
-        if self.bound is not None:
-            self._free_bound()
-        if self._chosen != (self.choice.group, self.choice.is_direct):
-            self._follow_choice()
-            self.unbind()
-        if self.choice.group:
-            transport: Transport | None = BatchTransport(self.choice.group, self._compression)
-        else:
-            transport = bind_parameters(self.world, parameters, self._new_average(), self._node, overlap)
-        if transport:
-            self.bound = parameters.buffers
-            self.transport = transport
-            self._overlaps = overlap
-            self._bound_bytes = self._sent_bytes(self.bound)
-            self._bound_carrier = transport
-            self._bound_routes = self._routes
-            if overlap:
-                # Ranks may average parameters and other vectors in different orders, so they share no communicator.
-                self._bound_routes = Routes(DistGraphs(self.world), self._new_average(), self.choice.group)
-        if self._topology:
-            self._prepare(self._topology)
-
-    def unbind(self) -> None:
-        self.bound = None
-        self.transport = self._bound_carrier = self._messages
-
-    def _free_bound(self) -> None:
-        """Free the communicators of the parameters, on all ranks together."""
-        self.transport.free()
-        if self._bound_routes is not self._routes:
-            self._bound_routes.graphs.free()
-            self._bound_routes = self._routes
-        self.unbind()
-
-    def set_schedule(self, schedule: Schedule) -> None:
-        self.join()
-        self._follow_schedule(schedule)
-        self._pooled = self._pool()
-
     def set_round(self, round: int, epoch: int) -> None:
-        """Make W(t) the mixing matrix of this round."""
+        schedule = self._of_ranks
+        self._begin_round(round, lambda round: schedule(round, epoch))
+
+    def set_partition(self, round: int, level: int) -> None:
+        cycle = cast("GroupCycle", self.schedule)
+        self._begin_round(round, lambda round: cycle.partition(round, level))
+
+    def _begin_round(self, round: int, graph_of: Callable[[int], Topology]) -> None:
         start = self.traffic.start()
-        self.join()
+        self.wait_for_graph()
         self._round = round
-        self._epoch = epoch
-        self._mixes += 1
+        self._graph_of = graph_of
+        self._rounds_begun += 1
+        topology, row = self._look_up(self._pooled(round))
         # Schedules return the same object for the same graph, so nothing is prepared twice.
-        topology, row = self._look_up(self._pooled(round), epoch)
         if topology is not self._topology:
             self._topology = topology
             self._row = row
             self._prepare(topology)
         self.traffic.stop(start)
 
-    def _prepare(self, topology: Topology) -> None:
-        cliques = sliced_cliques(topology, self._compression is not None)
-        self._sends_slices = cliques is not None or isinstance(topology, GroupMeans)
-        self._carrier = self._routes.find(topology, self._messages) if self._sends_slices else self._messages
-        self._carrier.prepare(topology, self._row)
-        if self.bound is not None:
-            direct = self.transport
-            self._bound_carrier = self._bound_routes.find(topology, direct) if self._sends_slices else direct
-            self._bound_carrier.prepare(topology, self._row)
-
-    def _look_up(self, round: int, epoch: int) -> tuple[Topology, Row]:
+    def _look_up(self, round: int) -> tuple[Topology, Row]:
         """Return the graph of a round, and this rank's row of it."""
         if type(self._of_ranks) is not ShuffledSchedule:
-            topology = self._of_ranks(round, epoch)
+            topology = self._graph_of(round)
             return topology, self._row_of(topology)
         if round not in self._drawn:
             self._drawn = self._of_ranks.rows_ahead(round, self.world.rank)
         return self._drawn[round]
 
-    def transport_of(self, buffers: Buffers) -> Transport:
-        """Return what averages these buffers in this round."""
-        return self._bound_carrier if buffers is self.bound else self._carrier
+    def _prepare(self, topology: Topology) -> None:
+        cliques = sliced_cliques(topology, self._compression is not None)
+        self._is_sliced = cliques is not None or isinstance(topology, GroupMeans)
+        self._vectors.prepare(topology, self._row, self._is_sliced)
+        if self.bound is not None:
+            self._parameters.prepare(topology, self._row, self._is_sliced)
 
-    @profiled("exchange")
-    def mix(self, buffers: Buffers) -> None:
-        """Replace x by `W(t) x` in place, for each buffer."""
-        if self.size == 1 or self._topology is None:
-            return
-        self.world.check_in_use()
-        start = self.traffic.start()
-        transport = self.transport_of(buffers)
-        self.join()
-        with self.waiting_for:
-            messages = transport.average(buffers, buffers)
-        self.traffic.stop(start)
-        self.complete(buffers, transport, messages)
-
-    def complete(self, buffers: Buffers, transport: Transport, messages: int) -> None:
-        """Count an average that a transport has done, and let that get ready for the next one."""
+    def _connect_ahead(self, buffers: Buffers, transport: Transport) -> None:
+        """After an average, build the next round's communicator while this rank computes."""
         is_bound = buffers is self.bound
-        if self._sends_slices:
-            self._count_slices(buffers, messages)
-        else:
-            self._count(self._bound_bytes if is_bound else self._sent_bytes(buffers), messages)
         needs_new_graph = transport.has_connections and self.schedule.period != 1
         # Building a communicator is collective, so all ranks must begin it at the same point of the step. With
         # overlap, they may start their other averages at different times, and only that of the parameters will do.
-        is_common_point = is_bound or not self._overlaps
+        is_common_point = is_bound or not self._overlap
         if needs_new_graph and is_common_point and self.thread:
-            # These are chosen here, because `unbind` may replace them before the thread runs, on some ranks only.
-            routes = self._bound_routes if is_bound else self._routes
-            direct = self.transport if is_bound else self._messages
-            # The next round's communicator is built while this rank computes; another epoch may make it useless.
-            self._next_graph = self.thread.submit(self._connect, routes, direct, self._round + 1, self._epoch)
+            # This is chosen here, because `unbind` may replace it before the thread runs, on some ranks only.
+            channel = self._parameters if is_bound else self._vectors
+            self._connecting = self.thread.submit(channel.connect, self._graph_of, self._round + 1)
+
+    def wait_for_graph(self) -> None:
+        """Wait for the communicator that is being built: MPI's calls on a communicator have one order on all ranks."""
+        if self._connecting is not None:
+            result_of(self._connecting)
+            self._connecting = None
+
+    def self_weight(self) -> float:
+        """Return `W[i, i](t)`."""
+        return self._row.self_weight
+
+    # Blocking averages
+
+    def mix(self, buffers: Buffers) -> None:
+        if self.size == 1 or self._topology is None:
+            return
+        transport = self.transport_of(buffers)
+        self._wait_until_free(transport)
+        self.world.check_in_use()
+        with profile_range("exchange"):
+            start = self.traffic.start()
+            self.wait_for_graph()
+            with self._waiting_for:
+                messages = transport.average(buffers, buffers)
+            self.traffic.stop(start)
+            self._count_average(buffers, messages)
+            self._connect_ahead(buffers, transport)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
-        """Replace x by `11^T/n x` in place, whatever the graph."""
-        self.join()
-        allreduce.mean_buffers(self.world, buffers, self.traffic, mean_by(self.choice.group))
+        self._wait_until_free(None)
+        if self._sums is None or self.choice.group:
+            self.wait_for_graph()
+            allreduce.mean_buffers(self.world, buffers, self.traffic, mean_by(self.choice.group))
+            return
+        self.world.check_in_use()
+        with self.traffic.timed():
+            self._run_mean(buffers, buffers)
+        self._count_mean(buffers)
 
     @profiled("exchange")
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
         """Return C(x) and W(t) C(x); only C(x) is sent."""
         assert self._topology is not None
         self.world.check_in_use()
-        with self.traffic.timed(), self.waiting_for:
-            self.join()
+        with self.traffic.timed(), self._waiting_for:
+            self.wait_for_graph()
             row = self._row
             key = self._topology.short_fingerprint
             if group := self.choice.group:
@@ -280,29 +339,106 @@ class NeighborMixer(RankMixer):
             ]
         sizes = [len(result.payload) for result in results]
         pieces = sum(-(-size // self._chunk_bytes) for size in sizes)
-        self._count(sum(sizes), len(row.destinations) * pieces)
+        self._count_edges(sum(sizes), len(row.destinations) * pieces)
         own = [result.own.to(b.device) for result, b in zip(results, buffers, strict=True)]
         averages = [result.average.to(b.device) for result, b in zip(results, buffers, strict=True)]
         return own, averages
 
-    def self_weight(self) -> float:
-        """Return `W[i, i](t)`."""
-        return self._row.self_weight
+    # Background averages
+
+    def why_blocking(self, average: Average) -> str | None:
+        if not self._overlap:
+            return super().why_blocking(average)
+        if self.bound is None:
+            return "no parameters are bound to the mixer"
+        if self.choice.group:
+            return None
+        if self.thread is None:
+            return "MPI was started without MPI_THREAD_MULTIPLE"
+        if average.is_global and self._sums is None:
+            return "an average over all ranks has to block with on_failure"
+        return None
+
+    @keep_old_start
+    def start(self, average: Average, out: Buffers | None = None) -> Work:
+        if self.why_blocking(average):
+            return super().start(average, out)
+        self.wait_for_graph()
+        x = average.buffers
+        is_bound = x is self.bound
+        if is_bound and out is None and not any(work.buffers is x for work in self._running):
+            # Neighbors read a published copy, so the model can go on using the parameters.
+            with self.traffic.timed(), self._waiting_for:
+                source = self._parameters.direct.publish(x)
+            self._spare = self._spare or [torch.empty_like(buffer) for buffer in x]
+            out = self._spare
+        elif out is None or (is_bound and out is not x):
+            x = source = out = copy_to(out, x)
+        else:
+            source = x
+        transport = None if average.is_global else self.transport_of(x)
+        work = BackgroundAverage(x, source, out, transport, self.traffic, self._release, self._complete)
+        self._submit(work)
+        self._running.append(work)
+        return work
+
+    def _submit(self, work: BackgroundAverage) -> None:
+        # NCCL and Gloo allow no second thread.
+        if group := self.choice.group:
+            if work.transport:
+                steps = work.transport.steps(work.source, work.result)
+            else:
+                steps = mean_steps(group, work.source, work.result)
+            with self.traffic.timed():
+                work.future = work.progress = Enqueued(group, steps, work.source, self._waiting_for)
+            return
+        assert self.thread
+        work.progress = progress = BufferProgress()
+        if work.transport:
+            task = partial(self._run_average, work.transport, work.source, work.result, progress)
+        else:
+            task = partial(self._run_mean, work.source, work.result)
+        work.future = self.thread.submit(progress.run, accelerator.handed_over(task, work.source))
+
+    def _run_average(self, transport: Transport, x: Buffers, out: Buffers, progress: BufferProgress) -> int:
+        with profile_range("exchange"), self._waiting_for:
+            return transport.average(x, out, progress)
+
+    @profiled("exchange")
+    def _run_mean(self, x: Buffers, out: Buffers) -> int:
+        assert self._sums
+        for buffer, mean in zip(x, out, strict=True):
+            self._sums.mean_(mean.copy_(buffer))
+        return 0
+
+    def _release(self, work: BackgroundAverage) -> bool:
+        if work in self._running:
+            self._running.remove(work)
+        return self.bound is not None
+
+    def _complete(self, work: BackgroundAverage, messages: int) -> None:
+        if work.transport:
+            self._count_average(work.buffers, messages)
+            self._connect_ahead(work.buffers, work.transport)
+        else:
+            self._count_mean(work.buffers)
+
+    def _wait_until_free(self, transport: Transport | None) -> None:
+        """Wait for the background averages on a transport, which carries one at a time."""
+        for work in self._running:
+            if work.transport is transport:
+                work.wait_for_transport()
+
+    # Traffic and stall reports
 
     def _sent_bytes(self, buffers: Buffers) -> int:
         return sum(buffer.numel() * sent_dtype(buffer.dtype, self._compression).itemsize for buffer in buffers)
 
-    def _count(self, nbytes: int, messages: int) -> None:
-        """Add that each out-neighbor received so many bytes of this rank, and how long it waited."""
-        traffic = self.traffic
-        degree = len(self._row.destinations)
-        traffic.bytes += degree * nbytes
-        traffic.messages += messages
-        traffic.neighbors += degree
-        traffic.waited = self._waited()
-
-    def _count_slices(self, buffers: Buffers, messages: int) -> None:
-        """Add an average by slices; shared memory counts as the messages that it replaces."""
+    def _count_average(self, buffers: Buffers, messages: int) -> None:
+        """Add an average with neighbors to the traffic; shared memory counts as the messages that it replaces."""
+        if not self._is_sliced:
+            self._count_edges(self._bound_bytes if buffers is self.bound else self._sent_bytes(buffers), messages)
+            return
         for index, buffer in enumerate(buffers):
             sent = volume(self._topology, as_real(buffer).numel(), buffer.dtype, self._compression)
             self.traffic.bytes += int(sent.bytes[self.world.rank])
@@ -311,39 +447,41 @@ class NeighborMixer(RankMixer):
         self.traffic.messages += messages
         self.traffic.waited = self._waited()
 
+    def _count_edges(self, nbytes: int, messages: int) -> None:
+        """Add `nbytes` for each out-neighbor to the traffic."""
+        degree = len(self._row.destinations)
+        self.traffic.bytes += degree * nbytes
+        self.traffic.messages += messages
+        self.traffic.neighbors += degree
+        self.traffic.waited = self._waited()
+
+    def _count_mean(self, buffers: Buffers) -> None:
+        for buffer in buffers:
+            self.traffic.count_allreduce(buffer, self.size)
+
     def _waited(self) -> float:
         if self.choice.group:
             return self.choice.group.waited
-        bound = self.transport.waited if self.bound else 0
-        if self._bound_routes is not self._routes:
-            bound += self._bound_routes.waited
-        return self._messages.waited + self._compressed.waited + self._routes.waited + bound
-
-    def _connect(self, routes: Routes, direct: Transport, round: int, epoch: int) -> None:
-        # Errors are raised, and failures of ranks noticed, when that round comes.
-        with contextlib.suppress(ValueError, RuntimeError):
-            topology = self._of_ranks(round, epoch)
-            routes.find(topology, direct).connect(topology)
-
-    def join(self) -> None:
-        """Wait for the communicator that is being built: MPI's calls on a communicator have one order on all ranks."""
-        if self._next_graph is not None:
-            result_of(self._next_graph)
-            self._next_graph = None
+        seconds = self._vectors.direct.waited + self._vectors.routes.waited + self._compressed.waited
+        if self.bound:
+            seconds += self._parameters.direct.waited
+        if self._overlap_routes:
+            seconds += self._overlap_routes.waited
+        return seconds
 
     def _describe_wait(self) -> Waiting:
         assert self._topology is not None
         row = self._row
         ranks = sorted({*row.sources.tolist(), *row.destinations.tolist()})
-        if self._carrier is self._routes.groups:
-            ranks = self._routes.groups.peers
+        if self._vectors.current is self._vectors.routes.groups:
+            ranks = self._vectors.routes.groups.peers
         graph = f"{self._topology.name!r} of groups" if self._groups else repr(self._topology.name)
         return Waiting(ranks, f"in round {self._round} of graph {graph} (optimizer.step)")
 
     def free(self) -> None:
-        """End what goes on in the background and free the graph communicators; parameters stay where they are."""
+        """End all background work and free the graph communicators. The parameters stay where they are."""
         if self.thread:
             self.thread.free()
-        self._next_graph = None
+        self._connecting = None
         self.graphs.free()
         self._free_bound()

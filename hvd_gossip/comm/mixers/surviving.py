@@ -8,10 +8,11 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from hvd_gossip.comm.mixers.base import MixerAround, RankMixer
+from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.runtime.recovery import Recovery
 from hvd_gossip.compat.attributes import keep_old_start
-from hvd_gossip.mixing.base import Average, Buffers, Compressor, IdentityMixer
+from hvd_gossip.graphs import Schedule
+from hvd_gossip.mixing.base import Average, Buffers, Compressor, DelegatingMixer, IdentityMixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.work import Work
 
@@ -40,7 +41,7 @@ class SurvivingWork(Work):
         self._recovery.complete(self._work.discard)
 
 
-class SurvivingMixer(MixerAround):
+class SurvivingMixer(DelegatingMixer, RankMixer):
     """`W = I` from the death of a rank until those that are left average again, and else the other mixer's W.
 
     Args:
@@ -51,6 +52,8 @@ class SurvivingMixer(MixerAround):
         is_alone: whether this rank takes steps that others have taken before a recovery.
     """
 
+    _mixer: RankMixer
+
     def __init__(self, mixer: RankMixer, recovery: Recovery) -> None:
         super().__init__(mixer)
         self._recovery = recovery
@@ -60,9 +63,21 @@ class SurvivingMixer(MixerAround):
         """Return the result of a call that needs other ranks, or None where it is left out or fails."""
         return None if self.is_alone else self._recovery.exchange(partial(operation, *arguments))
 
+    @property
+    def schedule(self) -> Schedule:  # type: ignore[override]
+        """Round -> graph."""
+        return self._mixer.schedule
+
+    def set_schedule(self, schedule: Schedule) -> None:
+        self._mixer.set_schedule(schedule)
+
     def set_round(self, round: int, epoch: int) -> None:
         if not self.is_alone:
             self._mixer.set_round(round, epoch)
+
+    def set_partition(self, round: int, level: int) -> None:
+        if not self.is_alone:
+            super().set_partition(round, level)
 
     def mix(self, buffers: Buffers) -> None:
         self.exchange(self._mixer.mix, buffers)

@@ -24,7 +24,7 @@ CANDIDATES = 16
 
 
 class GroupCycle:
-    """A schedule whose second argument is the level of the group size, in place of the epoch.
+    """The partitions of the ranks into groups, by round and by the level of the group size.
 
     Level 0 has pairs of nodes, each further level has groups that are twice as large, and the last level has a single
     group. The ranks of a node are always in the same group. If there is only one node, each rank counts as a node.
@@ -37,7 +37,7 @@ class GroupCycle:
 
     Example:
         >>> cycle = GroupCycle([0] * 6)
-        >>> cycle.sizes, [cycle(0, level).row(0).sources.tolist() for level in range(3)]
+        >>> cycle.sizes, [cycle.partition(0, level).row(0).sources.tolist() for level in range(3)]
         ([2, 3, 6], [[1], [1, 2], [1, 2, 3, 4, 5]])
     """
 
@@ -57,8 +57,12 @@ class GroupCycle:
         self._graphs: dict[tuple[int, int], Topology] = {}
 
     def __call__(self, round: int, epoch: int = 0) -> Topology:
-        """Return the partition of a round at the level `epoch`; levels beyond the last one mean the last one."""
-        level = min(epoch, len(self.sizes) - 1)
+        """Act as a plain schedule that has one level in each epoch, so that any level can be checked or modelled."""
+        return self.partition(round, level=epoch)
+
+    def partition(self, round: int, level: int) -> Topology:
+        """Return the partition of a round at a level; levels beyond the last one mean the last one."""
+        level = min(level, len(self.sizes) - 1)
         index = round % CYCLE_LENGTHS[level] if self._group_counts[level] > 1 else 0
         if (index, level) not in self._graphs:
             self._graphs[index, level] = self._build(index, level)

@@ -65,7 +65,7 @@ class AsynchronousRunner(OptimizerRunner):
 
     def cancel_pending(self) -> None:
         """Complete all exchanges, on all ranks together, and make the newest parameters visible."""
-        with self.following_average(), self.flat as x:
+        with self.parameters.following_average(), self.flat as x:
             self.mixer.flush(x)
 
 

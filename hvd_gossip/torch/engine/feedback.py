@@ -25,7 +25,7 @@ from hvd_gossip.torch.engine.non_finite import gradients_of, loss_scale
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["RankFeedback"]
+__all__ = ["Closure", "RankFeedback"]
 
 Closure = Callable[[], Any]
 CHECKED_EVERY = 50

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
+from hvd_gossip.algorithms.adaptive_groups import choose_algorithm
 from hvd_gossip.algorithms.automatic_graph import automatic_graph
-from hvd_gossip.algorithms.compatibility import Options, runs_in_background, why_mpi_only
+from hvd_gossip.algorithms.compatibility import Options, is_named, runs_in_background, why_mpi_only
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.runner import began_with_dpsgd, prepare_schedule
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
@@ -19,7 +19,6 @@ from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
-from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.mixers.streaming import StreamingMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime.group_size import check_group_size
@@ -54,7 +53,7 @@ class AutomaticGraph:
         self._ranks = ranks
         self._size = ranks.size
         self._is_default = is_default
-        self._is_adaptive = isinstance(method, AdaptiveGroups)
+        self._is_adaptive = method.chooses_groups
         self._name = automatic_graph(DPSGD() if self._is_adaptive else method, ranks.nodes(), has_groups)
         # Exchanges that are fitted to the link count their own rounds, and keep nothing in a state.
         self._is_fixed = method.capabilities.streams or method.asynchronous or method.centralized
@@ -63,7 +62,7 @@ class AutomaticGraph:
 
     @property
     def name(self) -> str:
-        """The spec string, or "auto" while `AdaptiveGroups` chooses the groups."""
+        """The spec string, or "auto" while the algorithm chooses the groups."""
         return AUTO if self._is_adaptive else self._name
 
     def state_dict(self) -> dict[str, Any]:
@@ -118,12 +117,11 @@ class MixerBuilder:
         group_size: the number of ranks of a group, "node", or None for no groups.
         overlap: whether averages can run in the background.
         transport: one of `TRANSPORTS`.
-        is_default: whether the algorithm is `AdaptiveGroups` only because none was named. D-PSGD then takes its place
-            when a graph is set, or when a state of D-PSGD is loaded.
+        is_default: whether the algorithm is the default because none was named. D-PSGD then takes its place when
+            a graph is set, or when a state of D-PSGD is loaded.
 
     Attributes:
         transport: what that has become, for the parameters that it has last been told.
-        is_default: as given.
         has_background: whether the mixer can run averages in the background.
         automatic: what "auto" has become, or None where the user has named a graph.
 
@@ -193,8 +191,9 @@ class MixerBuilder:
         if self._method.capabilities.streams:
             return StreamingMixer(self._ranks, graph)
         sizes = groups if max(groups) > 1 else None
-        mixer = NeighborMixer(self._ranks, graph, self._compression, choice=self.transport, groups=sizes)
-        return OverlapMixer(mixer) if self.has_background else mixer
+        return NeighborMixer(
+            self._ranks, graph, self._compression, choice=self.transport, groups=sizes, overlap=self.has_background
+        )
 
     def _build_pairwise(self) -> RankMixer:
         graph, groups = self._prepare(self._graph)
@@ -218,6 +217,12 @@ class MixerBuilder:
         except ValueError:
             self.automatic, self._graph = before
             raise
+
+    def default_for(self, schedule: Schedule) -> str | None:
+        """Return the name of the algorithm that runs on a schedule, or None if the user has named an algorithm."""
+        if not self.is_default:
+            return None
+        return choose_algorithm(schedule if is_named(schedule) else AUTO)
 
     def settle(self, step_count: int, use: Callable[[Schedule], None]) -> None:
         """Before a step, hand to `use` the graph that loaded states ask for, if that is another one than so far."""

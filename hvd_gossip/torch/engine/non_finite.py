@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.base import State
-from hvd_gossip.algorithms.runner import is_finite
+from hvd_gossip.algorithms.state import is_finite
 from hvd_gossip.utils.accelerator import HostCopy
 from hvd_gossip.utils.user_warning import warn_user
 

@@ -94,7 +94,7 @@ def make_way_for(optimizer: torch.optim.Optimizer, ranks: World) -> None:
     taken = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
     runners = [entry.runner() for entry in entries]
     facts = [entry.optimizer() is None for entry in entries]
-    facts += [runner is not None and not taken.isdisjoint(runner.trained_ids) for runner in runners]
+    facts += [runner is not None and not taken.isdisjoint(runner.parameters.ids) for runner in runners]
     counts = ranks.allreduce_sum(facts, "create its optimizer")
     for entry, runner, dropped, shared in zip(entries.copy(), runners, counts, counts[len(runners) :], strict=False):
         is_unused = dropped == ranks.size and not entry.has_recovered
@@ -166,7 +166,7 @@ def following_average() -> Iterator[None]:
     """Let the weights that optimizers keep follow a lasting average that takes place inside."""
     with ExitStack() as stack:
         for runner in [] if _is_restored else active_runners():
-            stack.enter_context(runner.following_average())
+            stack.enter_context(runner.parameters.following_average())
         yield
 
 

@@ -1,9 +1,18 @@
-"""One `step` of a distributed optimizer: flat parameters, gradient half, local update, average, and overlap."""
+"""The order of operations in one `step` of a distributed optimizer.
+
+The runner delegates to objects that have one job each:
+
+- `OptimizerParameters` keeps the parameters in flat buffers.
+- `GradientExchange` averages or transforms the gradients.
+- `RankState` holds the state of the algorithm, and lets it follow what the script writes or loads.
+- `PendingWork` owns the averages that run in the background.
+- `RankFeedback` measures the replicas, and applies the gain.
+"""
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -11,33 +20,35 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
-from hvd_gossip.algorithms.dpsgd import DPSGD
+from hvd_gossip.algorithms.adaptive_groups import choose_algorithm
+from hvd_gossip.algorithms.base import AfterAverage, LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.feedback.controller import Controller
-from hvd_gossip.algorithms.feedback.gain import describe_method, warn_of_short_steps
+from hvd_gossip.algorithms.feedback.loop import Block
 from hvd_gossip.algorithms.kept_weights import KeptWeights
-from hvd_gossip.algorithms.runner import build_controller, needs_feedback_loop
+from hvd_gossip.algorithms.notices import describe_method, warn_of_short_steps
+from hvd_gossip.algorithms.optimizer_state import StateTensors
+from hvd_gossip.algorithms.runner import Runner, needs_feedback_loop
 from hvd_gossip.comm.collectives.joined_steps import announce_step, register_steps
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.comm.transport.background_means import Guard
 from hvd_gossip.graphs import Schedule
-from hvd_gossip.graphs.families.group_cycle import GroupCycle
-from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.graphs.schedules import fingerprint
-from hvd_gossip.mixing.base import Average, Buffers, Mixer
-from hvd_gossip.mixing.flat_buffers import FlatGradients
-from hvd_gossip.mixing.wide_parameters import WideParameters
+from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.engine.feedback import RankFeedback
-from hvd_gossip.torch.engine.flat_runner import FlatRunner
+from hvd_gossip.torch.engine.gradients import GradientExchange
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
-from hvd_gossip.torch.engine.non_finite import FiniteCheck, ScalerState, SharedOverflow, unscale
+from hvd_gossip.torch.engine.non_finite import FiniteCheck, ScalerState, unscale
 from hvd_gossip.torch.engine.overlap import ParameterGuard, warn_of_blocking
+from hvd_gossip.torch.engine.parameters import OptimizerParameters
+from hvd_gossip.torch.engine.pending_work import PendingWork
+from hvd_gossip.torch.engine.state import RankState
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils.logs import get_logger
-from hvd_gossip.utils.profiling import profiled
+from hvd_gossip.utils.profiling import profile_range
 
 __all__ = ["OptimizerRunner"]
 
@@ -47,44 +58,46 @@ logger = get_logger(__name__)
 def after_backward(reference: weakref.ref[OptimizerRunner]) -> None:
     """Show the gradients of a backward pass to the feedback loop of a runner, unless its optimizer is gone."""
     runner = reference()
-    if runner and runner.feedback and (optimizer := runner._optimizer_reference()):
+    if runner and runner.feedback and (optimizer := runner.parameters.optimizer_reference()):
         runner.feedback.after_backward(optimizer)
 
 
-def after_average(feedback: RankFeedback | None, kept_weights: KeptWeights, arrived: Collection[int] | None) -> None:
+def after_average(callbacks: list[AfterAverage], kept_weights: KeptWeights, arrived: Collection[int] | None) -> None:
     """Let the optimizer's state follow the average of the parameters with these ids, or of all that are left."""
-    if feedback:
-        feedback.correct_momentum(arrived)
+    for callback in callbacks:
+        callback(arrived)
     if kept_weights.names:
         kept_weights.follow(arrived)
 
 
-class OptimizerRunner(FlatRunner):
-    """Runs an algorithm over the flat parameters of a torch optimizer.
+class OptimizerRunner(Runner):
+    """Runs an algorithm on the parameters of a PyTorch optimizer. Scripts know it as `optimizer.gossip`.
 
     Args:
-        optimizer: whose parameters move; its own update is given to `step`.
-        algorithm: what is run.
+        optimizer: the optimizer whose parameters are averaged. Its own update is passed to `step`.
+        algorithm: the algorithm to run.
         mixer: averages the replicas.
-        resources: of the mixer, in the world of the ranks.
+        resources: owns the communicators of the mixer.
         names: the parameters' names by id.
-        scale: factor of exchanged gradients (n for a sum, else 1).
-        overlap: whether `start` is called before gradients are computed, and `finish` before parameters are used.
+        scale: the factor of exchanged gradients, which is n for a sum and otherwise 1.
+        overlap: whether hooks call `start` before gradients are computed, and `finish` before parameters are used.
         passes: the number of backward passes before a step.
-        mixers: has built the mixer.
+        mixers: the builder of the mixer.
 
     Attributes:
-        backward_passes: counts those since the last step, where there are other ranks.
-        before_step: given the optimizer when a step begins, once ranks that have joined know of the step.
-        warns_of_nan: whether a rank whose gradient is not finite says so.
+        backward_passes: counts the backward passes since the last step, if there are other ranks.
+        before_step: is called with the optimizer when a step begins, once ranks that have joined know of the step.
+        warns_of_nan: whether a rank warns if its gradient is not finite.
         names_method: whether rank 0 prints the start-up line in the next step.
-        rejoin_step: the first step in which all ranks average again after one has died; 0 once they do.
+        rejoin_step: the first step in which all ranks average again after one has died, and 0 once they do.
 
     Raises:
         ValueError: on every rank, when the parameters differ between ranks in shape, dtype or order.
     """
 
+    mixer: RankMixer
     feedback: RankFeedback | None
+    _state: RankState
     rejoin_step = 0
     waits_for_neighbors = True
     """Whether a step may need steps of other ranks."""
@@ -101,23 +114,27 @@ class OptimizerRunner(FlatRunner):
         passes: int = 1,
         mixers: MixerBuilder | None = None,
     ) -> None:
-        super().__init__(optimizer, algorithm, mixer, resources, names)
-        # A single replica takes plain steps, but its user is held to the same rules.
-        self.capabilities = algorithm.capabilities
-        self._scale = scale
+        super().__init__(algorithm, mixer)
+        self.resources = resources
+        self._world = resources.world
         self._mixers = mixers
-        self._has_background = mixers is not None and mixers.has_background
         self._overlap = overlap and self._has_background
-        self.before_step: Callable[[Any], None] = lambda optimizer: None
+        is_averaged = self._world.size > 1 and not self.algorithm.centralized
+        self.parameters = OptimizerParameters(optimizer, names, self._world, is_averaged)
+        self._gradients = GradientExchange(self.parameters, scale)
+        self.pending = PendingWork(mixer, self.algorithm.name, self._world)
         weakref.finalize(self, self.pending.release).atexit = False
-        self._flat_gradients: FlatGradients | None = None
+        self._state = RankState(self.parameters, self.pending, resources)
+        self._callbacks: list[AfterAverage] = []
         self.backward_passes = BackwardPasses(passes)
+        self.before_step: Callable[[Any], None] = lambda optimizer: None
         self.warns_of_nan = True
-        self._shared_overflow = SharedOverflow()
-        self._flatten(self._trained_parameters.initial(optimizer))
+        self._flatten(self.parameters.trained.initial(optimizer))
         self._needs_meeting = self._needs_all_ranks()
         self._number = register_steps(self, self._joining_ranks) if self._needs_meeting else None
-        self._rank_feedback = self.feedback = self._build_feedback()
+        # This is kept while `set_graph` has replaced the default by D-PSGD.
+        self._rank_feedback = self._build_feedback()
+        self.feedback = self._rank_feedback
         self.names_method = self.feedback is not None
         if self.feedback:
             self.backward_passes.after_pass = partial(after_backward, weakref.ref(self))
@@ -133,71 +150,107 @@ class OptimizerRunner(FlatRunner):
             return None
         # On one node an average takes about as long as a copy, which is not worth a different result.
         prefers_delay = self._overlap and self._world.spans_nodes
-        controller = build_controller(self.algorithm, self.mixer, prefers_delay)
+        controller = self.algorithm.build_controller(self.mixer, prefers_delay)
         with self.resources.collect():
             feedback = self._new_feedback(controller)
-        feedback.trained_ids = self.trained_ids
+        feedback.trained_ids = self.parameters.ids
         return feedback
 
     def _new_feedback(self, controller: Controller | None) -> RankFeedback:
         return RankFeedback(self._world, self._guard, self.algorithm, controller)
 
-    @property
-    def user_optimizer(self) -> torch.optim.Optimizer:
-        """The optimizer that the script holds; with a sharded model, `optimizer` is a view of it."""
-        return self.optimizer
-
-    @property
-    def _joining_ranks(self) -> World:
-        """The ranks that have to step with this one after they have called `join`."""
-        return self._world
-
-    @property
-    def algorithm_mixer(self) -> Mixer:
-        return self.pending if self._has_background else self.mixer
-
-    @property
-    def _guard(self) -> Guard:
-        """Makes a call that needs other ranks."""
-        return lambda call: call()
+    # The step
 
     def step(self, update: Callable[[], None]) -> None:
-        """Take one whole step, `x <- W (x + u(x, g))` for D-PSGD; `update` is the optimizer's own, and adds u."""
+        """Take one step. `update` is the step of the wrapped optimizer."""
         scaler = unscale(self.user_optimizer)
         if scaler.present and self.feedback:
             self.feedback.unscale_norm(self.user_optimizer)
         with torch.no_grad():
             self.begin_step()
-            if self.feedback and self.feedback.agree() and self.feedback.controller:
-                # The loaded state has a round and a level of its own.
+            if self.feedback and self.feedback.agree() and self.algorithm.chooses_groups:
+                # A loaded state has taken effect, so a delayed average is no longer the right one.
                 self.pending.cancel()
-                super().begin_step()
             if self.names_method:
                 self._name_method()
-            self._trained_parameters.begin_step(self.optimizer)
-            has_gradient = self._synchronize_gradients(scaler)
-            self._update_and_mix(update if has_gradient else self._skip_update)
-            self._trained_parameters.end_step(self.step_count, self._averaged_steps())
+            self.parameters.trained.begin_step(self.optimizer)
+            if not self._prepare_gradients(scaler):
+                update = self._skip_update
+            if self.kept_weights.names:
+                self.kept_weights.begin(self.optimizer)
+
+            self._callbacks = []
+            with self.flat as x:
+                self._follow_writes(x)
+                self.finish_step(partial(self._update, update))
+                self._state.writes.end_step(self.algorithm, x, self._state.value)
+                self.pending.end_step()
+            self.pending.when_averaged(partial(after_average, self._callbacks, self.kept_weights))
+
+            self.parameters.trained.end_step(self.step_count, self._averaged_steps())
             if self.warns_of_nan:
                 self._finite_check.finish(self.step_count)
 
+    def begin_step(self) -> None:
+        """Prepare the step. Parameters may have been replaced, added, frozen or freed, on all ranks alike."""
+        self._world.check_in_use()
+        if self._number is not None:
+            announce_step(self._number, self.step_count + 1)
+        self.before_step(self.user_optimizer)
+        self.finish()
+        if self._mixers and self._mixers.automatic and self._mixers.automatic.is_open:
+            self._mixers.settle(self.step_count, self.set_schedule)
+        if self._needs_meeting:
+            self.step_count = self._state.compare_loaded(self.algorithm, self.step_count)
+            self._needs_meeting = False
+        # `module.to(device)`, unfreezing layers, or `add_param_group` between two steps.
+        if not self.parameters.is_flat():
+            self._flatten_again()
+        super().begin_step()
+
+    def _follow_writes(self, x: Buffers) -> None:
+        """Let the algorithm's state follow what the script has written into x since the last step."""
+        state = self._state
+        if write := state.writes.find(x):
+            self.pending.wait_all()
+            state.writes.follow(self.algorithm, write, state.value)
+        # For such an algorithm x is copied at the end of the step, so it must be final by then.
+        self.pending.may_defer = not self.algorithm.keeps_parameters(state.value)
+
+    def _local_optimizer(self, update: Callable[[], None]) -> LocalOptimizer:
+        return LocalOptimizer(
+            update=update,
+            step_index=self.step_count,
+            learning_rates=self.learning_rates,
+            state_tensors=self.state_tensors,
+            is_replaced=self._is_replaced,
+            keep_result=self._state.writes.keep_result,
+            feedback=self.feedback,
+            blocks=lambda: [Block(self.optimizer)],
+            when_averaged=self._callbacks.append,
+        )
+
+    def _update(self, update: Callable[[], None]) -> None:
+        with profile_range("update"):
+            # Parameters that cannot live in the buffers get their values only now.
+            self.flat.scatter()
+            while self._callbacks:
+                self._callbacks.pop(0)(None)
+            update()
+            self.parameters.gather_update()
+
+    def _skip_update(self) -> None:
+        if self.feedback:
+            self.feedback.skip_update(self.optimizer)
+
+    def _is_replaced(self) -> bool:
+        return self._state.writes.is_replaced_everywhere()
+
     def _averaged_steps(self) -> int:
         """Return how many of the steps so far an average has followed."""
-        if self.feedback and (controller := self.feedback.controller):
-            return max(0, self.step_count - controller.unaveraged_steps)
-        return self.algorithm.averaged_steps(self.step_count, self._state)
-
-    def _start_delayed_average(self) -> None:
-        # Every rank gets here, whereas a single rank may run a forward pass that no step follows.
-        if self._has_background:
-            self.pending.start_early([Average(self.buffers)])
-
-    def _apply_delayed_average(self, mixer: Mixer) -> None:
-        assert self.feedback
-        self.feedback.before_delayed_average(self.optimizer)
-        super()._apply_delayed_average(mixer)
-        self.flat.scatter()
-        self.feedback.correct_momentum()
+        if self.feedback and self.feedback.unaveraged_steps:
+            return max(0, self.step_count - self.feedback.unaveraged_steps)
+        return self.algorithm.averaged_steps(self.step_count, self._state.value)
 
     def _name_method(self) -> None:
         self.names_method = False
@@ -207,84 +260,46 @@ class OptimizerRunner(FlatRunner):
         if self._world.rank == 0:
             logger.info(text)
 
-    def _skip_update(self) -> None:
-        if self.feedback:
-            self.feedback.skip_update(self.optimizer)
+    def step_without_gradients(self) -> None:
+        """Take a step for the sake of other ranks, whose replicas are averaged with this one."""
+        # Gradients that are left over from an incomplete accumulation stay as they would without this step.
+        parameters = parameters_of(self.optimizer)
+        gradients = [parameter.grad for parameter in parameters]
+        if self.exchanges_gradients:
+            # They may be views of the flat gradients, which the step overwrites.
+            gradients = [None if gradient is None else gradient.clone() for gradient in gradients]
+        with self.backward_passes.set_aside():
+            self.user_optimizer.zero_grad()
+            self.user_optimizer.step()
+        for parameter, gradient in zip(parameters, gradients, strict=True):
+            parameter.grad = gradient
 
-    def begin_step(self) -> None:
-        """Prepare the step; parameters may have been replaced, added, frozen or freed, on all ranks alike."""
-        self._world.check_in_use()
-        if self._number is not None:
-            announce_step(self._number, self.step_count + 1)
-        self.before_step(self.user_optimizer)
-        self.finish()
-        if self._mixers and self._mixers.automatic and self._mixers.automatic.is_open:
-            self._mixers.settle(self.step_count, self.set_schedule)
-        if self._needs_meeting:
-            self._compare_loaded_states()
-            self._needs_meeting = False
-        # `module.to(device)`, unfreezing layers, or `add_param_group` between two steps.
-        if not self._is_flat():
-            self._flatten_again()
-        super().begin_step()
+    # Gradients
 
-    def _synchronize_gradients(self, scaler: ScalerState) -> bool:
-        """Do the gradient half of the step, unless it is done; return False if an overflow forbids the update."""
+    def _prepare_gradients(self, scaler: ScalerState) -> bool:
+        """Exchange the gradients, unless that has been done. Return False if an overflow forbids the update."""
         if self.shares_gradients:
             if self.backward_passes.stage is not Stage.FINAL:
                 self._exchange_gradients(scaler.overflow)
-            return not self._shared_overflow.decide(self.user_optimizer, scaler)
+            return not self._gradients.shared_overflow.decide(self.user_optimizer, scaler)
         if scaler.overflow and self.exchanges_gradients:
-            # Exchanged infinities would reach all ranks by and by: this rank has no gradient in this step.
-            for parameter in self._trained():
-                parameter.grad = None
+            # Exchanged infinities would eventually reach all ranks.
+            self._gradients.discard()
         self._exchange_gradients()
         return self.exchanges_gradients or not scaler.overflow
 
     def _exchange_gradients(self, overflow: bool = False) -> None:
-        """Let the algorithm replace the gradients, if it does so."""
         if self.warns_of_nan:
-            self._finite_check.begin(self.exchanges_gradients, self._state)
-        if not self.exchanges_gradients:
-            return
-        if self._flat_gradients is None:
-            self._flat_gradients = self.flat.build_gradients()
-        buffers = self._flat_gradients.gather()
-        shared = self.shares_gradients
-        self._shared_overflow.before_average(buffers, overflow)
-        self.transform_gradient(buffers if shared else self._flat_gradients.values)
-        if self._scale != 1:
-            torch._foreach_mul_(buffers, self._scale)
-        if shared:
-            self._shared_overflow.after_average(buffers)
-        self._flat_gradients.scatter(shared)
+            self._finite_check.begin(self.exchanges_gradients, self._state.value)
+        if self.exchanges_gradients:
+            self._gradients.run(self.transform_gradient, self.shares_gradients, overflow)
 
     def transform_gradient(self, g: Buffers) -> None:
         with self.flat:
             super().transform_gradient(g)
 
-    def _update_and_mix(self, update: Callable[[], None]) -> None:
-        """Do the second half of the step, with whatever has been written into the parameters."""
-        if self.kept_weights.names:
-            self.kept_weights.begin(self.optimizer)
-        with self.flat as x:
-            self.pending.before_step(x, self._state)
-            self.finish_step(partial(self._update, update))
-            self.pending.after_step(x, self._state)
-        self.pending.when_averaged(partial(after_average, self.feedback, self.kept_weights))
-
-    @profiled("update")
-    def _update(self, update: Callable[[], None]) -> None:
-        # Closures and optimizers may replace `.data` too.
-        self.flat.scatter()
-        update()
-        if isinstance(self.flat, WideParameters):
-            self.flat.gather_update()
-        else:
-            self.flat.gather()
-
     def synchronize(self) -> None:
-        """Average gradients now, where ranks step with their mean.
+        """Average the gradients now, if ranks step with their mean.
 
         What other algorithms do with gradients enters their state or depends on parameters. It is left to the step,
         when gradients are unscaled and clipped, and certain to be used.
@@ -303,45 +318,17 @@ class OptimizerRunner(FlatRunner):
             self.synchronize()
         self.backward_passes.stage = Stage.FINAL
 
-    @property
-    def transport(self) -> str:
-        """What carries the averages of a decentralized algorithm: "mpi", "nccl" or "gloo"."""
-        return self._mixers.transport.name if self._mixers else "mpi"
+    # Changes between steps
 
-    @property
-    def transport_details(self) -> str:
-        """The same in words, with the reason where it is not the fastest."""
-        return self._mixers.transport.text if self._mixers else "mpi"
-
-    @property
-    def is_shut_down(self) -> bool:
-        """Whether the ranks have been freed, so that the optimizer has to be made distributed anew."""
-        return self._world.is_freed
-
-    @property
-    def needs_gradient_first(self) -> bool:
-        """Whether gradients must be there before the optimizer's own step is called."""
-        return self.capabilities.uses_gradient or self.capabilities.overlaps_backward
-
-    @property
-    def exchanges_gradients(self) -> bool:
-        """Whether something is done with gradients before the optimizer's own step."""
-        return self.algorithm.capabilities.uses_gradient
-
-    @property
-    def shares_gradients(self) -> bool:
-        """Whether several ranks step with one and the same gradient."""
-        return self.algorithm.centralized
-
-    def _flatten(self, parameters: list[Tensor]) -> None:
+    def _flatten(self, tensors: list[Tensor]) -> None:
         """Move parameters into flat buffers, and these to where the mixer averages them at the least cost."""
-        super()._flatten(parameters)
+        self.parameters.flatten(tensors)
         with self.resources.collect():
             if self._mixers:
-                self._mixers.transport.follow(self.flat.buffers)
+                self._mixers.transport.follow(self.buffers)
             self._bind()
-        self._flat_gradients = None
-        watched = parameters if self._world.size > 1 else []
+        self._gradients.reset()
+        watched = tensors if self._world.size > 1 else []
         self.backward_passes.watch(watched)
         self._finite_check = FiniteCheck(self._world.rank, watched)
 
@@ -353,58 +340,64 @@ class OptimizerRunner(FlatRunner):
             # Only an average at the end of a step can run on into the next forward pass.
             self.pending.guard = ParameterGuard(self.flat) if self._overlap and can.overlaps_forward else None
 
+    def _flatten_again(self) -> None:
+        """Continue with other parameters. The algorithm's state is reset, unless it can be carried over."""
+        with torch.no_grad(), self.parameters.updating_converted():
+            self.cancel_pending()
+        self._state.before_new_buffers(self.algorithm)
+        old = self.flat
+        self._flatten(self.parameters.find_trained())
+        old.move_out()
+        self._state.after_new_buffers(self.algorithm, old.buffers)
+
+    def declare_replaced(self, tensors: Sequence[Tensor]) -> None:
+        """Let the parameters among these tensors count as replaced, whatever their values."""
+        self._state.writes.declare(self.flat.slots_of(tensors))
+
     def set_schedule(self, schedule: Schedule) -> None:
         """Follow another schedule from the next step on, on all ranks alike."""
         if self.may_delay:
             self.pending.cancel()
         old = self.mixer.schedule
         self.mixer.set_schedule(schedule)
-        if self._mixers and self._mixers.is_default:
-            self._use_default(isinstance(schedule, GroupCycle))
+        method = self._mixers.default_for(schedule) if self._mixers else None
+        if method and method != self.requested_algorithm.name:
+            self._switch_default(build_algorithm(method))
         if self.algorithm.requirements.static and self.step_count and fingerprint(old) != fingerprint(schedule):
             # The state holds products with the old W.
-            self.pending.has_replaced = True
+            self._state.writes.has_replaced = True
 
-    def _use_default(self, is_adaptive: bool) -> None:
-        """Go on with the default algorithm, or with D-PSGD in its place."""
-        if is_adaptive == isinstance(self.requested_algorithm, AdaptiveGroups):
-            return
-        method = build_algorithm(AUTO if is_adaptive else DPSGD.name)
-        self._switch_algorithm(method, self._rank_feedback if is_adaptive else None)
+    def _switch_default(self, method: Algorithm) -> None:
+        self._switch_algorithm(method, self._rank_feedback if method.chooses_groups else None)
         self.names_method = self._world.size > 1
         if self._world.rank == 0:
             warn_of_short_steps(method, self.optimizer, self._world.size)
 
-    def step_without_gradients(self) -> None:
-        """Take a step for the sake of other ranks, whose replicas are averaged with this one."""
-        # Gradients that are left over from an incomplete accumulation stay as they would without this step.
-        parameters = parameters_of(self.optimizer)
-        gradients = [parameter.grad for parameter in parameters]
-        if self.exchanges_gradients:
-            # They may be views of the flat gradients, which the step overwrites.
-            gradients = [None if gradient is None else gradient.clone() for gradient in gradients]
-        with self.backward_passes.set_aside():
-            self.user_optimizer.zero_grad()
-            self.user_optimizer.step()
-        for parameter, gradient in zip(parameters, gradients, strict=True):
-            parameter.grad = gradient
+    # Overlap
 
     @torch.no_grad()
     def start(self) -> None:
         """Start the averages that the step begins with, unless parameters have changed their optimizer or kind."""
-        if not (self._overlap and self.algorithm.capabilities.overlaps_backward) or self.flat.is_superseded:
+        can = self.algorithm.capabilities
+        if not (self._overlap and can.overlaps_backward) or self.flat.is_superseded:
             return
         # A forward pass must not wait for other ranks, as the first step does.
-        if self._is_flat() and not self._needs_meeting:
-            self.begin_step()
-            if not self.pending.has_started_early:
-                with self.flat:
-                    self.pending.before_step(self.buffers, self._state)
-                    self.pending.start_early(self.algorithm.first_averages(self._mixed.buffers, self._state))
+        if self._needs_meeting or not self.parameters.is_flat():
+            return
+        self.begin_step()
+        if not self.pending.has_started_early:
+            state = self._state.value
+            with self.flat as x:
+                self._follow_writes(x)
+                self.pending.start_early(self.algorithm.first_averages(state.newest if can.mixes_copy else x, state))
 
     def finish(self) -> None:
         """Wait for the average that the last step has deferred."""
         self.pending.finish_deferred()
+
+    def wait_for(self, parameters: Iterable[Tensor]) -> None:
+        """Wait for the average that the last step has deferred, as far as these parameters need it."""
+        self.pending.wait_for(parameters)
 
     def stop_overlapping(self) -> None:
         """Average within each step from now on, because the hooks of the model are not called."""
@@ -417,15 +410,13 @@ class OptimizerRunner(FlatRunner):
         self._overlap = False
         self.pending.guard = None
 
-    def wait_for(self, parameters: Iterable[Tensor]) -> None:
-        """Wait for the average that the last step has deferred, as far as these parameters need it."""
-        self.pending.wait_for(parameters)
-
     def cancel_pending(self) -> None:
         """Complete what past steps have started, and discard what was started for the next one."""
         self.finish()
-        with self.following_average():
+        with self.parameters.following_average():
             self.pending.cancel()
+
+    # Checkpoints
 
     def state_dict(self, is_of_mean: bool = False) -> dict[str, Any]:
         """Return what has to be saved besides the parameters and the optimizer's state.
@@ -434,26 +425,21 @@ class OptimizerRunner(FlatRunner):
             is_of_mean: whether the parameters that are saved with it are the mean of all replicas.
         """
         self.finish()
-        state = self._algorithm_state()
+        self.pending.wait_all()
+        state = super().state_dict() | self._state.state_dict(self.algorithm)
         if is_of_mean and "writes" in state:
             state["writes"] = {**state["writes"], "is_of_mean": True}
-        if self._mixers and self._mixers.is_default and self._mixers.automatic:
-            # A state that was loaded since the last step has decided this.
-            state["method"] = AdaptiveGroups.name if self._mixers.automatic.name == AUTO else DPSGD.name
         if self._mixers and self._mixers.automatic:
+            if self._mixers.is_default:
+                # A state that was loaded since the last step has decided this.
+                state["method"] = choose_algorithm(self._mixers.automatic.name)
             state |= self._mixers.automatic.state_dict()
         if self._rank_feedback:
             state["feedback"] = self._rank_feedback.state_dict()
-        if self._trained_parameters.unaveraged:
-            state["unaveraged"] = dict(self._trained_parameters.unaveraged)
-        if self.kept_weights.is_custom:
-            state["kept_weights"] = self.kept_weights.state_dict()
-        if isinstance(self.flat, WideParameters) and self._may_widen:
-            state["copies"] = self._saved_copies or self.flat.saved_copies()
-        return state
+        return state | self.parameters.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue where `state_dict` was taken; a rank may call it alone."""
+        """Continue where `state_dict` was taken. A rank may call this alone."""
         if self.feedback and self.feedback.is_delayed:
             # The other ranks would not repeat this average. It is discarded once all of them have loaded a state.
             self.finish()
@@ -465,10 +451,95 @@ class OptimizerRunner(FlatRunner):
             self._mixers.automatic.load_state_dict(state)
         if self._rank_feedback:
             self._rank_feedback.load_state_dict(state.get("feedback", {}))
-        self._trained_parameters.unaveraged = dict(state.get("unaveraged", {}))
-        if "kept_weights" in state and self.kept_weights.is_custom:
-            self.kept_weights.load_state_dict(state["kept_weights"])
-        self._saved_copies = state.get("copies", [])
-        if state.get("algorithm") and "copies" not in state and isinstance(self.flat, WideParameters):
-            # Earlier releases averaged 16-bit parameters as they are, and their states have that layout.
-            self._may_widen = False
+        self.parameters.load_state_dict(state)
+
+    def load_algorithm_state(self, state: Mapping[str, Any]) -> None:
+        """Load only the counters and the algorithm's state."""
+        super().load_state_dict(state)
+        self._state.load_state_dict(self.algorithm, state)
+
+    def continue_from_mean(self) -> None:
+        """Continue with the mean of all replicas and the state of one of them."""
+        self._state.continue_from_mean(self.algorithm)
+
+    # Properties
+
+    @property
+    def optimizer(self) -> torch.optim.Optimizer:
+        """The optimizer whose parameters are averaged."""
+        return self.parameters.optimizer
+
+    @property
+    def user_optimizer(self) -> torch.optim.Optimizer:
+        """The optimizer that the script holds. With a sharded model, `optimizer` is a view of it."""
+        return self.parameters.optimizer
+
+    @property
+    def flat(self) -> FlatParameters:
+        """The trained parameters in flat buffers."""
+        return self.parameters.flat
+
+    @property
+    def buffers(self) -> Buffers:
+        return self.parameters.flat.buffers
+
+    @property
+    def kept_weights(self) -> KeptWeights:
+        """The weights that the optimizer keeps besides the parameters."""
+        return self.parameters.kept_weights
+
+    def learning_rates(self) -> LearningRates:
+        return self.parameters.learning_rates()
+
+    def state_tensors(self) -> StateTensors:
+        return self.parameters.state_tensors()
+
+    @property
+    def _has_background(self) -> bool:
+        return self._mixers is not None and self._mixers.has_background
+
+    @property
+    def algorithm_mixer(self) -> Mixer:
+        return self.pending if self._has_background else self.mixer
+
+    @property
+    def transport(self) -> str:
+        """The library that carries the averages of a decentralized algorithm: "mpi", "nccl" or "gloo"."""
+        return self._mixers.transport.name if self._mixers else "mpi"
+
+    @property
+    def transport_details(self) -> str:
+        """A description of the transport, with the reason if it is not the fastest one."""
+        return self._mixers.transport.text if self._mixers else "mpi"
+
+    @property
+    def is_shut_down(self) -> bool:
+        """Whether the ranks have been freed, so that the optimizer has to be wrapped again."""
+        return self._world.is_freed
+
+    @property
+    def needs_gradient_first(self) -> bool:
+        """Whether the gradients must exist before the optimizer's own step is called."""
+        # A single replica takes plain steps, but its user is held to the same rules.
+        can = self.requested_algorithm.capabilities
+        return can.uses_gradient or can.overlaps_backward
+
+    @property
+    def exchanges_gradients(self) -> bool:
+        """Whether the gradients are replaced before the optimizer's own step."""
+        return self.algorithm.capabilities.uses_gradient
+
+    @property
+    def shares_gradients(self) -> bool:
+        """Whether several ranks step with the same gradient."""
+        return self.algorithm.centralized
+
+    @property
+    def _joining_ranks(self) -> World:
+        """The ranks that have to step with this one after they have called `join`."""
+        return self._world
+
+    @property
+    def _guard(self) -> Guard:
+        """Runs a function that needs other ranks. Subclasses handle the deaths of ranks there."""
+        return lambda call: call()

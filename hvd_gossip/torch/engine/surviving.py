@@ -54,12 +54,13 @@ class SurvivingRunner(OptimizerRunner):
         """Go on with the mixer of the ranks that are left, which all call this."""
         # An average that was under way is dropped, on all ranks alike.
         self.pending.use(mixer)
+        self._state.writes.disconnect()
         steps = self._world.allgather(self.step_count)
         self.rejoin_step = max(steps)
         if self.shares_gradients:
             self._copy_replica(steps.index(max(steps)))
         self.replace_mixer(mixer)
-        self._flatten(self._trained())
+        self._flatten(self.parameters.find_trained())
         if self._rank_feedback:
             with self.resources.collect():
                 self._rank_feedback.recover(self._guard)

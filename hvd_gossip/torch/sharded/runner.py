@@ -136,9 +136,9 @@ class ShardedRunner(OptimizerRunner):
     def _new_feedback(self, controller: Controller | None) -> RankFeedback:
         return ShardedFeedback(self.sharding, self._guard, self.algorithm, controller)
 
-    def _flatten(self, parameters: list[Tensor]) -> None:
-        super()._flatten(parameters)
-        plain = [parameter for parameter in parameters if not isinstance(parameter, Shard)]
+    def _flatten(self, tensors: list[Tensor]) -> None:
+        super()._flatten(tensors)
+        plain = [parameter for parameter in tensors if not isinstance(parameter, Shard)]
         self._plain_gradients = FlatGradients(plain) if plain else None
 
     def begin_step(self) -> None:

@@ -15,8 +15,10 @@ from hvd_gossip.graphs.resized import remaining_groups, resized
 from hvd_gossip.graphs.schedules import StaticSchedule
 from hvd_gossip.graphs.topologies.cayley import Circulant
 from hvd_gossip.metrics.probe import Probe
+from hvd_gossip.mixing.base import IdentityMixer
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.mixing.matrix import MatrixMixer
+from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim import Simulator, probe
 from hvd_gossip.sim.new_replicas import add_replicas
 from hvd_gossip.sim.simulator import build_mixer
@@ -101,7 +103,9 @@ class SimulatedBackend(Backend):
             self.sim.step_count += 1
         else:
             no_edges = StaticSchedule(Circulant("no edges", self.replicas, ()))
-            mixer, self.sim.mixer = self.sim.mixer, MatrixMixer(no_edges)
+            mixer = self.sim.mixer
+            alone = IdentityMixer(self.replicas, Traffic()) if algorithm.chooses_groups else MatrixMixer(no_edges)
+            self.sim.mixer = alone
             self._losses.append(self.sim.step(self._loaded))
             self.sim.mixer = mixer
         self._shards.lose(dead, self._shards.taken)
@@ -117,7 +121,7 @@ class SimulatedBackend(Backend):
         self._numbers = [self._numbers[row] for row in rows]
         groups = remaining_groups(self._numbers, int(config.group_size or 1))
         graph = self._setup.schedule
-        if isinstance(graph, GroupCycle):
+        if self._setup.algorithm.chooses_groups:
             graph = GroupCycle([number // config.clock.ranks_per_node for number in self._numbers])
         else:
             graph = resized(graph, list(groups), check=self._setup.algorithm.prepare)

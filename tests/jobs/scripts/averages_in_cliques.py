@@ -6,7 +6,6 @@ from pathlib import Path
 import torch
 
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
-from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.graphs import schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
@@ -41,8 +40,7 @@ for name, (graph, level, compression) in cases.items():
     for overlaps in (False, True):
         values = torch.randn(ranks.size, LENGTH, generator=torch.Generator().manual_seed(0))
         parameters = FlatParameters([values[ranks.rank].clone()])
-        mixer = NeighborMixer(ranks, graph, compression)
-        mixer = OverlapMixer(mixer) if overlaps else mixer
+        mixer = NeighborMixer(ranks, graph, compression, overlap=overlaps)
         mixer.bind(parameters)
         simulator = MatrixMixer(graph, compression)
         before = bytes_of_host()

@@ -16,7 +16,8 @@ import torch
 import hvd_gossip.torch as hvd
 from hvd_gossip.algorithms.feedback import loop
 from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
-from hvd_gossip.comm.mixers.overlap import BackgroundAverage, OverlapMixer
+from hvd_gossip.comm.mixers.background import BackgroundAverage
+from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import failures, world
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.transport import background_means, chunks, dist_graph, pieces, votes
@@ -39,7 +40,7 @@ POINTS = {
     "after the gather": (pieces.Piece, "finish"),
     "before posting": (SharedBuffers, "post_and_start"),
     "after reading": (SharedBuffers, "complete"),
-    "before the background average": (OverlapMixer, "start"),
+    "before the background average": (NeighborMixer, "start"),
     "during the background average": (BackgroundAverage, "_finish"),
 }
 AFTER_A_RECOVERY = {

@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
+
+from hvd_gossip.utils.torch_internals import TorchDispatchMode, tree_leaves
 
 __all__ = ["Dependence", "tracing"]
 

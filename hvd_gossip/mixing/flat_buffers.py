@@ -11,6 +11,7 @@ from torch import Tensor
 
 from hvd_gossip.mixing.layout import Layout, Slot, alias
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.torch_internals import count_tensors
 
 __all__ = ["FlatGradients", "FlatParameters"]
 
@@ -19,11 +20,6 @@ _owners: weakref.WeakValueDictionary[int, FlatParameters] = weakref.WeakValueDic
 """Of several optimizers that train a parameter, the last one has it in its buffers.
 
 The keys are ids: `torch.utils.swap_tensors` refuses a tensor to which there is a weak reference."""
-
-
-def count_tensors(storage: torch.UntypedStorage) -> int:
-    """Return how many tensors use a storage; PyTorch has no public name for this."""
-    return torch._C._storage_Use_Count(storage._cdata) - 1
 
 
 def unaliased(parameters: Sequence[Tensor]) -> list[bool]:

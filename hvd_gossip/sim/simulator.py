@@ -27,6 +27,7 @@ from hvd_gossip.sim.gradients import Gradients, Loss, cross_entropy
 from hvd_gossip.sim.optimizers import LocalOptimizers, OptimizerFactory
 from hvd_gossip.sim.stack import Stack, recurrent_module
 from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.torch_internals import Dropout
 
 __all__ = ["Simulator", "build_mixer"]
 
@@ -282,7 +283,7 @@ def choose_chunk(chunk: int | None, randomness: str, model: nn.Module) -> int | 
 def random_module(model: nn.Module) -> str | None:
     """Return the name of a module that draws random numbers in training, as far as its class tells."""
     for name, module in model.named_modules():
-        probability = module.p if isinstance(module, nn.modules.dropout._DropoutNd) else getattr(module, "dropout", 0)
+        probability = module.p if isinstance(module, Dropout) else getattr(module, "dropout", 0)
         if isinstance(module, nn.RReLU) or (isinstance(probability, int | float) and probability > 0):
             return name or type(module).__name__
     return None

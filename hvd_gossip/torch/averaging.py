@@ -26,6 +26,7 @@ from hvd_gossip.torch.engine.registry import (
     replacing,
 )
 from hvd_gossip.torch.sharded.mesh import describe_sharding, find_sharding, is_sharded, local, reshard
+from hvd_gossip.utils.torch_internals import non_persistent_buffers
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["averageable", "averaged", "check_averageable", "consensus_distance", "copy_mean", "merge", "temporary_mean"]
@@ -44,7 +45,7 @@ def named_averageable(model: nn.Module) -> dict[str, Tensor]:
     """
     tensors = dict[str, Tensor](model.named_parameters())
     for prefix, module in model.named_modules():
-        caches = getattr(module, "_non_persistent_buffers_set", ())
+        caches = non_persistent_buffers(module)
         for name, buffer in module.named_buffers(prefix, recurse=False):
             if name.rpartition(".")[2] not in caches:
                 tensors[name] = buffer

@@ -10,23 +10,23 @@ from collections.abc import Iterable
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim.swa_utils import update_bn
 
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.torch.sync_batch_norm import local_statistics
+from hvd_gossip.utils.torch_internals import BatchNorm
 
 __all__ = ["assign", "layers", "moments", "recalibrate"]
 
 
-def layers(model: nn.Module) -> list[_BatchNorm]:
+def layers(model: nn.Module) -> list[BatchNorm]:
     """Return the layers that keep running statistics."""
-    return [module for module in model.modules() if isinstance(module, _BatchNorm) and module.track_running_stats]
+    return [module for module in model.modules() if isinstance(module, BatchNorm) and module.track_running_stats]
 
 
 @torch.no_grad()
-def moments(model: nn.Module, norms: list[_BatchNorm], batches: Iterable[Tensor]) -> tuple[int, list[Tensor]]:
+def moments(model: nn.Module, norms: list[BatchNorm], batches: Iterable[Tensor]) -> tuple[int, list[Tensor]]:
     """Return the number of batches, and for each layer `[2, features]`: their sums of means and second moments.
 
     `(c m, c (v + m^2))` with c batches, and m and v the means over batches of their means and variances; float64. The
@@ -44,7 +44,7 @@ def moments(model: nn.Module, norms: list[_BatchNorm], batches: Iterable[Tensor]
 
 
 @torch.no_grad()
-def assign(norms: list[_BatchNorm], count: int, sums: list[Tensor]) -> None:
+def assign(norms: list[BatchNorm], count: int, sums: list[Tensor]) -> None:
     """Give the layers the statistics of c batches from summed moments: `m = s_1/c` and `v = s_2/c - m^2`."""
     for norm, total in zip(norms, sums, strict=True):
         assert norm.running_mean is not None and norm.running_var is not None and norm.num_batches_tracked is not None

@@ -6,20 +6,15 @@ These functions keep only the entries "state" and "param_groups" of an optimizer
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping
-from types import FrameType
 from typing import Any
 
 import torch
 
+from hvd_gossip.utils.torch_internals import is_called_by_checkpoint, is_flattening_optimizer_state
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["OptionWithState", "attach_state", "detach_state", "is_initializing"]
-
-MODULE = "torch.distributed.checkpoint.state_dict"
-MAX_DEPTH = 8
-"""Wrappers, such as those of PyTorch, accelerate and Lightning, lie between that module and the optimizer."""
+__all__ = ["OptionWithState", "attach_state", "detach_state"]
 
 
 class OptionWithState(float):
@@ -31,30 +26,12 @@ class OptionWithState(float):
 torch.serialization.add_safe_globals([OptionWithState])
 
 
-def calling_frame() -> FrameType | None:
-    """Return the frame of the function of torch.distributed.checkpoint that has called the optimizer, if one has."""
-    if MODULE not in sys.modules:
-        return None
-    frame: FrameType | None = sys._getframe(2)
-    for _ in range(MAX_DEPTH):
-        if frame is None or frame.f_globals.get("__name__") == MODULE:
-            return frame
-        frame = frame.f_back
-    return None
-
-
-def is_initializing() -> bool:
-    """Return whether this step is the one with a learning rate of 0, by which these functions create a state."""
-    frame = calling_frame()
-    return frame is not None and frame.f_code.co_name == "_init_optim_state"
-
-
 def attach_state(state_dict: dict[str, Any]) -> None:
     """Let the entry "hvd_gossip" survive `get_state_dict`, if that is the caller."""
-    if (frame := calling_frame()) is None:
+    if not is_called_by_checkpoint():
         return
     state = state_dict["hvd_gossip"]
-    if state["algorithm"] and getattr(frame.f_locals.get("info"), "flatten_optimizer_state_dict", False):
+    if state["algorithm"] and is_flattening_optimizer_state():
         # A flat state dict repeats the hyperparameters for every parameter.
         warn_user(
             f"The state of algorithm {state['method']!r} is not saved with flatten_optimizer_state_dict=True. Remove "
@@ -76,6 +53,6 @@ def detach_state(state_dict: Mapping[str, Any]) -> dict[str, Any]:
             if isinstance(value, OptionWithState):
                 group[name] = float(value)
                 restored.setdefault("hvd_gossip", value.state)
-    if "hvd_gossip" not in restored and calling_frame():
+    if "hvd_gossip" not in restored and is_called_by_checkpoint():
         warn_user("This checkpoint lacks the state of the gossip algorithm and its step count, so both are reset.")
     return restored

@@ -16,12 +16,19 @@ from hvd_gossip.comm.collectives.process_set import ProcessSet
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.torch.accelerate import synchronize_before_clipping
 from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp, Sum
-from hvd_gossip.torch.distributed_checkpoint import attach_state, detach_state, is_initializing
+from hvd_gossip.torch.distributed_checkpoint import attach_state, detach_state
 from hvd_gossip.torch.engine.backward_passes import Stage
 from hvd_gossip.torch.engine.feedback import Closure
 from hvd_gossip.torch.engine.registry import are_parameters_averaged, set_graph
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
+from hvd_gossip.utils.torch_internals import (
+    disable_dynamo,
+    is_creating_optimizer_state,
+    mark_step_as_called,
+    mark_step_as_wrapped,
+    set_handles_scaling,
+)
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["GossipOptimizer", "check_closure", "check_optimizer", "make_distributed"]
@@ -41,8 +48,6 @@ class GossipOptimizer(torch.optim.Optimizer):
     process_set: ProcessSet
     gradient_predivide_factor: float
     sparse_as_dense: bool
-    # GradScaler hands scale and overflow to `step`, which has to average even where it must not update.
-    _step_supports_amp_scaling = True
 
     @property
     def _parameter_names(self) -> dict[Tensor, str]:
@@ -51,7 +56,8 @@ class GossipOptimizer(torch.optim.Optimizer):
         return {whole_of(p): names[id(p)] for p in parameters_of(self.gossip.optimizer) if id(p) in names}
 
     # A function compiled around `step` calls it as it is, as it does a plain optimizer's.
-    @torch._disable_dynamo
+    @mark_step_as_wrapped
+    @disable_dynamo
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Perform one step of the algorithm: the wrapped optimizer's update and the averaging with the neighbors.
 
@@ -65,9 +71,9 @@ class GossipOptimizer(torch.optim.Optimizer):
             ValueError: If called inside `skip_synchronize` while the gradients still need to be averaged.
         """
         # A wrapper such as Lookahead may have no state of its own.
-        if not getattr(self, "state", True) and is_initializing():
+        if not getattr(self, "state", True) and is_creating_optimizer_state():
             return super().step()
-        self._opt_called = True
+        mark_step_as_called(self)
         passes = self.gossip.backward_passes
         if self._steps_with_mean and passes.stage is Stage.SYNCHRONIZED and not passes.skips_synchronize:
             passes.stage = Stage.OWN
@@ -142,10 +148,6 @@ class GossipOptimizer(torch.optim.Optimizer):
             passes.stage = Stage.FINAL
         passes.warn_if_changed()
 
-    # Learning-rate schedulers and torch's profiler wrap `step` unless it says that they have done so already.
-    step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]
-    step.hooked = True  # type: ignore[attr-defined]
-
     def synchronize(self) -> None:
         """Average the gradients now, if the algorithm averages gradients.
 
@@ -166,7 +168,7 @@ class GossipOptimizer(torch.optim.Optimizer):
         finally:
             passes.skips_synchronize = before
 
-    @torch._disable_dynamo
+    @disable_dynamo
     def zero_grad(self, *arguments: Any, set_to_none: bool | None = None, **options: Any) -> None:
         """Reset the gradients, as the wrapped optimizer does.
 
@@ -229,6 +231,10 @@ class GossipOptimizer(torch.optim.Optimizer):
         self.gossip.load_state_dict(state_dict.get("hvd_gossip", {}))
         # accelerate may have been imported late; it loads the state of an optimizer that it prepares.
         synchronize_before_clipping(self.gossip)
+
+
+# GradScaler hands scale and overflow to `step`, which has to average even where it must not update.
+set_handles_scaling(GossipOptimizer, True)
 
 
 def requires_closure(optimizer: torch.optim.Optimizer) -> bool:

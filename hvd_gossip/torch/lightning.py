@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.amp.grad_scaler import OptState
 from torch.optim.swa_utils import AveragedModel
 
 try:
@@ -27,6 +26,7 @@ from hvd_gossip.torch.engine.registry import cancel_exchanges, kept_weights_of, 
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
 from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.torch_internals import has_unscaled, set_handles_scaling
 
 __all__ = ["GossipStrategy"]
 
@@ -202,7 +202,7 @@ class GossipStrategy(ParallelStrategy):
         is_skipped = loss is None and self.lightning_module.automatic_optimization
         if scaler is None or not scaler.is_enabled() or is_skipped:
             return loss
-        if scaler._per_optimizer_states[id(optimizer)]["stage"] is OptState.READY:
+        if not has_unscaled(scaler, optimizer):
             scaler.unscale_(optimizer)
         return loss
 
@@ -293,8 +293,8 @@ def clip_mean(
         return
     optimizer.gossip.synchronize_once()
     # Lightning refuses an optimizer that can unscale by itself, though the strategy leaves it nothing to unscale.
-    optimizer._step_supports_amp_scaling = False
+    set_handles_scaling(optimizer, False)
     try:
         clip(optimizer, clip_val, *arguments, **options)
     finally:
-        optimizer._step_supports_amp_scaling = True
+        set_handles_scaling(optimizer, True)

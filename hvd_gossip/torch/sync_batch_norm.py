@@ -9,13 +9,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from hvd_gossip.comm.collectives.matching import check_operation
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.torch.engine.registry import has_own_pace
+from hvd_gossip.utils.torch_internals import BatchNorm, disable_dynamo
 
 __all__ = ["SyncBatchNorm", "local_statistics"]
 
@@ -33,7 +33,7 @@ def local_statistics() -> Iterator[None]:
         _is_local = previous
 
 
-class SyncBatchNorm(_BatchNorm):
+class SyncBatchNorm(BatchNorm):
     """Batch normalization with statistics over the batches of all ranks, on CPUs and GPUs.
 
     The output is `y = w (x - m) / sqrt(v + eps) + b`, where m and v are the mean and variance of the combined batch.
@@ -72,7 +72,7 @@ class SyncBatchNorm(_BatchNorm):
         return self._normalize(input)
 
     # A compiled model calls what is exchanged as it is.
-    @torch._disable_dynamo
+    @disable_dynamo
     def _normalize(self, input: Tensor) -> Tensor:
         check_operation(world.current(), lambda: self._prepare(input))
         mean, variance, count = statistics(input)

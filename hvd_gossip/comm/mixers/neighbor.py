@@ -108,6 +108,8 @@ class NeighborMixer(RankMixer):
         ValueError: on every rank, when the schedule is for another number of ranks or differs between ranks.
     """
 
+    bound: Buffers | None
+
     def __init__(
         self,
         world: World,
@@ -197,7 +199,7 @@ class NeighborMixer(RankMixer):
             self._prepare(self._topology)
 
     def unbind(self) -> None:
-        self.bound: Buffers | None = None
+        self.bound = None
         self._parameters = self._vectors
         self._spare: Buffers = ()
         self._running: list[BackgroundAverage] = []

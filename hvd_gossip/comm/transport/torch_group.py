@@ -31,6 +31,13 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.chunks import Edges
 from hvd_gossip.mixing.layout import alias
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.torch_internals import (
+    create_gloo_on_loopback,
+    create_nccl,
+    end_batch,
+    register_backend,
+    start_batch,
+)
 
 __all__ = ["BACKENDS", "Messages", "TorchGroup", "missing_support", "rendezvous"]
 
@@ -103,20 +110,13 @@ def create(backend: str, store: Any, world: World, device: torch.device) -> Any:
     """Return a process group that torch.distributed does not know of, so that a script may have a default one."""
     group: Any = dist.ProcessGroup(store, world.rank, world.size)
     if backend == "nccl":
-        options: Any = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
-        options._timeout = TIMEOUT
-        carrier: Any = dist.ProcessGroupNCCL(store, world.rank, world.size, options)
+        carrier = create_nccl(store, world.rank, world.size, TIMEOUT)
     elif world.local_size < world.size or "GLOO_SOCKET_IFNAME" in os.environ:
         carrier = dist.ProcessGroupGloo(store, world.rank, world.size, TIMEOUT)
     else:
-        gloo: Any = dist.ProcessGroupGloo
-        options = gloo._Options()
         # Gloo would listen at the address of this host's name, where other machines reach it.
-        options._timeout, options._devices = TIMEOUT, [gloo.create_device(hostname="127.0.0.1")]
-        carrier = gloo(store, world.rank, world.size, options)
-    kind = getattr(dist.ProcessGroup.BackendType, backend.upper())
-    group._set_default_backend(kind)
-    group._register_backend(device, kind, carrier)
+        carrier = create_gloo_on_loopback(store, world.rank, world.size, TIMEOUT)
+    register_backend(group, backend, device, carrier)
     if backend == "nccl":
         carrier.eager_connect_single_device(device)
     return group
@@ -218,10 +218,10 @@ class TorchGroup:
         if not self.blocks_host:
             sent = [(rank, hidden_from_allocator(vector)) for rank, vector in sent]
             received = [(rank, hidden_from_allocator(vector)) for rank, vector in received]
-            group._start_coalescing(self.device)
+            start_batch(group, self.device)
         works = [group.recv([vector.view(torch.uint8)], rank, 0) for rank, vector in received]
         works += [group.send([vector.view(torch.uint8)], rank, 0) for rank, vector in sent]
-        return works if self.blocks_host else [group._end_coalescing(self.device)]
+        return works if self.blocks_host else [end_batch(group, self.device)]
 
     def add_up(self, values: Tensor) -> Callable[[], None]:
         """Start to replace a real vector by its sum over all ranks; return a function as `batch` does."""

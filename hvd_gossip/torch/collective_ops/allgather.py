@@ -25,6 +25,7 @@ from hvd_gossip.torch.collective_ops.submission import (
     start,
     synchronize,
 )
+from hvd_gossip.utils.torch_internals import sparse_entries
 
 __all__ = [
     "allgather",
@@ -157,7 +158,8 @@ def sparse_allreduce_async(
         raise ValueError(f"Expected a sparse tensor (COO), but got {getattr(tensor, 'layout', type(tensor).__name__)}.")
     divisor = (process_set.size() or 1) if reduction(op) is Average else 1
     # Rows are joined along the first dimension, which is the second one of the indices.
-    entries = [tensor._indices().t().contiguous(), tensor._values()]
+    indices, values = sparse_entries(tensor)
+    entries = [indices.t().contiguous(), values]
     handle = grouped_allgather_async(entries, name and f"{name}.entries", process_set)
 
     def wait() -> Tensor:

@@ -16,6 +16,7 @@ from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_s
 from hvd_gossip.torch.collective_ops.allgather import plan_allgather
 from hvd_gossip.torch.collective_ops.submission import run
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.torch_internals import STORAGE_LOADER
 
 __all__ = ["allgather_object", "broadcast_object", "broadcast_to"]
 
@@ -113,7 +114,7 @@ class Arrival(pickle.Unpickler):
         self._device = device
 
     def find_class(self, module: str, name: str) -> Any:
-        if (module, name) == ("torch.storage", "_load_from_bytes"):
+        if (module, name) == STORAGE_LOADER:
             return lambda data: torch.load(io.BytesIO(data), map_location=self._place, weights_only=True)
         return super().find_class(module, name)
 

@@ -7,12 +7,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
-from typing import Any
 
 import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
+from hvd_gossip.utils.torch_internals import call_after_backward, is_in_backward, version_of
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["BackwardPasses", "Stage"]
@@ -90,24 +90,26 @@ class BackwardPasses:
         if is_first:
             self.stage = Stage.OWN
             # Compiled autograd calls nobody at the end of a pass.
-            if torch.compiler.is_compiling() or torch._C._current_graph_task_id() < 0:
+            if torch.compiler.is_compiling() or not is_in_backward():
                 self._counts[key] += 1
                 return
-            after_backward(self._end_pass)
+            call_after_backward(self._end_pass)
         self._in_this_pass[key] = parameter
 
     def _end_pass(self) -> None:
         parameters = list(self._in_this_pass.values())
         self._counts.update(self._in_this_pass.keys())
         self._in_this_pass.clear()
-        self._samples = [(p, id(g), g._version) for p in parameters[:1] + parameters[-1:] if (g := p.grad) is not None]
+        ends = parameters[:1] + parameters[-1:]
+        self._samples = [(p, id(g), version_of(g)) for p in ends if (g := p.grad) is not None]
         self.after_pass()
 
     def warn_if_changed(self) -> None:
         """Warn once if gradients were written to since the last pass; clipping writes to all, so two are looked at."""
         if not self._samples or self._has_warned:
             return
-        if all(p.grad is not None and id(p.grad) == key and p.grad._version != old for p, key, old in self._samples):
+        samples = [(p.grad, key, old) for p, key, old in self._samples]
+        if all(grad is not None and id(grad) == key and version_of(grad) != old for grad, key, old in samples):
             self._has_warned = True
             warn_user(
                 "The gradients were changed before they were averaged. To clip the averaged gradients, call "
@@ -166,23 +168,3 @@ def remove_hooks(hooks: dict[int, RemovableHandle]) -> None:
     """Take hooks off their parameters, and forget them."""
     while hooks:
         hooks.popitem()[1].remove()
-
-
-def after_backward(callback: Callable[[], None]) -> None:
-    """Call a function when the script's call of `backward` ends, not one that a reentrant checkpoint makes within."""
-
-    def end() -> None:
-        outer = torch._C._current_autograd_node()
-        following = [node for node, _ in outer.next_functions if node is not None] if outer else []
-        if not following:
-            callback()
-            return
-
-        # Only a node of the outer pass can ask for the end of that pass.
-        def resume(gradients: Any) -> None:
-            handle.remove()
-            after_backward(callback)
-
-        handle = following[0].register_prehook(resume)
-
-    torch.autograd.Variable._execution_engine.queue_callback(end)

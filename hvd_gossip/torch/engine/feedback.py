@@ -23,6 +23,7 @@ from hvd_gossip.comm.transport.votes import Votes
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.torch.engine.non_finite import gradients_of, loss_scale
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.torch_internals import has_step_hooks, register_first_post_hook
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["Closure", "RankFeedback"]
@@ -206,16 +207,13 @@ def inner_hooks(
 ) -> Iterator[None]:
     """Call `begin` after the optimizer's pre-hooks, or at once if it has none, and `end` before its post-hooks."""
     handles = []
-    # A wrapper such as Lookahead does not call `Optimizer.__init__`, and has no hooks.
-    if begin and getattr(optimizer, "_optimizer_step_pre_hooks", None):
+    has_pre_hooks, has_post_hooks = has_step_hooks(optimizer)
+    if begin and has_pre_hooks:
         handles.append(optimizer.register_step_pre_hook(begin))
     elif begin:
         begin()
-    if getattr(optimizer, "_optimizer_step_post_hooks", None):
-        handles.append(optimizer.register_step_post_hook(end))
-        # PyTorch has no argument that puts a step hook first.
-        hooks: Any = optimizer._optimizer_step_post_hooks
-        hooks.move_to_end(handles[-1].id, last=False)
+    if has_post_hooks:
+        handles.append(register_first_post_hook(optimizer, end))
     try:
         yield
     finally:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import cmath
 import ctypes
-import inspect
 import math
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -16,6 +15,7 @@ from torch import Tensor
 from hvd_gossip.algorithms.base import State
 from hvd_gossip.algorithms.state import is_finite
 from hvd_gossip.utils.accelerator import HostCopy
+from hvd_gossip.utils.torch_internals import calling_scaler, current_scale, set_found_overflow, sparse_entries
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["FiniteCheck", "ScalerState", "SharedOverflow", "gradients_of", "loss_scale", "unscale"]
@@ -194,31 +194,19 @@ class SharedOverflow:
 
 def has_overflow(gradients: Sequence[Tensor]) -> bool:
     """Return whether a number is infinite or NaN."""
-    return not all(bool((g._values() if g.is_sparse else g).isfinite().all()) for g in gradients)
-
-
-def calling_scaler(optimizer: torch.optim.Optimizer) -> torch.amp.GradScaler | None:
-    """Return the scaler that has called the optimizer's `step`; it hands itself over only by a deprecated argument."""
-    frame = inspect.currentframe()
-    while frame := frame and frame.f_back:
-        scaler = frame.f_locals.get("self") if frame.f_code.co_name == "step" else None
-        if isinstance(scaler, torch.amp.GradScaler) and id(optimizer) in scaler._per_optimizer_states:
-            return scaler
-    return None
+    return not all(bool((sparse_entries(g)[1] if g.is_sparse else g).isfinite().all()) for g in gradients)
 
 
 def loss_scale(optimizer: torch.optim.Optimizer) -> Tensor | None:
     """Return the scale of the scaler that has called `step`, on its device; None if there is no such scaler."""
     scaler = calling_scaler(optimizer)
-    return scaler._get_scale_async() if scaler else None
+    return current_scale(scaler) if scaler else None
 
 
 def correct_scaler(optimizer: torch.optim.Optimizer, overflow: bool) -> None:
     """Replace what the scaler that has called `step` has found, from which its `update` takes the next scale."""
     if scaler := calling_scaler(optimizer):
-        findings: dict[Any, Tensor] = scaler._found_inf_per_device(optimizer)
-        findings.clear()
-        findings[torch.device("cpu")] = torch.tensor(float(overflow))
+        set_found_overflow(scaler, optimizer, overflow)
         return
     warn_user(
         "The gradients overflowed on some ranks only, so the loss scales now differ between ranks. Call "

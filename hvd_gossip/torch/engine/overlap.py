@@ -6,10 +6,9 @@ A deferred average is written into the parameters themselves. In the meantime th
 
 from __future__ import annotations
 
-import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from typing import Any, ClassVar, Protocol
 
 import torch
@@ -17,13 +16,19 @@ from torch import Tensor, nn
 
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.wide_parameters import WideParameters
+from hvd_gossip.utils.torch_internals import (
+    disable_dynamo,
+    is_compiling_full_graph,
+    is_in_transform,
+    mark_as_constant,
+    skip_compilation,
+)
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [
     "STEPS_BEFORE_WARNING",
     "ParameterGuard",
     "exchanges_paused",
-    "outside_transforms",
     "overlap_exchanges",
     "warn_of_blocking",
 ]
@@ -45,17 +50,14 @@ class Steps(Protocol):
 _runners: weakref.WeakValueDictionary[int, Steps] = weakref.WeakValueDictionary()
 
 
+@mark_as_constant
 def yields_to_full_graph(key: int) -> bool:
     """Return whether the code that is being compiled allows no graph break, and then end a runner's overlap."""
-    if not sys.modules["torch._dynamo.symbolic_convert"].InstructionTranslator.current_tx().one_graph:
+    if not is_compiling_full_graph():
         return False
     if runner := _runners.get(key):
         runner.stop_overlapping()
     return True
-
-
-# This is `torch.compiler.assume_constant_result` without its slow import: the function runs once, during compilation.
-vars(yields_to_full_graph)["_dynamo_marked_constant"] = True
 
 
 class Hook:
@@ -77,7 +79,7 @@ class Hook:
         if not (torch.compiler.is_dynamo_compiling() and yields_to_full_graph(self._key)):
             self._act(module)
 
-    @torch._disable_dynamo
+    @disable_dynamo
     def _act(self, module: nn.Module) -> None:
         if (runner := self._runner()) and not runner.is_shut_down:
             self._action(runner, module)
@@ -98,10 +100,8 @@ def overlap_exchanges(model: nn.Module, runner: Steps, parts: Sequence[nn.Module
         runner: of the optimizer that trains the model.
         parts: modules that wait only for their own parameters.
     """
-    # Every optimizer has imported this by now. A hook is then traced only as a part of the code that calls its model.
-    from torch._dynamo.eval_frame import skip_code
-
-    skip_code(Hook.__call__.__code__)
+    # Every optimizer has imported Dynamo by now. A hook is then traced only as a part of the code that calls its model.
+    skip_compilation(Hook.__call__)
     within = {id(parameter) for part in parts for parameter in part.parameters()}
     rest = [parameter for parameter in model.parameters() if id(parameter) not in within] if parts else None
 
@@ -111,7 +111,7 @@ def overlap_exchanges(model: nn.Module, runner: Steps, parts: Sequence[nn.Module
         else:
             runner.wait_for(rest)
         # `torch.func` lets nobody write to tensors from outside; the step then does the whole average.
-        if module.training and torch.is_grad_enabled() and not (_paused or torch._C._are_functorch_transforms_active()):
+        if module.training and torch.is_grad_enabled() and not (_paused or is_in_transform()):
             runner.start()
 
     before_part = Hook(runner, lambda runner, part: runner.wait_for(part.parameters()))
@@ -153,7 +153,7 @@ class PendingParameter(nn.Parameter):
         return nn.Parameter(*arguments, **options)
 
     @classmethod
-    @torch._disable_dynamo
+    @disable_dynamo
     def __torch_function__(cls, function: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if function in WITHOUT_VALUES or (wait := cls.wait) is None:
             return nn.Parameter.__torch_function__(function, types, args, kwargs or {})
@@ -220,8 +220,3 @@ class ParameterGuard:
 def warn_of_blocking(reason: str) -> None:
     """Warn that averages which were meant to run in the background block."""
     warn_user(f"Averages do not overlap with computation, because {reason}.", RuntimeWarning)
-
-
-def outside_transforms() -> AbstractContextManager[Any]:
-    """Return a context for a wait that may compute: inside `torch.func`, new tensors would have no memory."""
-    return torch._C._DisableFuncTorch()

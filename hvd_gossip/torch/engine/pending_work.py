@@ -24,8 +24,9 @@ from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.work import Work
-from hvd_gossip.torch.engine.overlap import STEPS_BEFORE_WARNING, ParameterGuard, outside_transforms, warn_of_blocking
+from hvd_gossip.torch.engine.overlap import STEPS_BEFORE_WARNING, ParameterGuard, warn_of_blocking
 from hvd_gossip.torch.engine.writes import EarlyAverage, WatchedPartialAverage
+from hvd_gossip.utils.torch_internals import outside_transforms
 
 __all__ = ["PendingWork", "finish_averages"]
 

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from hvd_gossip.algorithms.feedback.local_update import whole_of
 from hvd_gossip.torch.sharded.mesh import is_sharded, local
+from hvd_gossip.utils.torch_internals import local_tensor, make_subclass
 
 __all__ = ["Shard", "local_view"]
 
@@ -33,7 +34,7 @@ class Shard(nn.Parameter):
 
     def __new__(cls, whole: Tensor) -> Any:
         """Return the local shard of a parameter."""
-        shard = Tensor._make_subclass(cls, local(whole), False)
+        shard = make_subclass(cls, local(whole))
         shard.whole = whole
         return shard
 
@@ -50,7 +51,7 @@ class Shard(nn.Parameter):
     def grad(self) -> Tensor | None:
         """The local shard of the parameter's gradient."""
         gradient = self.whole.grad
-        return None if gradient is None else gradient._local_tensor
+        return None if gradient is None else local_tensor(gradient)
 
     @grad.setter
     def grad(self, value: Tensor | None) -> None:
@@ -74,7 +75,7 @@ class Shard(nn.Parameter):
 
     def follow_memory(self) -> None:
         """Point to the parameter's memory again; FSDP replaces it when a model is moved, converted or loaded."""
-        if self.data_ptr() != self.whole._local_tensor.data_ptr():
+        if self.data_ptr() != local_tensor(self.whole).data_ptr():
             self.data = local(self.whole)
 
 

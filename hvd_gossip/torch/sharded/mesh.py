@@ -20,6 +20,7 @@ from hvd_gossip.comm.runtime.group_size import ranks_of_node
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.default_group import start_default_group
 from hvd_gossip.utils.option_checks import check_integer
+from hvd_gossip.utils.torch_internals import is_fsdp1_parameter, local_tensor
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -87,7 +88,7 @@ def is_sharded(value: Any) -> bool:
 
 def local(tensor: Any) -> Tensor:
     """Return this rank's shard of a `DTensor`, in the same memory; other values are returned as they are."""
-    return tensor._local_tensor.detach() if is_sharded(tensor) else tensor
+    return local_tensor(tensor).detach() if is_sharded(tensor) else tensor
 
 
 def describe_sharding(tensor: Any) -> str:
@@ -135,7 +136,7 @@ def common_mesh(tensors: Iterable[Any], size: int) -> Any:
     """
     mesh = None
     for tensor in tensors:
-        if size > 1 and getattr(tensor, "_fsdp_flattened", False):
+        if size > 1 and is_fsdp1_parameter(tensor):
             raise ValueError("The model is sharded by FullyShardedDataParallel (FSDP1). Use fully_shard instead.")
         if not is_sharded(tensor):
             continue

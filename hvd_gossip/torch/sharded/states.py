@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.sharded.mesh import Sharding, find_sharding, is_sharded, local, reshard
+from hvd_gossip.utils.torch_internals import tree_map
 
 __all__ = ["ReplicaState", "broadcast_sharded_state"]
 
@@ -93,7 +94,6 @@ def broadcast_sharded_state(
 ) -> dict[str, Any]:
     """Return the state dict of an optimizer as the rank with the same shard in the replica of `root_rank` passes it."""
     from torch.distributed.tensor import DTensor
-    from torch.utils._pytree import tree_map
 
     device = next(local(p).device for p in parameters_of(optimizer) if is_sharded(p))
 

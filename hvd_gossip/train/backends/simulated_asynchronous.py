@@ -14,6 +14,7 @@ from hvd_gossip.train.backends.sampling import Batches, count_batches
 from hvd_gossip.train.backends.shards import Batch
 from hvd_gossip.train.backends.simulated import SimulatedBackend, clock_entries
 from hvd_gossip.train.setup import Setup
+from hvd_gossip.utils.torch_internals import mark_step_as_called
 
 __all__ = ["AsynchronousSimulation", "Passes"]
 
@@ -73,7 +74,7 @@ class AsynchronousSimulation(SimulatedBackend):
         self._passes = [Passes(order, setup.task) for order in orders]
         self._events = event_simulator(self.sim, setup.config, self._take_batch)
         # The scheduler would warn if others take the first steps, and not the replica whose optimizer it knows.
-        self.optimizer._opt_called = True  # type: ignore[attr-defined]
+        mark_step_as_called(self.optimizer)
         self._epoch_losses: list[list[Tensor]] = []
 
     def _count_steps(self) -> int:

@@ -13,6 +13,7 @@ from torch.utils.tensorboard.summary import hparams
 from hvd_gossip.graphs.plots import topology_figure
 from hvd_gossip.graphs.topologies.base import Topology
 from hvd_gossip.tasks import Metric
+from hvd_gossip.utils.torch_internals import event_file_writer
 
 __all__ = ["Events"]
 
@@ -67,7 +68,7 @@ class Events:
         """Write the options for the page of hyper-parameters; the metric's column follows its curve."""
         plain = bool | int | float | str
         options = {name: value if isinstance(value, plain) else str(value) for name, value in values.items()}
-        writer = self._writer._get_file_writer()
+        writer = event_file_writer(self._writer)
         for summary in hparams(options, {metric: 0.0}):
             writer.add_summary(summary)
 

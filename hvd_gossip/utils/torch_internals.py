@@ -1,0 +1,313 @@
+"""Every use of PyTorch's private interfaces, so that a new version of PyTorch has to be checked in one place.
+
+Each function or name here has a test in `tests/unit/test_torch_internals.py`. The only other use is in `profiling.py`,
+which must not import PyTorch.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager
+from datetime import timedelta
+from types import FrameType
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.nn.modules.batchnorm import _BatchNorm as BatchNorm
+from torch.nn.modules.dropout import _DropoutNd as Dropout
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves, tree_map
+from torch.utils.hooks import RemovableHandle
+
+__all__ = [
+    "STORAGE_LOADER",
+    "BatchNorm",
+    "Dropout",
+    "TorchDispatchMode",
+    "call_after_backward",
+    "calling_scaler",
+    "count_tensors",
+    "create_gloo_on_loopback",
+    "create_nccl",
+    "current_scale",
+    "disable_dynamo",
+    "end_batch",
+    "event_file_writer",
+    "has_step_hooks",
+    "has_unscaled",
+    "is_called_by_checkpoint",
+    "is_compiling_full_graph",
+    "is_creating_optimizer_state",
+    "is_flattening_optimizer_state",
+    "is_fsdp1_parameter",
+    "is_in_backward",
+    "is_in_transform",
+    "local_tensor",
+    "make_subclass",
+    "mark_as_constant",
+    "mark_step_as_called",
+    "mark_step_as_wrapped",
+    "non_persistent_buffers",
+    "outside_transforms",
+    "register_backend",
+    "register_first_post_hook",
+    "set_found_overflow",
+    "set_handles_scaling",
+    "skip_compilation",
+    "sparse_entries",
+    "start_batch",
+    "tree_leaves",
+    "tree_map",
+    "version_of",
+]
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+# Tensors and modules
+
+STORAGE_LOADER = ("torch.storage", "_load_from_bytes")
+"""The module and the name of the function by which a pickle restores the memory of a tensor."""
+
+
+def count_tensors(storage: torch.UntypedStorage) -> int:
+    """Return how many tensors use a storage."""
+    return torch._C._storage_Use_Count(storage._cdata) - 1
+
+
+def version_of(tensor: Tensor) -> int:
+    """Return a number that grows with each in-place operation on a tensor."""
+    return tensor._version
+
+
+def sparse_entries(tensor: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the indices and the values of a sparse tensor, which need not be coalesced."""
+    return tensor._indices(), tensor._values()
+
+
+def make_subclass(kind: type, tensor: Tensor) -> Any:
+    """Return an instance of a subclass of `Tensor` in the memory of a tensor, without calling the subclass."""
+    return Tensor._make_subclass(kind, tensor, False)
+
+
+def non_persistent_buffers(module: torch.nn.Module) -> Collection[str]:
+    """Return the names of a module's own buffers that are not in its `state_dict`."""
+    return getattr(module, "_non_persistent_buffers_set", ())
+
+
+def local_tensor(sharded: Any) -> Tensor:
+    """Return this rank's part of a `DTensor`. Unlike `to_local`, this records nothing for autograd."""
+    return sharded._local_tensor
+
+
+def is_fsdp1_parameter(tensor: Tensor) -> bool:
+    """Return whether `FullyShardedDataParallel` manages a parameter."""
+    return getattr(tensor, "_fsdp_flattened", False)
+
+
+def event_file_writer(writer: Any) -> Any:
+    """Return the object by which a `SummaryWriter` writes its events."""
+    return writer._get_file_writer()
+
+
+# Dynamo and torch.func. The functions of `torch.compiler` would import Dynamo, which takes seconds.
+
+
+def disable_dynamo(function: Function) -> Function:
+    """Let compiled code call a function as it is, like `torch.compiler.disable`."""
+    return torch._disable_dynamo(function)  # type: ignore[return-value]
+
+
+def mark_as_constant(function: Function) -> Function:
+    """Let a function run once, during compilation, like `torch.compiler.assume_constant_result`."""
+    vars(function)["_dynamo_marked_constant"] = True
+    return function
+
+
+def skip_compilation(function: Callable[..., Any]) -> None:
+    """Let Dynamo trace a function only as a part of its caller. This imports Dynamo."""
+    from torch._dynamo.eval_frame import skip_code
+
+    skip_code(function.__code__)
+
+
+def is_compiling_full_graph() -> bool:
+    """Return whether the code that Dynamo is tracing allows no graph break. Call this only during compilation."""
+    return sys.modules["torch._dynamo.symbolic_convert"].InstructionTranslator.current_tx().one_graph
+
+
+def is_in_transform() -> bool:
+    """Return whether a transform of `torch.func` is running."""
+    return torch._C._are_functorch_transforms_active()
+
+
+def outside_transforms() -> AbstractContextManager[Any]:
+    """Return a context in which new tensors are ordinary ones. Inside `torch.func` they would have no memory."""
+    return torch._C._DisableFuncTorch()
+
+
+# Autograd
+
+
+def is_in_backward() -> bool:
+    """Return whether the autograd engine is running a backward pass in this thread."""
+    return torch._C._current_graph_task_id() >= 0
+
+
+def call_after_backward(callback: Callable[[], None]) -> None:
+    """Call a function when the script's call of `backward` ends, not one that a reentrant checkpoint makes within."""
+
+    def end() -> None:
+        outer = torch._C._current_autograd_node()
+        following = [node for node, _ in outer.next_functions if node is not None] if outer else []
+        if not following:
+            callback()
+            return
+
+        # Only a node of the outer pass can ask for the end of that pass.
+        def resume(gradients: Any) -> None:
+            handle.remove()
+            call_after_backward(callback)
+
+        handle = following[0].register_prehook(resume)
+
+    torch.autograd.Variable._execution_engine.queue_callback(end)
+
+
+# Optimizers and schedulers
+
+
+def has_step_hooks(optimizer: torch.optim.Optimizer) -> tuple[bool, bool]:
+    """Return whether an optimizer has hooks before its step, and whether it has hooks after it."""
+    # A wrapper such as Lookahead does not call `Optimizer.__init__`, and lacks these attributes.
+    before = getattr(optimizer, "_optimizer_step_pre_hooks", None)
+    after = getattr(optimizer, "_optimizer_step_post_hooks", None)
+    return bool(before), bool(after)
+
+
+def register_first_post_hook(optimizer: torch.optim.Optimizer, hook: Callable[..., None]) -> RemovableHandle:
+    """Register a hook that runs after the step, and before all other hooks."""
+    handle = optimizer.register_step_post_hook(hook)
+    hooks: Any = optimizer._optimizer_step_post_hooks
+    hooks.move_to_end(handle.id, last=False)
+    return handle
+
+
+def mark_step_as_wrapped(step: Function) -> Function:
+    """Keep schedulers and `Optimizer` itself from wrapping a `step` method."""
+    vars(step).update(_wrapped_by_lr_sched=True, hooked=True)
+    return step
+
+
+def mark_step_as_called(optimizer: Any) -> None:
+    """Tell schedulers that an optimizer has stepped, so that they do not warn about the order of the calls."""
+    optimizer._opt_called = True
+
+
+# GradScaler
+
+
+def set_handles_scaling(optimizer: Any, handles: bool) -> None:
+    """Choose whether `GradScaler.step` leaves unscaling and skipping to an optimizer, or to a class of optimizers."""
+    optimizer._step_supports_amp_scaling = handles
+
+
+def calling_scaler(optimizer: torch.optim.Optimizer) -> torch.amp.GradScaler | None:
+    """Return the scaler that has called the optimizer's `step`; it hands itself over only by a deprecated argument."""
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        scaler = frame.f_locals.get("self") if frame.f_code.co_name == "step" else None
+        if isinstance(scaler, torch.amp.GradScaler) and id(optimizer) in scaler._per_optimizer_states:
+            return scaler
+    return None
+
+
+def current_scale(scaler: torch.amp.GradScaler) -> Tensor | None:
+    """Return the scale on its device, without waiting for a GPU."""
+    return scaler._get_scale_async()
+
+
+def has_unscaled(scaler: torch.amp.GradScaler, optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether a scaler has unscaled the gradients of an optimizer since its last `update`."""
+    return scaler._per_optimizer_states[id(optimizer)]["stage"].name != "READY"
+
+
+def set_found_overflow(scaler: torch.amp.GradScaler, optimizer: torch.optim.Optimizer, overflow: bool) -> None:
+    """Replace what a scaler has found in the gradients of an optimizer, from which `update` takes the next scale."""
+    findings: dict[Any, Tensor] = scaler._found_inf_per_device(optimizer)
+    findings.clear()
+    findings[torch.device("cpu")] = torch.tensor(float(overflow))
+
+
+# torch.distributed.checkpoint, which can only be recognized in the call stack
+
+CHECKPOINT_MODULE = "torch.distributed.checkpoint.state_dict"
+MAX_DEPTH = 11
+"""Besides our own frames, wrappers of PyTorch, accelerate and Lightning lie between that module and the optimizer."""
+
+
+def checkpoint_frame() -> FrameType | None:
+    if CHECKPOINT_MODULE not in sys.modules:
+        return None
+    frame = inspect.currentframe()
+    for _ in range(MAX_DEPTH):
+        if frame is None or frame.f_globals.get("__name__") == CHECKPOINT_MODULE:
+            return frame
+        frame = frame.f_back
+    return None
+
+
+def is_called_by_checkpoint() -> bool:
+    """Return whether `get_state_dict`, `set_state_dict` or one of their variants has called the optimizer."""
+    return checkpoint_frame() is not None
+
+
+def is_creating_optimizer_state() -> bool:
+    """Return whether this step is the one with a learning rate of 0, by which these functions create a state."""
+    frame = checkpoint_frame()
+    return frame is not None and frame.f_code.co_name == "_init_optim_state"
+
+
+def is_flattening_optimizer_state() -> bool:
+    """Return whether the calling function was given `flatten_optimizer_state_dict=True`."""
+    frame = checkpoint_frame()
+    return frame is not None and getattr(frame.f_locals.get("info"), "flatten_optimizer_state_dict", False)
+
+
+# Process groups that torch.distributed does not know of
+
+
+def create_nccl(store: Any, rank: int, size: int, timeout: timedelta) -> Any:
+    """Return an NCCL backend whose streams have a high priority."""
+    options: Any = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
+    options._timeout = timeout
+    return dist.ProcessGroupNCCL(store, rank, size, options)
+
+
+def create_gloo_on_loopback(store: Any, rank: int, size: int, timeout: timedelta) -> Any:
+    """Return a Gloo backend that other machines cannot reach."""
+    gloo: Any = dist.ProcessGroupGloo
+    options = gloo._Options()
+    options._timeout = timeout
+    options._devices = [gloo.create_device(hostname="127.0.0.1")]
+    return gloo(store, rank, size, options)
+
+
+def register_backend(group: Any, name: str, device: torch.device, backend: Any) -> None:
+    """Let a process group use a backend, whose name is "nccl" or "gloo", for the tensors of a device."""
+    kind = getattr(dist.ProcessGroup.BackendType, name.upper())
+    group._set_default_backend(kind)
+    group._register_backend(device, kind, backend)
+
+
+def start_batch(group: Any, device: torch.device) -> None:
+    """Let NCCL collect the following sends and receives, so that they proceed together."""
+    group._start_coalescing(device)
+
+
+def end_batch(group: Any, device: torch.device) -> Any:
+    """Start the collected messages, and return one `Work` for all of them."""
+    return group._end_coalescing(device)

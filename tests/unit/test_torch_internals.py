@@ -1,0 +1,317 @@
+"""PyTorch's private interfaces still do what we rely on. After an upgrade, a failure here names the cause."""
+
+import ast
+import io
+import pickle
+import re
+import warnings
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import hvd_gossip
+from hvd_gossip.utils import torch_internals as internals
+from hvd_gossip.utils.profiling import is_profiling
+
+TIMEOUT = timedelta(seconds=60)
+
+
+class Spy(torch.optim.SGD):
+    """Calls a function in `step` and in `state_dict`."""
+
+    def __init__(self, model, look):
+        super().__init__(model.parameters(), lr=0.1, momentum=0.9, fused=True)
+        self.look = look
+
+    def step(self, closure=None):
+        self.look("step")
+        return super().step()
+
+    def state_dict(self):
+        self.look("state_dict")
+        return super().state_dict()
+
+
+@pytest.fixture
+def mesh():
+    from torch.distributed.device_mesh import init_device_mesh
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("GLOO_SOCKET_IFNAME", "lo")
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    yield init_device_mesh("cpu", (1,))
+    dist.destroy_process_group()
+
+
+def test_count_tensors():
+    tensor = torch.zeros(4)
+    storage = tensor.untyped_storage()
+    assert internals.count_tensors(storage) == 1
+    view = tensor[1:]
+    assert internals.count_tensors(view.untyped_storage()) == 2
+
+
+def test_version_of():
+    tensor = torch.zeros(1)
+    assert internals.version_of(tensor) < internals.version_of(tensor.add_(1))
+
+
+def test_sparse_entries():
+    uncoalesced = torch.sparse_coo_tensor([[1, 1]], [2.0, 3.0], (2,), check_invariants=True)
+    assert [part.tolist() for part in internals.sparse_entries(uncoalesced)] == [[[1, 1]], [2.0, 3.0]]
+
+
+def test_storage_loader():
+    found = []
+
+    class Unpickler(pickle.Unpickler):
+        def find_class(self, module, name):
+            found.append((module, name))
+            return super().find_class(module, name)
+
+    Unpickler(io.BytesIO(pickle.dumps(torch.zeros(1)))).load()
+    assert internals.STORAGE_LOADER in found
+
+
+def test_make_subclass():
+    class Subclass(nn.Parameter):
+        def __new__(cls):
+            raise AssertionError
+
+    tensor = torch.zeros(2)
+    made = internals.make_subclass(Subclass, tensor)
+    assert (type(made), made.data_ptr()) == (Subclass, tensor.data_ptr())
+
+
+def test_non_persistent_buffers():
+    module = nn.Module()
+    module.register_buffer("kept", torch.zeros(1))
+    module.register_buffer("cache", torch.zeros(1), persistent=False)
+    assert set(internals.non_persistent_buffers(module)) == {"cache"}
+
+
+def test_base_classes_of_layers():
+    assert all(issubclass(kind, internals.BatchNorm) for kind in (nn.BatchNorm1d, nn.BatchNorm3d, nn.SyncBatchNorm))
+    assert all(issubclass(kind, internals.Dropout) for kind in (nn.Dropout, nn.Dropout2d, nn.AlphaDropout))
+
+
+def test_dispatch_mode_and_trees():
+    seen = []
+
+    class Mode(internals.TorchDispatchMode):
+        def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+            seen.extend(internals.tree_leaves(args))
+            return function(*args, **(kwargs or {}))
+
+    tensor = torch.zeros(1)
+    with Mode():
+        tensor.neg_()
+    assert [id(leaf) for leaf in seen] == [id(tensor)]
+    assert internals.tree_map(str, {"a": [1]}) == {"a": ["1"]}
+
+
+def test_local_tensor(mesh):
+    from torch.distributed.tensor import Shard, distribute_tensor
+
+    sharded = nn.Parameter(distribute_tensor(torch.arange(3.0), mesh, [Shard(0)]))
+    local = internals.local_tensor(sharded)
+    assert (type(local), local.tolist(), local.grad_fn) == (torch.Tensor, [0, 1, 2], None)
+
+
+def test_is_fsdp1_parameter(mesh):
+    from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy
+
+    model = nn.Linear(2, 2)
+    assert not internals.is_fsdp1_parameter(model.weight)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        model = FullyShardedDataParallel(
+            model, device_id=torch.device("cpu"), sharding_strategy=ShardingStrategy.NO_SHARD, use_orig_params=True
+        )
+    assert all(map(internals.is_fsdp1_parameter, model.parameters()))
+
+
+def test_event_file_writer(tmp_path):
+    from torch.utils.tensorboard import SummaryWriter
+
+    with SummaryWriter(tmp_path) as writer:
+        assert callable(internals.event_file_writer(writer).add_summary)
+
+
+def test_disable_dynamo():
+    inner = internals.disable_dynamo(lambda: torch.compiler.is_dynamo_compiling())
+    compiled = torch.compile(lambda x: (x + torch.compiler.is_dynamo_compiling(), inner()), backend="eager")
+    assert compiled(torch.zeros(())) == (1, False)
+
+
+@pytest.mark.parametrize("fullgraph", [False, True])
+def test_mark_as_constant_and_is_compiling_full_graph(fullgraph):
+    seen = []
+
+    @internals.mark_as_constant
+    def look():
+        seen.append(internals.is_compiling_full_graph())
+        return 1
+
+    torch.compiler.reset()
+    compiled = torch.compile(lambda x: x + look(), backend="eager", fullgraph=fullgraph)
+    assert [compiled(torch.zeros(())) for _ in range(2)] == [1, 1]
+    assert seen == [fullgraph]
+
+
+def test_skip_compilation():
+    def function(x):
+        return x + torch.compiler.is_dynamo_compiling()
+
+    internals.skip_compilation(function)
+    assert torch.compile(function, backend="eager")(torch.zeros(())) == 0
+
+
+def test_transforms():
+    seen = []
+
+    def function(x):
+        with internals.outside_transforms():
+            has_memory = torch.zeros(1).data_ptr() != 0
+        seen.append((internals.is_in_transform(), has_memory))
+        return x.sum()
+
+    torch.func.grad(function)(torch.zeros(1))
+    assert (seen, internals.is_in_transform()) == ([(True, True)], False)
+
+
+@pytest.mark.parametrize("is_reentrant", [False, True])
+def test_is_in_backward_and_call_after_backward(is_reentrant):
+    first, last = nn.Linear(1, 1), nn.Linear(1, 1)
+    seen = []
+
+    def hook(_):
+        seen.append(internals.is_in_backward())
+        internals.call_after_backward(lambda: seen.append(first.weight.grad is not None))
+
+    last.weight.register_post_accumulate_grad_hook(hook)
+    checkpoint(last, first(torch.ones(1)), use_reentrant=is_reentrant).sum().backward()
+    assert (seen, internals.is_in_backward()) == ([True, True], False)
+
+
+def test_step_hooks():
+    optimizer = torch.optim.SGD([torch.zeros(1)])
+    order = []
+    assert internals.has_step_hooks(optimizer) == (False, False)
+    optimizer.register_step_post_hook(lambda *_: order.append("user"))
+    assert internals.has_step_hooks(optimizer) == (False, True)
+    optimizer.register_step_pre_hook(lambda *_: None)
+    assert internals.has_step_hooks(optimizer) == (True, True)
+    internals.register_first_post_hook(optimizer, lambda *_: order.append("ours"))
+    optimizer.step()
+    assert order == ["ours", "user"]
+
+
+def test_marks_for_schedulers():
+    class Marked(torch.optim.SGD):
+        @internals.mark_step_as_wrapped
+        def step(self):
+            internals.mark_step_as_called(self)
+
+    step = Marked.step
+    optimizer = Marked([torch.zeros(1)])
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    assert optimizer.step.__func__ is step
+    optimizer.step()
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        scheduler.step()
+
+
+@pytest.mark.parametrize("overflow", [False, True])
+def test_grad_scaler(overflow):
+    model, scaler = nn.Linear(1, 1), torch.amp.GradScaler("cpu", init_scale=8.0)
+    seen = []
+
+    def look(_):
+        caller = internals.calling_scaler(optimizer)
+        seen.append((caller, internals.current_scale(caller).item(), optimizer.grad_scale.item()))
+        internals.set_found_overflow(caller, optimizer, overflow)
+
+    optimizer = Spy(model, look)
+    internals.set_handles_scaling(optimizer, True)
+    scaler.scale(model(torch.ones(1)).sum()).backward()
+    scaler.step(optimizer)
+    scaler.update()
+    assert (seen, scaler.get_scale()) == ([(scaler, 8, 8)], 4 if overflow else 8)
+    assert internals.calling_scaler(optimizer) is None
+    assert not internals.has_unscaled(scaler, optimizer)
+    scaler.unscale_(optimizer)
+    assert internals.has_unscaled(scaler, optimizer)
+
+
+@pytest.mark.parametrize("flattens", [False, True])
+def test_calls_by_distributed_checkpoint(flattens):
+    from torch.distributed.checkpoint.state_dict import StateDictOptions, get_optimizer_state_dict
+
+    seen = {}
+
+    def look(method):
+        seen[method] = (internals.is_called_by_checkpoint(), internals.is_creating_optimizer_state())
+        seen["flattens"] = internals.is_flattening_optimizer_state()
+
+    model = nn.Linear(1, 1)
+    optimizer = Spy(model, look)
+    get_optimizer_state_dict(model, optimizer, options=StateDictOptions(flatten_optimizer_state_dict=flattens))
+    assert seen == {"step": (True, True), "state_dict": (True, False), "flattens": flattens}
+    optimizer.step()
+    assert seen["step"] == (False, False)
+
+
+def test_private_process_group():
+    store = dist.HashStore()
+    group = dist.ProcessGroup(store, 0, 1)
+    backend = internals.create_gloo_on_loopback(store, 0, 1, TIMEOUT)
+    internals.register_backend(group, "gloo", torch.device("cpu"), backend)
+    values = torch.ones(2)
+    group.allreduce([values]).wait()
+    assert values.tolist() == [1, 1]
+
+
+@pytest.mark.parametrize("function", [internals.start_batch, internals.end_batch])
+def test_batches_reach_the_backend(function):
+    # Only NCCL runs batches. A group without a backend shows that the method exists and takes a device.
+    with pytest.raises(RuntimeError, match="backend"):
+        function(dist.ProcessGroup(0, 1), torch.device("cpu"))
+
+
+@pytest.mark.skipif(not (dist.is_nccl_available() and torch.cuda.is_available()), reason="NCCL needs a GPU")
+def test_create_nccl():
+    assert internals.create_nccl(dist.HashStore(), 0, 1, TIMEOUT).options._timeout == TIMEOUT
+
+
+def test_is_profiling():
+    with torch.autograd.profiler.profile():
+        assert is_profiling()
+    assert not is_profiling()
+
+
+def private_names(path):
+    """Yield the private names that a file imports from PyTorch, or reads from an object other than `self`."""
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.ImportFrom) and node.module.partition(".")[0] == "torch":
+            yield from node.module.split(".")
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.Attribute) and ast.unparse(node.value) not in ("self", "super()"):
+            yield node.attr
+
+
+def test_no_other_file_uses_a_private_name_of_pytorch():
+    root = Path(hvd_gossip.__file__).parent
+    files = set(root.rglob("*.py")) - {root / "utils/torch_internals.py", root / "utils/profiling.py"}
+    ours = set(re.findall(r"(?:self\.|def )(_\w+)", "".join(path.read_text() for path in files)))
+    standard = {"_asdict", "_exit", "_fields", "_getframe", "_replace", "_run_exitfuncs"}
+    # PyTorch documents its foreach functions, in spite of their names.
+    is_private = re.compile(r"_(?!_|foreach_)").match
+    used = {(path.name, name) for path in files for name in private_names(path) if is_private(name)}
+    assert {(file, name) for file, name in used if name not in ours | standard} == set()

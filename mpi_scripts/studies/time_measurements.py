@@ -169,7 +169,7 @@ class Study(NamedTuple):
         return times
 
     def missing(self) -> Iterator[Run]:
-        """Yield the runs that are needed next, those that decide the goals first."""
+        """Yield the runs that are needed next, those for the table of ratios first."""
         questions = [(method, case) for case in CASES for method in (self.rival_times, self.our_time)]
         questions += [(self.fast_link_time, (task,)) for task in TASKS]
         questions += [(self.times, case) for case in CASES]

@@ -15,10 +15,8 @@ from time_design import (
     HOSTS,
     METHODS,
     METRICS,
-    SLOW_LINK,
     STEP_SECONDS,
     STEP_SPREAD,
-    STRAGGLER,
     TASKS,
     MissingRunsError,
     Run,
@@ -33,9 +31,6 @@ from time_measurements import CASES, OURS, RIVALS, Study, Time, fastest_rival, r
 
 from hvd_gossip.utils import plotting, spec_string
 
-GOALS = {EQUAL: 0.8, SLOW_LINK: 0.9, STRAGGLER: 0.5}
-"""The highest ratio of our time to that of the fastest rival."""
-STEP_GOAL = 1.05
 NAMES = (*RIVALS, *(name for name in METHODS if name not in RIVALS))
 SETTINGS = ("buckets", "rank", "period")
 """The options of a rival that depend on the condition."""
@@ -65,9 +60,9 @@ def control_text(study: Study, task: str) -> str:
     return metric_text(task, values(study.simulated, chosen(study.simulated, task, ALONE, EQUAL).seeds()))
 
 
-def goals_table(study: Study) -> Table:
+def ratios_table(study: Study) -> Table:
     """Return our ratios to the fastest rival, with the range over seeds, and to the best limit of any rival."""
-    table = [["condition", "our method", "task", "fastest rival", "ratio (range)", "goal", "ratio to the limit"]]
+    table = [["condition", "our method", "task", "fastest rival", "ratio (range)", "ratio to the limit"]]
     for condition, name in OURS.items():
         for task in TASKS:
             times = study.times(task, condition)
@@ -76,8 +71,7 @@ def goals_table(study: Study) -> Table:
             limit = min(physical_limit(times[other].run, condition) for other in RIVALS)
             spread = f"{min(ours.seconds) / rival.mean:.2f} to {max(ours.seconds) / rival.mean:.2f}"
             ratio = f"{ours.mean / rival.mean:.2f} ({spread})"
-            goal = f"{GOALS[condition]:g}"
-            table.append([condition, name, task, rival.run.name, ratio, goal, f"{ours.mean / limit:.2f}"])
+            table.append([condition, name, task, rival.run.name, ratio, f"{ours.mean / limit:.2f}"])
     return table
 
 
@@ -105,12 +99,12 @@ def settings_text(time: Time) -> str:
 
 def steps_table(study: Study) -> Table:
     """Return the mean step of the overlapped default with the first seed, on the usual links and on fast ones."""
-    table = [["task", f"{CONDITIONS[EQUAL].mbit:g} Mbit/s", "10 Gbit/s", "ratio", "goal"]]
+    table = [["task", f"{CONDITIONS[EQUAL].mbit:g} Mbit/s", "10 Gbit/s", "ratio"]]
     for task in TASKS:
         slow = study.our_time(task, EQUAL)
         seconds = slow.seconds[0], study.fast_link_time(task).mean
         steps = [f"{1e3 * total / slow.run.steps:.0f} ms" for total in seconds]
-        table.append([task, *steps, f"{seconds[0] / seconds[1]:.2f}", f"{STEP_GOAL:g}"])
+        table.append([task, *steps, f"{seconds[0] / seconds[1]:.2f}"])
     return table
 
 
@@ -132,7 +126,7 @@ def tables(folder: Path) -> dict[str, Table]:
     """Return the tables of the page by their names."""
     study = read(folder)
     return {
-        "goals": goals_table(study),
+        "ratios": ratios_table(study),
         "seconds": methods_table(study, seconds_text),
         "steps": steps_table(study),
         "accuracy": accuracy_table(study),

@@ -154,11 +154,6 @@ def loss_of(results: Results, run: Run) -> tuple[float, int] | None:
     return number(results.rows[run.command], "loss", math.inf), run.level
 
 
-def lowest_loss(results: Results, runs: list[Run]) -> Run:
-    """Return the best of a grid of runs."""
-    return Search(*local_search(runs, partial(loss_of, results))).result
-
-
 def search(results: Results, first: Run, is_fine: bool) -> Search:
     """Double or halve the learning rate while that helps. A fine search continues with factors of sqrt(2)."""
 

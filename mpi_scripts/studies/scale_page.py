@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from designs import DEFAULT, FASHION_LEVELS, GRAPHS, as_default, at_rate_of, fashion_search, lowest_loss, short_trial
+from designs import DEFAULT, FASHION_LEVELS, GRAPHS, as_default, at_rate_of, fashion_search
 from layout import Cells, Table, accuracies, draw_intervals, emphasized, log_ticks, margin_text, paired
 from results import Results, number
 
@@ -93,32 +93,14 @@ def loss_table(tuned: Cells) -> Table:
     ]
 
 
-def trial_table(results: Results) -> Table:
-    """Return the short runs of the CNN at each rate, and at the best one of each."""
-    pairs = {
-        f"{run.rate:g}": (run, other)
-        for run, other in zip(*map(short_trial, ("exponential", "allreduce")), strict=True)
-    }
-    ours, theirs = (lowest_loss(results, short_trial(name)) for name in ("exponential", "allreduce"))
-    pairs[f"tuned: {theirs.rate:g}, {ours.rate:g}"] = ours, theirs
-    values = {
-        rate: (accuracies(one.rows(results)), accuracies(other.rows(results))) for rate, (one, other) in pairs.items()
-    }
-    return [
-        ["learning rate", "allreduce", "exponential"],
-        *([rate, f"{np.mean(values[rate][1]):.1f} %", points(found)] for rate, found in paired(values).items()),
-    ]
-
-
 def tables(folder: Path) -> dict[str, Table]:
     """Return the tables of the page by their names."""
-    tuned, common = read(results := Results("fashion", folder))
+    tuned, common = read(Results("fashion", folder))
     return {
         "tuned rates": accuracy_table(tuned),
         "the common rate": accuracy_table(common),
         "the loss by scale": loss_table(tuned),
         "correlations": observations_table(tuned, common),
-        "the short trial": trial_table(results),
     }
 
 

@@ -8,6 +8,8 @@ import torch
 from adaptive_reference import OPTIMIZERS, batch, build_model, flat, gradients, loss
 from torch import nn
 
+from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.feedback.controller import DELAY_WEIGHT, SHORT_RUN, UNLIMITED_RUN, Controller
 from hvd_gossip.cli.main import main
 from hvd_gossip.sim import Simulator
@@ -113,3 +115,45 @@ def test_a_simulation_with_overlap_delays_where_its_clock_has_several_nodes(tmp_
     options = ["-n", "4", "--task=digits", "--model=mlp", "--epochs=3", "--overlap=true", f"--run={tmp_path}"]
     main(["simulate", *options, *more])
     assert any(record.get("delayed_part") for record in log.read(tmp_path / "metrics.jsonl")) == delays
+
+
+class CallsSuper(AdaptiveGroups):
+    def step(self, x, local, mixer, state):
+        return super().step(x, local, mixer, state)
+
+
+class ReplacesStep(AdaptiveGroups):
+    def step(self, x, local, mixer, state):
+        local.update()
+        mixer.mix(x)
+
+
+class CallsSuperTwice(CallsSuper):
+    def step(self, x, local, mixer, state):
+        return super().step(x, local, mixer, state)
+
+
+def trained(algorithm, **options):
+    sim = Simulator(build_model(), 4, OPTIMIZERS["adamw"], loss, algorithm=algorithm, **options)
+    for step in range(40):
+        sim.step(batch(step, 4))
+    return sim
+
+
+@pytest.mark.parametrize("kind", [CallsSuper, ReplacesStep, CallsSuperTwice])
+def test_a_subclass_that_overrides_step_keeps_groups_delays_and_corrections(kind):
+    expected = trained(AdaptiveGroups(tolerance=0.05, delay=True))
+    sim = trained(kind(tolerance=0.05, delay=True))
+    assert torch.equal(sim.buffers[0], expected.buffers[0])
+    assert 0 < sim.feedback.summary()["delayed_part"] < 1
+
+
+def test_inside_another_algorithm_the_default_is_dpsgd_on_that_graph():
+    class Wrapper(Algorithm):
+        uses_gain = True
+
+        def step(self, x, local, mixer, state):
+            return AdaptiveGroups().step(x, local, mixer, state)
+
+    expected = trained("dpsgd:gain=true", graph="ring")
+    assert torch.equal(trained(Wrapper(), graph="ring").buffers[0], expected.buffers[0])

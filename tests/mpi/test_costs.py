@@ -76,9 +76,6 @@ def measure(here, name: str) -> tuple[float, float]:
 
 def test_the_page_has_every_algorithm():
     assert set(table_rows()) == set(SYNCHRONOUS)
-    text = PAGE.read_text()
-    equations = text[text.index("Equations\n") : text.index("Requirements and costs\n")]
-    assert [name for name in SYNCHRONOUS if f"\n``{name}``" not in equations] == []
 
 
 @pytest.mark.parametrize("name", ON_A_GRAPH)

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from extending import examples, run
+from code_blocks import examples
+from extending import run
 
 from hvd_gossip.algorithms import ALGORITHMS, algorithm
 from hvd_gossip.compression import COMPRESSORS
@@ -22,12 +23,10 @@ def test_names_of_a_user_work_on_the_command_line(tmp_path: Path, monkeypatch: p
     variables = run("An algorithm") | run("A schedule") | run("A compressor")
     run("Names for the command line", variables)
     assert isinstance(algorithm("choco:compressor=int8").compressor, variables["Int8"])  # type: ignore[attr-defined]
-    (tmp_path / "circle.py").write_text(examples()["A task"])
-    options = ["--algorithm", "half_gossip", "--graph", "ring_and_mean:period=3", "--task", str(tmp_path / "circle.py")]
-    variables["main"](
-        ["simulate", "-n", "4", "--epochs", "2", "--progress", "none", "--run", str(tmp_path / "run"), *options]
-    )
-    assert log.read(tmp_path / "run" / "metrics.jsonl")[-1]["accuracy"] > 0.8
+    (tmp_path / "line.py").write_text(examples("tasks.rst")[0])
+    options = ["--algorithm", "half_gossip", "--graph", "ring_and_mean:period=3", "--task", str(tmp_path / "line.py")]
+    variables["main"](["simulate", "-n", "4", "--progress", "none", "--run", str(tmp_path / "run"), *options])
+    assert log.read(tmp_path / "run" / "metrics.jsonl")[-1]["error"] < 0.01
 
 
 def test_the_compressor_is_a_contraction() -> None:

@@ -1,6 +1,8 @@
 """A²CiD²: AD-PSGD with a continuous momentum that speeds up mixing without additional communication.
 
-See `hvd_gossip.asynchronous.momentum` for the equations.
+Each replica has a second copy x~ of its parameters, and updates apply to both. Between events,
+`d[x, x~]/dt = [[-eta, eta], [eta, -eta]] [x, x~]`. When i and j meet, `x_i <- (x_i + x_j)/2` and
+`x~_i <- x~_i + alpha~ (x_j - x_i)`.
 
 Memory: three copies of the model. Communication: as for AD-PSGD.
 

@@ -101,8 +101,9 @@ def simulate_parser() -> Parser:
     """Return the parser of `simulate`."""
     parser = Parser(
         description="Train n replicas in one process, without MPI. Each replica uses the same data, model, graph and "
-        "algorithm as a rank of train with the same options. Here overlap only affects the simulated time, and "
-        "group_size must be a number. The clock options set the simulated computation and communication times.",
+        "algorithm as a rank of train with the same options. The clock options set the simulated computation and "
+        "communication times. Here overlap affects these times, and lets the default algorithm delay averages if the "
+        "clock has several nodes. group_size must be a number.",
     )
     add_config_option(parser, "train", TrainConfig)
     parser.add_option("-n", "--n", type=PositiveInt | None, default=None, help="number of replicas (required)")

@@ -24,6 +24,7 @@ __all__ = [
     "Effect",
     "Options",
     "Rule",
+    "allreduce_backend_of",
     "check_options",
     "is_named",
     "matching_rules",
@@ -40,6 +41,7 @@ class Options(NamedTuple):
     Most fields are named after an argument of `DistributedOptimizer` or an option of `hvd-gossip train`.
 
     Attributes:
+        allreduce_backend: the library that was asked for, or "auto" to leave it out of the check.
         sums: whether `op` is anything but `Average`.
         momentum: that of the local optimizer.
         is_sharded: whether FSDP shards each replica over several ranks.
@@ -55,7 +57,7 @@ class Options(NamedTuple):
     fit_to_link: bool = False
     on_failure: bool = False
     transport: str = "auto"
-    allreduce_backend: str = "mpi"
+    allreduce_backend: str = "auto"
     sums: bool = False
     momentum: float = 0.0
     norms_every: bool = False
@@ -75,6 +77,7 @@ class Effect(Enum):
     IGNORED = "a warning that the option has no effect"
     BLOCKING = "a warning that averages do not run in the background"
     MPI_ONLY = "MPI carries the averages, with a warning if NCCL or Gloo would have"
+    MPI_ALLREDUCE = "MPI's allreduce replaces Horovod's, without a warning"
 
 
 class Rule(NamedTuple):
@@ -112,6 +115,11 @@ def can_overlap(algorithm: Algorithm) -> bool:
     return can.overlaps_backward or can.overlaps_forward or can.averages_later
 
 
+def sums_by_mpi(algorithm: Algorithm, options: Options) -> bool:
+    """Return whether an allreduce would be MPI's own."""
+    return allreduce_backend_of(algorithm, options) == "mpi"
+
+
 OWN_GROUPS = ("which chooses its own groups", "Remove one of them, or use algorithm 'dpsgd:gain=true'.")
 ALL_RANKS = "which averages over all ranks"
 OWN_PACE = ("whose replicas do not step together", "Norms are recorded at the end of each epoch instead.")
@@ -136,6 +144,8 @@ RULES = (
     Rule(lambda a, o: o.is_sharded and o.fit_to_link, option_conflict("`fit_to_link`", "a sharded model")),
     Rule(lambda a, o: o.is_sharded and o.on_failure, option_conflict("`on_failure`", "a sharded model")),
     Rule(lambda a, o: o.is_sharded and o.process_set, option_conflict("`process_set`", "a sharded model")),
+    # The two first meet in `add_process_set`, which has no algorithm and cannot import this table. It repeats the rule.
+    Rule(lambda a, o: o.process_set and o.on_failure, option_conflict("`process_set`", "`on_failure`")),
     Rule(
         lambda a, o: o.is_sharded and (a.asynchronous or not a.capabilities.supports_shards),
         conflict("A sharded model", "which needs the whole model on each rank", "Use another algorithm."),
@@ -163,6 +173,16 @@ RULES = (
     Rule(
         lambda a, o: o.compression is torch.bfloat16 and a.centralized,
         conflict("bfloat16 `compression`", "which sums gradients in float32 or float16", "Use float16."),
+    ),
+    Rule(
+        lambda a, o: o.compression and a.centralized and (o.process_set or o.is_sharded) and sums_by_mpi(a, o),
+        "`compression` cannot be combined with algorithm {name!r} in a process set or with a sharded model, where MPI "
+        "replaces Horovod, because MPI cannot sum 16-bit floats. Use allreduce_backend='nccl' or 'gloo'.",
+    ),
+    Rule(
+        lambda a, o: o.compression and a.centralized and sums_by_mpi(a, o),
+        "`compression` cannot be combined with allreduce_backend='mpi', because MPI cannot sum 16-bit floats. Use "
+        "'horovod', 'nccl' or 'gloo'.",
     ),
     Rule(
         lambda a, o: o.compression and not a.capabilities.allows_compression and hasattr(a, "compression"),
@@ -194,7 +214,7 @@ RULES = (
         conflict("`parts`", "whose step does not end with an average", "Remove `parts`."),
     ),
     Rule(
-        lambda a, o: o.on_failure and a.centralized and o.allreduce_backend != "mpi",
+        lambda a, o: o.on_failure and a.centralized and o.allreduce_backend not in ("auto", "mpi"),
         "`on_failure` cannot be combined with allreduce_backend={options.allreduce_backend!r}, which ends when a rank "
         "dies. Use allreduce_backend='mpi'.",
     ),
@@ -208,7 +228,7 @@ RULES = (
         Effect.IGNORED,
     ),
     Rule(
-        lambda a, o: a.centralized and o.transport not in ("auto", o.allreduce_backend),
+        lambda a, o: a.centralized and o.transport not in ("auto", allreduce_backend_of(a, o)),
         "`transport` has no effect with algorithm {name!r}. Its option is allreduce_backend.",
         Effect.IGNORED,
     ),
@@ -227,6 +247,11 @@ RULES = (
     Rule(streams, "fit_to_link measures its links in a second thread", Effect.MPI_ONLY),
     Rule(
         lambda a, o: o.on_failure and not a.centralized, "only MPI can continue without failed ranks", Effect.MPI_ONLY
+    ),
+    Rule(
+        lambda a, o: o.allreduce_backend == "horovod" and (o.process_set or o.is_sharded),
+        "Horovod does not know the ranks of a process set or of a shard",
+        Effect.MPI_ALLREDUCE,
     ),
 )
 """All combinations that are not listed here work. Of several errors, the first one is reported."""
@@ -265,6 +290,11 @@ def option_warnings(algorithm: Algorithm, options: Options) -> list[str]:
 def why_mpi_only(algorithm: Algorithm, options: Options) -> str | None:
     """Return why neither NCCL nor Gloo can carry the averages, or None if they can."""
     return next(iter(matching_rules(algorithm, options, Effect.MPI_ONLY)), None)
+
+
+def allreduce_backend_of(algorithm: Algorithm, options: Options) -> str:
+    """Return the library that carries an allreduce with these options."""
+    return "mpi" if matching_rules(algorithm, options, Effect.MPI_ALLREDUCE) else options.allreduce_backend
 
 
 def runs_in_background(algorithm: Algorithm, options: Options) -> bool:

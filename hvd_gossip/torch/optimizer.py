@@ -11,7 +11,14 @@ from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
-from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, option_warnings
+from hvd_gossip.algorithms.compatibility import (
+    Options,
+    allreduce_backend_of,
+    check_options,
+    is_named,
+    momentum_of,
+    option_warnings,
+)
 from hvd_gossip.algorithms.feedback.gain import warn_of_short_steps
 from hvd_gossip.algorithms.kept_weights import has_custom_step
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
@@ -136,9 +143,6 @@ def DistributedOptimizer(
     ranks = world_of(process_set)
     ranks.run_collectively(lambda: check_optimizer(optimizer))
     sharding = find_sharding(ranks, parameters_of(optimizer))
-    if (sharding or process_set is not global_process_set) and allreduce_backend == "horovod":
-        # Horovod itself would have to know the set too.
-        allreduce_backend = "mpi"
     parts = list(parts) if isinstance(parts, Iterator) else parts
     graph = AUTO if graph is None else graph
     is_unnamed = is_auto(algorithm)
@@ -175,6 +179,7 @@ def DistributedOptimizer(
         return method, options, names
 
     method, options, names = ranks.run_collectively(check)
+    allreduce_backend = allreduce_backend_of(method, options)
     replicas = sharding.peers.size if sharding else ranks.size
     if ranks.rank == 0:
         for message in option_warnings(method, options):

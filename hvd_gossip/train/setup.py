@@ -255,6 +255,9 @@ def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
     optimizer = configuration.with_optimizer(config).optimizer
     if optimizer.name == "sgd":
         check_options(method, Options(momentum=optimizer.momentum or 0.0))
+    # A simulation or a single rank survives with any backend, so only the optimizer checks it against `on_failure`.
+    compression = COMPRESSION_DTYPES[config.compression]
+    check_options(method, Options(compression=compression, allreduce_backend=config.allreduce_backend))
     if config.data.sharding == "dynamic" and config.data.dirichlet is not None:
         raise ValueError("`data.dirichlet` cannot be combined with `data.sharding=dynamic`. Remove one of them.")
     if config.failures and config.clock != ClockConfig():

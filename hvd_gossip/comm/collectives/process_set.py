@@ -240,7 +240,8 @@ def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
         The registered set, which collective operations accept as `process_set`.
 
     Raises:
-        ValueError: On every rank, if a rank does not exist, the ranks pass different sets, or the set already exists.
+        ValueError: On every rank, if a rank does not exist, the ranks pass different sets, the set already exists, or
+            fault tolerance is enabled.
 
     Example:
         >>> import hvd_gossip.torch as hvd
@@ -252,7 +253,8 @@ def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
     global _ids
     ranks = world.current()
     if ranks.recovery is not None:
-        raise ValueError("Process sets do not support fault tolerance. Use them with on_failure='abort'.")
+        # This is a rule of the compatibility table, which would see the set only when an optimizer is given it.
+        raise ValueError("`process_set` cannot be combined with `on_failure`. Remove one of them.")
     added = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
     comm = duplicate(added, ranks) if added.ranks is None else split(added, ranks)
     _ids += 1

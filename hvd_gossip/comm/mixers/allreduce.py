@@ -59,10 +59,11 @@ class AllreduceMixer(RankMixer):
         choice: TransportChoice | None = None,
     ) -> None:
         spec_string.check_choice("allreduce_backend", backend, ALLREDUCE_BACKENDS)
+        # Optimizers ask the compatibility table first. Without this guard, a direct caller would send 32 bits unawares.
         if backend == "mpi" and compression is not None:
             raise ValueError(
-                f"compression={compression} cannot be combined with allreduce_backend='mpi', because MPI cannot sum "
-                "16-bit floats. Use 'horovod', 'nccl' or 'gloo'."
+                "`compression` cannot be combined with allreduce_backend='mpi', because MPI cannot sum 16-bit floats. "
+                "Use 'horovod', 'nccl' or 'gloo'."
             )
         self.size = world.size
         self.traffic = Traffic()

@@ -41,16 +41,19 @@ class Options(NamedTuple):
     Most fields are named after an argument of `DistributedOptimizer` or an option of `hvd-gossip train`.
 
     Attributes:
+        group_size: a number of replicas, "node", or None.
         allreduce_backend: the library that was asked for, or "auto" to leave it out of the check.
         sums: whether `op` is anything but `Average`.
         momentum: that of the local optimizer.
+        failures: whether the trainer injects failures of ranks.
+        clock: whether any option of the simulated time is set.
         is_sharded: whether FSDP shards each replica over several ranks.
         is_custom_optimizer: whether the optimizer is not one of PyTorch's, and so may keep weights of its own.
         is_simulated: whether all replicas run in one process.
     """
 
     graph: bool = False
-    group_size: bool = False
+    group_size: int | str | None = None
     compression: torch.dtype | None = None
     overlap: bool = False
     parts: bool = False
@@ -63,7 +66,10 @@ class Options(NamedTuple):
     norms_every: bool = False
     probe_every: bool = False
     dynamic_sharding: bool = False
+    dirichlet: bool = False
     global_progress: bool = False
+    failures: bool = False
+    clock: bool = False
     process_set: bool = False
     is_sharded: bool = False
     is_custom_optimizer: bool = False
@@ -163,6 +169,14 @@ RULES = (
         conflict("`group_size`", "which works between single ranks"),
     ),
     Rule(
+        lambda a, o: o.group_size == "node" and o.is_simulated,
+        "`group_size=node` cannot be simulated, because a simulation has no nodes. Use a number.",
+    ),
+    Rule(
+        lambda a, o: o.group_size not in (None, 1) and o.is_simulated and a.asynchronous,
+        "`group_size` cannot be simulated with algorithm {name!r}. Remove it, or use ranks.",
+    ),
+    Rule(
         lambda a, o: o.compression not in (None, torch.float16, torch.bfloat16) and not o.is_simulated,
         "`compression` must be none, float16 or bfloat16, but got {options.compression}.",
     ),
@@ -222,6 +236,14 @@ RULES = (
     Rule(lambda a, o: o.probe_every and a.asynchronous, conflict("`probe_every`", *OWN_PACE)),
     Rule(lambda a, o: o.dynamic_sharding and not a.asynchronous, conflict("`data.sharding=dynamic`", *COMMON_PACE)),
     Rule(lambda a, o: o.global_progress and not a.asynchronous, conflict("`lr.progress=global`", *COMMON_PACE)),
+    Rule(
+        lambda a, o: o.dirichlet and o.dynamic_sharding, option_conflict("`data.dirichlet`", "`data.sharding=dynamic`")
+    ),
+    Rule(lambda a, o: o.failures and o.clock, option_conflict("`failures`", "`clock`")),
+    Rule(
+        lambda a, o: o.failures and o.is_simulated and a.asynchronous,
+        "--failures cannot be simulated with algorithm {name!r}. Remove it, choose another algorithm, or use train.",
+    ),
     Rule(
         lambda a, o: o.graph and a.centralized,
         "`graph` has no effect with algorithm {name!r}, which averages over all ranks. Remove it.",

@@ -68,7 +68,7 @@ class EventSimulator:
         pace: the progress of each replica since the last record.
 
     Raises:
-        ValueError: the simulator uses a different algorithm, groups, or an optimizer shared by several replicas.
+        ValueError: the simulator uses a different algorithm, or an optimizer shared by several replicas.
 
     Example:
         >>> from torch import nn
@@ -91,12 +91,9 @@ class EventSimulator:
         machine: Machine | None = None,
         seed: int = 0,
     ) -> None:
-        if not isinstance(sim.mixer, MatrixMixer):
-            raise ValueError("asynchronous simulation does not support groups of replicas. Remove `group_size`.")
-        if sim.n > 1 and not sim.algorithm.asynchronous:
-            raise ValueError(
-                f"EventSimulator requires an asynchronous algorithm, but got {sim.algorithm.name!r}. Use adpsgd."
-            )
+        if not isinstance(sim.mixer, MatrixMixer) or (sim.n > 1 and not sim.algorithm.asynchronous):
+            name = sim.requested_algorithm.name
+            raise ValueError(f"EventSimulator requires an asynchronous algorithm, but got {name!r}. Use adpsgd.")
         if sim.optimizers.stacked:
             raise ValueError(
                 "EventSimulator requires one optimizer per replica. Create the Simulator with uneven=True."

@@ -97,7 +97,7 @@ class Simulator(Runner):
         chunk = choose_chunk(chunk, randomness, model)
         compression = getattr(compression, "dtype", compression)  # of hvd.Compression
         method = build_algorithm(choose_algorithm(graph, group_size) if is_auto(algorithm) else algorithm)
-        options = Options(is_named(graph), group_size is not None, compression, is_simulated=True)
+        options = Options(is_named(graph), group_size, compression, is_simulated=True)
         check_options(method, options)
         self.stack = Stack(model, n)
         super().__init__(method, build_mixer(method, graph, compression, equal_groups(n, group_size)))

@@ -155,7 +155,7 @@ def DistributedOptimizer(
         check_groups(groups, num_groups)
         options = Options(
             graph=is_named(graph),
-            group_size=group_size is not None,
+            group_size=group_size,
             compression=sent_as(compression),
             overlap=overlap is not None,
             parts=bool(parts),

@@ -110,8 +110,6 @@ def simulate(config: TrainConfig) -> Path:
     n = config.n
     if n is None:
         raise ValueError("The number of replicas is missing. Set it with -n.")
-    if config.group_size == "node":
-        raise ValueError("--group_size node is not available in a simulation, which has no nodes. Use a number.")
     setup.method_of(config, is_simulated=True)
     if config.elastic:
         config = choose_part(config, n)
@@ -122,11 +120,6 @@ def simulate(config: TrainConfig) -> Path:
         folder = Path(configuration.default_run(config, n))
         config = dataclasses.replace(config, run=str(folder.with_name(SIMULATED + folder.name)))
     parts = setup.build(config, n)
-    if config.failures and parts.algorithm.asynchronous:
-        raise ValueError(
-            f"--failures cannot be simulated with algorithm {parts.algorithm.name!r}. Remove it, choose another "
-            "algorithm, or use train."
-        )
     backend = AsynchronousSimulation if parts.algorithm.asynchronous else SimulatedBackend
     while (path := Trainer(parts, backend(parts)).run()) is None:
         pass

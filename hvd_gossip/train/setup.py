@@ -223,9 +223,10 @@ def method_of(config: TrainConfig, is_simulated: bool = False) -> Algorithm:
 
 def options_of(config: TrainConfig) -> Options:
     """Return the options of a run that have to fit its algorithm."""
+    size = config.group_size
     return Options(
         graph=config.graph != AUTO,
-        group_size=config.group_size is not None,
+        group_size=int(size) if size and size.isdigit() else size,
         compression=COMPRESSION_DTYPES[config.compression],
         overlap=config.overlap,
         fit_to_link=config.fit_to_link,
@@ -234,7 +235,10 @@ def options_of(config: TrainConfig) -> Options:
         norms_every=bool(config.norms_every),
         probe_every=bool(config.probe_every),
         dynamic_sharding=config.data.sharding == "dynamic",
+        dirichlet=config.data.dirichlet is not None,
         global_progress=config.lr.progress == "global",
+        failures=bool(config.failures),
+        clock=config.clock != ClockConfig(),
     )
 
 
@@ -258,10 +262,6 @@ def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
     # A simulation or a single rank survives with any backend, so only the optimizer checks it against `on_failure`.
     compression = COMPRESSION_DTYPES[config.compression]
     check_options(method, Options(compression=compression, allreduce_backend=config.allreduce_backend))
-    if config.data.sharding == "dynamic" and config.data.dirichlet is not None:
-        raise ValueError("`data.dirichlet` cannot be combined with `data.sharding=dynamic`. Remove one of them.")
-    if config.failures and config.clock != ClockConfig():
-        raise ValueError("`failures` cannot be combined with `clock`. Remove one of them.")
     if not method.centralized:
         method.prepare(graph)
     return method, graph

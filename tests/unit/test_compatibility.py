@@ -48,7 +48,7 @@ def test_the_trainer_and_the_simulator_refuse_with_the_same_words(spec):
         Simulator(torch.nn.Linear(2, 2), 4, lambda p: torch.optim.SGD(p, lr=0.1), algorithm=spec, group_size=2)
 
     messages = set()
-    for call in (simulate, lambda: build_method(TrainConfig(algorithm=spec, group_size=2), 4)):
+    for call in (simulate, lambda: build_method(TrainConfig(algorithm=spec, group_size="2"), 4)):
         with pytest.raises(ValueError, match="`group_size` cannot be combined with algorithm") as error:
             call()
         messages.add(str(error.value))

@@ -6,6 +6,7 @@ matrix is generated from it.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from typing import Any, NamedTuple
@@ -30,6 +31,7 @@ __all__ = [
     "matching_rules",
     "momentum_of",
     "option_warnings",
+    "requires_closure",
     "runs_in_background",
     "why_mpi_only",
 ]
@@ -44,11 +46,17 @@ class Options(NamedTuple):
         group_size: a number of replicas, "node", or None.
         allreduce_backend: the library that was asked for, or "auto" to leave it out of the check.
         sums: whether `op` is anything but `Average`.
+        predivides: whether `gradient_predivide_factor` is anything but 1.
         momentum: that of the local optimizer.
         failures: whether the trainer injects failures of ranks.
         clock: whether any option of the simulated time is set.
         is_sharded: whether FSDP shards each replica over several ranks.
+        optimizer_name: the class of the local optimizer, for messages.
         is_custom_optimizer: whether the optimizer is not one of PyTorch's, and so may keep weights of its own.
+        needs_closure: whether the optimizer cannot step without a closure, like LBFGS.
+        is_zero_redundancy: whether a `ZeroRedundancyOptimizer` divides its updates among several ranks.
+        estimates_step_size: whether the optimizers of several replicas need no learning rate, like Prodigy.
+        has_separate_optimizers: whether each simulated replica has an optimizer of its own.
         is_simulated: whether all replicas run in one process.
     """
 
@@ -62,6 +70,7 @@ class Options(NamedTuple):
     transport: str = "auto"
     allreduce_backend: str = "auto"
     sums: bool = False
+    predivides: bool = False
     momentum: float = 0.0
     norms_every: bool = False
     probe_every: bool = False
@@ -72,7 +81,12 @@ class Options(NamedTuple):
     clock: bool = False
     process_set: bool = False
     is_sharded: bool = False
+    optimizer_name: str = "The optimizer"
     is_custom_optimizer: bool = False
+    needs_closure: bool = False
+    is_zero_redundancy: bool = False
+    estimates_step_size: bool = False
+    has_separate_optimizers: bool = False
     is_simulated: bool = False
 
 
@@ -81,6 +95,7 @@ class Effect(Enum):
 
     ERROR = "an error"
     IGNORED = "a warning that the option has no effect"
+    UNSTABLE = "a warning that training may diverge"
     BLOCKING = "a warning that averages do not run in the background"
     MPI_ONLY = "MPI carries the averages, with a warning if NCCL or Gloo would have"
     MPI_ALLREDUCE = "MPI's allreduce replaces Horovod's, without a warning"
@@ -121,6 +136,12 @@ def can_overlap(algorithm: Algorithm) -> bool:
     return can.overlaps_backward or can.overlaps_forward or can.averages_later
 
 
+def takes_gradient_first(algorithm: Algorithm) -> bool:
+    """Return whether a step needs the gradient before the optimizer's update, so that a closure runs only once."""
+    can = algorithm.capabilities
+    return algorithm.asynchronous or can.uses_gradient or can.overlaps_backward
+
+
 def sums_by_mpi(algorithm: Algorithm, options: Options) -> bool:
     """Return whether an allreduce would be MPI's own."""
     return allreduce_backend_of(algorithm, options) == "mpi"
@@ -130,9 +151,18 @@ OWN_GROUPS = ("which chooses its own groups", "Remove one of them, or use algori
 ALL_RANKS = "which averages over all ranks"
 OWN_PACE = ("whose replicas do not step together", "Norms are recorded at the end of each epoch instead.")
 COMMON_PACE = ("whose replicas step together", "It is meant for adpsgd.")
+CLOSURE = "{options.optimizer_name} evaluates its closure several times per step, "
 TORCH_BACKENDS = ("nccl", "gloo")
 
 RULES = (
+    Rule(
+        lambda a, o: o.is_zero_redundancy and not a.centralized,
+        "ZeroRedundancyOptimizer updates each shard on one rank only, which needs the mean gradient. Use a plain "
+        "optimizer, or algorithm='allreduce'.",
+    ),
+    Rule(
+        lambda a, o: o.parts and not o.overlap, "parts requires overlap. Pass the model that they belong to as overlap."
+    ),
     Rule(lambda a, o: o.fit_to_link and o.is_simulated, "`fit_to_link` cannot be simulated. Remove it, or use ranks."),
     Rule(
         lambda a, o: o.transport != "auto" and o.is_simulated,
@@ -207,6 +237,10 @@ RULES = (
         conflict("`compression`", "which cannot round what it sends"),
     ),
     Rule(
+        lambda a, o: o.sums and o.predivides,
+        "gradient_predivide_factor cannot be combined with op=Sum. It requires op=Average.",
+    ),
+    Rule(
         lambda a, o: o.sums and not a.centralized,
         conflict("`op`", "which averages parameters", "Use op=Average or algorithm='allreduce'."),
     ),
@@ -217,6 +251,23 @@ RULES = (
             "which has a momentum of its own",
             "Set the optimizer's momentum to 0 and use '{name}:momentum={options.momentum}'.",
         ),
+    ),
+    Rule(
+        lambda a, o: o.needs_closure and o.is_simulated,
+        CLOSURE + "which the simulator does not support. Use another optimizer.",
+    ),
+    Rule(
+        lambda a, o: o.needs_closure and o.is_sharded,
+        CLOSURE + "which a sharded model does not support. Use another optimizer.",
+    ),
+    Rule(
+        lambda a, o: o.needs_closure and takes_gradient_first(a) and not (a.centralized or o.fit_to_link),
+        CLOSURE + "so it needs an algorithm that updates before it averages. Use algorithm='dpsgd:order=atc'.",
+    ),
+    Rule(
+        lambda a, o: o.has_separate_optimizers and a.capabilities.averages_state,
+        "The state of {options.optimizer_name} cannot be averaged when each simulated replica has its own optimizer, "
+        "as is the case with uneven shards and with optimizers that use per-tensor norms. Remove average_state.",
     ),
     Rule(
         lambda a, o: o.overlap and a.asynchronous,
@@ -258,6 +309,12 @@ RULES = (
         lambda a, o: not a.centralized and o.allreduce_backend in TORCH_BACKENDS and o.transport != o.allreduce_backend,
         "`allreduce_backend` has no effect with algorithm {name!r}. Its option is transport.",
         Effect.IGNORED,
+    ),
+    Rule(
+        lambda a, o: o.estimates_step_size and not a.centralized,
+        "{options.optimizer_name} estimates its step size from the gradients of one rank, which can diverge with "
+        "gossip, especially on non-IID data. Use algorithm='allreduce'.",
+        Effect.UNSTABLE,
     ),
     # A late average would often run during the ranks' agreement on who is alive, which Open MPI then gets wrong.
     Rule(
@@ -306,7 +363,7 @@ def check_options(algorithm: Algorithm, options: Options) -> Algorithm:
 
 def option_warnings(algorithm: Algorithm, options: Options) -> list[str]:
     """Return the warnings for a combination that works, but not as the user may expect."""
-    return matching_rules(algorithm, options, Effect.IGNORED, Effect.BLOCKING)
+    return matching_rules(algorithm, options, Effect.IGNORED, Effect.UNSTABLE, Effect.BLOCKING)
 
 
 def why_mpi_only(algorithm: Algorithm, options: Options) -> str | None:
@@ -329,6 +386,12 @@ def runs_in_background(algorithm: Algorithm, options: Options) -> bool:
 def is_named(graph: object) -> bool:
     """Return whether the user has chosen a graph."""
     return not (is_auto(graph) or isinstance(graph, GroupCycle))
+
+
+def requires_closure(kind: type[torch.optim.Optimizer]) -> bool:
+    """Return whether the optimizers of a class cannot step without a closure, like LBFGS."""
+    parameter = inspect.signature(kind.step).parameters.get("closure")
+    return parameter is not None and parameter.default is inspect.Parameter.empty
 
 
 def momentum_of(param_groups: Iterable[Mapping[str, Any]]) -> float:

@@ -7,8 +7,7 @@ sees the parameters in their own shapes.
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch import nn, optim
@@ -53,13 +52,13 @@ class LocalOptimizers:
         factory: called with a list of parameters, one for each of the model's that is trained.
         separate: whether each replica has an optimizer of its own in any case, as needed where some have no gradient in
             a step.
-        shared: whether one optimizer serves all replicas in any case, as needed where its state is averaged.
+        shared: whether one optimizer serves all stacked replicas, as needed where its state is averaged.
 
     Attributes:
         lead: the first optimizer; learning rates and other options set there hold for all.
 
     Raises:
-        ValueError: the factory returns no optimizer, one that needs a closure, or one of other parameters.
+        ValueError: the factory returns no optimizer, or one of other parameters.
     """
 
     def __init__(
@@ -76,12 +75,6 @@ class LocalOptimizers:
         optimizer = factory(first)
         check_optimizer(optimizer, first)
         self.stacked = type(optimizer) in ELEMENTWISE and not separate
-        if shared and not self.stacked:
-            raise ValueError(
-                f"the state of {type(optimizer).__name__} cannot be averaged when each replica has its own optimizer, "
-                "as is the case with uneven shards and with optimizers that use per-tensor norms. Remove "
-                "average_state."
-            )
         # Small blocks keep the temporaries of an update in the cache.
         length = (stack.n if shared else block_rows(stack)) if self.stacked else 1
         self.rows = [slice(start, min(start + length, stack.n)) for start in range(0, stack.n, length)]
@@ -212,18 +205,12 @@ def check_optimizer(optimizer: Any, parameters: list[nn.Parameter]) -> None:
     """Check what the factory has returned.
 
     Raises:
-        ValueError: it is no optimizer, one that needs a closure, or one of other parameters.
+        ValueError: it is no optimizer, or one of other parameters.
     """
     if not isinstance(optimizer, optim.Optimizer):
         raise ValueError(
             f"optimizer(parameters) must return a torch.optim.Optimizer, but returned {type(optimizer).__name__}. "
             "Pass a function such as `lambda parameters: torch.optim.SGD(parameters, lr=0.1)`."
-        )
-    closure: Mapping[str, inspect.Parameter] = inspect.signature(type(optimizer).step).parameters
-    if "closure" in closure and closure["closure"].default is inspect.Parameter.empty:
-        raise ValueError(
-            f"{type(optimizer).__name__} evaluates the loss several times in a step, which the simulator does not "
-            "support. Use another optimizer."
         )
     given = {id(p) for group in optimizer.param_groups for p in group["params"]}
     if given != {id(p) for p in parameters}:

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
 from hvd_gossip.algorithms.base import LearningRates
-from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of
+from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, requires_closure
 from hvd_gossip.algorithms.feedback.gain import warn_of_short_steps
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.optimizer_state import StateTensors
@@ -106,7 +106,13 @@ class Simulator(Runner):
         shared = method.capabilities.averages_state
         self.optimizers = LocalOptimizers(self.stack, self.gradients, optimizer, uneven, shared)
         self.optimizer = self.optimizers.lead
-        check_options(method, options._replace(momentum=momentum_of(self.optimizer.param_groups)))
+        options = options._replace(
+            momentum=momentum_of(self.optimizer.param_groups),
+            optimizer_name=type(self.optimizer).__name__,
+            needs_closure=requires_closure(type(self.optimizer)),
+            has_separate_optimizers=not self.optimizers.stacked,
+        )
+        check_options(method, options)
         warn_of_short_steps(method, self.optimizer, n)
         self._is_default = is_auto(algorithm) and isinstance(method, AdaptiveGroups)
         self._prefers_delay = False

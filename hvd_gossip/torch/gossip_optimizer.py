@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from hvd_gossip.algorithms.compatibility import requires_closure
 from hvd_gossip.algorithms.feedback.local_update import whole_of
 from hvd_gossip.comm.collectives.process_set import ProcessSet
 from hvd_gossip.graphs import Schedule, Topology
@@ -23,7 +23,7 @@ from hvd_gossip.torch.runners import are_parameters_averaged, set_graph
 from hvd_gossip.torch.trained_parameters import parameters_of
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["GossipOptimizer", "check_closure", "check_optimizer", "make_distributed"]
+__all__ = ["GossipOptimizer", "check_optimizer", "make_distributed", "needs_closure"]
 
 
 class GossipOptimizer(torch.optim.Optimizer):
@@ -85,15 +85,14 @@ class GossipOptimizer(torch.optim.Optimizer):
     @property
     def _takes_gradient_first(self) -> bool:
         """Whether a closure is evaluated before the step, which then finds a delayed average complete."""
-        return self.gossip.needs_gradient_first or (self.gossip.may_delay and not requires_closure(self))
+        return self.gossip.needs_gradient_first or (self.gossip.may_delay and not needs_closure(self))
 
     def _step(self, closure: Callable[[], Any] | None) -> Any:
         loss = None
-        if closure is not None and self.gossip.requested_algorithm.centralized and requires_closure(self):
+        if closure is not None and self.gossip.requested_algorithm.centralized and needs_closure(self):
             closure = partial(self._evaluate_together, closure)
             self.gossip.backward_passes.stage = Stage.FINAL
         elif closure is not None and self._takes_gradient_first:
-            check_closure(self)
             with torch.enable_grad():
                 loss = closure()
             closure = None
@@ -224,24 +223,10 @@ class GossipOptimizer(torch.optim.Optimizer):
         synchronize_before_clipping(self.gossip)
 
 
-def requires_closure(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether an optimizer cannot step without a closure, as LBFGS."""
+def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether an optimizer, distributed or not, cannot step without a closure."""
     kind: Any = type(optimizer).__mro__[2] if isinstance(optimizer, GossipOptimizer) else type(optimizer)
-    parameter = inspect.signature(kind.step).parameters.get("closure")
-    return parameter is not None and parameter.default is inspect.Parameter.empty
-
-
-def check_closure(optimizer: torch.optim.Optimizer) -> None:
-    """Check that an optimizer can be given its gradient beforehand.
-
-    Raises:
-        ValueError: it evaluates its closure as often as it likes.
-    """
-    if requires_closure(optimizer):
-        raise ValueError(
-            f"{type(optimizer).__name__} evaluates its closure several times per step, so it needs an algorithm that "
-            "updates before it averages. Use algorithm='dpsgd:order=atc'."
-        )
+    return requires_closure(kind)
 
 
 def make_distributed(optimizer: torch.optim.Optimizer, runner: OptimizerRunner) -> GossipOptimizer:

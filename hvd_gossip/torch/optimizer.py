@@ -34,7 +34,7 @@ from hvd_gossip.mixing.wide_parameters import is_narrow
 from hvd_gossip.torch.asynchronous_runner import AsynchronousRunner, SuperLearnerRunner
 from hvd_gossip.torch.collective_ops.reduce_op import Average, ReduceOp, Sum, reduction
 from hvd_gossip.torch.compression import Compression, sent_as
-from hvd_gossip.torch.gossip_optimizer import GossipOptimizer, check_closure, check_optimizer, make_distributed
+from hvd_gossip.torch.gossip_optimizer import GossipOptimizer, check_optimizer, make_distributed, needs_closure
 from hvd_gossip.torch.mixer_builder import MixerBuilder
 from hvd_gossip.torch.optimizer_runner import OptimizerRunner
 from hvd_gossip.torch.overlap import overlap_exchanges
@@ -143,6 +143,7 @@ def DistributedOptimizer(
     ranks = world_of(process_set)
     ranks.run_collectively(lambda: check_optimizer(optimizer))
     sharding = find_sharding(ranks, parameters_of(optimizer))
+    replicas = sharding.peers.size if sharding else ranks.size
     parts = list(parts) if isinstance(parts, Iterator) else parts
     graph = AUTO if graph is None else graph
     is_unnamed = is_auto(algorithm)
@@ -151,7 +152,7 @@ def DistributedOptimizer(
     def check() -> tuple[Algorithm, Options, dict[int, str]]:
         check_transport("allreduce_backend", allreduce_backend, ALLREDUCE_BACKENDS)
         check_transport("transport", transport)
-        check_hints(backward_passes_per_step, op, gradient_predivide_factor)
+        check_hints(backward_passes_per_step, gradient_predivide_factor)
         check_groups(groups, num_groups)
         options = Options(
             graph=is_named(graph),
@@ -163,34 +164,29 @@ def DistributedOptimizer(
             on_failure=ranks.recovery is not None,
             transport=transport,
             allreduce_backend=allreduce_backend,
-            sums=op is not Average,
+            sums=reduction(op) is not Average,
+            predivides=gradient_predivide_factor != 1.0,
             momentum=momentum_of(optimizer.param_groups),
             process_set=process_set is not global_process_set,
             is_sharded=sharding is not None,
+            optimizer_name=type(optimizer).__name__,
             is_custom_optimizer=has_custom_step(optimizer),
+            needs_closure=needs_closure(optimizer),
+            is_zero_redundancy=ranks.size > 1 and is_zero_redundancy(optimizer),
+            estimates_step_size=replicas > 1 and not STEP_SIZE_OPTIONS.isdisjoint(getattr(optimizer, "defaults", ())),
         )
         method = build_algorithm(algorithm)
-        check_not_zero(optimizer, method, ranks.size)
         names = parameter_names(optimizer, named_parameters)
         check_overlap(overlap, parts, names)
         method = check_options(method, options)
-        if method.asynchronous or sharding:
-            check_closure(optimizer)
         return method, options, names
 
     method, options, names = ranks.run_collectively(check)
     allreduce_backend = allreduce_backend_of(method, options)
-    replicas = sharding.peers.size if sharding else ranks.size
     if ranks.rank == 0:
         for message in option_warnings(method, options):
             warn_user(message)
         warn_of_short_steps(method, optimizer, replicas)
-    estimates_step_size = not STEP_SIZE_OPTIONS.isdisjoint(getattr(optimizer, "defaults", ()))
-    if ranks.rank == 0 and replicas > 1 and not method.centralized and estimates_step_size:
-        warn_user(
-            f"{type(optimizer).__name__} estimates its step size from the gradients of one rank, which can diverge "
-            "with gossip, especially on non-IID data. Use algorithm='allreduce'."
-        )
     dtype = options.compression or implied_compression(optimizer, method)
     is_default = is_unnamed and isinstance(method, AdaptiveGroups)
     ranks.check_all_same(
@@ -246,30 +242,19 @@ def implied_compression(optimizer: torch.optim.Optimizer, method: Algorithm) -> 
     return parameters[0].dtype if is_narrow_model and can_compress and has_custom_step(optimizer) else None
 
 
-def check_not_zero(optimizer: torch.optim.Optimizer, method: Algorithm, size: int) -> None:
-    """Check that each rank updates all of its parameters.
-
-    Raises:
-        ValueError: the optimizer leaves some of them to other replicas.
-    """
+def is_zero_redundancy(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether an optimizer leaves the update of some parameters to other ranks."""
     # The class is recognized by its name, since importing it takes long.
-    is_zero = any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
-    if is_zero and size > 1 and not method.centralized:
-        raise ValueError(
-            "ZeroRedundancyOptimizer updates each shard on one rank only, which needs the mean gradient. Use a plain "
-            "optimizer, or algorithm='allreduce'."
-        )
+    return any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
 
 
-def check_hints(passes: int, op: ReduceOp, predivide: float) -> None:
+def check_hints(passes: int, predivide: float) -> None:
     """Check the values of Horovod's arguments.
 
     Raises:
         ValueError: a value has no meaning.
     """
     check_integer("backward_passes_per_step", passes)
-    if reduction(op) is not Average and predivide != 1.0:
-        raise ValueError("gradient_predivide_factor cannot be combined with op=Sum. It requires op=Average.")
     if not predivide > 0:
         raise ValueError(f"gradient_predivide_factor must be a positive number, but got {predivide!r}.")
 
@@ -302,8 +287,6 @@ def check_overlap(model: Any, parts: Any, names: Mapping[int, str]) -> None:
     """
     if isinstance(parts, nn.Module) or not isinstance(parts, Sequence):
         raise ValueError(f"parts must be a list of modules, such as model.children(), but got {type(parts).__name__}.")
-    if model is None and parts:
-        raise ValueError("parts requires overlap. Pass the model that they belong to as overlap.")
     if model is None:
         return
     if not isinstance(model, nn.Module):

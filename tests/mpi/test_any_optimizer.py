@@ -179,6 +179,5 @@ def test_one_replica_is_the_plain_optimizer_bit_for_bit(here, kind):
 
 def test_a_closure_optimizer_is_refused_where_the_gradient_is_needed_first(here):
     replica = Replica(here.rank, "lbfgs", [torch.nn.Parameter(t) for t in begin()])
-    replica.optimizer = hvd.DistributedOptimizer(replica.optimizer, algorithm="gradient_tracking", graph="complete")
     with pytest.raises(ValueError, match="LBFGS evaluates its closure several times per step"):
-        replica.step()
+        hvd.DistributedOptimizer(replica.optimizer, algorithm="gradient_tracking", graph="complete")

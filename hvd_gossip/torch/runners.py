@@ -16,6 +16,7 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
+from hvd_gossip.comm.collectives import surviving_join
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.shutdown import takes_part
 from hvd_gossip.comm.runtime.world import Resources, World
@@ -82,6 +83,8 @@ def register_runner(
         if ranks.recovery:
             ranks.recovery.register(partial(recover, ranks))
     _entries[ranks].append(Entry(optimizer, runner, mixers))
+    if isinstance(runner, SurvivingRunner):
+        surviving_join.register(runner)
 
 
 def make_way_for(optimizer: torch.optim.Optimizer, ranks: World) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import torch
 
+from hvd_gossip.comm.collectives import surviving_join
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.transport.background_means import Guard
@@ -25,7 +26,19 @@ class SurvivingRunner(OptimizerRunner):
 
     mixer: SurvivingMixer
 
+    def start(self) -> None:
+        with surviving_join.before_step(self):
+            super().start()
+
+    def synchronize(self) -> None:
+        with surviving_join.before_step(self):
+            super().synchronize()
+
     def step(self, update: Callable[[], None]) -> None:
+        with surviving_join.step(self):
+            self._step_and_repair(update)
+
+    def _step_and_repair(self, update: Callable[[], None]) -> None:
         recovery = self._world.recovery
         assert recovery is not None
         if self.shares_gradients and self.step_count < self.rejoin_step:

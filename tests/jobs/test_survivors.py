@@ -62,6 +62,20 @@ def test_survivors_without_a_common_clock_go_on_averaging(survive, graph, group_
     assert "ranks 0, 2 died; training continues with world size 2" in job.err
 
 
+def test_ranks_that_have_joined_take_the_steps_of_the_others(survive):
+    """In the last case, rank 0 dies after it has joined, and then rank 3, which alone still has data."""
+    cases = [{}, {"algorithm": "allreduce", "allreduce_backend": "mpi"}, {"graph": "ring", "overlap": True}]
+    job = survive(SCRIPTS / "uneven_survivors.py", json.dumps(cases), "[[0, 5], [3, 13]]").check()
+    results = [json.loads(line) for line in job.out.splitlines() if line.startswith("{")]
+    for case in (0, 1):
+        ranks = [result for result in results if result["case"] == case]
+        assert [(rank["steps"], rank["last"][0], rank["last"][2]) for rank in ranks] == [(15 + 3 + 15, 3, 0)] * 4
+        assert next(rank["active"] for rank in ranks if rank["rank"] == 3) == [4, 3, 2, 1, 4, 4]
+    first, second = (result for result in results if result["case"] == 2)
+    assert first["steps"] == second["steps"] >= 11 + 3 + 11
+    assert "Traceback" not in job.err
+
+
 DEATHS = SCRIPTS / "deaths.py"
 STAGES = "notice,adopt,agree,build,shrink,bind,confirm,resume,rejoin"
 PATHS = {

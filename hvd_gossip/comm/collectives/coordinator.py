@@ -155,11 +155,7 @@ class Coordinator:
             serve: what else this rank does for the others meanwhile, called again and again.
             steps: how many steps this rank has taken since the last join.
         """
-        if JOIN in self._pending:
-            raise ValueError("join() is already in progress in another thread. Call it only once.")
-        self._rounds_joined = 0
-        self._steps = steps
-        operation = self._pending[JOIN] = Operation(JOIN, lambda: Plan(JOIN, lambda comm: None))
+        operation = self._submit_join(steps)
         if isinstance(self._ranks, InterruptibleChecks):
             self._ranks.serve = serve if self._thread is None else lambda: None
         try:
@@ -173,6 +169,31 @@ class Coordinator:
         finally:
             if isinstance(self._ranks, InterruptibleChecks):
                 self._ranks.serve = None
+
+    def join_between_rounds(self, wait_for_round: Callable[[], None], steps: int) -> int:
+        """Do `join` for a rank that needs the communicator for its steps too; there must be no thread.
+
+        Args:
+            wait_for_round: takes the steps of the others, and returns when all ranks are going to meet in a round.
+            steps: as for `join`.
+        """
+        operation = self._submit_join(steps)
+        try:
+            while not operation.done():
+                wait_for_round()
+                with self._leading:
+                    self._meet()
+        except Exception as error:
+            self._fail_all(error)
+        return int(self.wait(operation))
+
+    def _submit_join(self, steps: int) -> Operation:
+        if JOIN in self._pending:
+            raise ValueError("join() is already in progress in another thread. Call it only once.")
+        self._rounds_joined = 0
+        self._steps = steps
+        self._pending[JOIN] = Operation(JOIN, lambda: Plan(JOIN, lambda comm: None))
+        return self._pending[JOIN]
 
     def _lead(self, operation: Operation, blocking: bool = True) -> bool:
         """Take part in rounds until an operation is done; return False if another thread does so already."""

@@ -9,6 +9,8 @@ steps.
 
 With several optimizers, a rank that has joined takes their steps in the order in which the script has taken them. In
 any other order it could wait for a neighbor in one optimizer while that neighbor waits for it in another.
+
+A job that continues when ranks die follows the protocol in `surviving_join` instead.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from typing import Protocol
 
 import numpy as np
 
+from hvd_gossip.comm.collectives import surviving_join
 from hvd_gossip.comm.collectives.coordinator import Coordinator
 from hvd_gossip.comm.runtime import mpi as MPI, stall, world
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
@@ -181,6 +184,9 @@ def end_requests() -> None:
 
 def serve_until_all_join(coordinator: Coordinator) -> int:
     """Take part in the operations and steps of the others until all ranks have called this; return the last one."""
+    protocol = surviving_join.current()
+    if protocol is not None:
+        return protocol.join(coordinator)
     messages = _requests
     steps = horovod.take_mean_count()
     wait = horovod.join()

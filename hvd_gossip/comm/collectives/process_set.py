@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from numbers import Integral
 from typing import TYPE_CHECKING, Any, cast
 
-from hvd_gossip.comm.collectives import timeline
+from hvd_gossip.comm.collectives import surviving_join, timeline
 from hvd_gossip.comm.collectives.coordinator import Coordinator, InterruptibleChecks
 from hvd_gossip.comm.collectives.joined_steps import prepare_requests, take_missing_steps
 from hvd_gossip.comm.collectives.operation import CollectiveError
@@ -214,6 +214,7 @@ def prepare_global_set() -> Coordinator:
         else:
             # Ranks that go on without a dead one do so in the main thread, and on their own communicator.
             coordinator = Coordinator(ranks, has_thread=False)
+            surviving_join.prepare(ranks)
         _global = ranks, coordinator
         global_process_set.ranks = list(range(ranks.size))
         ranks.register_cleanup(timeline.stop)

@@ -64,6 +64,11 @@ class CollectiveChecks:
         )
         self._maxima: tuple[np.ndarray, Request] | None = None
 
+    @property
+    def calls(self) -> int:
+        """The number of waits for all ranks that this rank has begun on the current communicator."""
+        return self._calls
+
     def revoke(self) -> None:
         """Let operations fail on all ranks when one has died: some wait for a rank that has noticed it and left."""
         self.comm.Revoke()

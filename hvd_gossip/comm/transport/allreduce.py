@@ -116,6 +116,9 @@ def sum_values(world: World, values: Tensor, operation: str, sums: Sums | None, 
     """Replace values by `sum_i x_i / divisor`, by the world's own `Sums` unless others are given."""
     purpose = f"begin {operation} of {values.numel()} numbers over all ranks"
     if world.may_lose_ranks:
+        if operation == STEP and world.recovery:
+            # A rank that has joined learns of a step from ranks that wait for it, which a blocking call cannot tell it.
+            world.wait(start_barrier(world.comm).Test, purpose)
         # Nothing may be left behind that writes to these values later.
         with stall.limited():
             world.comm.Allreduce(MPI.IN_PLACE, values.numpy(), op=MPI.SUM)

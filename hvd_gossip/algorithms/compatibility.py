@@ -333,7 +333,10 @@ RULES = (
         Effect.MPI_ALLREDUCE,
     ),
 )
-"""All combinations that are not listed here work. Of several errors, the first one is reported."""
+"""All combinations of an algorithm and `Options` that are not listed here work. The first error is reported.
+
+What an algorithm requires of its graph is in `Requirements`, and it checks its own options when it is built.
+"""
 
 
 def matching_rules(algorithm: Algorithm, options: Options, *effects: Effect) -> list[str]:

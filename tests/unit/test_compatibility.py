@@ -1,22 +1,42 @@
 """The table of what combines with what, and those who read it."""
 
+import importlib.util
+import warnings
+from functools import partial
+from itertools import combinations
+from pathlib import Path
+
 import pytest
 import torch
+from option_pairs import cases, graph_for, is_from_table
 
 from hvd_gossip.algorithms import algorithm
 from hvd_gossip.algorithms.compatibility import (
     RULES,
+    Effect,
     Options,
+    allreduce_backend_of,
     check_options,
     option_warnings,
     runs_in_background,
     why_mpi_only,
 )
 from hvd_gossip.sim import Simulator
+from hvd_gossip.sim.compute_times import ComputeTimes
+from hvd_gossip.sim.event_simulator import EventSimulator
 from hvd_gossip.train import TrainConfig
 from hvd_gossip.train.setup import build_method
 
 LATE = ["dasgd", "diloco:delay=1", "noloco:delay=1", "push_sum:stale=true"]
+SIMULATED = [
+    {"compression": torch.float16},
+    {"group_size": 1},
+    {"group_size": 2},
+    {"uneven": True},
+    {"optimizer": partial(torch.optim.SGD, momentum=0.9)},
+    {"optimizer": torch.optim.Adafactor},
+    {"optimizer": torch.optim.LBFGS},
+]
 
 
 def test_every_message_can_be_printed():
@@ -53,3 +73,60 @@ def test_the_trainer_and_the_simulator_refuse_with_the_same_words(spec):
             call()
         messages.add(str(error.value))
     assert len(messages) == 1
+
+
+def simulate(spec, optimizer=torch.optim.SGD, uneven=False, **options):
+    is_asynchronous = algorithm(spec).asynchronous
+    options |= {"algorithm": spec, "graph": graph_for(spec), "uneven": uneven or is_asynchronous}
+    sim = Simulator(torch.nn.Linear(2, 2), 4, partial(optimizer, lr=0.1), **options)
+    batch = torch.ones(1, 2), torch.zeros(1, dtype=torch.int64)
+    if is_asynchronous:
+        EventSimulator(sim, lambda rank: batch, ComputeTimes(4)).run(8)
+        return
+    for _ in range(2):
+        sim.step([batch] * 4)
+
+
+def test_only_the_table_refuses_a_combination_in_the_simulator(request):
+    missing = []
+    for spec, options in cases(SIMULATED, 1 if request.config.option.exhaustive else 11):
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                simulate(spec, **options)
+        except ValueError as error:
+            if not is_from_table(error):
+                missing.append((spec, options, str(error)))
+    assert missing == []
+
+
+def test_the_trainer_refuses_16_bits_with_the_allreduce_of_mpi_before_it_loads_data():
+    with pytest.raises(ValueError, match="MPI cannot sum 16-bit floats"):
+        build_method(TrainConfig(algorithm="allreduce", allreduce_backend="mpi", compression="fp16"), 4)
+    # This can be simulated, or run on a single rank.
+    build_method(TrainConfig(algorithm="allreduce", allreduce_backend="horovod", on_failure="continue"), 4)
+
+
+@pytest.mark.parametrize("option", ["process_set", "is_sharded"])
+def test_mpi_replaces_horovod_among_some_of_the_ranks(option):
+    method = algorithm("allreduce")
+    options = Options(allreduce_backend="horovod", **{option: True})
+    assert allreduce_backend_of(method, options) == "mpi"
+    with pytest.raises(ValueError, match="where MPI replaces Horovod"):
+        check_options(method, options._replace(compression=torch.float16))
+    check_options(method, options._replace(compression=torch.float16, allreduce_backend="gloo"))
+
+
+def test_the_manual_shows_every_refusal():
+    pytest.importorskip("sphinx")
+    path = Path(__file__).parents[2] / "docs" / "_extensions" / "compatibility.py"
+    spec = importlib.util.spec_from_file_location("compatibility_tables", path)
+    tables = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(tables)
+    features = [Options(), *tables.FEATURES.values(), *tables.COLUMNS.values()]
+    shown = [tables.combine(first, second) for first, second in combinations(features, 2)]
+    methods = tables.methods().values()
+    errors = [rule for rule in RULES if rule.effect is Effect.ERROR]
+    unseen = [rule for rule in errors if not any(rule.applies(a, options) for options in shown for a in methods)]
+    # One rule rejects a value, which needs no second option.
+    assert [rule.message.partition(",")[0] for rule in unseen] == ["`compression` must be none"]
+    assert ["``on_failure``", "``process_set``", "all"] in tables.conflicts()

@@ -312,9 +312,8 @@ def test_a_closure_is_evaluated_once_where_the_gradient_comes_first(here):
 
 def test_an_optimizer_that_needs_its_closure_is_refused_where_the_gradient_comes_first(here):
     module = model()
-    optimizer = wrap(module, torch.optim.LBFGS(module.parameters()), "dpsgd:order=awc")
     with pytest.raises(ValueError, match="Use algorithm='dpsgd:order=atc'"):
-        optimizer.step(lambda: backward(module, 0))
+        wrap(module, torch.optim.LBFGS(module.parameters()), "dpsgd:order=awc")
 
 
 def test_a_compiled_module_trains(here):

@@ -6,6 +6,7 @@ matrix is generated from it.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from typing import Any, NamedTuple
@@ -23,11 +24,13 @@ __all__ = [
     "Effect",
     "Options",
     "Rule",
+    "allreduce_backend_of",
     "check_options",
     "is_named",
     "matching_rules",
     "momentum_of",
     "option_warnings",
+    "requires_closure",
     "runs_in_background",
     "why_mpi_only",
 ]
@@ -39,31 +42,50 @@ class Options(NamedTuple):
     Most fields are named after an argument of `DistributedOptimizer` or an option of `hvd-gossip train`.
 
     Attributes:
+        group_size: a number of replicas, "node", or None.
+        allreduce_backend: the library that was asked for, or "auto" to leave it out of the check.
         sums: whether `op` is anything but `Average`.
+        predivides: whether `gradient_predivide_factor` is anything but 1.
         momentum: that of the local optimizer.
+        failures: whether the trainer injects failures of ranks.
+        clock: whether any option of the simulated time is set.
         is_sharded: whether FSDP shards each replica over several ranks.
+        optimizer_name: the class of the local optimizer, for messages.
         is_custom_optimizer: whether the optimizer is not one of PyTorch's, and so may keep weights of its own.
+        needs_closure: whether the optimizer cannot step without a closure, like LBFGS.
+        is_zero_redundancy: whether a `ZeroRedundancyOptimizer` divides its updates among several ranks.
+        estimates_step_size: whether the optimizers of several replicas need no learning rate, like Prodigy.
+        has_separate_optimizers: whether each simulated replica has an optimizer of its own.
         is_simulated: whether all replicas run in one process.
     """
 
     graph: bool = False
-    group_size: bool = False
+    group_size: int | str | None = None
     compression: torch.dtype | None = None
     overlap: bool = False
     parts: bool = False
     fit_to_link: bool = False
     on_failure: bool = False
     transport: str = "auto"
-    allreduce_backend: str = "mpi"
+    allreduce_backend: str = "auto"
     sums: bool = False
+    predivides: bool = False
     momentum: float = 0.0
     norms_every: bool = False
     probe_every: bool = False
     dynamic_sharding: bool = False
+    dirichlet: bool = False
     global_progress: bool = False
+    failures: bool = False
+    clock: bool = False
     process_set: bool = False
     is_sharded: bool = False
+    optimizer_name: str = "The optimizer"
     is_custom_optimizer: bool = False
+    needs_closure: bool = False
+    is_zero_redundancy: bool = False
+    estimates_step_size: bool = False
+    has_separate_optimizers: bool = False
     is_simulated: bool = False
 
 
@@ -72,8 +94,10 @@ class Effect(Enum):
 
     ERROR = "an error"
     IGNORED = "a warning that the option has no effect"
+    UNSTABLE = "a warning that training may diverge"
     BLOCKING = "a warning that averages do not run in the background"
     MPI_ONLY = "MPI carries the averages, with a warning if NCCL or Gloo would have"
+    MPI_ALLREDUCE = "MPI's allreduce replaces Horovod's, without a warning"
 
 
 class Rule(NamedTuple):
@@ -111,13 +135,33 @@ def can_overlap(algorithm: Algorithm) -> bool:
     return can.overlaps_backward or can.overlaps_forward or can.averages_later
 
 
+def takes_gradient_first(algorithm: Algorithm) -> bool:
+    """Return whether a step needs the gradient before the optimizer's update, so that a closure runs only once."""
+    can = algorithm.capabilities
+    return algorithm.asynchronous or can.uses_gradient or can.overlaps_backward
+
+
+def sums_by_mpi(algorithm: Algorithm, options: Options) -> bool:
+    """Return whether an allreduce would be MPI's own."""
+    return allreduce_backend_of(algorithm, options) == "mpi"
+
+
 OWN_GROUPS = ("which chooses its own groups", "Remove one of them, or use algorithm 'dpsgd:gain=true'.")
 ALL_RANKS = "which averages over all ranks"
 OWN_PACE = ("whose replicas do not step together", "Norms are recorded at the end of each epoch instead.")
 COMMON_PACE = ("whose replicas step together", "It is meant for adpsgd.")
+CLOSURE = "{options.optimizer_name} evaluates its closure several times per step, "
 TORCH_BACKENDS = ("nccl", "gloo")
 
 RULES = (
+    Rule(
+        lambda a, o: o.is_zero_redundancy and not a.centralized,
+        "ZeroRedundancyOptimizer updates each shard on one rank only, which needs the mean gradient. Use a plain "
+        "optimizer, or algorithm='allreduce'.",
+    ),
+    Rule(
+        lambda a, o: o.parts and not o.overlap, "parts requires overlap. Pass the model that they belong to as overlap."
+    ),
     Rule(lambda a, o: o.fit_to_link and o.is_simulated, "`fit_to_link` cannot be simulated. Remove it, or use ranks."),
     Rule(
         lambda a, o: o.transport != "auto" and o.is_simulated,
@@ -135,6 +179,8 @@ RULES = (
     Rule(lambda a, o: o.is_sharded and o.fit_to_link, option_conflict("`fit_to_link`", "a sharded model")),
     Rule(lambda a, o: o.is_sharded and o.on_failure, option_conflict("`on_failure`", "a sharded model")),
     Rule(lambda a, o: o.is_sharded and o.process_set, option_conflict("`process_set`", "a sharded model")),
+    # The two first meet in `add_process_set`, which has no algorithm and cannot import this table. It repeats the rule.
+    Rule(lambda a, o: o.process_set and o.on_failure, option_conflict("`process_set`", "`on_failure`")),
     Rule(
         lambda a, o: o.is_sharded and (a.asynchronous or not a.capabilities.supports_shards),
         conflict("A sharded model", "which needs the whole model on each rank", "Use another algorithm."),
@@ -152,6 +198,14 @@ RULES = (
         conflict("`group_size`", "which works between single ranks"),
     ),
     Rule(
+        lambda a, o: o.group_size == "node" and o.is_simulated,
+        "`group_size=node` cannot be simulated, because a simulation has no nodes. Use a number.",
+    ),
+    Rule(
+        lambda a, o: o.group_size not in (None, 1) and o.is_simulated and a.asynchronous,
+        "`group_size` cannot be simulated with algorithm {name!r}. Remove it, or use ranks.",
+    ),
+    Rule(
         lambda a, o: o.compression not in (None, torch.float16, torch.bfloat16) and not o.is_simulated,
         "`compression` must be none, float16 or bfloat16, but got {options.compression}.",
     ),
@@ -164,12 +218,26 @@ RULES = (
         conflict("bfloat16 `compression`", "which sums gradients in float32 or float16", "Use float16."),
     ),
     Rule(
+        lambda a, o: o.compression and a.centralized and (o.process_set or o.is_sharded) and sums_by_mpi(a, o),
+        "`compression` cannot be combined with algorithm {name!r} in a process set or with a sharded model, where MPI "
+        "replaces Horovod, because MPI cannot sum 16-bit floats. Use allreduce_backend='nccl' or 'gloo'.",
+    ),
+    Rule(
+        lambda a, o: o.compression and a.centralized and sums_by_mpi(a, o),
+        "`compression` cannot be combined with allreduce_backend='mpi', because MPI cannot sum 16-bit floats. Use "
+        "'horovod', 'nccl' or 'gloo'.",
+    ),
+    Rule(
         lambda a, o: o.compression and not a.capabilities.allows_compression and hasattr(a, "compression"),
         conflict("`compression`", "which rounds changes rather than models", "Use '{name}:compression=bf16'."),
     ),
     Rule(
         lambda a, o: o.compression and not a.capabilities.allows_compression,
         conflict("`compression`", "which cannot round what it sends"),
+    ),
+    Rule(
+        lambda a, o: o.sums and o.predivides,
+        "gradient_predivide_factor cannot be combined with op=Sum. It requires op=Average.",
     ),
     Rule(
         lambda a, o: o.sums and not a.centralized,
@@ -184,6 +252,23 @@ RULES = (
         ),
     ),
     Rule(
+        lambda a, o: o.needs_closure and o.is_simulated,
+        CLOSURE + "which the simulator does not support. Use another optimizer.",
+    ),
+    Rule(
+        lambda a, o: o.needs_closure and o.is_sharded,
+        CLOSURE + "which a sharded model does not support. Use another optimizer.",
+    ),
+    Rule(
+        lambda a, o: o.needs_closure and takes_gradient_first(a) and not (a.centralized or o.fit_to_link),
+        CLOSURE + "so it needs an algorithm that updates before it averages. Use algorithm='dpsgd:order=atc'.",
+    ),
+    Rule(
+        lambda a, o: o.has_separate_optimizers and a.capabilities.averages_state,
+        "The state of {options.optimizer_name} cannot be averaged when each simulated replica has its own optimizer, "
+        "as is the case with uneven shards and with optimizers that use per-tensor norms. Remove average_state.",
+    ),
+    Rule(
         lambda a, o: o.overlap and a.asynchronous,
         conflict("`overlap`", "which always averages in the background", "Remove `overlap`."),
     ),
@@ -193,7 +278,7 @@ RULES = (
         conflict("`parts`", "whose step does not end with an average", "Remove `parts`."),
     ),
     Rule(
-        lambda a, o: o.on_failure and a.centralized and o.allreduce_backend != "mpi",
+        lambda a, o: o.on_failure and a.centralized and o.allreduce_backend not in ("auto", "mpi"),
         "`on_failure` cannot be combined with allreduce_backend={options.allreduce_backend!r}, which ends when a rank "
         "dies. Use allreduce_backend='mpi'.",
     ),
@@ -202,12 +287,20 @@ RULES = (
     Rule(lambda a, o: o.dynamic_sharding and not a.asynchronous, conflict("`data.sharding=dynamic`", *COMMON_PACE)),
     Rule(lambda a, o: o.global_progress and not a.asynchronous, conflict("`lr.progress=global`", *COMMON_PACE)),
     Rule(
+        lambda a, o: o.dirichlet and o.dynamic_sharding, option_conflict("`data.dirichlet`", "`data.sharding=dynamic`")
+    ),
+    Rule(lambda a, o: o.failures and o.clock, option_conflict("`failures`", "`clock`")),
+    Rule(
+        lambda a, o: o.failures and o.is_simulated and a.asynchronous,
+        "--failures cannot be simulated with algorithm {name!r}. Remove it, choose another algorithm, or use train.",
+    ),
+    Rule(
         lambda a, o: o.graph and a.centralized,
         "`graph` has no effect with algorithm {name!r}, which averages over all ranks. Remove it.",
         Effect.IGNORED,
     ),
     Rule(
-        lambda a, o: a.centralized and o.transport not in ("auto", o.allreduce_backend),
+        lambda a, o: a.centralized and o.transport not in ("auto", allreduce_backend_of(a, o)),
         "`transport` has no effect with algorithm {name!r}. Its option is allreduce_backend.",
         Effect.IGNORED,
     ),
@@ -215,6 +308,12 @@ RULES = (
         lambda a, o: not a.centralized and o.allreduce_backend in TORCH_BACKENDS and o.transport != o.allreduce_backend,
         "`allreduce_backend` has no effect with algorithm {name!r}. Its option is transport.",
         Effect.IGNORED,
+    ),
+    Rule(
+        lambda a, o: o.estimates_step_size and not a.centralized,
+        "{options.optimizer_name} estimates its step size from the gradients of one rank, which can diverge with "
+        "gossip, especially on non-IID data. Use algorithm='allreduce'.",
+        Effect.UNSTABLE,
     ),
     # A late average would often run during the ranks' agreement on who is alive, which Open MPI then gets wrong.
     Rule(
@@ -227,8 +326,16 @@ RULES = (
     Rule(
         lambda a, o: o.on_failure and not a.centralized, "only MPI can continue without failed ranks", Effect.MPI_ONLY
     ),
+    Rule(
+        lambda a, o: o.allreduce_backend == "horovod" and (o.process_set or o.is_sharded),
+        "Horovod does not know the ranks of a process set or of a shard",
+        Effect.MPI_ALLREDUCE,
+    ),
 )
-"""All combinations that are not listed here work. Of several errors, the first one is reported."""
+"""All combinations of an algorithm and `Options` that are not listed here work. The first error is reported.
+
+What an algorithm requires of its graph is in `Requirements`, and it checks its own options when it is built.
+"""
 
 
 def matching_rules(algorithm: Algorithm, options: Options, *effects: Effect) -> list[str]:
@@ -258,12 +365,17 @@ def check_options(algorithm: Algorithm, options: Options) -> Algorithm:
 
 def option_warnings(algorithm: Algorithm, options: Options) -> list[str]:
     """Return the warnings for a combination that works, but not as the user may expect."""
-    return matching_rules(algorithm, options, Effect.IGNORED, Effect.BLOCKING)
+    return matching_rules(algorithm, options, Effect.IGNORED, Effect.UNSTABLE, Effect.BLOCKING)
 
 
 def why_mpi_only(algorithm: Algorithm, options: Options) -> str | None:
     """Return why neither NCCL nor Gloo can carry the averages, or None if they can."""
     return next(iter(matching_rules(algorithm, options, Effect.MPI_ONLY)), None)
+
+
+def allreduce_backend_of(algorithm: Algorithm, options: Options) -> str:
+    """Return the library that carries an allreduce with these options."""
+    return "mpi" if matching_rules(algorithm, options, Effect.MPI_ALLREDUCE) else options.allreduce_backend
 
 
 def runs_in_background(algorithm: Algorithm, options: Options) -> bool:
@@ -276,6 +388,12 @@ def runs_in_background(algorithm: Algorithm, options: Options) -> bool:
 def is_named(graph: object) -> bool:
     """Return whether the user has chosen a graph."""
     return not (is_auto(graph) or isinstance(graph, GroupCycle))
+
+
+def requires_closure(kind: type[torch.optim.Optimizer]) -> bool:
+    """Return whether the optimizers of a class cannot step without a closure, like LBFGS."""
+    parameter = inspect.signature(kind.step).parameters.get("closure")
+    return parameter is not None and parameter.default is inspect.Parameter.empty
 
 
 def momentum_of(param_groups: Iterable[Mapping[str, Any]]) -> float:

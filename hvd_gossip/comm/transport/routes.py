@@ -6,18 +6,23 @@ from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.allreduce import Sums
 from hvd_gossip.comm.transport.base import Steps, Transport
-from hvd_gossip.comm.transport.batches import finish, mean_steps
+from hvd_gossip.comm.transport.batches import BatchTransport, finish, mean_steps
 from hvd_gossip.comm.transport.cliques import BatchCliqueTransport, MessageCliqueTransport
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.groups import BatchGroupTransport, GroupTransport
-from hvd_gossip.comm.transport.messages import NeighborAverage
+from hvd_gossip.comm.transport.messages import MessageTransport, NeighborAverage
 from hvd_gossip.comm.transport.torch_group import TorchGroup
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.graphs.topologies import derived
 from hvd_gossip.graphs.topologies.derived import GroupMeans, sliced_cliques
 from hvd_gossip.mixing.base import Buffers
 
-__all__ = ["Routes"]
+__all__ = ["Routes", "direct_transport"]
+
+
+def direct_transport(graphs: DistGraphs, average: NeighborAverage, group: TorchGroup | None) -> Transport:
+    """Return a transport that exchanges whole vectors along the edges of any graph; see `Routes` for the arguments."""
+    return BatchTransport(group, average.compression) if group else MessageTransport(graphs, average)
 
 
 class Routes:

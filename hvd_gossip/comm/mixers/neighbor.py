@@ -20,12 +20,12 @@ from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce, base
 from hvd_gossip.comm.transport.base import Transport
-from hvd_gossip.comm.transport.batches import BatchTransport, exchange_now, mean_by
+from hvd_gossip.comm.transport.batches import exchange_now, mean_by
 from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
-from hvd_gossip.comm.transport.messages import CompressedAverage, MessageTransport, NeighborAverage
-from hvd_gossip.comm.transport.routes import Routes
+from hvd_gossip.comm.transport.messages import CompressedAverage, NeighborAverage
+from hvd_gossip.comm.transport.routes import Routes, direct_transport
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
 from hvd_gossip.graphs.families.grouped import GroupedSchedule
@@ -135,9 +135,7 @@ class NeighborMixer(RankMixer):
         group = self.choice.group
         self._chosen = group, self.choice.is_direct
         self._pooled = self._pool()
-        self._messages: Transport = (
-            BatchTransport(group, self._compression) if group else MessageTransport(self.graphs, self._new_average())
-        )
+        self._messages = direct_transport(self.graphs, self._new_average(), group)
         self._routes = self._bound_routes = Routes(self.graphs, self._new_average(), group)
         self._carrier: Transport = self._messages
         self._bound_carrier: Transport = self._messages
@@ -154,7 +152,7 @@ class NeighborMixer(RankMixer):
             self._follow_choice()
             self.unbind()
         if self.choice.group:
-            transport: Transport | None = BatchTransport(self.choice.group, self._compression)
+            transport: Transport | None = direct_transport(self.graphs, self._new_average(), self.choice.group)
         else:
             transport = bind_parameters(self.world, parameters, self._new_average(), self._node, overlap)
         if transport:

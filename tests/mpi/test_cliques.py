@@ -11,12 +11,13 @@ from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.mixers.overlap import OverlapMixer
 from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
-from hvd_gossip.comm.transport import batches, binding, cliques, shared_average
+from hvd_gossip.comm.transport import batches, binding, mpi_backend, shared_average
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.chunks import Window
 from hvd_gossip.comm.transport.cliques import CliqueTransport
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.messages import NeighborAverage
+from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.routes import MeanTransport
 from hvd_gossip.graphs import MatrixTopology, StaticSchedule, Topology, complete, schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
@@ -38,7 +39,7 @@ IS_COMPILED = compiled_mean.library() is not None
 def short_pipeline(monkeypatch):
     """Let short vectors have many pieces, and more of them than scatters run ahead."""
     monkeypatch.setenv("HVD_GOSSIP_CHUNK_BYTES", str(CHUNK))
-    monkeypatch.setattr(cliques, "MAX_IN_FLIGHT_BYTES", 4 * CHUNK)
+    monkeypatch.setattr(mpi_backend, "MAX_IN_FLIGHT_BYTES", 4 * CHUNK)
     monkeypatch.setattr(batches, "CHUNK_BYTES", 4 * CHUNK)
     monkeypatch.setattr(shared_average, "MEAN_BYTES", 4 * CHUNK)
 
@@ -106,13 +107,13 @@ def test_a_clique_sends_less_than_two_models(here):
 @pytest.mark.parametrize("compression", COMPRESSIONS, ids=str)
 def test_the_bytes_that_are_counted_are_those_that_leave(here, monkeypatch, compression):
     sent = []
-    start = cliques.MessageCliqueTransport._start
+    start = MpiBackend.start
 
-    def counting_start(self, slices, received):
-        sent.append(sum(slices.lengths) * slices.vector.itemsize)
-        return start(self, slices, received)
+    def counting_start(self, peers, slices, received):
+        sent.append(sum(slices.lengths) * slices.tensor.itemsize)
+        return start(self, peers, slices, received)
 
-    monkeypatch.setattr(cliques.MessageCliqueTransport, "_start", counting_start)
+    monkeypatch.setattr(MpiBackend, "start", counting_start)
     for graph in [*named_graphs(here.size), *partitions(here.size)[:-1]]:
         mixer = NeighborMixer(here, StaticSchedule(graph), compression)
         sent.clear()
@@ -195,11 +196,19 @@ def test_members_agree_on_the_median_proposed_size_of_pieces(here, monkeypatch, 
         pytest.skip("pairs exchange whole vectors")
     monkeypatch.setenv("HVD_GOSSIP_CHUNK_BYTES", "60000")
     monkeypatch.setattr(Window, "queue_bytes", lambda _: 10_000 * (10 - here.rank))
+    piece_sizes = []
+    slice_bytes = MpiBackend._slice_bytes
+
+    def recording_slice_bytes(self, piece_bytes, members):
+        piece_sizes.append(piece_bytes)
+        return slice_bytes(self, piece_bytes, members)
+
+    monkeypatch.setattr(MpiBackend, "_slice_bytes", recording_slice_bytes)
     graph = partitions(here.size)[0]
     values = stacked(here.size, 300_001, torch.float32)
     mixer = NeighborMixer(here, StaticSchedule(graph), compression)
     buffer = mix_once(mixer, values[here.rank].clone())
-    assert mixer.transport_of([buffer])._agreed_bytes == 10_000 * (10 - (here.size - 1) // 2)
+    assert piece_sizes[-1] == 10_000 * (10 - (here.size - 1) // 2)
     expected = simulated(graph, values, compression)[0][here.rank]
     torch.testing.assert_close(buffer, expected, rtol=0, atol=0 if IS_COMPILED else 0.04)
 
@@ -230,7 +239,7 @@ def test_a_failed_exchange_leaves_each_value_averaged_or_unchanged(here, monkeyp
         pytest.skip("pairs exchange whole vectors")
     mixer = NeighborMixer(here, StaticSchedule(complete(here.size)))
     buffer = mix_once(mixer, torch.zeros(3001)).add_(here.rank)
-    monkeypatch.setattr(mixer.transport_of([buffer]), "_in_flight", lambda: 1)
+    monkeypatch.setattr(MpiBackend, "in_flight", lambda _: 1)
     left = iter(range(waits))
     wait = stall.wait
 
@@ -245,6 +254,27 @@ def test_a_failed_exchange_leaves_each_value_averaged_or_unchanged(here, monkeyp
         mixer.mix([buffer])
     is_averaged = torch.isclose(buffer, torch.tensor((here.size - 1) / 2))
     assert (is_averaged | (buffer == here.rank)).all()
+
+
+@pytest.mark.parametrize("graph", ["ring", "complete"])
+def test_enqueued_averages_that_share_a_transport_count_their_own_messages(here, graph):
+    if here.size == 1:
+        pytest.skip("a single rank sends nothing")
+    values = stacked(here.size, 3001, torch.float32)[here.rank]
+    choice = TransportChoice(here, "gloo")
+    choice.follow([values])
+    mixer = NeighborMixer(here, schedule(graph, here.size), choice=choice)
+    mixer.set_round(0, 0)
+    transport = mixer.transport_of([values])
+    blocking = [[values[:length].clone()] for length in (3001, 500)]
+    enqueued = [[values[:length].clone()] for length in (3001, 500)]
+    steps = [transport.steps(x, x) for x in enqueued]
+    for average in steps:
+        next(average)
+    messages = [transport.average(x, x) for x in blocking]
+    assert [batches.finish(average) for average in steps] == messages
+    torch.testing.assert_close(enqueued, blocking, rtol=0, atol=0)
+    mixer.free()
 
 
 @pytest.mark.parametrize("backend", ["mpi", "gloo"])

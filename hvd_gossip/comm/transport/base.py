@@ -22,7 +22,7 @@ from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.mixing.base import Buffers, assign
 from hvd_gossip.mixing.dtypes import as_real
 
-__all__ = ["CHUNK_BYTES", "EAGER_BYTES", "MIN_CHUNK_BYTES", "Steps", "Transport", "chunk_bytes", "split"]
+__all__ = ["CHUNK_BYTES", "EAGER_BYTES", "MIN_CHUNK_BYTES", "Position", "Steps", "Transport", "chunk_bytes", "split"]
 
 CHUNK_BYTES = 1 << 20
 EAGER_BYTES = 60_000
@@ -30,9 +30,11 @@ EAGER_BYTES = 60_000
 MIN_CHUNK_BYTES = 16
 """One complex number."""
 
-Steps = Generator[tuple[int, int], None, int]
-"""An average that yields the buffer and the length up to which its result is written, and returns how many messages
-have left this rank. It starts no message after its first step that would have to wait for the next one."""
+Position = tuple[int, int]
+"""The index of a buffer, and the length up to which its result is written."""
+Steps = Generator[Position, None, int]
+"""An average that yields its position, and returns how many messages have left this rank. It starts no message after
+its first step that would have to wait for the next one."""
 
 
 def chunk_bytes(world: World) -> int:

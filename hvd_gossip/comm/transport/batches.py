@@ -1,4 +1,4 @@
-"""Averages by batches of messages of torch.distributed: values stay on their device, which also computes the mean.
+"""The backend of NCCL and Gloo: batches of messages of torch.distributed, whose values stay on their device.
 
 No second thread may use the group, so an average that runs behind the computation is *enqueued*. For NCCL all of its
 work goes to a second stream at once. For Gloo its messages are started, and the rest is done when the result is needed.
@@ -17,17 +17,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.runtime.progress_thread import BufferProgress
-from hvd_gossip.comm.transport.base import Steps, Transport, split
-from hvd_gossip.comm.transport.messages import check_buffer
-from hvd_gossip.comm.transport.torch_group import TorchGroup
-from hvd_gossip.graphs import Row, Topology
+from hvd_gossip.comm.transport.backend import TCP_PIECE_BYTES, Backend, Slices
+from hvd_gossip.comm.transport.base import Steps
+from hvd_gossip.comm.transport.chunks import Edges, Neighbors
+from hvd_gossip.comm.transport.torch_group import Messages, TorchGroup
+from hvd_gossip.graphs import Row
 from hvd_gossip.mixing.base import Buffers
-from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real, sent_dtype
-from hvd_gossip.mixing.kernels.weighted_average import rounded, weighted_average
+from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real
+from hvd_gossip.mixing.kernels.weighted_average import rounded
 from hvd_gossip.utils import accelerator
 
-__all__ = ["BatchTransport", "Enqueued", "exchange_now", "finish", "mean_by", "mean_steps"]
+__all__ = ["BatchBackend", "Enqueued", "exchange_now", "finish", "mean_by", "mean_steps"]
 
 CHUNK_BYTES = 32 << 20
 """For one neighbor in one batch: a millisecond of a fast network, and little of the memory of a GPU."""
@@ -44,11 +44,61 @@ def finish(steps: Steps) -> int:
         return end.value
 
 
-def start_exchange(group: TorchGroup, row: Row, vector: Tensor, key: int) -> Callable[[], list[Tensor]]:
-    """Send a vector to the out-neighbors of a row; return a function that gives those of its in-neighbors."""
+class BatchBackend(Backend):
+    """Carries averages by a group of torch.distributed, with one batch for each exchange. Its peers are `Edges`.
+
+    Memory: a few chunks for each source. While an average is enqueued for Gloo, it holds all that it has received.
+    """
+
+    def __init__(self, group: TorchGroup) -> None:
+        self._group = group
+        is_tcp = group.blocks_host and group.spans_nodes
+        self.piece_bytes = TCP_PIECE_BYTES if is_tcp else CHUNK_BYTES
+        self.chunk_bytes = TCP_CHUNK_BYTES if is_tcp else CHUNK_BYTES
+        self.lead_bytes = CHUNK_BYTES if group.blocks_host else 0
+        self.starts_all = group.blocks_host
+
+    @property
+    def waited(self) -> float:
+        return self._group.waited
+
+    def start(self, peers: Neighbors, sent: Slices, received: Slices) -> Callable[[], None]:
+        assert isinstance(peers, Edges)
+        self.messages += len(peers.destinations)
+        return self._group.batch(messages(peers.destinations, sent), messages(peers.sources, received), peers.tag)
+
+    def stream(
+        self, peers: Neighbors, chunks: Sequence[Tensor], dtype: torch.dtype, ahead: int | None = None
+    ) -> Iterator[Sequence[Tensor]]:
+        assert isinstance(peers, Edges)
+        self.messages += len(chunks) * len(peers.destinations)
+        start = partial(start_exchange, self._group, peers.sources, peers.destinations, peers.tag)
+        waits = (start(rounded(chunk, dtype)) for chunk in chunks)
+        # The first chunks leave now, rather than when the caller asks for the first arrival.
+        pending = deque(islice(waits, ahead or self.in_flight()))
+
+        def arrivals() -> Iterator[Sequence[Tensor]]:
+            while pending:
+                yield pending.popleft()()
+                pending.extend(islice(waits, 1))
+
+        return arrivals()
+
+
+def messages(ranks: Sequence[int], slices: Slices) -> Messages:
+    """Return each slice as a vector, with the rank at its other end."""
+    spans = zip(ranks, slices.begins, slices.lengths, strict=True)
+    offset = slices.tensor.storage_offset()
+    return [(rank, slices.tensor.as_strided((length,), (1,), offset + begin)) for rank, begin, length in spans]
+
+
+def start_exchange(
+    group: TorchGroup, sources: Sequence[int], destinations: Sequence[int], key: int, vector: Tensor
+) -> Callable[[], list[Tensor]]:
+    """Send a vector to all destinations, and return a function that waits for the vectors of the sources."""
     sent = vector.to(group.device)
-    received = [(rank, torch.empty_like(sent)) for rank in row.sources.tolist()]
-    wait = group.batch([(rank, sent) for rank in row.destinations.tolist()], received, key)
+    received = [(rank, torch.empty_like(sent)) for rank in sources]
+    wait = group.batch([(rank, sent) for rank in destinations], received, key)
 
     def arrived() -> list[Tensor]:
         wait()
@@ -58,63 +108,8 @@ def start_exchange(group: TorchGroup, row: Row, vector: Tensor, key: int) -> Cal
 
 
 def exchange_now(group: TorchGroup, row: Row, key: int, vector: Tensor) -> list[Tensor]:
-    """Do the same, and wait for the vectors."""
-    return start_exchange(group, row, vector, key)()
-
-
-class BatchTransport(Transport):
-    """One batch for each chunk; the next one travels while the last one is added.
-
-    Args:
-        group: carries them.
-        compression: the dtype that exchanged values are rounded to, or None.
-
-    Memory: two chunks for each in-neighbor; all of x for each while Gloo's average is enqueued.
-    """
-
-    def __init__(self, group: TorchGroup, compression: torch.dtype | None) -> None:
-        self._group, self._compression = group, compression
-        self._chunk_bytes = TCP_CHUNK_BYTES if group.blocks_host and group.spans_nodes else CHUNK_BYTES
-
-    @property
-    def waited(self) -> float:
-        return self._group.waited
-
-    def prepare(self, topology: Topology, row: Row) -> None:
-        self._row, self._key = row, topology.short_fingerprint
-
-    def average(self, x: Buffers, out: Buffers, progress: BufferProgress | None = None) -> int:
-        return finish(self._steps(x, out, ahead=2))
-
-    def steps(self, x: Buffers, out: Buffers) -> Steps:
-        return self._steps(x, out, math.inf if self._group.blocks_host else 2)
-
-    def _steps(self, x: Buffers, out: Buffers, ahead: float) -> Steps:
-        row, count = self._row, 0
-        chunks = self._start_chunks(x, out)
-        pending = deque(chunks if ahead == math.inf else islice(chunks, int(ahead)))
-        yield 0, 0
-        while pending:
-            yield pending.popleft()()
-            pending.extend(islice(chunks, 1))
-            count += 1
-        return count * len(row.destinations)
-
-    def _start_chunks(self, x: Buffers, out: Buffers) -> Iterator[Callable[[], tuple[int, int]]]:
-        """Start one chunk after the other, and yield what completes it."""
-        row, key = self._row, self._key
-
-        def complete(arrived: Callable[[], list[Tensor]], own: Tensor, result: Tensor, *place: Any) -> Any:
-            weighted_average(row, sent_dtype(own.dtype, self._compression)).compute(result, own, arrived())
-            return place
-
-        for index, (buffer, results) in enumerate(zip(x, out, strict=True)):
-            check_buffer(buffer)
-            dtype = sent_dtype(buffer.dtype, self._compression)
-            length = max(2, self._chunk_bytes // dtype.itemsize)
-            for number, (own, result) in enumerate(zip(split(buffer, length), split(results, length), strict=True), 1):
-                arrived = start_exchange(self._group, row, rounded(own, dtype), key)
-                yield partial(complete, arrived, own, result, index, number * length // (1 + buffer.is_complex()))
+    """Send a vector to the out-neighbors of a row, and return the vectors of its in-neighbors."""
+    return start_exchange(group, row.sources.tolist(), row.destinations.tolist(), key, vector)()
 
 
 def mean_steps(group: TorchGroup, x: Buffers, out: Buffers, compression: torch.dtype | None = None) -> Steps:

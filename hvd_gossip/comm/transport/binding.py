@@ -15,6 +15,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.base import CHUNK_BYTES, Transport
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.messages import MessageTransport, NeighborAverage
+from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.shared_average import SharedTransport
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
 from hvd_gossip.mixing.dtypes import sent_dtype
@@ -55,7 +56,9 @@ def bind_parameters(
     if not any(overlaps) and not any(shares):
         return None
     if memory is None or min(reached) < world.size:
-        return MessageTransport(DistGraphs(world, exclude=near if memory else ()), average, memory, np.array(nodes))
+        graphs = DistGraphs(world, exclude=near if memory else ())
+        backend = MpiBackend(average.chunk_bytes, world.latency, average.is_direct)
+        return MessageTransport(graphs, backend, average.compression, memory, np.array(nodes))
     if any(overlaps):
         # In the background nobody shall wait for more ranks than the neighbors.
         return SharedTransport(world.rank, parameters, memory, average.compression, piece_bytes=CHUNK_BYTES)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections import OrderedDict
 from collections.abc import Collection, Hashable, Iterator
 from contextlib import contextmanager
@@ -87,10 +88,14 @@ class DistGraphs:
         # A communicator for a single round makes all ranks wait for each other, and takes longer than it is used.
         if not isinstance(topology, Shuffled) or nbytes > MAX_DIRECT_BYTES:
             return self[topology]
+        return self.edges(topology, row)
+
+    def edges(self, topology: Topology, row: Row) -> Edges:
+        """Return the neighbors of this rank's row for messages without a graph communicator."""
         row = without_neighbors(row, self._exclude)
-        destinations = row.destinations[sending_order(row, self.world.rank)]
+        destinations = sending_order(row.destinations.tolist(), self.world.rank)
         # Ranks that are in different rounds by mistake do not take each other's messages.
-        return Edges(self.comm, row.sources.tolist(), destinations.tolist(), topology.short_fingerprint % NOTICE_TAG)
+        return Edges(self.comm, row.sources.tolist(), destinations, topology.short_fingerprint % NOTICE_TAG)
 
     @contextmanager
     def of_row(self, row: Row) -> Iterator[Distgraphcomm]:
@@ -137,18 +142,19 @@ def build(checks: CollectiveChecks, row: Row, name: str) -> Distgraphcomm:
     """
     check_edges(checks, row, name)
     # MPI's edge weights are integers: W stays in Python and the communicator knows neighbors only.
-    destinations = row.destinations[sending_order(row, checks.rank)]
+    destinations = sending_order(row.destinations.tolist(), checks.rank)
     return checks.comm.Create_dist_graph_adjacent(
-        row.sources.tolist(), destinations.tolist(), MPI.UNWEIGHTED, MPI.UNWEIGHTED, reorder=False
+        row.sources.tolist(), destinations, MPI.UNWEIGHTED, MPI.UNWEIGHTED, reorder=False
     )
 
 
-def sending_order(row: Row, rank: int) -> list[int]:
-    """Return the indices of a rank's destinations in the order in which it sends, which begins after its own rank.
+def sending_order(destinations: list[int], rank: int) -> list[int]:
+    """Return a rank's ascending destinations in the order in which it sends, which begins after its own rank.
 
     If all ranks sent in ascending order, their messages would queue up on the link of one receiver after the other.
     """
-    return np.roll(np.arange(len(row.destinations)), -np.count_nonzero(row.destinations < rank)).tolist()
+    first = bisect(destinations, rank)
+    return destinations[first:] + destinations[:first]
 
 
 def check_edges(checks: CollectiveChecks, row: Row, name: str) -> None:

@@ -11,181 +11,158 @@ Source: Zhang et al., Improving Efficiency in Large-Scale Decentralized Distribu
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
-from itertools import pairwise
-from typing import cast
+from itertools import repeat
 
 import numpy as np
+import torch
 from torch import Tensor
 
-from hvd_gossip.comm.runtime import stall
-from hvd_gossip.comm.runtime.progress_thread import BufferProgress
-from hvd_gossip.comm.transport.base import EAGER_BYTES, Transport, split
-from hvd_gossip.comm.transport.batches import BatchTransport
-from hvd_gossip.comm.transport.chunks import Edges, memory_of
-from hvd_gossip.comm.transport.cliques import BatchCliqueTransport, MessageCliqueTransport
+from hvd_gossip.comm.transport.backend import Backend, BackendTransport
+from hvd_gossip.comm.transport.base import EAGER_BYTES, Position, Steps, Transport
+from hvd_gossip.comm.transport.chunks import Edges, Neighbors
+from hvd_gossip.comm.transport.cliques import CliqueTransport
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
-from hvd_gossip.comm.transport.messages import MessageTransport, NeighborAverage, check_buffer
+from hvd_gossip.comm.transport.group_average import Group, Piece, cut, group_average
+from hvd_gossip.comm.transport.messages import MessageTransport
 from hvd_gossip.comm.transport.ring import Ring
-from hvd_gossip.comm.transport.staging import Staging
-from hvd_gossip.comm.transport.torch_group import TorchGroup
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.graphs.topologies.derived import GroupMeans, sliced_cliques
-from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.base import Buffers, assign
 from hvd_gossip.mixing.dtypes import accumulation_dtype
+from hvd_gossip.mixing.kernels.clique_average import WireFormat
 from hvd_gossip.mixing.kernels.weighted_average import WeightedMean
 
-__all__ = ["PIECE_BYTES", "BatchGroupTransport", "GroupTransport"]
+__all__ = ["PIECE_BYTES", "GroupTransport"]
 
 PIECE_BYTES = 16 << 20
 """Bytes of a vector that are averaged at a time."""
 
 
-class GroupTransport(Transport):
+class MeanThenGossip(WireFormat):
+    """Values travel unchanged, and the owner of a slice gossips the mean of its group before it returns the slice.
+
+    Attributes:
+        gossip: averages with the other groups as `Transport.average` does, and returns the number of its messages.
+    """
+
+    is_in_place = True
+    gossip: Callable[[Buffers, Buffers], int]
+
+    def __init__(self, group: Group, backend: Backend) -> None:
+        self._mean = WeightedMean([1 / group.size] * group.size)
+        self._place = group.place
+        self._backend = backend
+
+    def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
+        terms = list(parts.unbind())
+        mean = terms[self._place]
+        terms[self._place] = own
+        self._mean.compute(mean, terms)
+        # The piece changes only once the exchange with other groups has succeeded.
+        self._backend.messages += self.gossip([mean], [own])
+        return own
+
+
+def keep_means(means: Buffers, out: Buffers) -> int:
+    """Replace the gossip when there is only one group."""
+    assign(out, means)
+    return 0
+
+
+class GroupTransport(BackendTransport):
     """Computes a row of `GroupMeans` slice by slice.
 
     Args:
         graphs: communicators of all ranks, on which a call that waits for others ends when any rank dies.
-        average: how slices are averaged between groups.
+        new_backend: creates the backends that carry the slices within groups and between them.
+        compression: the dtype that values are rounded to between groups, or None.
 
     Attributes:
-        peers: the ranks that this one exchanges with in the current round.
+        peers: the ranks that this rank exchanges with in the current round.
     """
 
-    def __init__(self, graphs: DistGraphs, average: NeighborAverage) -> None:
-        self._graphs = graphs
-        self._average = average
-        self._direct: Transport = MessageTransport(graphs, average)
-        self._cliques: Transport = MessageCliqueTransport(graphs, average)
-        self._messages = 0
-        self._rank, self._staging = graphs.world.rank, Staging()
-        self._row_of = lru_cache(maxsize=CACHED_GRAPHS)(lambda owners, rank=self._rank: owners.row(rank))
-        self._groups, self._waited, self._memory = np.empty(0), 0.0, tuple[Tensor, ...]()
+    def __init__(self, graphs: DistGraphs, new_backend: Callable[[], Backend], compression: torch.dtype | None) -> None:
+        super().__init__(graphs, new_backend())
+        self._is_compressed = compression is not None
+        self._direct = MessageTransport(graphs, new_backend(), compression)
+        self._cliques = CliqueTransport(graphs, new_backend(), compression)
+        self._row_of = lru_cache(maxsize=CACHED_GRAPHS)(lambda owners: owners.row(graphs.world.rank))
+        self._groups = np.empty(0)
         self._ring: Ring | None = None
         self.peers: list[int] = []
 
     @property
     def waited(self) -> float:
-        return self._waited + self._direct.waited + self._cliques.waited + (self._ring.waited if self._ring else 0.0)
+        # The backends of torch.distributed all report the time of the process group that they share.
+        others = [self._direct, self._cliques, self._ring] if self._backend.is_mpi else []
+        return self._backend.waited + sum([other.waited for other in others if other])
 
-    def prepare(self, topology: Topology, row: Row | None = None) -> None:
-        self._topology = cast("GroupMeans", topology)
-        if self._topology.groups is not self._groups:
-            self._join(self._topology.groups)
-        self._row = self._row_of(self._topology.owners)
-        if sliced_cliques(self._topology.between, self._average.compression is not None):
-            self._between = self._cliques
-            self._between.prepare(topology, self._row)
+    def prepare(self, topology: Topology, row: Row) -> None:
+        assert isinstance(topology, GroupMeans)
+        if topology.groups is not self._groups:
+            self._join(topology.groups)
+        row = self._row_of(topology.owners)
+        if topology.between.n == 1:
+            self._format.gossip = keep_means
+        elif sliced_cliques(topology.between, self._is_compressed):
+            self._cliques.prepare(topology, row)
+            self._format.gossip = self._cliques.average
         else:
-            self._between = self._direct
-            self._between.prepare(self._topology.owners, self._row)
-        self.peers = sorted({*self._others, *self._row.sources.tolist(), *self._row.destinations.tolist()})
+            self._direct.prepare(topology.owners, row)
+            self._format.gossip = self._direct.average
+        self.peers = sorted({*self._others.sources, *row.sources.tolist(), *row.destinations.tolist()})
 
     def _join(self, groups: np.ndarray) -> None:
         """Find this rank's group, and whether groups pass their slices around rings; all ranks decide alike."""
-        world, sizes, chunk_bytes = self._graphs.world, np.bincount(groups), self._average.chunk_bytes
-        members = np.flatnonzero(groups == groups[self._rank]).tolist()
-        self._groups, self._slices, self._place = groups, int(sizes.min()), members.index(self._rank)
-        self._others = [rank for rank in members if rank != self._rank]
-        self._mean = WeightedMean([1 / len(members)] * len(members))
+        world = self._graphs.world
+        sizes = np.bincount(groups)
+        members = np.flatnonzero(groups == groups[world.rank]).tolist()
+        place = members.index(world.rank)
+        places = [other for other in range(len(members)) if other != place]
+        others = [members[other] for other in places]
+        self._groups = groups
+        self._group = Group(len(members), int(sizes.min()), place, places, places)
+        self._others = Edges(self._graphs.comm, others, others)
+        self._format = MeanThenGossip(self._group, self._backend)
         spans_nodes = len(set(zip(groups.tolist(), world.node_of, strict=True))) > len(sizes)
-        is_ring = spans_nodes and chunk_bytes <= EAGER_BYTES and sizes.min() == sizes.max()
+        chunk_bytes = self._backend.chunk_bytes
+        is_ring = self._backend.is_mpi and spans_nodes and chunk_bytes <= EAGER_BYTES and sizes.min() == sizes.max()
         self._ring = Ring(self._graphs.comm, members, chunk_bytes, world.latency) if is_ring else None
 
-    def average(self, x: Buffers, out: Buffers, progress: BufferProgress | None = None) -> int:
-        self._messages = 0
+    def connect(self, topology: Topology) -> None:
+        """Do nothing, because groups need no communicator of their own."""
+
+    def steps(self, x: Buffers, out: Buffers) -> Steps:
+        # Each gather follows a blocking gossip, so nothing can be left to later steps.
+        return Transport.steps(self, x, out)
+
+    def _peers(self, x: Buffers) -> Neighbors:
+        return self._others
+
+    def _steps(self, peers: Neighbors, x: Buffers, out: Buffers, starts_all: bool = False) -> Iterator[Position]:
+        pieces: list[Piece] = []
         for index, (buffer, result) in enumerate(zip(x, out, strict=True)):
-            check_buffer(buffer)
-            with self._staged(result if result is buffer else result.copy_(buffer)) as values:
-                length = max(1, PIECE_BYTES // values.dtype.to_real().itemsize)
-                for number, piece in enumerate(split(values, length), 1):
-                    if self._ring:
-                        self._mix_around(self._ring, piece)
-                    else:
-                        self._mix_piece(piece)
-                    # Values that are staged reach their device all at once.
-                    if progress and values is result:
-                        progress.report(index, number * length // (2 if buffer.is_complex() else 1))
-            if progress:
-                progress.report(index, len(buffer))
-        return self._messages
+            if result is not buffer:
+                result.copy_(buffer)
+            lengths = repeat(max(1, PIECE_BYTES // buffer.dtype.to_real().itemsize))
+            pieces += cut(self._format, index, result, result, lengths)
+        if self._ring or self._group.size == 1:
+            return self._steps_without_scatter(pieces)
+        # The pieces are large, so each is a run of its own.
+        return group_average(self._backend, peers, self._group, [[piece] for piece in pieces])
 
-    def _staged(self, vector: Tensor) -> AbstractContextManager[Tensor]:
-        return self._staging.staged(vector)
-
-    def _mix_piece(self, piece: Tensor) -> None:
-        """Scatter and average a piece in the group, gossip it, and gather it in the group."""
-        if not self._others:
-            self._gossip(piece, piece)
-            return
-        # Slices of almost equal length: every rank that has one sends and averages the same amount.
-        ends = [len(piece) * min(place, self._slices) // self._slices for place in range(len(self._others) + 2)]
-        slices = [piece[begin:end] for begin, end in pairwise(ends)]
-        own = slices.pop(self._place)
-        mean, *terms = piece.new_empty(len(slices) + 1, len(own))
-        self._exchange(slices, terms)
-        self._mean.compute(mean, [*terms[: self._place], own, *terms[self._place :]])
-        # The piece changes only once the exchange with other groups has succeeded.
-        self._gossip(mean, own)
-        self._exchange([own] * len(slices), slices)
-
-    def _exchange(self, sent: Sequence[Tensor], received: Sequence[Tensor]) -> None:
-        """Send a slice to each other rank of the group, and receive one."""
-        # A request that a failure leaves behind goes on reading and writing its memory, which must not be freed.
-        self._memory = (*sent, *received)
-        self._carry(sent, received)
-        self._messages += len(sent)
-
-    def _carry(self, sent: Sequence[Tensor], received: Sequence[Tensor]) -> None:
-        edges = Edges(self._graphs.comm, self._others, self._others)
-        self._waited += stall.wait(edges.start(list(map(memory_of, sent)), list(map(memory_of, received))))
-
-    def _mix_around(self, ring: Ring, piece: Tensor) -> None:
-        """Do the same where a group has TCP inside."""
-        slices = ring.padded(piece, accumulation_dtype(piece.dtype))
-        self._memory = (slices,)
-        own = ring.reduce_scatter(slices).div_(len(slices))
-        self._gossip(own, own)
-        ring.allgather(slices)
-        piece.copy_(slices.view(-1)[: len(piece)])
-        self._messages += 2 * len(self._others)
-
-    def _gossip(self, mean: Tensor, own: Tensor) -> None:
-        """Average the mean of this rank's slice with those of its other owners, and write it to the slice."""
-        if self._topology.between.n == 1:
-            own.copy_(mean)
-        else:
-            self._messages += self._between.average([mean], [own])
-
-
-class BatchGroupTransport(GroupTransport):
-    """The same slices and sums, on the device, and by batches of a group of torch.distributed.
-
-    Args:
-        group: carries them.
-        graphs: as for `GroupTransport`.
-        average: has the compression.
-    """
-
-    def __init__(self, group: TorchGroup, graphs: DistGraphs, average: NeighborAverage) -> None:
-        super().__init__(graphs, average)
-        self._group = group
-        self._direct = BatchTransport(group, average.compression)
-        self._cliques = BatchCliqueTransport(group, average.compression)
-
-    @property
-    def waited(self) -> float:
-        return self._group.waited
-
-    def prepare(self, topology: Topology, row: Row | None = None) -> None:
-        super().prepare(topology)
-        self._ring = None
-
-    def _staged(self, vector: Tensor) -> AbstractContextManager[Tensor]:
-        return nullcontext(vector)
-
-    def _carry(self, sent: Sequence[Tensor], received: Sequence[Tensor]) -> None:
-        sends, receives = (list(zip(self._others, side, strict=True)) for side in (sent, received))
-        self._group.batch(sends, receives)()
+    def _steps_without_scatter(self, pieces: Iterable[Piece]) -> Iterator[Position]:
+        """Average the pieces of a group that has a ring, or a single member."""
+        for piece in pieces:
+            values = piece.values
+            if self._ring:
+                slices = self._ring.padded(values, accumulation_dtype(values.dtype))
+                mean = self._ring.reduce_scatter(slices).div_(self._group.size)
+                self._backend.messages += self._format.gossip([mean], [mean]) + 2 * (self._group.size - 1)
+                self._ring.allgather(slices)
+                values.copy_(slices.view(-1)[: len(values)])
+            else:
+                self._backend.messages += self._format.gossip([values], [values])
+            yield piece.end

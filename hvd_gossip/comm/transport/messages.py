@@ -1,22 +1,22 @@
-"""The average with neighbors by messages: neighborhood collectives on a graph communicator, chunk by chunk.
+"""The average with neighbors that exchange whole vectors, chunk by chunk.
 
 `x_i <- W[i, i] x_i + sum_j W[i, j] x_j`
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.runtime.progress_thread import BufferProgress
-from hvd_gossip.comm.transport.base import CHUNK_BYTES, MIN_CHUNK_BYTES, Transport, split
-from hvd_gossip.comm.transport.chunks import Edges, NeighborExchange, Neighbors
+from hvd_gossip.comm.transport.backend import Backend, BackendTransport, check_buffer
+from hvd_gossip.comm.transport.base import CHUNK_BYTES, MIN_CHUNK_BYTES, Position, split
+from hvd_gossip.comm.transport.chunks import Neighbors
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
+from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.shared_memory import Peers, SharedBuffers
 from hvd_gossip.comm.transport.staging import Staging
 from hvd_gossip.graphs import Row, Topology
@@ -24,17 +24,17 @@ from hvd_gossip.graphs.topologies.derived import Partition
 from hvd_gossip.mixing.base import Buffers, Compressor
 from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
 from hvd_gossip.mixing.kernels.weighted_average import rounded, weighted_average
-from hvd_gossip.utils import accelerator
 
-__all__ = ["CompressedAverage", "CompressedResult", "MessageTransport", "NeighborAverage", "check_buffer"]
+__all__ = ["CompressedAverage", "CompressedResult", "MessageTransport", "NeighborAverage"]
 
 
-class MessageTransport(Transport):
-    """Messages on graph communicators for remote neighbors; shared memory, if there is any, for the others.
+class MessageTransport(BackendTransport):
+    """Exchanges whole vectors with the neighbors; the next chunk travels while the last one is added.
 
     Args:
         graphs: communicators with the neighbors that `memory` does not reach.
-        average: how vectors are averaged.
+        backend: carries the chunks.
+        compression: the dtype that exchanged values are rounded to, or None.
         memory: shared by the ranks of this node; without it, any vectors can be averaged.
         nodes: for each rank, the lowest rank that shares its memory (default: no ranks share any).
     """
@@ -42,30 +42,29 @@ class MessageTransport(Transport):
     def __init__(
         self,
         graphs: DistGraphs,
-        average: NeighborAverage,
+        backend: Backend,
+        compression: torch.dtype | None,
         memory: SharedBuffers | None = None,
         nodes: np.ndarray | None = None,
     ) -> None:
-        self._graphs = graphs
-        self._average = average
+        super().__init__(graphs, backend)
+        self._compression = compression
         self._memory = memory
         self._nodes = nodes
         self._published = memory.own.vectors if memory else ()
-        self._peers = Peers({}, (), ())
-        self._topology: Topology
-        self._row: Row
+        self._near = Peers({}, (), ())
 
     @property
     def waited(self) -> float:
-        return self._average.waited + (self._memory.waited if self._memory else 0.0)
+        return self._backend.waited + (self._memory.waited if self._memory else 0.0)
 
     def prepare(self, topology: Topology, row: Row) -> None:
-        self._topology = topology
+        self._edges = topology
         self._row = row
-        if memory := self._memory:
-            sources = [rank for rank in row.sources.tolist() if rank in memory.segments]
-            destinations = [rank for rank in row.destinations.tolist() if rank in memory.segments]
-            self._peers = memory.peers(sources, destinations)
+        if self._memory:
+            sources = [rank for rank in row.sources.tolist() if rank in self._memory.segments]
+            destinations = [rank for rank in row.destinations.tolist() if rank in self._memory.segments]
+            self._near = self._memory.peers(sources, destinations)
 
     def keeps_cliques(self, topology: Topology) -> bool:
         cliques = topology.cliques
@@ -74,53 +73,60 @@ class MessageTransport(Transport):
         firsts = cliques.order[cliques.starts[cliques.labels]]
         return np.array_equal(self._nodes, self._nodes[firsts])
 
-    def connect(self, topology: Topology) -> None:
-        self._graphs[topology]
-
     def publish(self, x: Buffers) -> Buffers:
         if self._memory:
             self._memory.wait()
         return super().publish(x)
 
-    def average(self, x: Buffers, out: Buffers, progress: BufferProgress | None = None) -> int:
-        # Building a communicator is collective: it waits until a round that really mixes.
-        nbytes = sum(vector.nbytes for vector in x)
-        graph = self._graphs.neighbors(self._topology, self._row, nbytes)
-        self.has_connections = not isinstance(graph, Edges)
+    def _steps(self, peers: Neighbors, x: Buffers, out: Buffers, starts_all: bool = False) -> Iterator[Position]:
+        row = self._row
         memory = self._memory
-        near = self._peers
         if memory:
-            if near.destinations and out is x:
+            if self._near.destinations and out is x:
                 # Neighbors on this node read a copy, because x is about to be overwritten.
                 self.publish(x)
             else:
                 memory.wait()
-            memory.post_and_start(near, self._topology.short_fingerprint)
-        chunks = 0
-        for index, own in enumerate(x):
-            shared = {rank: memory.segments[rank].vectors[index] for rank in near.sources} if memory else {}
-            on_progress = partial(progress.report, index) if progress else None
-            chunks += self._average.average(graph, self._row, own, out[index], shared, on_progress)
-            if on_progress:
-                on_progress(own.numel())
+            memory.post_and_start(self._near, self._edges.short_fingerprint)
+        streams = []
+        for buffer in x:
+            dtype = sent_dtype(buffer.dtype, self._compression)
+            length = self._backend.chunk_bytes // dtype.itemsize
+            chunks = split(buffer, length)
+            arrivals = self._backend.stream(peers, chunks, dtype, len(chunks) if starts_all else None)
+            streams.append((buffer, dtype, length, chunks, arrivals))
+        if starts_all:
+            yield 0, 0
+        for index, (buffer, dtype, length, chunks, arrivals) in enumerate(streams):
+            weighted = weighted_average(row, dtype)
+            results = chunks if out[index] is buffer else split(out[index], length)
+            near = {}
+            if memory:
+                near = {rank: split(memory.segments[rank].vectors[index], length) for rank in self._near.sources}
+            for number, parts in enumerate(arrivals):
+                if near:
+                    # Messages come in the order of the row, without the neighbors in shared memory.
+                    remote = iter(parts)
+                    sources = row.sources.tolist()
+                    parts = [rounded(near[rank][number], dtype) if rank in near else next(remote) for rank in sources]
+                weighted.compute(results[number], chunks[number], parts)
+                yield index, (number + 1) * length // (2 if buffer.dtype.is_complex else 1)
         if memory:
             memory.complete()
-        return chunks * (len(self._row.destinations) - len(near.destinations))
 
     def free(self) -> None:
-        self._graphs.free()
+        if self._backend.is_mpi:
+            self._graphs.free()
 
 
 class NeighborAverage:
-    """Averages vectors with those of the neighbors; the next chunk travels while the last one is added.
+    """The settings of averages over MPI, and an average of single vectors for callers that have no transport.
 
     Args:
-        chunk_bytes: at most so many bytes go to one neighbor in one call.
+        chunk_bytes: the largest message to one neighbor.
         compression: the dtype that exchanged values are rounded to, or None.
-        latency: that of the world.
-        is_direct: whether MPI is given the memory of a device; the same on all ranks.
-
-    Memory: at most 2 MiB for each neighbor that sends messages, whatever the size of the vector.
+        latency: the latency of the world.
+        is_direct: whether transports give MPI the memory of a device; all ranks pass the same value.
     """
 
     def __init__(
@@ -134,76 +140,21 @@ class NeighborAverage:
             raise ValueError(
                 f"chunk_bytes must be at least {MIN_CHUNK_BYTES} (one complex number), but got {chunk_bytes}."
             )
-        self.chunk_bytes, self.compression, self.is_direct = chunk_bytes, compression, is_direct
-        self._exchange, self._staging = NeighborExchange(latency), Staging()
+        self.chunk_bytes = chunk_bytes
+        self.compression = compression
+        self.is_direct = is_direct
+        self._backend = MpiBackend(chunk_bytes, latency)
+        self._staging = Staging()
 
-    @property
-    def waited(self) -> float:
-        """Seconds spent waiting for messages so far."""
-        return self._exchange.waited
-
-    def average(
-        self,
-        graph: Neighbors | None,
-        row: Row,
-        buffer: Tensor,
-        out: Tensor | None = None,
-        shared: Mapping[int, Tensor] | None = None,
-        on_progress: Callable[[int], None] | None = None,
-    ) -> int:
-        """Write `out <- W x` for this rank's row; return how many messages each remote neighbor was sent.
-
-        Args:
-            graph: the neighbors of `row` that are not in `shared`, in the same order; None where there is none on any
-                rank.
-            row: weights of this rank.
-            buffer: x, one-dimensional, contiguous, any floating or complex dtype; sums are taken in float32 or better.
-            out: where the result goes, another vector like x (default: x itself).
-            shared: vectors of neighbors in shared memory, by rank.
-            on_progress: called with the number of values of `out` that are ready, after each chunk.
-
-        Raises:
-            ValueError: the buffer is not a contiguous vector of floating-point numbers.
-        """
+    def average(self, graph: Neighbors, row: Row, buffer: Tensor) -> None:
+        """Replace a vector by its average with the neighbors in `row`, which `graph` lists in the same order."""
         check_buffer(buffer)
-        if accelerator.is_on_device(buffer) and not self.is_direct:
-            with self._staging.staged(buffer, out) as values:
-                messages = self.average(graph, row, values)
-            if on_progress:
-                on_progress(len(buffer))
-            return messages
         dtype = sent_dtype(buffer.dtype, self.compression)
-        length = max(1, self.chunk_bytes // dtype.itemsize)
-        chunks = split(buffer, length)
-        results = chunks if out is None or out is buffer else split(out, length)
-        near = {rank: split(vector, length) for rank, vector in shared.items()} if shared else {}
-        arrivals: Iterable[Sequence[Tensor]] = ((),) * len(chunks)
-        if graph is not None:
-            arrivals = self._exchange.exchange(graph, len(row.sources) - len(near), chunks, dtype)
         weighted = weighted_average(row, dtype)
-        for index, parts in enumerate(arrivals):
-            if near:
-                # Messages come in the order of the row, without the neighbors in shared memory.
-                remote, sources = iter(parts), row.sources.tolist()
-                parts = [rounded(near[j][index], dtype) if j in near else next(remote) for j in sources]
-            weighted.compute(results[index], chunks[index], parts)
-            if on_progress:
-                accelerator.wait(buffer)
-                on_progress((index + 1) * length // (2 if buffer.is_complex() else 1))
-        return len(chunks)
-
-
-def check_buffer(buffer: Tensor) -> None:
-    """Check that a buffer can be averaged in place.
-
-    Raises:
-        ValueError: the buffer is not a contiguous vector of floating-point numbers.
-    """
-    if buffer.dim() != 1 or not buffer.is_contiguous() or not (buffer.is_floating_point() or buffer.is_complex()):
-        raise ValueError(
-            f"Expected a contiguous vector of floats, but got a buffer of shape {tuple(buffer.shape)} and dtype "
-            f"{buffer.dtype}."
-        )
+        with self._staging.staged(buffer) as values:
+            chunks = split(values, self.chunk_bytes // dtype.itemsize)
+            for number, parts in enumerate(self._backend.stream(graph, chunks, dtype)):
+                weighted.compute(chunks[number], chunks[number], parts)
 
 
 class CompressedResult(NamedTuple):
@@ -231,12 +182,13 @@ class CompressedAverage:
     """
 
     def __init__(self, chunk_bytes: int = CHUNK_BYTES, latency: float = 0.0) -> None:
-        self.chunk_bytes, self._exchange = chunk_bytes, NeighborExchange(latency)
+        self.chunk_bytes = chunk_bytes
+        self._backend = MpiBackend(chunk_bytes, latency)
 
     @property
     def waited(self) -> float:
         """Seconds spent waiting for messages so far."""
-        return self._exchange.waited
+        return self._backend.waited
 
     def average(
         self, exchange: Callable[[Tensor], list[Tensor]], row: Row, x: Tensor, compressor: Compressor, seed: int
@@ -262,9 +214,9 @@ class CompressedAverage:
 
     def receive(self, graph: Neighbors, row: Row, payload: Tensor) -> list[Tensor]:
         """Return the payload of every in-neighbor."""
-        degree, chunks = len(row.sources), payload.split(self.chunk_bytes) if len(payload) else ()
-        payloads = list(torch.empty(degree, len(payload), dtype=torch.uint8))
-        for index, received in enumerate(self._exchange.exchange(graph, degree, chunks, torch.uint8)):
+        chunks = split(payload, self.chunk_bytes)
+        payloads = list(torch.empty(len(row.sources), len(payload), dtype=torch.uint8))
+        for index, received in enumerate(self._backend.stream(graph, chunks, torch.uint8)):
             for whole, part in zip(payloads, received, strict=True):
                 whole[index * self.chunk_bytes :][: len(part)] = part
         return payloads

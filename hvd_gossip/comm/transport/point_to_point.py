@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime import stall
+from hvd_gossip.comm.transport.backend import check_buffer
 from hvd_gossip.comm.transport.base import CHUNK_BYTES, split
 from hvd_gossip.comm.transport.chunks import Edges
-from hvd_gossip.comm.transport.messages import check_buffer
 from hvd_gossip.comm.transport.staging import Staging, mpi_buffer
 from hvd_gossip.graphs import Row
 from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage

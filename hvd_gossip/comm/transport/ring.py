@@ -1,6 +1,8 @@
 """Sums around a ring of ranks, for TCP, where those of MPI take twice the time that the link needs.
 
-Each rank sends `2 (n - 1)/n` of the vector to the next one, in the chunks of any exchange with neighbors.
+Each rank sends `2 (n - 1)/n` of the vector to the next one, in the chunks of any exchange with neighbors. Unlike in
+`group_average`, a rank has one source and one destination, and partial sums travel from member to member.
+
 Source: Patarasuk and Yuan, Bandwidth optimal all-reduce algorithms for clusters of workstations (2009),
 doi:10.1016/j.jpdc.2008.09.002.
 """
@@ -13,7 +15,8 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.transport.chunks import Edges, NeighborExchange
+from hvd_gossip.comm.transport.chunks import Edges
+from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -35,7 +38,7 @@ class Ring:
         self._size, self._place, self._chunk_bytes = len(members), members.index(comm.Get_rank()), chunk_bytes
         self._comm, self._members = comm, members
         self._edges = self._shifted(1)
-        self._exchange = NeighborExchange(latency)
+        self._backend = MpiBackend(chunk_bytes, latency)
 
     def _shifted(self, places: int) -> Edges:
         source, destination = (self._members[(self._place + shift) % self._size] for shift in (-places, places))
@@ -44,7 +47,7 @@ class Ring:
     @property
     def waited(self) -> float:
         """Seconds spent waiting for messages so far."""
-        return self._exchange.waited
+        return self._backend.waited
 
     def slices(self, values: Tensor) -> Tensor:
         """Return a view of a real vector as [members, chunks, length], without the few values that are left over."""
@@ -77,7 +80,7 @@ class Ring:
         total = slices[self._place].float()
         for shift in range(1, self._size):
             sent = list(slices[(self._place + shift) % self._size])
-            arrivals = self._exchange.exchange(self._shifted(shift), 1, sent, values.dtype)
+            arrivals = self._backend.stream(self._shifted(shift), sent, values.dtype)
             for (received,), chunk in zip(arrivals, total, strict=True):
                 chunk.add_(received)
         slices[self._place] = total.div_(self._size)
@@ -92,6 +95,6 @@ class Ring:
         """Send one slice, and then each chunk as soon as it has taken what has arrived."""
         count = slices.shape[1]
         chunks = [chunk for step in range(self._size) for chunk in slices[(first - step) % self._size]]
-        arrivals = self._exchange.exchange(self._edges, 1, chunks[:-count], slices.dtype, ahead=count)
+        arrivals = self._backend.stream(self._edges, chunks[:-count], slices.dtype, ahead=count)
         for (received,), chunk in zip(arrivals, chunks[count:], strict=True):
             take(chunk, received)

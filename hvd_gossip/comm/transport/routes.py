@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.allreduce import Sums
+from hvd_gossip.comm.transport.backend import Backend
 from hvd_gossip.comm.transport.base import Steps, Transport
-from hvd_gossip.comm.transport.batches import BatchTransport, finish, mean_steps
-from hvd_gossip.comm.transport.cliques import BatchCliqueTransport, MessageCliqueTransport
+from hvd_gossip.comm.transport.batches import BatchBackend, finish, mean_steps
+from hvd_gossip.comm.transport.cliques import CliqueTransport
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
-from hvd_gossip.comm.transport.groups import BatchGroupTransport, GroupTransport
+from hvd_gossip.comm.transport.groups import GroupTransport
 from hvd_gossip.comm.transport.messages import MessageTransport, NeighborAverage
+from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.torch_group import TorchGroup
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.graphs.topologies import derived
@@ -20,9 +24,15 @@ from hvd_gossip.mixing.base import Buffers
 __all__ = ["Routes", "direct_transport"]
 
 
+def create_backend(world: World, chunk_bytes: int, group: TorchGroup | None, is_direct: bool = False) -> Backend:
+    """Return a backend for a group of torch.distributed, or for MPI if there is no group."""
+    return BatchBackend(group) if group else MpiBackend(chunk_bytes, world.latency, is_direct)
+
+
 def direct_transport(graphs: DistGraphs, average: NeighborAverage, group: TorchGroup | None) -> Transport:
     """Return a transport that exchanges whole vectors along the edges of any graph; see `Routes` for the arguments."""
-    return BatchTransport(group, average.compression) if group else MessageTransport(graphs, average)
+    backend = create_backend(graphs.world, average.chunk_bytes, group, average.is_direct)
+    return MessageTransport(graphs, backend, average.compression)
 
 
 class Routes:
@@ -41,16 +51,10 @@ class Routes:
     def __init__(self, graphs: DistGraphs, average: NeighborAverage, group: TorchGroup | None) -> None:
         self.graphs = graphs
         self._is_compressed = average.compression is not None
-        self._cliques: Transport
-        self.groups: GroupTransport
-        if group:
-            self._cliques = BatchCliqueTransport(group, average.compression)
-            self.groups = BatchGroupTransport(group, graphs, average)
-        else:
-            self._cliques = MessageCliqueTransport(graphs, average)
-            # Groups stage the vectors of a device in main memory.
-            staged = NeighborAverage(average.chunk_bytes, average.compression, graphs.world.latency)
-            self.groups = GroupTransport(graphs, staged)
+        new_backend = partial(create_backend, graphs.world, average.chunk_bytes, group)
+        self._cliques = CliqueTransport(graphs, new_backend(average.is_direct), average.compression)
+        # Over MPI, groups always stage the vectors of a device in main memory.
+        self.groups = GroupTransport(graphs, new_backend, average.compression)
         # Where ranks go on without others, an allreduce would block the communicator of the whole job.
         needs_mean = graphs.world.size > derived.MAX_CLIQUE and not graphs.world.may_lose_ranks
         self._mean = MeanTransport(graphs.world, group) if needs_mean else None

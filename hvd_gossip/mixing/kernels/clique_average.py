@@ -1,7 +1,8 @@
-"""The arithmetic of an average in a clique, where each member computes one slice of the result for all members."""
+"""The arithmetic of a group average, where each member computes one slice of the result for all members."""
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Hashable, Mapping, Sequence
 
 import numpy as np
@@ -14,7 +15,37 @@ from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
 from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage, WeightedMean, rounded, weighted_average
 
-__all__ = ["CliqueAverage", "returned_dtype"]
+__all__ = ["CliqueAverage", "WireFormat", "returned_dtype"]
+
+
+class WireFormat(ABC):
+    """What the members of a group send, how the owner of a slice reduces it, and how they apply the result.
+
+    Attributes:
+        is_in_place: whether `reduce` writes into the member's values, and the other slices arrive there too. This saves
+            a copy. Otherwise an exchange that fails leaves each piece either averaged or unchanged.
+    """
+
+    is_in_place = False
+
+    def encode(self, values: Tensor) -> Tensor:
+        """Return the vector that a member sends for a piece of its real values; it is cut into almost equal slices."""
+        return values
+
+    @abstractmethod
+    def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
+        """Return the results of all g members for one slice as `[g, length]`, or as `[length]` if they are equal.
+
+        Args:
+            own: the owner's encoded slice.
+            parts: the encoded slice of each member, `[g, length]`. The owner's row is free for any use.
+            dtype: the real dtype of the members' vectors.
+        """
+
+    def apply(self, out: Tensor, own: Tensor, result: Tensor) -> None:
+        """Write the average of a member's own values, given what the owners have returned; `out` may be `own`."""
+        if result is not out:
+            out.copy_(result)
 
 
 def returned_dtype(topology: Topology, dtype: torch.dtype, compression: torch.dtype | None) -> torch.dtype:
@@ -26,11 +57,11 @@ def returned_dtype(topology: Topology, dtype: torch.dtype, compression: torch.dt
     return accumulation_dtype(dtype.to_real())
 
 
-class CliqueAverage:
-    """What the owner of a slice computes for the members of its clique.
+class CliqueAverage(WireFormat):
+    """The wire format of a clique: floating-point numbers, which may be rounded to 16 bits.
 
-    In a `Partition` it takes one mean for all. In other graphs it computes the row of each member as that member would,
-    so that results do not depend on the transport. With a compression Q it returns the corrections
+    In a `Partition` the owner takes one mean for all. In other graphs it computes the row of each member as that member
+    would, so that results do not depend on the transport. With a compression Q it returns the corrections
     `sum_j W[i, j] (Q(x_j) - Q(x_i))`, which the members add: a rounded mean would swallow small updates.
 
     Args:
@@ -54,29 +85,29 @@ class CliqueAverage:
             self._mean = WeightedMean(topology.weights[self.members].tolist())
         self._rows: dict[Hashable, CompiledMeans | list[WeightedAverage]] = {}
 
-    def dtypes(self, dtype: torch.dtype) -> tuple[torch.dtype, torch.dtype]:
-        """Return the dtypes in which values of `dtype` are sent to the owner of a slice, and returned by it."""
-        return sent_dtype(dtype, self._compression), returned_dtype(self._topology, dtype, self._compression)
+    def returned_dtype(self, dtype: torch.dtype) -> torch.dtype:
+        """Return the dtype of the results for vectors of `dtype`."""
+        return returned_dtype(self._topology, dtype, self._compression)
 
-    def compute(self, parts: Tensor, dtype: torch.dtype) -> Tensor:
-        """Return the results of all members as `[g, length]`, or as `[1, length]` if they are equal.
+    def encode(self, values: Tensor) -> Tensor:
+        return rounded(values, sent_dtype(values.dtype, self._compression))
 
-        Args:
-            parts: the slice of each member as it was sent, contiguous, `[g, length]`.
-            dtype: the real dtype of the members' vectors.
-        """
+    def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
+        parts[self.place].copy_(own)
+        return self._compute(parts, dtype)
+
+    def _compute(self, parts: Tensor, dtype: torch.dtype) -> Tensor:
         if self._mean is None:
             return self._compute_rows(parts, dtype)
         terms = parts.to(dtype)
-        mean = terms.new_empty(1, terms.shape[1])
-        self._mean.compute(mean[0], terms.unbind())
+        mean = terms.new_empty(terms.shape[1])
+        self._mean.compute(mean, terms.unbind())
         if parts.dtype == dtype:
             return mean
         corrections = torch.sub(mean, terms, out=terms)
         return rounded(corrections.view(-1), parts.dtype).view(parts.shape)
 
     def apply(self, out: Tensor, own: Tensor, result: Tensor) -> None:
-        """Write the average of a member's own values, given what the owners have returned; `out` may be `own`."""
         if sent_dtype(own.dtype, self._compression) == own.dtype:
             out.copy_(result)
         else:
@@ -92,12 +123,12 @@ class CliqueAverage:
         assert self._mean
         sent = sent_dtype(vectors[0].dtype, self._compression)
         if sent == vectors[0].dtype:
-            results = torch.empty_like(vectors[0])[None]
-            self._mean.compute(results[0], vectors)
+            results = torch.empty_like(vectors[0])
+            self._mean.compute(results, vectors)
         else:
-            results = self.compute(torch.stack([rounded(vector, sent) for vector in vectors]), vectors[0].dtype)
+            results = self._compute(torch.stack([rounded(vector, sent) for vector in vectors]), vectors[0].dtype)
         for place, out in outs.items():
-            self.apply(out, vectors[place], results[place % len(results)])
+            self.apply(out, vectors[place], results if results.dim() == 1 else results[place])
 
     def _compute_rows(self, parts: Tensor, dtype: torch.dtype) -> Tensor:
         results = torch.empty_like(parts, dtype=dtype)

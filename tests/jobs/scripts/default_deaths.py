@@ -19,8 +19,10 @@ from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.comm.mixers.overlap import BackgroundAverage, OverlapMixer
 from hvd_gossip.comm.runtime import failures, world
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
-from hvd_gossip.comm.transport import background_means, chunks, dist_graph, pieces, votes
+from hvd_gossip.comm.transport import background_means, chunks, dist_graph, group_average, votes
+from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
+from hvd_gossip.mixing.kernels.clique_average import CliqueAverage
 from hvd_gossip.torch.rank_feedback import RankFeedback, shared_part
 
 STEPS_BETWEEN_DEATHS = 8
@@ -32,11 +34,11 @@ POINTS = {
     "after the statistics": (RankFeedback, "_use"),
     "before the graph": (dist_graph, "check_edges"),
     "during the graph": (dist_graph, "sending_order"),
-    "before the messages": (chunks.NeighborExchange, "_start"),
+    "before the messages": (MpiBackend, "_start_chunk"),
     "after the messages": (chunks.Arrivals, "count"),
-    "before the scatter": (pieces.Piece, "scatter"),
-    "before the gather": (pieces.Piece, "gather"),
-    "after the gather": (pieces.Piece, "finish"),
+    "before the scatter": (group_average.Piece, "scatter"),
+    "before the gather": (group_average.Piece, "gather"),
+    "after the gather": (CliqueAverage, "apply"),
     "before posting": (SharedBuffers, "post_and_start"),
     "after reading": (SharedBuffers, "complete"),
     "before the background average": (OverlapMixer, "start"),

@@ -1,0 +1,172 @@
+"""The interface between averages and the libraries that carry their messages: MPI, NCCL and Gloo."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from itertools import repeat
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from hvd_gossip.comm.runtime.progress_thread import BufferProgress
+from hvd_gossip.comm.transport.base import Position, Steps, Transport
+from hvd_gossip.comm.transport.chunks import Edges, Neighbors
+from hvd_gossip.comm.transport.dist_graph import DistGraphs
+from hvd_gossip.comm.transport.staging import Staging
+from hvd_gossip.graphs import Row, Topology
+from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.utils import accelerator
+
+__all__ = ["TCP_PIECE_BYTES", "Backend", "BackendTransport", "Slices", "check_buffer"]
+
+TCP_PIECE_BYTES = 120_000
+"""Bytes of a piece over TCP, until the members have agreed on a size that fits their links."""
+MIN_SLICE_BYTES = 4 << 10
+"""Large cliques have larger pieces, so that the overhead of a message stays small."""
+
+
+def check_buffer(buffer: Tensor) -> None:
+    """Check that a buffer can be averaged in place.
+
+    Raises:
+        ValueError: the buffer is not a contiguous vector of floating-point numbers.
+    """
+    if buffer.dim() != 1 or not buffer.is_contiguous() or not (buffer.is_floating_point() or buffer.is_complex()):
+        raise ValueError(
+            f"Expected a contiguous vector of floats, but got a buffer of shape {tuple(buffer.shape)} and dtype "
+            f"{buffer.dtype}."
+        )
+
+
+class Slices(NamedTuple):
+    """The part of a contiguous tensor for each peer of an exchange, as positions in its flattened values."""
+
+    tensor: Tensor
+    begins: Sequence[int]
+    lengths: Sequence[int]
+
+
+class Backend(ABC):
+    """Carries the messages of one transport; ranks that are peers make their calls in the same order.
+
+    Attributes:
+        chunk_bytes: the largest message to one peer.
+        piece_bytes: the size of a clique's pieces, unless their slices would be very small or exceed a chunk.
+        lead_bytes: how far scatters run ahead of gathers, which bounds the memory of a group average.
+        messages: the number of messages that have been sent since it was last reset.
+        is_mpi: whether the backend uses graph communicators, and paces each vector separately.
+        needs_staging: whether the vectors of a device must be copied to main memory.
+        starts_all: whether an enqueued average must start all of its messages in its first step.
+    """
+
+    chunk_bytes: int
+    piece_bytes: int
+    lead_bytes: int
+    messages = 0
+    is_mpi = False
+    needs_staging = False
+    starts_all = False
+
+    @property
+    @abstractmethod
+    def waited(self) -> float:
+        """Seconds spent waiting for other ranks so far."""
+
+    @abstractmethod
+    def start(self, peers: Neighbors, sent: Slices, received: Slices) -> Callable[[], None]:
+        """Start to exchange one slice with each peer, and return a function that waits for the exchange."""
+
+    @abstractmethod
+    def stream(
+        self, peers: Neighbors, chunks: Sequence[Tensor], dtype: torch.dtype, ahead: int | None = None
+    ) -> Iterator[Sequence[Tensor]]:
+        """Send each chunk to all destinations as `dtype`, and yield the corresponding chunks of the sources.
+
+        No chunk may be longer than the first. A chunk may be overwritten once its counterparts have been yielded. At
+        most `ahead` chunks are in flight (default: as many as suit the network).
+        """
+
+    def piece_lengths(self, peers: Neighbors, vector: Tensor, itemsize: int) -> Iterator[int]:
+        """Return the lengths of the pieces in which a clique averages a vector; all members get the same lengths."""
+        members = peers.degrees[0] + 1
+        return repeat(members * (self._slice_bytes(self.piece_bytes, members) // itemsize))
+
+    def _slice_bytes(self, piece_bytes: int, members: int) -> int:
+        return min(self.chunk_bytes, max(MIN_SLICE_BYTES, piece_bytes // members))
+
+    def in_flight(self) -> int:
+        """Return how many exchanges may be in progress; with two, one travels while the other is computed."""
+        return 2
+
+
+class BackendTransport(Transport):
+    """A transport that writes its average once, as `_steps`, and runs it on any backend.
+
+    Messages travel along this rank's `_row` of the graph `_edges`, both of which `prepare` sets.
+    """
+
+    _edges: Topology
+    _row: Row
+
+    def __init__(self, graphs: DistGraphs, backend: Backend) -> None:
+        self._graphs = graphs
+        self._backend = backend
+        self._staging = Staging()
+
+    @property
+    def waited(self) -> float:
+        return self._backend.waited
+
+    def connect(self, topology: Topology) -> None:
+        if self._backend.is_mpi:
+            self._graphs[topology]
+
+    def _peers(self, x: Buffers) -> Neighbors:
+        if not self._backend.is_mpi:
+            return self._graphs.edges(self._edges, self._row)
+        # Building a communicator is collective, so it waits until a round that really mixes.
+        return self._graphs.neighbors(self._edges, self._row, sum([vector.nbytes for vector in x]))
+
+    @abstractmethod
+    def _steps(self, peers: Neighbors, x: Buffers, out: Buffers, starts_all: bool = False) -> Iterator[Position]:
+        """Write `out <- W x`, and yield the position up to which `out` is ready."""
+
+    def average(self, x: Buffers, out: Buffers, progress: BufferProgress | None = None) -> int:
+        for buffer in x:
+            check_buffer(buffer)
+        peers = self._peers(x)
+        self.has_connections = not isinstance(peers, Edges)
+        self._backend.messages = 0
+        if self._backend.needs_staging and any(map(accelerator.is_on_device, x)):
+            steps = self._staged_steps(peers, x, out)
+        else:
+            steps = self._steps(peers, x, out)
+        for index, length in steps:
+            if progress:
+                accelerator.wait(out[index])
+                progress.report(index, length)
+        return self._backend.messages
+
+    def _staged_steps(self, peers: Neighbors, x: Buffers, out: Buffers) -> Iterator[Position]:
+        for index, (buffer, result) in enumerate(zip(x, out, strict=True)):
+            with self._staging.staged(buffer, result) as values:
+                is_staged = values is not buffer
+                for _, length in self._steps(peers, [values], [values if is_staged else result]):
+                    # Staged values reach their device all at once.
+                    if not is_staged:
+                        yield index, length
+            yield index, len(buffer)
+
+    def steps(self, x: Buffers, out: Buffers) -> Steps:
+        for buffer in x:
+            check_buffer(buffer)
+        messages = 0
+        self._backend.messages = 0
+        for position in self._steps(self._peers(x), x, out, self._backend.starts_all):
+            messages += self._backend.messages
+            yield position
+            # Other averages may have used the backend in the meantime.
+            self._backend.messages = 0
+        return messages

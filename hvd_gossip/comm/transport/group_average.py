@@ -1,0 +1,173 @@
+"""The average of a group by reduce-scatter and allgather: each of g members sends `2 (g - 1)/g` of its vector.
+
+A vector is averaged piece by piece, and each member owns one slice of every piece. In a *scatter* the members send the
+slices to their owners, and in a *gather* the owners return the results. Scatters run some pieces ahead of gathers, so
+that the network stays busy while the owners compute. A `WireFormat` defines the arithmetic, and a `Backend` carries
+the slices.
+
+Source: Rabenseifner, Optimization of Collective Reduction Operations (2004), doi:10.1007/978-3-540-24685-5_1.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from torch import Tensor
+
+from hvd_gossip.comm.transport.backend import Backend, Slices
+from hvd_gossip.comm.transport.base import Position
+from hvd_gossip.comm.transport.chunks import Neighbors
+from hvd_gossip.mixing.dtypes import as_real
+from hvd_gossip.mixing.kernels.clique_average import WireFormat
+
+__all__ = ["Group", "Piece", "cut", "group_average"]
+
+
+class Group(NamedTuple):
+    """The members of a group, identified by their places from 0 to `size - 1`.
+
+    Attributes:
+        size: the number of members.
+        owners: the number of slices; members at later places own an empty slice.
+        place: the place of this rank.
+        sources: the places of the other members, in the order of their ranks.
+        destinations: their places in the order in which this rank sends to them.
+    """
+
+    size: int
+    owners: int
+    place: int
+    sources: Sequence[int]
+    destinations: Sequence[int]
+
+
+class Piece:
+    """A piece of a vector, and the memory of its scatter and its gather.
+
+    Attributes:
+        wire_format: the arithmetic.
+        values: the real values of this rank.
+        out: where their average is written; it may be `values`.
+        end: the position up to which the result is ready after this piece.
+        own: the encoded slice that this rank owns.
+        received: where the current exchange arrives.
+        is_scattered: whether the scatter has ended.
+    """
+
+    own: Tensor
+    received: Tensor
+    is_scattered = False
+
+    def __init__(self, wire_format: WireFormat, values: Tensor, out: Tensor, end: Position) -> None:
+        self.wire_format = wire_format
+        self.values = values
+        self.out = out
+        self.end = end
+
+    def scatter(self, group: Group, encoded: Tensor) -> tuple[Slices, Slices]:
+        """Return what this rank sends to the owners, and where it receives its own slice of every member."""
+        length = encoded.numel()
+        self._bounds = [length * place // group.owners for place in range(group.owners)]
+        self._bounds += [length] * (group.size + 1 - group.owners)
+        self._owned = slice(self._bounds[group.place], self._bounds[group.place + 1])
+        self.own = encoded[self._owned]
+        self.received = encoded.new_empty(group.size, self.own.numel())
+        return self._slices(encoded, group.destinations), rows(self.received, group.sources)
+
+    def gather(self, group: Group, results: Tensor) -> tuple[Slices, Slices]:
+        """Return what this rank sends to the members, and where it receives the results of the other owners."""
+        del self.own
+        if self.wire_format.is_in_place:
+            self.received = self.values
+        else:
+            self.received = results.new_empty(self._bounds[-1])
+            self.received[self._owned].copy_(results if results.dim() == 1 else results[group.place])
+        return rows(results, group.destinations), self._slices(self.received, group.sources)
+
+    def complete(self, wait: Callable[[], None]) -> bool:
+        """Wait for the current exchange; after the gather, write the average and return True."""
+        wait()
+        if not self.is_scattered:
+            self.is_scattered = True
+            return False
+        self.wire_format.apply(self.out, self.values, self.received)
+        return True
+
+    def _slices(self, vector: Tensor, places: Sequence[int]) -> Slices:
+        begins = [self._bounds[place] for place in places]
+        return Slices(vector, begins, [self._bounds[place + 1] - self._bounds[place] for place in places])
+
+
+def rows(tensor: Tensor, places: Sequence[int]) -> Slices:
+    """Return the rows of a matrix for the members at these places, or a whole vector for each of them."""
+    length = tensor.shape[-1]
+    stride = 0 if tensor.dim() == 1 else length
+    return Slices(tensor, [place * stride for place in places], [length] * len(places))
+
+
+def cut(wire_format: WireFormat, index: int, buffer: Tensor, out: Tensor, lengths: Iterator[int]) -> Iterator[Piece]:
+    """Yield the pieces of the buffer with this index; `lengths` count real numbers."""
+    values = as_real(buffer)
+    length = values.numel()
+    begin = 0
+    while begin < length:
+        end = begin + next(lengths)
+        piece = values if begin == 0 and end >= length else values[begin:end]
+        result = piece if out is buffer else as_real(out)[begin:end]
+        yield Piece(wire_format, piece, result, (index, end // 2 if buffer.dtype.is_complex else end))
+        begin = end
+
+
+def group_average(
+    backend: Backend, peers: Neighbors, group: Group, runs: Iterable[Iterable[Piece]], starts_all: bool = False
+) -> Iterator[Position]:
+    """Average pieces with the other members of a group, and yield the position up to which the result is ready.
+
+    The pieces of one run are pipelined, and a run begins when the previous run has ended.
+
+    With `starts_all`, which requires a single run, the first step lasts until all exchanges have been started. It has
+    to wait for the scatters, because a rank may ask for its result much later than its peers need its gathers. The
+    gathers then travel while the caller computes.
+    """
+    pending: deque[tuple[Piece, Callable[[], None]]] = deque()
+    for pieces in runs:
+        for piece, is_gather in call_order(pieces, backend.lead_bytes):
+            has_limit = not (starts_all and is_gather)
+            while (is_gather and not piece.is_scattered) or (
+                has_limit and pending and len(pending) >= backend.in_flight()
+            ):
+                oldest, wait = pending.popleft()
+                if oldest.complete(wait) and not starts_all:
+                    yield oldest.end
+            if is_gather:
+                results = piece.wire_format.reduce(piece.own, piece.received, piece.values.dtype)
+                sent, received = piece.gather(group, results)
+            else:
+                sent, received = piece.scatter(group, piece.wire_format.encode(piece.values))
+            pending.append((piece, backend.start(peers, sent, received)))
+        if starts_all:
+            yield 0, 0
+        while pending:
+            oldest, wait = pending.popleft()
+            if oldest.complete(wait):
+                yield oldest.end
+
+
+def call_order(pieces: Iterable[Piece], lead_bytes: int) -> Iterator[tuple[Piece, bool]]:
+    """Yield each piece for its scatter (False) and its gather (True); scatters lead by so many bytes, or two pieces.
+
+    The order depends on no timing, because all members must start their collectives in the same order.
+    """
+    scattered: deque[Piece] = deque()
+    nbytes = 0
+    for piece in pieces:
+        while len(scattered) >= 2 and nbytes >= lead_bytes:
+            nbytes -= scattered[0].values.nbytes
+            yield scattered.popleft(), True
+        scattered.append(piece)
+        nbytes += piece.values.nbytes
+        yield piece, False
+    while scattered:
+        yield scattered.popleft(), True

@@ -77,21 +77,21 @@ class AdaptiveGroups(DPSGD):
 
         # 2. Choose the groups. This comes before the update, which has to keep its result if a correction follows.
         groups = controller.groups
-        share = momentum_share(controller, groups, feedback.size)
-        feedback.prepare_average(share if controller.averages_now else 0.0)
+        averages_now = controller.averages_now
+        feedback.prepare_average(momentum_share(controller, groups, feedback.size) if averages_now else 0.0)
 
         # 3. Update. The feedback loop samples the replica around the optimizer's step, and applies the gain.
         local.update()
 
-        # 4. Average later or now. With a period above 1, some steps do neither.
-        if controller.delays:
-            set_partition(mixer, *groups)
-            mix_early(mixer, x)
-        elif controller.averages_now:
+        # 4. Average now or later. With a period above 1, some steps do neither.
+        if averages_now:
             set_partition(mixer, *groups)
             mix_last(mixer, x)
             # 5. Correct the momentum. With overlap, the average arrives only in the next forward pass.
             local.when_averaged(feedback.correct_momentum)
+        elif controller.delays:
+            set_partition(mixer, *groups)
+            mix_early(mixer, x)
         return state
 
     def __init_subclass__(cls, **options: Any) -> None:

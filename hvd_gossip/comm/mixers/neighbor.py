@@ -47,6 +47,9 @@ if TYPE_CHECKING:
 
 __all__ = ["NeighborMixer"]
 
+Graphs = Callable[[int, int], Topology]
+"""Returns the graph of a round at a stage of training: the epoch of a schedule, or the level of a `GroupCycle`."""
+
 
 class Channel:
     """The transports for one kind of vector: the bound parameters, or all other vectors.
@@ -69,11 +72,11 @@ class Channel:
         self.current = self.routes.find(topology, self.direct) if is_sliced else self.direct
         self.current.prepare(topology, row)
 
-    def connect(self, graph_of: Callable[[int], Topology], round: int) -> None:
+    def connect(self, graphs: Graphs, round: int, stage: int) -> None:
         """Build the communicator of a later round."""
         # Errors are raised, and failures of ranks noticed, when that round comes.
         with contextlib.suppress(ValueError, RuntimeError):
-            topology = graph_of(round)
+            topology = graphs(round, stage)
             self.routes.find(topology, self.direct).connect(topology)
 
 
@@ -145,7 +148,7 @@ class NeighborMixer(RankMixer):
         self._row_of = lru_cache(maxsize=CACHED_GRAPHS)(lambda topology: topology.row(world.rank))
         self._topology: Topology | None = None
         self._row: Row
-        self._graph_of: Callable[[int], Topology]
+        self._next_round: tuple[Graphs, int, int]
         self._is_sliced = False
         self._round = 0
         self._rounds_begun = 0
@@ -232,20 +235,19 @@ class NeighborMixer(RankMixer):
         return self.choice.pool(self.schedule, replica)
 
     def set_round(self, round: int, epoch: int) -> None:
-        schedule = self._of_ranks
-        self._begin_round(round, lambda round: schedule(round, epoch))
+        self._begin_round(self._of_ranks, round, epoch)
 
     def set_partition(self, round: int, level: int) -> None:
-        cycle = cast("GroupCycle", self.schedule)
-        self._begin_round(round, lambda round: cycle.partition(round, level))
+        self._begin_round(cast("GroupCycle", self.schedule).partition, round, level)
 
-    def _begin_round(self, round: int, graph_of: Callable[[int], Topology]) -> None:
+    def _begin_round(self, graphs: Graphs, round: int, stage: int) -> None:
         start = self.traffic.start()
-        self.wait_for_graph()
+        if self._connecting:
+            self.wait_for_graph()
         self._round = round
-        self._graph_of = graph_of
+        self._next_round = graphs, round + 1, stage
         self._rounds_begun += 1
-        topology, row = self._look_up(self._pooled(round))
+        topology, row = self._look_up(graphs, self._pooled(round), stage)
         # Schedules return the same object for the same graph, so nothing is prepared twice.
         if topology is not self._topology:
             self._topology = topology
@@ -253,10 +255,10 @@ class NeighborMixer(RankMixer):
             self._prepare(topology)
         self.traffic.stop(start)
 
-    def _look_up(self, round: int) -> tuple[Topology, Row]:
+    def _look_up(self, graphs: Graphs, round: int, stage: int) -> tuple[Topology, Row]:
         """Return the graph of a round, and this rank's row of it."""
         if type(self._of_ranks) is not ShuffledSchedule:
-            topology = self._graph_of(round)
+            topology = graphs(round, stage)
             return topology, self._row_of(topology)
         if round not in self._drawn:
             self._drawn = self._of_ranks.rows_ahead(round, self.world.rank)
@@ -269,17 +271,16 @@ class NeighborMixer(RankMixer):
         if self.bound is not None:
             self._parameters.prepare(topology, self._row, self._is_sliced)
 
-    def _connect_ahead(self, buffers: Buffers, transport: Transport) -> None:
+    def _connect_ahead(self, buffers: Buffers) -> None:
         """After an average, build the next round's communicator while this rank computes."""
         is_bound = buffers is self.bound
-        needs_new_graph = transport.has_connections and self.schedule.period != 1
         # Building a communicator is collective, so all ranks must begin it at the same point of the step. With
         # overlap, they may start their other averages at different times, and only that of the parameters will do.
         is_common_point = is_bound or not self._overlap
-        if needs_new_graph and is_common_point and self.thread:
+        if self.schedule.period != 1 and is_common_point and self.thread:
             # This is chosen here, because `unbind` may replace it before the thread runs, on some ranks only.
             channel = self._parameters if is_bound else self._vectors
-            self._connecting = self.thread.submit(channel.connect, self._graph_of, self._round + 1)
+            self._connecting = self.thread.submit(channel.connect, *self._next_round)
 
     def wait_for_graph(self) -> None:
         """Wait for the communicator that is being built: MPI's calls on a communicator have one order on all ranks."""
@@ -297,16 +298,19 @@ class NeighborMixer(RankMixer):
         if self.size == 1 or self._topology is None:
             return
         transport = self.transport_of(buffers)
-        self._wait_until_free(transport)
+        if self._running:
+            self._wait_until_free(transport)
         self.world.check_in_use()
         with profile_range("exchange"):
             start = self.traffic.start()
-            self.wait_for_graph()
+            if self._connecting:
+                self.wait_for_graph()
             with self._waiting_for:
                 messages = transport.average(buffers, buffers)
             self.traffic.stop(start)
-            self._count_average(buffers, messages)
-            self._connect_ahead(buffers, transport)
+        self._count_average(buffers, messages)
+        if transport.has_connections:
+            self._connect_ahead(buffers)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         self._wait_until_free(None)
@@ -417,7 +421,8 @@ class NeighborMixer(RankMixer):
     def _complete(self, work: BackgroundAverage, messages: int) -> None:
         if work.transport:
             self._count_average(work.buffers, messages)
-            self._connect_ahead(work.buffers, work.transport)
+            if work.transport.has_connections:
+                self._connect_ahead(work.buffers)
         else:
             self._count_mean(work.buffers)
 

@@ -118,9 +118,11 @@ class OptimizerRunner(Runner):
         self.resources = resources
         self._world = resources.world
         self._mixers = mixers
+        self._has_background = mixers is not None and mixers.has_background
         self._overlap = overlap and self._has_background
         is_averaged = self._world.size > 1 and not self.algorithm.centralized
         self.parameters = OptimizerParameters(optimizer, names, self._world, is_averaged)
+        self.kept_weights = self.parameters.kept_weights
         self._gradients = GradientExchange(self.parameters, scale)
         self.pending = PendingWork(mixer, self.algorithm.name, self._world)
         weakref.finalize(self, self.pending.release).atexit = False
@@ -483,20 +485,11 @@ class OptimizerRunner(Runner):
     def buffers(self) -> Buffers:
         return self.parameters.flat.buffers
 
-    @property
-    def kept_weights(self) -> KeptWeights:
-        """The weights that the optimizer keeps besides the parameters."""
-        return self.parameters.kept_weights
-
     def learning_rates(self) -> LearningRates:
         return self.parameters.learning_rates()
 
     def state_tensors(self) -> StateTensors:
         return self.parameters.state_tensors()
-
-    @property
-    def _has_background(self) -> bool:
-        return self._mixers is not None and self._mixers.has_background
 
     @property
     def algorithm_mixer(self) -> Mixer:

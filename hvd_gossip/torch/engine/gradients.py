@@ -50,6 +50,8 @@ class GradientExchange:
         """
         if self._flat is None:
             self._flat = self._parameters.flat.build_gradients()
+        parameters = self._parameters.tensors if is_shared else []
+        with_graph = [(p, p.grad) for p in parameters if p.grad is not None and p.grad.requires_grad]
         buffers = self._flat.gather()
         self.shared_overflow.before_average(buffers, overflow)
         transform(buffers if is_shared else self._flat.values)
@@ -58,3 +60,8 @@ class GradientExchange:
         if is_shared:
             self.shared_overflow.after_average(buffers)
         self._flat.scatter(is_shared)
+        # Optimizers such as AdaHessian differentiate the gradients of `backward(create_graph=True)` again.
+        for parameter, gradient in with_graph:
+            assert parameter.grad is not None
+            gradient.data = parameter.grad.clone()
+            parameter.grad = gradient

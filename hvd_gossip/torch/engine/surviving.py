@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import torch
-
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.transport.background_means import Guard
-from hvd_gossip.comm.transport.broadcast import broadcast_
+from hvd_gossip.torch.engine.equal_replicas import copy_replica
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 
 __all__ = ["SurvivingRunner"]
@@ -58,18 +56,9 @@ class SurvivingRunner(OptimizerRunner):
         steps = self._world.allgather(self.step_count)
         self.rejoin_step = max(steps)
         if self.shares_gradients:
-            self._copy_replica(steps.index(max(steps)))
+            copy_replica(self._world, self.optimizer, self.parameters.tensors, steps.index(max(steps)))
         self.replace_mixer(mixer)
         self._flatten(self.parameters.find_trained())
         if self._rank_feedback:
             with self.resources.collect():
                 self._rank_feedback.recover(self._guard)
-
-    def _copy_replica(self, rank: int) -> None:
-        """Give all ranks the parameters of one of them, and the state of its optimizer."""
-        world, optimizer = self._world, self.optimizer
-        with self.flat as x:
-            for buffer in x:
-                broadcast_(world, buffer, rank)
-        state = torch.optim.Optimizer.state_dict(optimizer) if world.rank == rank else None
-        torch.optim.Optimizer.load_state_dict(optimizer, world.bcast(state, rank))

@@ -1,0 +1,156 @@
+"""Replicas that average only their gradients never come closer, so they have to be made equal."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, MutableMapping, Sequence
+from numbers import Number
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from hvd_gossip.algorithms.kept_weights import find_tensors
+from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.background_means import Guard
+from hvd_gossip.comm.transport.broadcast import broadcast_
+from hvd_gossip.torch.checksums import checksum
+from hvd_gossip.torch.engine.trained_parameters import parameters_of
+from hvd_gossip.utils.torch_internals import tree_map
+from hvd_gossip.utils.user_warning import warn_user
+
+__all__ = ["EqualReplicas", "copy_replica"]
+
+FIRST_CHECKS = 2
+"""Replicas are compared before so many first steps. Optimizer states that differ show only after an update."""
+CHECKED_EVERY = 100
+"""Steps between later comparisons, each of which reads all parameters."""
+
+
+class EqualReplicas:
+    """Compares the replicas at times, and replaces them by one of them if they differ.
+
+    Gossip brings replicas together whatever has set them apart. Scripts that were written for it may therefore never
+    broadcast their parameters, or change them on some ranks only.
+
+    Args:
+        world: the ranks.
+    """
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        # The runner's step count will not do, because one rank alone may load another one.
+        self._steps = 0
+        self._is_due = True
+        self._states_differ = False
+        self._has_warned = False
+
+    def restart(self, states_differ: bool = False) -> None:
+        """Compare the replicas before the next step. If the optimizers' states differ, copy a replica in any case."""
+        self._steps = 0
+        self._is_due = True
+        self._states_differ |= states_differ
+
+    def begin_step(self, optimizer: Optimizer, parameters: Sequence[Tensor], step_count: int, guard: Guard) -> None:
+        """Make the replicas equal if a comparison is due. The first rank with the highest `step_count` is copied."""
+        if self._is_due and self._world.size > 1 and guard(lambda: self._equalize(optimizer, parameters, step_count)):
+            self._is_due = False
+            self._states_differ = False
+
+    def end_step(self) -> None:
+        """Count a step."""
+        self._steps += 1
+        self._is_due = self._steps < FIRST_CHECKS or self._steps % CHECKED_EVERY == 0
+
+    def _equalize(self, optimizer: Optimizer, parameters: Sequence[Tensor], step_count: int) -> bool:
+        own = (step_count, hash(tuple(map(checksum, parameters))), self._states_differ)
+        counts, checksums, states_differ = zip(*self._world.allgather(own), strict=True)
+        if len(set(checksums)) == 1 and len(set(counts)) == 1 and not any(states_differ):
+            return True
+        root = counts.index(max(counts))
+        copy_replica(self._world, optimizer, parameters, root)
+        if self._steps >= CHECKED_EVERY and self._world.rank == 0 and not self._has_warned:
+            self._has_warned = True
+            warn_user(
+                f"The replicas have drifted apart although their gradients are averaged, so all ranks continue from "
+                f"the replica of rank {root}. Learning rates, writes to parameters and the random numbers of "
+                f"{type(optimizer).__name__} must be the same on all ranks. Otherwise, use "
+                'algorithm="adaptive_groups".',
+                RuntimeWarning,
+            )
+        return True
+
+
+@torch.no_grad()
+def copy_replica(world: World, optimizer: Optimizer, parameters: Sequence[Tensor], root: int) -> None:
+    """Give all ranks the parameters of one of them, and the state of its optimizer.
+
+    This does not use `load_state_dict`, which would round float32 master weights to the dtype of their parameters.
+    """
+    for parameter in parameters:
+        broadcast_(world, parameter.data, root)
+    optimizers = dict(inner_optimizers(optimizer))
+    for name in common_keys(world, list(optimizers)):
+        copy_state(world, optimizers[name], root)
+    # Master weights may also be attributes of the optimizer, or entries of its groups.
+    found = find_tensors(optimizer)
+    kept = {(name, len(pairs)): pairs for name, pairs in found.items() if name.startswith(("self.", "param_groups."))}
+    for key in common_keys(world, list(kept)):
+        for _, tensor in kept[key]:
+            broadcast_(world, tensor, root)
+
+
+def common_keys(world: World, keys: list[Any]) -> list[Any]:
+    """Return the keys that all ranks have, in the same order on all of them."""
+    return sorted(set(keys).intersection(*world.allgather(keys)))
+
+
+def inner_optimizers(optimizer: Optimizer) -> Iterator[tuple[str, Optimizer]]:
+    """Yield an optimizer and those that it wraps, by name. One that has only this rank's share is left out."""
+    yield "", optimizer
+    for name, value in vars(optimizer).items():
+        if isinstance(value, Optimizer) and len(parameters_of(value)) == len(parameters_of(optimizer)):
+            yield name, value
+
+
+def copy_state(world: World, optimizer: Optimizer, root: int) -> None:
+    """Copy the state of each parameter, and the numbers in the groups, where some optimizers keep their step size."""
+    for group in optimizer.param_groups:
+        numbers = {name: value for name, value in group.items() if isinstance(value, Number | Tensor)}
+        assign_entries(group, receive(world, numbers, root), torch.device("cpu"))
+    state: Any = getattr(optimizer, "state", {})
+    for parameter in parameters_of(optimizer):
+        entries = receive(world, state.get(parameter, {}), root)
+        if entries:
+            assign_entries(state.setdefault(parameter, {}), entries, parameter.device)
+        else:
+            state.pop(parameter, None)
+
+
+def receive(world: World, entries: dict[str, Any], root: int) -> dict[str, Any]:
+    """Return the entries of the root, with their tensors in main memory."""
+
+    def pack(value: Any) -> Any:
+        return local_values(value).to("cpu", copy=True) if isinstance(value, Tensor) else value
+
+    return world.bcast(tree_map(pack, entries) if world.rank == root else None, root)
+
+
+def assign_entries(own: MutableMapping[str, Any], entries: dict[str, Any], device: torch.device) -> None:
+    """Write entries into a dictionary. Tensors are overwritten where possible, since others may refer to them."""
+
+    def unpack(value: Any) -> Any:
+        # PyTorch keeps step counts in main memory.
+        return value.to(device) if isinstance(value, Tensor) and value.dim() else value
+
+    for name, value in entries.items():
+        old = own.get(name)
+        if isinstance(old, Tensor) and isinstance(value, Tensor) and local_values(old).shape == value.shape:
+            local_values(old).copy_(value)
+        else:
+            own[name] = tree_map(unpack, value)
+
+
+def local_values(tensor: Any) -> Tensor:
+    """Return this rank's part of a sharded tensor, and any other tensor as it is."""
+    return tensor.to_local() if hasattr(tensor, "to_local") else tensor

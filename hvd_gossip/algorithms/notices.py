@@ -1,4 +1,4 @@
-"""What users are told about the gain: the start-up line, and the warning that an optimizer would need it."""
+"""What users are told about the method: the start-up line, and the warning that an optimizer would need the gain."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["describe_method", "warn_of_short_steps"]
+__all__ = ["describe_fallback", "describe_method", "warn_of_short_steps"]
 
 
 def describe_method(
@@ -22,6 +22,14 @@ def describe_method(
         delay = "; averages may arrive one step late (adaptive_groups:delay=false prevents that)" if may_delay else ""
         return f"algorithm {algorithm.name} ({old_default} gives the previous default); {gain}{delay}"
     return f"algorithm {algorithm.name}; {gain}"
+
+
+def describe_fallback(optimizer: torch.optim.Optimizer) -> str:
+    """Return the start-up line of the default if it averages gradients."""
+    reason = f"the default has no tested rule for {type(optimizer).__name__}"
+    if optimizer_kinds.has_tested_rule(optimizer):
+        reason = "the loaded state was trained that way"
+    return f'averaging gradients as Horovod does, since {reason} (algorithm="adaptive_groups" gossips anyway)'
 
 
 def describe_gain(optimizer: torch.optim.Optimizer) -> str:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, cast
 
 from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named
-from hvd_gossip.algorithms.dpsgd import DPSGD
+from hvd_gossip.algorithms.fallback import ConstantFeedback, Fallback
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.solo import Solo
@@ -20,7 +20,7 @@ from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.traffic import Traffic
 
-__all__ = ["Runner", "began_with_dpsgd", "needs_feedback_loop", "prepare_schedule"]
+__all__ = ["Runner", "needs_feedback_loop", "prepare_schedule"]
 
 
 class Runner(ABC):
@@ -39,7 +39,8 @@ class Runner(ABC):
         epoch: the epoch that the user has set, for graphs that change with it.
         observers: functions that are called in each step, between the local update and the average that follows.
         feedback: has the current `group_size`, `period`, `gain` and `excess_loss`. It is None with a single replica,
-            and unless the algorithm is `adaptive_groups` or has `gain=true`.
+            and unless the algorithm is `adaptive_groups` or has `gain=true`. If the default averages gradients, it has
+            constant values and is false.
     """
 
     def __init__(self, algorithm: Algorithm, mixer: Mixer) -> None:
@@ -76,6 +77,11 @@ class Runner(ABC):
         return self.mixer
 
     @property
+    def is_fallback(self) -> bool:
+        """Whether the default averages gradients, because it has no tested rule for the optimizer."""
+        return isinstance(self.requested_algorithm, Fallback)
+
+    @property
     def may_delay(self) -> bool:
         """Whether a step may leave its average to the next one."""
         return bool(self.feedback and self.feedback.may_delay)
@@ -90,7 +96,7 @@ class Runner(ABC):
         """Create or restore the algorithm's state if there is none, and select the graph of this step."""
         if not self._state.is_created:
             self._state.create(self.algorithm, self.buffers)
-        if not self.algorithm.chooses_groups:
+        if not (self.algorithm.chooses_groups or self.is_fallback):
             self.algorithm_mixer.set_round(self.algorithm.round_of(self.step_count), self.epoch)
 
     def transform_gradient(self, g: Buffers) -> None:
@@ -124,19 +130,26 @@ class Runner(ABC):
         return observed_update
 
     def _switch_algorithm(self, algorithm: Algorithm, feedback: Feedback | None) -> None:
-        """Continue with the default or with D-PSGD in its place. Neither has a state that needs to be converted."""
+        """Continue with another of the default's methods. None of them has a state that needs to be converted."""
         if self.feedback:
             self._past_traffic = self._past_traffic.plus(self.feedback.traffic)
             self.feedback.traffic = Traffic()
         self.requested_algorithm = algorithm
         self.algorithm = algorithm if self.mixer.size > 1 else Solo()
         self.feedback = feedback
+        self._show_constant_feedback()
+
+    def _show_constant_feedback(self) -> None:
+        """Let scripts that monitor the default read `feedback` under the fallback too."""
+        if isinstance(self.algorithm, Fallback):
+            self.feedback = cast("Feedback", ConstantFeedback(self.mixer.size))
 
     def replace_mixer(self, mixer: Mixer) -> None:
         """Average with another mixer from now on, and reset the algorithm's state."""
         self._past_traffic = self._past_traffic.plus(self.mixer.traffic)
         self.mixer = mixer
         self.reset_state()
+        self._show_constant_feedback()
 
     def reset_state(self, packed: Any = None) -> None:
         """Drop the algorithm's state. The next step starts with a new one, or with a saved one."""
@@ -153,11 +166,6 @@ class Runner(ABC):
         self.step_count = int(state.get("step_count", 0))
         self.epoch = int(state.get("epoch", 0))
         self.reset_state(state.get("algorithm"))
-
-
-def began_with_dpsgd(state: Mapping[str, Any]) -> bool:
-    """Return whether a state was saved by D-PSGD. That was the default of earlier releases, which saved no name."""
-    return bool(state) and state.get("method", DPSGD.name) == DPSGD.name
 
 
 def needs_feedback_loop(algorithm: Algorithm) -> bool:

@@ -13,10 +13,11 @@ from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.adaptive_groups import choose_algorithm
 from hvd_gossip.algorithms.base import LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of
+from hvd_gossip.algorithms.fallback import build_default, choose_default, method_to_continue
 from hvd_gossip.algorithms.feedback.loop import Feedback
-from hvd_gossip.algorithms.notices import warn_of_short_steps
+from hvd_gossip.algorithms.notices import describe_fallback, warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors
-from hvd_gossip.algorithms.runner import Runner, began_with_dpsgd, needs_feedback_loop, prepare_schedule
+from hvd_gossip.algorithms.runner import Runner, needs_feedback_loop, prepare_schedule
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.mixing.background_means import SimulatedMeans
@@ -27,9 +28,12 @@ from hvd_gossip.sim.gradients import Gradients, Loss, cross_entropy
 from hvd_gossip.sim.optimizers import LocalOptimizers, OptimizerFactory
 from hvd_gossip.sim.stack import Stack, recurrent_module
 from hvd_gossip.utils import spec_string
+from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.torch_internals import Dropout
 
 __all__ = ["Simulator", "build_mixer"]
+
+logger = get_logger(__name__)
 
 RANDOMNESS = ("ranks", "different")
 
@@ -46,7 +50,8 @@ class Simulator(Runner):
         graph: a spec string such as "ring", a `Topology`, or a `Schedule`. "auto" selects "exponential" for algorithms
             that need a graph.
         algorithm: a spec string (see `hvd_gossip.algorithms`) or an `Algorithm`. "auto" selects "adaptive_groups", or
-            "dpsgd" if a graph or group size is given or a "dpsgd" checkpoint is loaded.
+            "dpsgd" if a graph or group size is given or a "dpsgd" checkpoint is loaded. As on ranks, it averages
+            gradients if it has no tested rule for the optimizer.
         compression: the dtype that exchanged values are rounded to: torch.bfloat16, torch.float16, or None.
         group_size: the number of consecutive replicas that form a group, or None for no groups. The replicas of a group
             hold their mean, and the graph connects groups instead of replicas.
@@ -106,11 +111,15 @@ class Simulator(Runner):
         self._is_default = is_auto(algorithm) and method.chooses_groups
         self._prefers_delay = False
         self.feedback = self._build_feedback(method)
+        self._continued: str | None = None
+        self._has_stepped = False
+        self._follow_default()
 
     def prefer_delay(self) -> None:
         """Before the first step, let the default algorithm delay averages as it does with `overlap` between nodes."""
         self._prefers_delay = True
-        self.feedback = self._build_feedback(self.requested_algorithm)
+        if self.feedback:
+            self.feedback = self._build_feedback(self.requested_algorithm)
 
     def _build_feedback(self, method: Algorithm) -> Feedback | None:
         if self.n == 1 or not needs_feedback_loop(method):
@@ -149,6 +158,8 @@ class Simulator(Runner):
         """
         losses = self.gradients.compute(batches)
         with torch.no_grad():
+            if not self._has_stepped:
+                self._begin_training()
             self.begin_step()
             if self.algorithm.capabilities.uses_gradient:
                 self.transform_gradient(self.gradients.values)
@@ -156,6 +167,17 @@ class Simulator(Runner):
             self.finish_step(partial(self.optimizers.update, self.feedback))
             self.optimizers.follow_averages()
         return losses
+
+    def _begin_training(self) -> None:
+        """Settle the method, since the script may have set `normalizes_gradients` in the meantime."""
+        self._follow_default()
+        self._has_stepped = True
+        self._continued = self.requested_algorithm.name
+        if self.is_fallback and self.n > 1:
+            logger.info(describe_fallback(self.optimizer))
+            # Averaging gradients would never remove differences that the script has written into the replicas.
+            for buffer in self.buffers:
+                buffer[1:] = buffer[0]
 
     def _local_optimizer(self, update: Callable[[], None]) -> LocalOptimizer:
         return LocalOptimizer(
@@ -197,7 +219,7 @@ class Simulator(Runner):
             **super().state_dict(),
             "optimizers": self.optimizers.state_dict(),
             "random": self.gradients.streams.states,
-            "feedback": self.feedback and self.feedback.state_dict(),
+            "feedback": self.feedback.state_dict() if self.feedback else None,
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -210,15 +232,17 @@ class Simulator(Runner):
         self.optimizers.load_state_dict(state["optimizers"])
         super().load_state_dict(state)
         self.gradients.streams.states = dict(state["random"])
-        if self._is_default:
-            self._continue_with(build_algorithm("dpsgd" if began_with_dpsgd(state) else AUTO))
+        self._continued = method_to_continue(state)
+        self._follow_default()
         if self.feedback:
             self.feedback.load_state_dict(state.get("feedback") or self.feedback.initial_state())
 
-    def _continue_with(self, method: Algorithm) -> None:
-        """Use the algorithm that a loaded state began with."""
-        if method.name != self.requested_algorithm.name:
+    def _follow_default(self) -> None:
+        """If the user has named no method, use the one that the optimizer or a loaded state needs."""
+        name = choose_default(self.optimizer, self._continued)
+        if self._is_default and name != self.requested_algorithm.name:
             assert isinstance(self.mixer, MatrixMixer)
+            method = build_default(name, self.mixer.compression)
             self.mixer.schedule = prepare_schedule(method, AUTO, self.n)
             self._switch_algorithm(method, self._build_feedback(method))
             warn_of_short_steps(method, self.optimizer, self.n)

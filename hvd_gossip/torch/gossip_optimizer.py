@@ -75,7 +75,9 @@ class GossipOptimizer(torch.optim.Optimizer):
             return super().step()
         mark_step_as_called(self)
         passes = self.gossip.backward_passes
-        if self._steps_with_mean and passes.stage is Stage.SYNCHRONIZED and not passes.skips_synchronize:
+        if self.gossip.is_fallback:
+            closure = self._prepare_fallback(closure)
+        elif self._steps_with_mean and passes.stage is Stage.SYNCHRONIZED and not passes.skips_synchronize:
             passes.stage = Stage.OWN
             warn_user(
                 "optimizer.step() called without optimizer.skip_synchronize() after optimizer.synchronize(): gradients "
@@ -83,7 +85,7 @@ class GossipOptimizer(torch.optim.Optimizer):
             )
         with passes.step():
             loss, closure = self._evaluate_early(closure)
-            if self._steps_with_mean:
+            if self._steps_with_mean and not self.gossip.is_fallback:
                 self._check_order()
 
             def update() -> None:
@@ -107,8 +109,8 @@ class GossipOptimizer(torch.optim.Optimizer):
 
     def _evaluate_early(self, closure: Closure | None) -> tuple[Any, Closure | None]:
         """Evaluate a closure now if the algorithm needs that. Return its result, and the closure for the update."""
-        if closure is None:
-            return None, None
+        if closure is None or self.gossip.is_fallback:
+            return None, closure
         if self.gossip.requested_algorithm.centralized and requires_closure(self):
             self.gossip.backward_passes.stage = Stage.FINAL
             return None, partial(self._evaluate_together, closure)
@@ -127,17 +129,37 @@ class GossipOptimizer(torch.optim.Optimizer):
             return self.gossip.feedback.update(self.gossip.optimizer, step, closure)
         return step() if closure is None else step(closure)
 
-    def _evaluate_together(self, closure: Callable[[], Any]) -> Any:
+    def _evaluate_together(self, closure: Callable[[], Any], stage: Stage = Stage.OWN) -> Any:
         """Evaluate a closure, and average gradients and loss: by both an optimizer decides whether to call it again."""
-        self.gossip.backward_passes.reset(Stage.OWN)
+        self.gossip.backward_passes.reset(stage)
         loss = closure()
         is_own = self.gossip.backward_passes.stage is not Stage.SYNCHRONIZED
         self.gossip.synchronize_once()
-        if loss is None or not self.gossip.shares_gradients:
+        # A rank that has joined steps without an optional closure, and would not take part in the mean of the loss.
+        if loss is None or not self.gossip.shares_gradients or not requires_closure(self):
             return loss
         mean = torch.as_tensor(loss).detach().clone()
         self.gossip.mixer.allreduce_mean([mean.view(-1)])
         return mean * self.gossip.mixer.size if is_own and self.op is Sum else mean
+
+    def _prepare_fallback(self, closure: Closure | None) -> Closure | None:
+        """Decide when the fallback averages gradients in this step, and return the closure for the update.
+
+        Gossip allows any use of `synchronize` and `skip_synchronize`, also on some ranks only. So each gradient is
+        averaged exactly once, whichever of them the script calls. The closure is left to the optimizer, which may
+        evaluate it at other parameters, as SAM does.
+        """
+        passes = self.gossip.backward_passes
+        waits_for_closure = closure is not None and passes.stage is Stage.OWN and not passes.are_complete
+        if waits_for_closure or passes.stage is not Stage.OWN:
+            passes.stage = Stage.FINAL
+        else:
+            passes.warn_if_changed()
+        if closure is None:
+            return None
+        # A closure may only return the loss of gradients that are averaged by then.
+        stages = iter([Stage.OWN if waits_for_closure else Stage.FINAL])
+        return lambda: self._evaluate_together(closure, next(stages, Stage.OWN))
 
     def _check_order(self) -> None:
         """Decide whether the step has to average gradients, and tell of what was done in the wrong order."""

@@ -189,6 +189,10 @@ class GossipStrategy(ParallelStrategy):
         """Take a step whose hooks and clipping see the gradients that it uses: unscaled, and averaged if they are."""
         if isinstance(optimizer, GossipOptimizer):
             closure = partial(self._evaluate, optimizer, closure)
+            is_manual = self.lightning_module is not None and not self.lightning_module.automatic_optimization
+            if is_manual and optimizer.gossip.is_fallback and optimizer.gossip.backward_passes.have_begun:
+                # The fallback leaves the closure to the optimizer, which may ignore it.
+                optimizer.gossip.synchronize_once()
         return super().optimizer_step(optimizer, closure, model, **kwargs)
 
     def _evaluate(self, optimizer: GossipOptimizer, closure: Callable[[], Any]) -> Any:

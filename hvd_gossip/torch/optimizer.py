@@ -10,8 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
-from hvd_gossip.algorithms.adaptive_groups import choose_algorithm
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, option_warnings
+from hvd_gossip.algorithms.fallback import Fallback, choose_default
 from hvd_gossip.algorithms.kept_weights import has_custom_step
 from hvd_gossip.algorithms.notices import warn_of_short_steps
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
@@ -77,7 +78,7 @@ def DistributedOptimizer(
 
     Each step applies the wrapped optimizer's own update, and then averages the parameters with those of some other
     ranks. By default, the update is scaled and the groups are sized so that the mean model follows the model that
-    allreduce would train.
+    allreduce would train. If the default has no tested rule for the optimizer, it averages gradients as Horovod does.
 
     Args:
         optimizer: any `torch.optim.Optimizer`. Its parameters are moved into flat buffers. If `fully_shard` has sharded
@@ -143,6 +144,11 @@ def DistributedOptimizer(
     graph = AUTO if graph is None else graph
     is_unnamed = is_auto(algorithm)
     algorithm = choose_algorithm(graph, group_size, fit_to_link) if is_unnamed else algorithm
+    is_default = is_unnamed and algorithm == AdaptiveGroups.name
+    falls_back = is_default and choose_default(optimizer) == Fallback.name
+    check_method = partial(
+        check_optimizer_fits, type(optimizer), has_custom_step(optimizer), bool(sharding), ranks.size
+    )
 
     def check() -> tuple[Algorithm, Options, dict[int, str]]:
         check_transport("allreduce_backend", allreduce_backend, ALLREDUCE_BACKENDS)
@@ -163,10 +169,9 @@ def DistributedOptimizer(
             momentum=momentum_of(optimizer.param_groups),
             process_set=process_set is not global_process_set,
             is_sharded=sharding is not None,
-            is_custom_optimizer=has_custom_step(optimizer),
         )
         method = build_algorithm(algorithm)
-        check_not_zero(optimizer, method, ranks.size)
+        check_method(Fallback() if falls_back else method)
         names = parameter_names(optimizer, named_parameters)
         check_overlap(overlap, parts, names)
         method = check_options(method, options)
@@ -181,13 +186,12 @@ def DistributedOptimizer(
             warn_user(message)
         warn_of_short_steps(method, optimizer, replicas)
     estimates_step_size = not STEP_SIZE_OPTIONS.isdisjoint(getattr(optimizer, "defaults", ()))
-    if ranks.rank == 0 and replicas > 1 and not method.centralized and estimates_step_size:
+    if ranks.rank == 0 and replicas > 1 and not (method.centralized or falls_back) and estimates_step_size:
         warn_user(
             f"{type(optimizer).__name__} estimates its step size from the gradients of one rank, which can diverge "
             "with gossip, especially on non-IID data. Use algorithm='allreduce'."
         )
     dtype = options.compression or implied_compression(optimizer, method)
-    is_default = is_unnamed and method.chooses_groups
     ranks.check_all_same(
         {
             "algorithm": algorithm if isinstance(algorithm, str) else method.name,
@@ -230,6 +234,7 @@ def DistributedOptimizer(
     distributed.gradient_predivide_factor = gradient_predivide_factor
     distributed.sparse_as_dense = sparse_as_dense
     runner.before_step = FixedAttributes(distributed)
+    runner.check_method = check_method
     return distributed
 
 
@@ -241,14 +246,16 @@ def implied_compression(optimizer: torch.optim.Optimizer, method: Algorithm) -> 
     return parameters[0].dtype if is_narrow_model and can_compress and has_custom_step(optimizer) else None
 
 
-def check_not_zero(optimizer: torch.optim.Optimizer, method: Algorithm, size: int) -> None:
-    """Check that each rank updates all of its parameters.
+def check_optimizer_fits(kind: type, is_custom: bool, is_sharded: bool, size: int, method: Algorithm) -> None:
+    """Check that a method can run with a class of optimizers, at the start and whenever the default switches to it.
 
     Raises:
-        ValueError: the optimizer leaves some of them to other replicas.
+        ValueError: the optimizer needs the mean gradient, but the method averages parameters.
     """
+    if is_sharded:
+        check_options(method, Options(is_sharded=True, is_custom_optimizer=is_custom))
     # The class is recognized by its name, since importing it takes long.
-    is_zero = any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
+    is_zero = any(base.__name__ == "ZeroRedundancyOptimizer" for base in kind.__mro__)
     if is_zero and size > 1 and not method.centralized:
         raise ValueError(
             "ZeroRedundancyOptimizer updates each shard on one rank only, which needs the mean gradient. Use a plain "

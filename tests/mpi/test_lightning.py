@@ -57,6 +57,13 @@ def test_replicas_differ_in_training_and_not_in_validation(here, example):
     assert len(training) == here.size
 
 
+class CustomSGD(torch.optim.SGD):
+    """Has no tested rule, so that the default averages its gradients."""
+
+    def step(self, closure=None):
+        return super().step(closure)
+
+
 def fit_line(algorithm, precision, slopes, manual=False, **options):
     """Fit a weight whose gradients are `slopes`; return it, what a hook saw of them, and the trainer."""
     import lightning.pytorch as pl
@@ -85,7 +92,7 @@ def fit_line(algorithm, precision, slopes, manual=False, **options):
             seen.append(self.w.grad.item())
 
         def configure_optimizers(self):
-            return torch.optim.SGD(self.parameters(), lr=1.0)
+            return (CustomSGD if algorithm == "auto" else torch.optim.SGD)(self.parameters(), lr=1.0)
 
     if precision == "16-mixed":
         options["plugins"] = pl.plugins.MixedPrecision(precision, "cpu", torch.amp.GradScaler("cpu", init_scale=64.0))
@@ -102,18 +109,20 @@ def fit_line(algorithm, precision, slopes, manual=False, **options):
 
 
 @pytest.mark.parametrize("precision", ["32-true", "bf16-mixed", "16-mixed"])
-@pytest.mark.parametrize("algorithm", ["allreduce", "dpsgd", "gradient_tracking"])
+@pytest.mark.parametrize("algorithm", ["allreduce", "auto", "dpsgd", "gradient_tracking"])
 def test_clipping_and_hooks_get_the_mean_gradient_where_ranks_step_with_it(here, algorithm, precision):
     n, own = here.size, -2.0 if here.rank else 40.0
     weight, seen, _ = fit_line(algorithm, precision, [own] * 3, accumulate_grad_batches=2)
-    gradient, clipped = ((42 - 2 * n) / n, 1) if algorithm == "allreduce" else (own, (2 - n) / n)
+    gradient, clipped = ((42 - 2 * n) / n, 1) if algorithm in ("allreduce", "auto") else (own, (2 - n) / n)
     assert seen == pytest.approx([gradient, gradient / 2])
     assert weight == pytest.approx(-2 * clipped, abs=1e-5)
 
 
-@pytest.mark.parametrize("precision", ["32-true", "bf16-mixed"])
-def test_manual_optimization_clips_the_mean_and_may_discard_gradients(here, precision):
-    assert fit_line("allreduce", precision, [-2.0 if here.rank else 40.0] * 2, manual=True)[0] == pytest.approx(-2)
+@pytest.mark.parametrize(
+    ("algorithm", "precision"), [("allreduce", "32-true"), ("allreduce", "bf16-mixed"), ("auto", "32-true")]
+)
+def test_manual_optimization_clips_the_mean_and_may_discard_gradients(here, algorithm, precision):
+    assert fit_line(algorithm, precision, [-2.0 if here.rank else 40.0] * 2, manual=True)[0] == pytest.approx(-2)
 
 
 @pytest.mark.parametrize("algorithm", ["allreduce", "dpsgd"])

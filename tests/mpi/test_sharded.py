@@ -311,6 +311,17 @@ class Custom(torch.optim.SGD):
         return super().step(closure)
 
 
+def test_the_default_averages_the_gradients_of_a_custom_optimizer(here, mesh):
+    model = sharded(mesh, seed=mesh["replicate"].get_local_rank())
+    optimizer = hvd.DistributedOptimizer(Custom(model.parameters(), lr=0.05, momentum=0.9))
+    train(here, model, optimizer, range(1))
+    with pytest.raises(ValueError, match=r"only the optimizers of torch\.optim"):
+        optimizer.set_graph("ring")
+    train(here, model, optimizer, range(1, 3))
+    first, *others = replicas(here, mesh, model)
+    assert all(torch.equal(first, other) for other in others)
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -320,7 +331,7 @@ class Custom(torch.optim.SGD):
         ({"algorithm": "periodic_gossip:period=2,base=choco"}, "which needs the whole model"),
         ({"algorithm": "average_state"}, "which needs the whole model"),
         ({"algorithm": "adaptive_period"}, "which needs the whole model"),
-        ({"kind": Custom}, "only the optimizers of torch.optim"),
+        ({"kind": Custom, "algorithm": "adaptive_groups"}, "only the optimizers of torch.optim"),
     ],
     ids=str,
 )

@@ -115,7 +115,7 @@ def test_a_full_graph_trains_with_overlap_or_says_that_it_waits(here, form, recw
     assert any("fullgraph" in str(warning.message) for warning in recwarn) == (form == "function" and here.rank == 0)
 
 
-def test_sharded_optimizers_are_refused(here):
+def test_sharded_optimizers_cannot_gossip(here):
     if here.size != 2:
         pytest.skip("two ranks show it, and the imports take long")
     from torch.distributed import HashStore, destroy_process_group, init_process_group, is_initialized
@@ -125,8 +125,12 @@ def test_sharded_optimizers_are_refused(here):
     if is_new:
         init_process_group("gloo", store=HashStore(), rank=0, world_size=1)
     try:
+        optimizer = ZeroRedundancyOptimizer(line().parameters(), torch.optim.SGD, lr=0.1)
         with pytest.raises(ValueError, match="ZeroRedundancyOptimizer updates each shard"):
-            hvd.DistributedOptimizer(ZeroRedundancyOptimizer(line().parameters(), torch.optim.SGD, lr=0.1))
+            hvd.DistributedOptimizer(optimizer, algorithm="adaptive_groups")
+        hvd.DistributedOptimizer(optimizer)
+        with pytest.raises(ValueError, match="ZeroRedundancyOptimizer updates each shard"):
+            optimizer.set_graph("ring")
     finally:
         if is_new:
             destroy_process_group()

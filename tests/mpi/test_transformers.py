@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 from code_blocks import needs, run_example
+from script_actions import MasterSGD
 
 from hvd_gossip import torch as hvd
 
@@ -17,6 +18,7 @@ def test_the_example_of_the_manual_trains_one_model(here, folder, monkeypatch):
     variables = run_example("transformers.rst")
     model, optimizer = variables["model"], variables["optimizer"]
     assert optimizer.gossip.step_count == 30
+    assert not optimizer.gossip.is_fallback
     assert hvd.consensus_distance(model) == 0
     assert variables["metrics"]["eval_loss"] < 0.6
     if here.rank == 0:
@@ -70,14 +72,17 @@ def by_accelerate(model, optimizer, tokens, path):
 
 
 def distributed(model, algorithm):
-    plain = torch.optim.SGD(model.parameters(), lr=0.5)
+    # The default has no rule for MasterSGD, and averages its gradients.
+    plain = (MasterSGD if algorithm == "auto" else torch.optim.SGD)(model.parameters(), lr=0.5)
     return hvd.DistributedOptimizer(plain, backward_passes_per_step=2, algorithm=algorithm, allreduce_backend="mpi")
 
 
-@pytest.mark.parametrize("train", [by_trainer, by_accelerate])
-def test_allreduce_clips_the_mean_gradient(here, folder, train):
+@pytest.mark.parametrize(
+    ("train", "algorithm"), [(by_trainer, "allreduce"), (by_accelerate, "allreduce"), (by_accelerate, "auto")]
+)
+def test_allreduce_clips_the_mean_gradient(here, folder, train, algorithm):
     model, plain = tiny_gpt2(), tiny_gpt2()
-    train(model, distributed(model, "allreduce"), tokens_of(here.rank), folder / str(here.rank))
+    train(model, distributed(model, algorithm), tokens_of(here.rank), folder / str(here.rank))
     optimizer, tokens = torch.optim.SGD(plain.parameters(), lr=0.5), torch.cat([*map(tokens_of, range(here.size))])
     for _ in range(2):
         optimizer.zero_grad()

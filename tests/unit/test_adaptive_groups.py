@@ -183,7 +183,7 @@ def test_an_unknown_optimizer_is_left_unscaled_until_it_says_that_it_normalizes(
         return optimizer
 
     for factory, words in ((optim.Rprop, "Rprop are not scaled"), (declared, "Rprop are scaled")):
-        sim = Simulator(build_model(), 4, factory, loss)
+        sim = Simulator(build_model(), 4, factory, loss, algorithm="auto" if factory is declared else "adaptive_groups")
         train(sim, range(6))
         assert (sim.feedback.gain > 1) == (factory is declared)
         assert words in describe_method(algorithm("auto"), sim.optimizer, "dpsgd")

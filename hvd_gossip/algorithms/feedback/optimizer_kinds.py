@@ -7,7 +7,18 @@ from typing import Any
 
 from torch import Tensor, optim
 
-__all__ = ["WITH_MOMENTUM", "decay_factor", "epsilon", "is_linear", "normalizes", "orthogonalizes", "step_per_momentum"]
+from hvd_gossip.algorithms.kept_weights import has_custom_step
+
+__all__ = [
+    "WITH_MOMENTUM",
+    "decay_factor",
+    "epsilon",
+    "has_tested_rule",
+    "is_linear",
+    "normalizes",
+    "orthogonalizes",
+    "step_per_momentum",
+]
 
 
 def classes(*names: str) -> tuple[type, ...]:
@@ -24,6 +35,18 @@ LINEAR = classes("SGD", "ASGD")
 WITH_MOMENTUM = (*ADAM, optim.SGD, optim.RMSprop)
 """Their momentum can be corrected."""
 ALWAYS_DECOUPLED = (*MUON, *classes("AdamW", "Adafactor"))
+
+
+def has_tested_rule(optimizer: optim.Optimizer) -> bool:
+    """Return whether the default knows how to gossip with an optimizer, or `normalizes_gradients` tells it."""
+    if hasattr(optimizer, "normalizes_gradients"):
+        return True
+    # The wrappers of these frameworks override `step`, but leave the update to the optimizer inside.
+    packages = {kind.__module__.partition(".")[0] for kind in type(optimizer).__mro__}
+    inner = getattr(optimizer, "optimizer", None)
+    if packages & {"accelerate", "lightning", "lightning_fabric", "pytorch_lightning"} and inner is not None:
+        return has_tested_rule(inner)
+    return isinstance(optimizer, NORMALIZING + LINEAR) and not has_custom_step(optimizer)
 
 
 def normalizes(optimizer: optim.Optimizer) -> bool:

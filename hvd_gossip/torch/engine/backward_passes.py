@@ -104,6 +104,16 @@ class BackwardPasses:
         self._samples = [(p, id(g), version_of(g)) for p in ends if (g := p.grad) is not None]
         self.after_pass()
 
+    @property
+    def have_begun(self) -> bool:
+        """Whether the script has run a backward pass for the next step."""
+        return bool(self._counts)
+
+    @property
+    def are_complete(self) -> bool:
+        """Whether the script has run all backward passes of the next step."""
+        return self.is_strict and any(count >= self.allowed for count in self._counts.values())
+
     def warn_if_changed(self) -> None:
         """Warn once if gradients were written to since the last pass; clipping writes to all, so two are looked at."""
         if not self._samples or self._has_warned:
@@ -147,7 +157,7 @@ class BackwardPasses:
     def set_aside(self) -> Iterator[None]:
         """Count from zero inside, and go on with the passes so far afterwards."""
         counts = self._counts.copy()
-        self.reset()
+        self.reset(Stage.OWN)
         try:
             yield
         finally:

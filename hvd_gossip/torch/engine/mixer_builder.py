@@ -9,11 +9,13 @@ from typing import Any
 import torch
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.adaptive_groups import choose_algorithm
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.automatic_graph import automatic_graph
-from hvd_gossip.algorithms.compatibility import Options, is_named, runs_in_background, why_mpi_only
+from hvd_gossip.algorithms.compatibility import Options, runs_in_background, why_mpi_only
 from hvd_gossip.algorithms.dpsgd import DPSGD
-from hvd_gossip.algorithms.runner import began_with_dpsgd, prepare_schedule
+from hvd_gossip.algorithms.fallback import Fallback, build_default, choose_default, method_to_continue
+from hvd_gossip.algorithms.feedback.optimizer_kinds import has_tested_rule
+from hvd_gossip.algorithms.runner import prepare_schedule
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
@@ -21,6 +23,7 @@ from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.mixers.streaming import StreamingMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
+from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.group_size import check_group_size
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.choice import TransportChoice
@@ -35,6 +38,9 @@ __all__ = ["MixerBuilder"]
 
 logger = get_logger(__name__)
 
+PRECEDENCE = (DPSGD.name, AdaptiveGroups.name, Fallback.name)
+"""If ranks would continue with different methods of the default, all of them take the first of these."""
+
 
 class AutomaticGraph:
     """The graph of an optimizer that was given none: it follows the nodes, but a state that is loaded keeps its own.
@@ -43,16 +49,18 @@ class AutomaticGraph:
         ranks: the world.
         method: the algorithm.
         has_groups: whether the graph connects groups of ranks.
-        is_default: whether no algorithm was named either, so that a loaded state of D-PSGD continues with it.
+        is_default: whether no algorithm was named either, so that the optimizer or a loaded state decides on it.
 
     Attributes:
         is_open: whether `settle` has to be called before the next step.
+        continued: the default's method once a loaded state or the first step has determined it, and None until then.
     """
 
     def __init__(self, ranks: World, method: Algorithm, has_groups: bool, is_default: bool) -> None:
         self._ranks = ranks
         self._size = ranks.size
         self._is_default = is_default
+        self.continued: str | None = None
         self._is_adaptive = method.chooses_groups
         self._name = automatic_graph(DPSGD() if self._is_adaptive else method, ranks.nodes(), has_groups)
         # Exchanges that are fitted to the link count their own rounds, and keep nothing in a state.
@@ -77,14 +85,35 @@ class AutomaticGraph:
         saved = state.get("graph", {"name": DENSE, "size": self._size})
         if saved["size"] == self._size:
             self._name = saved["name"]
-        self._is_adaptive = self._is_default and not began_with_dpsgd(state)
+        if self._is_default:
+            self._continue_with(method_to_continue(state))
         self.is_open |= self.name != before
 
-    def settle(self, step_count: int) -> str:
+    def _continue_with(self, method: str | None) -> None:
+        self.continued = method
+        self._is_adaptive = method != DPSGD.name
+
+    def _agree_on_method(self, optimizer: torch.optim.Optimizer) -> None:
+        """Settle the default's method. If only some ranks have loaded a state that gossips, all ranks continue it.
+
+        Raises:
+            ValueError: on every rank, if no state decides and only some optimizers have a tested rule.
+        """
+        own = (choose_default(optimizer, self.continued), self.continued, has_tested_rule(optimizer))
+        methods, continued, have_rule = zip(*self._ranks.allgather(own), strict=True)
+        if not any(continued) and len(set(have_rule)) > 1:
+            raise collective_error(
+                f"The default algorithm would gossip on rank {have_rule.index(True)}, but average gradients on rank "
+                f"{have_rule.index(False)}. Use the same optimizer and the same normalizes_gradients on all ranks."
+            )
+        self._continue_with(min(methods, key=PRECEDENCE.index))
+
+    def settle(self, step_count: int, optimizer: torch.optim.Optimizer) -> str:
         """Return the graph of the next steps; before the first one, ranks compare what they have loaded."""
         if self._needs_meeting:
             loaded = self._ranks.allgather((self._is_adaptive, self._name, step_count))
-            self._is_adaptive = all(is_adaptive for is_adaptive, _, _ in loaded)
+            if self._is_default:
+                self._agree_on_method(optimizer)
             # A graph that never changes lets ranks count their steps differently.
             if len(set(loaded)) > 1:
                 self._name = DENSE
@@ -117,8 +146,8 @@ class MixerBuilder:
         group_size: the number of ranks of a group, "node", or None for no groups.
         overlap: whether averages can run in the background.
         transport: one of `TRANSPORTS`.
-        is_default: whether the algorithm is the default because none was named. D-PSGD then takes its place when
-            a graph is set, or when a state of D-PSGD is loaded.
+        is_default: whether the algorithm is the default because none was named. `default_method` then tells
+            whether D-PSGD or the fallback takes its place.
 
     Attributes:
         transport: what that has become, for the parameters that it has last been told.
@@ -218,15 +247,19 @@ class MixerBuilder:
             self.automatic, self._graph = before
             raise
 
-    def default_for(self, schedule: Schedule) -> str | None:
-        """Return the name of the algorithm that runs on a schedule, or None if the user has named an algorithm."""
+    def default_method(self, optimizer: torch.optim.Optimizer) -> Algorithm | None:
+        """Return the algorithm of the next step, or None if the user has named one."""
         if not self.is_default:
             return None
-        return choose_algorithm(schedule if is_named(schedule) else AUTO)
+        if self.automatic:
+            continued = self.automatic.continued
+        else:
+            continued = AdaptiveGroups.name if isinstance(self._graph, GroupCycle) else DPSGD.name
+        return build_default(choose_default(optimizer, continued), self._compression)
 
-    def settle(self, step_count: int, use: Callable[[Schedule], None]) -> None:
+    def settle(self, step_count: int, optimizer: torch.optim.Optimizer, use: Callable[[Schedule], None]) -> None:
         """Before a step, hand to `use` the graph that loaded states ask for, if that is another one than so far."""
-        if self.automatic and (name := self.automatic.settle(step_count)) != self._graph:
+        if self.automatic and (name := self.automatic.settle(step_count, optimizer)) != self._graph:
             self._ranks.attempt(lambda: use(self._prepare(name)[0]))
             self._graph = name
 

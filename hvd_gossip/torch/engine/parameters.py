@@ -59,6 +59,11 @@ class OptimizerParameters:
         self._may_widen = self.kept_weights.is_custom
         self._loaded_copies: list[Tensor] = []
 
+    def set_averaged(self, is_averaged: bool) -> None:
+        """Begin or end averaging the parameters. The next step adds or drops the float32 copies of 16-bit ones."""
+        self.kept_weights = KeptWeights(self.optimizer if is_averaged else None)
+        self._may_widen = self.kept_weights.is_custom
+
     @property
     def optimizer(self) -> torch.optim.Optimizer:
         """The optimizer whose parameters are averaged."""
@@ -72,7 +77,7 @@ class OptimizerParameters:
 
     def is_flat(self) -> bool:
         """Return whether the buffers hold the parameters that the next step averages."""
-        if isinstance(self.flat, WideParameters) and not self._may_widen:
+        if isinstance(self.flat, WideParameters) != (self._may_widen and self._has_narrow):
             return False
         return self.flat.has_room_for(self.find_trained())
 
@@ -87,7 +92,8 @@ class OptimizerParameters:
         # A rank that lacks a parameter would average other values than its neighbors, and nobody would notice.
         described = [(self.names.get(id(p), name), tuple(p.shape), str(p.dtype)) for p in tensors]
         self._world.check_same("the list of trained parameters (name, shape, dtype)", described)
-        if self._may_widen and any(map(is_narrow, tensors)):
+        self._has_narrow = any(map(is_narrow, tensors))
+        if self._may_widen and self._has_narrow:
             self.flat = WideParameters(tensors)
         else:
             self.flat = FlatParameters(tensors, keeps_aliases=True)
@@ -140,8 +146,10 @@ class OptimizerParameters:
             state["unaveraged"] = dict(self.trained.unaveraged)
         if self.kept_weights.is_custom:
             state["kept_weights"] = self.kept_weights.state_dict()
-        if isinstance(self.flat, WideParameters) and self._may_widen:
-            state["copies"] = self._loaded_copies or self.flat.saved_copies()
+        if self._may_widen and self._loaded_copies:
+            state["copies"] = self._loaded_copies
+        elif self._may_widen and isinstance(self.flat, WideParameters):
+            state["copies"] = self.flat.saved_copies()
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -7,6 +7,7 @@ The runner delegates to objects that have one job each:
 - `RankState` holds the state of the algorithm, and lets it follow what the script writes or loads.
 - `PendingWork` owns the averages that run in the background.
 - `RankFeedback` measures the replicas, and applies the gain.
+- `EqualReplicas` keeps the replicas equal if the default averages gradients.
 """
 
 from __future__ import annotations
@@ -19,13 +20,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
-from hvd_gossip.algorithms.adaptive_groups import choose_algorithm
+from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.base import AfterAverage, LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.loop import Block
 from hvd_gossip.algorithms.kept_weights import KeptWeights
-from hvd_gossip.algorithms.notices import describe_method, warn_of_short_steps
+from hvd_gossip.algorithms.notices import describe_fallback, describe_method, warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.runner import Runner, needs_feedback_loop
 from hvd_gossip.comm.collectives.joined_steps import announce_step, register_steps
@@ -38,6 +38,7 @@ from hvd_gossip.graphs.schedules import fingerprint
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
+from hvd_gossip.torch.engine.equal_replicas import EqualReplicas
 from hvd_gossip.torch.engine.feedback import RankFeedback
 from hvd_gossip.torch.engine.gradients import GradientExchange
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
@@ -58,8 +59,12 @@ logger = get_logger(__name__)
 def after_backward(reference: weakref.ref[OptimizerRunner]) -> None:
     """Show the gradients of a backward pass to the feedback loop of a runner, unless its optimizer is gone."""
     runner = reference()
-    if runner and runner.feedback and (optimizer := runner.parameters.optimizer_reference()):
-        runner.feedback.after_backward(optimizer)
+    if runner and (optimizer := runner.parameters.optimizer_reference()):
+        if runner.is_fallback and runner.step_count == 0:
+            # The script may have set `normalizes_gradients` since it wrapped the optimizer.
+            runner.follow_default()
+        if runner.feedback:
+            runner.feedback.after_backward(optimizer)
 
 
 def after_average(callbacks: list[AfterAverage], kept_weights: KeptWeights, arrived: Collection[int] | None) -> None:
@@ -87,6 +92,7 @@ class OptimizerRunner(Runner):
     Attributes:
         backward_passes: counts the backward passes since the last step, if there are other ranks.
         before_step: is called with the optimizer when a step begins, once ranks that have joined know of the step.
+        check_method: raises a ValueError if the default cannot switch to a method with this optimizer.
         warns_of_nan: whether a rank warns if its gradient is not finite.
         names_method: whether rank 0 prints the start-up line in the next step.
         rejoin_step: the first step in which all ranks average again after one has died, and 0 once they do.
@@ -119,25 +125,29 @@ class OptimizerRunner(Runner):
         self._world = resources.world
         self._mixers = mixers
         self._overlap = overlap and self._has_background
-        is_averaged = self._world.size > 1 and not self.algorithm.centralized
+        default = mixers.default_method(optimizer) if mixers else None
+        is_averaged = self._world.size > 1 and not (default or self.algorithm).centralized
         self.parameters = OptimizerParameters(optimizer, names, self._world, is_averaged)
         self._gradients = GradientExchange(self.parameters, scale)
+        self._replicas = EqualReplicas(self._world)
         self.pending = PendingWork(mixer, self.algorithm.name, self._world)
         weakref.finalize(self, self.pending.release).atexit = False
         self._state = RankState(self.parameters, self.pending, resources)
         self._callbacks: list[AfterAverage] = []
         self.backward_passes = BackwardPasses(passes)
         self.before_step: Callable[[Any], None] = lambda optimizer: None
+        self.check_method: Callable[[Algorithm], None] = lambda method: None
         self.warns_of_nan = True
         self._flatten(self.parameters.trained.initial(optimizer))
         self._needs_meeting = self._needs_all_ranks()
         self._number = register_steps(self, self._joining_ranks) if self._needs_meeting else None
-        # This is kept while `set_graph` has replaced the default by D-PSGD.
+        # This is kept while D-PSGD or the fallback has replaced the default.
         self._rank_feedback = self._build_feedback()
         self.feedback = self._rank_feedback
         self.names_method = self.feedback is not None
         if self.feedback:
             self.backward_passes.after_pass = partial(after_backward, weakref.ref(self))
+        self.follow_default()
 
     def _needs_all_ranks(self) -> bool:
         """Return whether ranks without data have to take the steps of the others; Horovod sends zeros for them."""
@@ -188,6 +198,7 @@ class OptimizerRunner(Runner):
             self.pending.when_averaged(partial(after_average, self._callbacks, self.kept_weights))
 
             self.parameters.trained.end_step(self.step_count, self._averaged_steps())
+            self._replicas.end_step()
             if self.warns_of_nan:
                 self._finite_check.finish(self.step_count)
 
@@ -199,13 +210,17 @@ class OptimizerRunner(Runner):
         self.before_step(self.user_optimizer)
         self.finish()
         if self._mixers and self._mixers.automatic and self._mixers.automatic.is_open:
-            self._mixers.settle(self.step_count, self.set_schedule)
+            self._mixers.settle(self.step_count, self.optimizer, self.set_schedule)
+            self.follow_default()
+        own_step_count = self.step_count
         if self._needs_meeting:
             self.step_count = self._state.compare_loaded(self.algorithm, self.step_count)
             self._needs_meeting = False
         # `module.to(device)`, unfreezing layers, or `add_param_group` between two steps.
         if not self.parameters.is_flat():
             self._flatten_again()
+        if self.is_fallback:
+            self._replicas.begin_step(self.user_optimizer, self.parameters.tensors, own_step_count, self._guard)
         super().begin_step()
 
     def _follow_writes(self, x: Buffers) -> None:
@@ -257,6 +272,8 @@ class OptimizerRunner(Runner):
         text = "algorithm dpsgd, since a graph was set or a state of dpsgd was loaded"
         if self.feedback:
             text = describe_method(self.algorithm, self.optimizer, 'algorithm="dpsgd"', self.may_delay)
+        elif self.is_fallback:
+            text = describe_fallback(self.optimizer)
         if self._world.rank == 0:
             logger.info(text)
 
@@ -328,6 +345,7 @@ class OptimizerRunner(Runner):
                 self._mixers.transport.follow(self.buffers)
             self._bind()
         self._gradients.reset()
+        self._replicas.restart()
         watched = tensors if self._world.size > 1 else []
         self.backward_passes.watch(watched)
         self._finite_check = FiniteCheck(self._world.rank, watched)
@@ -338,7 +356,8 @@ class OptimizerRunner(Runner):
         if not can.mixes_copy:
             self.pending.bind(self.flat)
             # Only an average at the end of a step can run on into the next forward pass.
-            self.pending.guard = ParameterGuard(self.flat) if self._overlap and can.overlaps_forward else None
+            may_defer = can.overlaps_forward or self.is_fallback  # `set_graph` may end the fallback.
+            self.pending.guard = ParameterGuard(self.flat) if self._overlap and may_defer else None
 
     def _flatten_again(self) -> None:
         """Continue with other parameters. The algorithm's state is reset, unless it can be carried over."""
@@ -360,14 +379,23 @@ class OptimizerRunner(Runner):
             self.pending.cancel()
         old = self.mixer.schedule
         self.mixer.set_schedule(schedule)
-        method = self._mixers.default_for(schedule) if self._mixers else None
-        if method and method != self.requested_algorithm.name:
-            self._switch_default(build_algorithm(method))
+        self.follow_default()
         if self.algorithm.requirements.static and self.step_count and fingerprint(old) != fingerprint(schedule):
             # The state holds products with the old W.
             self._state.writes.has_replaced = True
 
+    def follow_default(self) -> None:
+        """If the user has named no method, use the one that the graph, a loaded state or the optimizer needs."""
+        method = self._mixers.default_method(self.optimizer) if self._mixers else None
+        if method and method.name != self.requested_algorithm.name:
+            self._switch_default(method)
+
     def _switch_default(self, method: Algorithm) -> None:
+        if method.centralized != self.is_fallback:
+            self.check_method(method)
+            self.pending.cancel()
+            self.parameters.set_averaged(self._world.size > 1 and not method.centralized)
+            self._replicas.restart(states_differ=self.step_count > 0)
         self._switch_algorithm(method, self._rank_feedback if method.chooses_groups else None)
         self.names_method = self._world.size > 1
         if self._world.rank == 0:
@@ -430,9 +458,9 @@ class OptimizerRunner(Runner):
         if is_of_mean and "writes" in state:
             state["writes"] = {**state["writes"], "is_of_mean": True}
         if self._mixers and self._mixers.automatic:
-            if self._mixers.is_default:
+            if default := self._mixers.default_method(self.optimizer):
                 # A state that was loaded since the last step has decided this.
-                state["method"] = choose_algorithm(self._mixers.automatic.name)
+                state["method"] = default.name
             state |= self._mixers.automatic.state_dict()
         if self._rank_feedback:
             state["feedback"] = self._rank_feedback.state_dict()
@@ -449,6 +477,10 @@ class OptimizerRunner(Runner):
         self.load_algorithm_state(state)
         if self._mixers and self._mixers.automatic:
             self._mixers.automatic.load_state_dict(state)
+            default = self._mixers.default_method(self.optimizer)
+            if default and default.centralized != self.is_fallback:
+                # The script may call `synchronize` before the next step, which has to know whether to average.
+                self._switch_default(default)
         if self._rank_feedback:
             self._rank_feedback.load_state_dict(state.get("feedback", {}))
         self.parameters.load_state_dict(state)

@@ -184,7 +184,7 @@ def test_ranks_that_disagree_about_the_optimizer_get_an_error(here):
 def test_the_options_of_gossip_are_accepted(here, name):
     options = {"overlap": True}
     if name == "process_set":
-        options = {name: hvd.add_process_set(range(max(1, here.size - 1)))}
+        options = {name: hvd.add_process_set(range(here.size - 1)) if here.size > 1 else None}
     elif name != "overlap":
         options = {"compression": getattr(hvd.Compression, name)}
     model, optimizer = distributed(partial(MasterSGD, lr=0.1), **options)

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.adaptive_groups import choose_algorithm
 from hvd_gossip.algorithms.base import LearningRates, LocalOptimizer
-from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of
+from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, requires_closure
 from hvd_gossip.algorithms.fallback import build_default, choose_default, method_to_continue
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.notices import describe_fallback, warn_of_short_steps
@@ -97,7 +97,7 @@ class Simulator(Runner):
         chunk = choose_chunk(chunk, randomness, model)
         compression = getattr(compression, "dtype", compression)  # of hvd.Compression
         method = build_algorithm(choose_algorithm(graph, group_size) if is_auto(algorithm) else algorithm)
-        options = Options(is_named(graph), group_size is not None, compression, is_simulated=True)
+        options = Options(is_named(graph), group_size, compression, is_simulated=True)
         check_options(method, options)
         self.stack = Stack(model, n)
         super().__init__(method, build_mixer(method, graph, compression, equal_groups(n, group_size)))
@@ -106,7 +106,13 @@ class Simulator(Runner):
         shared = method.capabilities.averages_state
         self.optimizers = LocalOptimizers(self.stack, self.gradients, optimizer, uneven, shared)
         self.optimizer = self.optimizers.lead
-        check_options(method, options._replace(momentum=momentum_of(self.optimizer.param_groups)))
+        options = options._replace(
+            momentum=momentum_of(self.optimizer.param_groups),
+            optimizer_name=type(self.optimizer).__name__,
+            needs_closure=requires_closure(type(self.optimizer)),
+            has_separate_optimizers=not self.optimizers.stacked,
+        )
+        check_options(method, options)
         warn_of_short_steps(method, self.optimizer, n)
         self._is_default = is_auto(algorithm) and method.chooses_groups
         self._prefers_delay = False

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from hvd_gossip.algorithms.compatibility import requires_closure
 from hvd_gossip.algorithms.feedback.local_update import whole_of
 from hvd_gossip.comm.collectives.process_set import ProcessSet
 from hvd_gossip.graphs import Schedule, Topology
@@ -31,7 +31,7 @@ from hvd_gossip.utils.torch_internals import (
 )
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["GossipOptimizer", "check_closure", "check_optimizer", "make_distributed"]
+__all__ = ["GossipOptimizer", "check_optimizer", "make_distributed", "needs_closure"]
 
 
 class GossipOptimizer(torch.optim.Optimizer):
@@ -105,17 +105,16 @@ class GossipOptimizer(torch.optim.Optimizer):
     @property
     def _takes_gradient_first(self) -> bool:
         """Whether a closure is evaluated before the step, which then finds a delayed average complete."""
-        return self.gossip.needs_gradient_first or (self.gossip.may_delay and not requires_closure(self))
+        return self.gossip.needs_gradient_first or (self.gossip.may_delay and not needs_closure(self))
 
     def _evaluate_early(self, closure: Closure | None) -> tuple[Any, Closure | None]:
         """Evaluate a closure now if the algorithm needs that. Return its result, and the closure for the update."""
         if closure is None or self.gossip.is_fallback:
             return None, closure
-        if self.gossip.requested_algorithm.centralized and requires_closure(self):
+        if self.gossip.requested_algorithm.centralized and needs_closure(self):
             self.gossip.backward_passes.stage = Stage.FINAL
             return None, partial(self._evaluate_together, closure)
         if self._takes_gradient_first:
-            check_closure(self)
             with torch.enable_grad():
                 return closure(), None
         return None, closure
@@ -136,7 +135,7 @@ class GossipOptimizer(torch.optim.Optimizer):
         is_own = self.gossip.backward_passes.stage is not Stage.SYNCHRONIZED
         self.gossip.synchronize_once()
         # A rank that has joined steps without an optional closure, and would not take part in the mean of the loss.
-        if loss is None or not self.gossip.shares_gradients or not requires_closure(self):
+        if loss is None or not self.gossip.shares_gradients or not needs_closure(self):
             return loss
         mean = torch.as_tensor(loss).detach().clone()
         self.gossip.mixer.allreduce_mean([mean.view(-1)])
@@ -259,24 +258,10 @@ class GossipOptimizer(torch.optim.Optimizer):
 set_handles_scaling(GossipOptimizer, True)
 
 
-def requires_closure(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether an optimizer cannot step without a closure, as LBFGS."""
+def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether an optimizer, distributed or not, cannot step without a closure."""
     kind: Any = type(optimizer).__mro__[2] if isinstance(optimizer, GossipOptimizer) else type(optimizer)
-    parameter = inspect.signature(kind.step).parameters.get("closure")
-    return parameter is not None and parameter.default is inspect.Parameter.empty
-
-
-def check_closure(optimizer: torch.optim.Optimizer) -> None:
-    """Check that an optimizer can be given its gradient beforehand.
-
-    Raises:
-        ValueError: it evaluates its closure as often as it likes.
-    """
-    if requires_closure(optimizer):
-        raise ValueError(
-            f"{type(optimizer).__name__} evaluates its closure several times per step, so it needs an algorithm that "
-            "updates before it averages. Use algorithm='dpsgd:order=atc'."
-        )
+    return requires_closure(kind)
 
 
 def make_distributed(optimizer: torch.optim.Optimizer, runner: OptimizerRunner) -> GossipOptimizer:

@@ -11,7 +11,14 @@ from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
-from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, option_warnings
+from hvd_gossip.algorithms.compatibility import (
+    Options,
+    allreduce_backend_of,
+    check_options,
+    is_named,
+    momentum_of,
+    option_warnings,
+)
 from hvd_gossip.algorithms.fallback import Fallback, choose_default
 from hvd_gossip.algorithms.kept_weights import has_custom_step
 from hvd_gossip.algorithms.notices import warn_of_short_steps
@@ -34,7 +41,7 @@ from hvd_gossip.torch.engine.registry import make_way_for, register_runner
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.surviving import SurvivingRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
-from hvd_gossip.torch.gossip_optimizer import GossipOptimizer, check_closure, check_optimizer, make_distributed
+from hvd_gossip.torch.gossip_optimizer import GossipOptimizer, check_optimizer, make_distributed, needs_closure
 from hvd_gossip.torch.replacements import FixedAttributes
 from hvd_gossip.torch.sharded.mesh import find_sharding
 from hvd_gossip.torch.sharded.runner import ShardedRunner
@@ -137,27 +144,22 @@ def DistributedOptimizer(
     ranks = world_of(process_set)
     ranks.run_collectively(lambda: check_optimizer(optimizer))
     sharding = find_sharding(ranks, parameters_of(optimizer))
-    if (sharding or process_set is not global_process_set) and allreduce_backend == "horovod":
-        # Horovod itself would have to know the set too.
-        allreduce_backend = "mpi"
+    replicas = sharding.peers.size if sharding else ranks.size
     parts = list(parts) if isinstance(parts, Iterator) else parts
     graph = AUTO if graph is None else graph
     is_unnamed = is_auto(algorithm)
     algorithm = choose_algorithm(graph, group_size, fit_to_link) if is_unnamed else algorithm
     is_default = is_unnamed and algorithm == AdaptiveGroups.name
     falls_back = is_default and choose_default(optimizer) == Fallback.name
-    check_method = partial(
-        check_optimizer_fits, type(optimizer), has_custom_step(optimizer), bool(sharding), ranks.size
-    )
 
     def check() -> tuple[Algorithm, Options, dict[int, str]]:
         check_transport("allreduce_backend", allreduce_backend, ALLREDUCE_BACKENDS)
         check_transport("transport", transport)
-        check_hints(backward_passes_per_step, op, gradient_predivide_factor)
+        check_hints(backward_passes_per_step, gradient_predivide_factor)
         check_groups(groups, num_groups)
         options = Options(
             graph=is_named(graph),
-            group_size=group_size is not None,
+            group_size=group_size,
             compression=sent_as(compression),
             overlap=overlap is not None,
             parts=bool(parts),
@@ -165,32 +167,29 @@ def DistributedOptimizer(
             on_failure=ranks.recovery is not None,
             transport=transport,
             allreduce_backend=allreduce_backend,
-            sums=op is not Average,
+            sums=reduction(op) is not Average,
+            predivides=gradient_predivide_factor != 1.0,
             momentum=momentum_of(optimizer.param_groups),
             process_set=process_set is not global_process_set,
             is_sharded=sharding is not None,
+            optimizer_name=type(optimizer).__name__,
+            is_custom_optimizer=has_custom_step(optimizer),
+            needs_closure=needs_closure(optimizer),
+            is_zero_redundancy=ranks.size > 1 and is_zero_redundancy(optimizer),
+            estimates_step_size=replicas > 1 and not STEP_SIZE_OPTIONS.isdisjoint(getattr(optimizer, "defaults", ())),
         )
         method = build_algorithm(algorithm)
-        check_method(Fallback() if falls_back else method)
         names = parameter_names(optimizer, named_parameters)
         check_overlap(overlap, parts, names)
-        method = check_options(method, options)
-        if method.asynchronous or sharding:
-            check_closure(optimizer)
+        method = check_options(method, fallback_options(options) if falls_back else options)
         return method, options, names
 
     method, options, names = ranks.run_collectively(check)
-    replicas = sharding.peers.size if sharding else ranks.size
+    allreduce_backend = allreduce_backend_of(method, options)
     if ranks.rank == 0:
-        for message in option_warnings(method, options):
+        for message in option_warnings(method, fallback_options(options) if falls_back else options):
             warn_user(message)
         warn_of_short_steps(method, optimizer, replicas)
-    estimates_step_size = not STEP_SIZE_OPTIONS.isdisjoint(getattr(optimizer, "defaults", ()))
-    if ranks.rank == 0 and replicas > 1 and not (method.centralized or falls_back) and estimates_step_size:
-        warn_user(
-            f"{type(optimizer).__name__} estimates its step size from the gradients of one rank, which can diverge "
-            "with gossip, especially on non-IID data. Use algorithm='allreduce'."
-        )
     dtype = options.compression or implied_compression(optimizer, method)
     ranks.check_all_same(
         {
@@ -234,8 +233,13 @@ def DistributedOptimizer(
     distributed.gradient_predivide_factor = gradient_predivide_factor
     distributed.sparse_as_dense = sparse_as_dense
     runner.before_step = FixedAttributes(distributed)
-    runner.check_method = check_method
+    runner.check_gossip = partial(check_options, options=options)
     return distributed
+
+
+def fallback_options(options: Options) -> Options:
+    """Return the options without the optimizer's limits on gossip. The fallback has all other limits of the default."""
+    return options._replace(is_custom_optimizer=False, is_zero_redundancy=False, estimates_step_size=False)
 
 
 def implied_compression(optimizer: torch.optim.Optimizer, method: Algorithm) -> torch.dtype | None:
@@ -246,32 +250,19 @@ def implied_compression(optimizer: torch.optim.Optimizer, method: Algorithm) -> 
     return parameters[0].dtype if is_narrow_model and can_compress and has_custom_step(optimizer) else None
 
 
-def check_optimizer_fits(kind: type, is_custom: bool, is_sharded: bool, size: int, method: Algorithm) -> None:
-    """Check that a method can run with a class of optimizers, at the start and whenever the default switches to it.
-
-    Raises:
-        ValueError: the optimizer needs the mean gradient, but the method averages parameters.
-    """
-    if is_sharded:
-        check_options(method, Options(is_sharded=True, is_custom_optimizer=is_custom))
+def is_zero_redundancy(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether an optimizer leaves the update of some parameters to other ranks."""
     # The class is recognized by its name, since importing it takes long.
-    is_zero = any(base.__name__ == "ZeroRedundancyOptimizer" for base in kind.__mro__)
-    if is_zero and size > 1 and not method.centralized:
-        raise ValueError(
-            "ZeroRedundancyOptimizer updates each shard on one rank only, which needs the mean gradient. Use a plain "
-            "optimizer, or algorithm='allreduce'."
-        )
+    return any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
 
 
-def check_hints(passes: int, op: ReduceOp, predivide: float) -> None:
+def check_hints(passes: int, predivide: float) -> None:
     """Check the values of Horovod's arguments.
 
     Raises:
         ValueError: a value has no meaning.
     """
     check_integer("backward_passes_per_step", passes)
-    if reduction(op) is not Average and predivide != 1.0:
-        raise ValueError("gradient_predivide_factor cannot be combined with op=Sum. It requires op=Average.")
     if not predivide > 0:
         raise ValueError(f"gradient_predivide_factor must be a positive number, but got {predivide!r}.")
 
@@ -304,8 +295,6 @@ def check_overlap(model: Any, parts: Any, names: Mapping[int, str]) -> None:
     """
     if isinstance(parts, nn.Module) or not isinstance(parts, Sequence):
         raise ValueError(f"parts must be a list of modules, such as model.children(), but got {type(parts).__name__}.")
-    if model is None and parts:
-        raise ValueError("parts requires overlap. Pass the model that they belong to as overlap.")
     if model is None:
         return
     if not isinstance(model, nn.Module):

@@ -21,12 +21,12 @@ from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce, base
 from hvd_gossip.comm.transport.base import Transport
-from hvd_gossip.comm.transport.batches import BatchTransport, Enqueued, exchange_now, mean_by, mean_steps
+from hvd_gossip.comm.transport.batches import Enqueued, exchange_now, mean_by, mean_steps
 from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
-from hvd_gossip.comm.transport.messages import CompressedAverage, MessageTransport, NeighborAverage
-from hvd_gossip.comm.transport.routes import Routes
+from hvd_gossip.comm.transport.messages import CompressedAverage, NeighborAverage
+from hvd_gossip.comm.transport.routes import Routes, direct_transport
 from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
@@ -167,11 +167,7 @@ class NeighborMixer(RankMixer):
         group = self.choice.group
         self._chosen = group, self.choice.is_direct
         self._pooled = self._pool()
-        direct: Transport
-        if group:
-            direct = BatchTransport(group, self._compression)
-        else:
-            direct = MessageTransport(self.graphs, self._new_average())
+        direct = direct_transport(self.graphs, self._new_average(), group)
         self._vectors = Channel(direct, Routes(self.graphs, self._new_average(), group))
 
     def bind(self, parameters: FlatParameters) -> None:
@@ -185,7 +181,7 @@ class NeighborMixer(RankMixer):
             self._follow_choice()
             self.unbind()
         if self.choice.group:
-            transport: Transport | None = BatchTransport(self.choice.group, self._compression)
+            transport: Transport | None = direct_transport(self.graphs, self._new_average(), self.choice.group)
         else:
             transport = bind_parameters(self.world, parameters, self._new_average(), self._node, self._overlap)
         if transport:

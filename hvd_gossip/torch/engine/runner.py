@@ -92,7 +92,7 @@ class OptimizerRunner(Runner):
     Attributes:
         backward_passes: counts the backward passes since the last step, if there are other ranks.
         before_step: is called with the optimizer when a step begins, once ranks that have joined know of the step.
-        check_method: raises a ValueError if the default cannot switch to a method with this optimizer.
+        check_gossip: raises a ValueError if a method cannot replace the fallback with this optimizer.
         warns_of_nan: whether a rank warns if its gradient is not finite.
         names_method: whether rank 0 prints the start-up line in the next step.
         rejoin_step: the first step in which all ranks average again after one has died, and 0 once they do.
@@ -136,7 +136,7 @@ class OptimizerRunner(Runner):
         self._callbacks: list[AfterAverage] = []
         self.backward_passes = BackwardPasses(passes)
         self.before_step: Callable[[Any], None] = lambda optimizer: None
-        self.check_method: Callable[[Algorithm], None] = lambda method: None
+        self.check_gossip: Callable[[Algorithm], object] = lambda method: None
         self.warns_of_nan = True
         self._flatten(self.parameters.trained.initial(optimizer))
         self._needs_meeting = self._needs_all_ranks()
@@ -391,8 +391,9 @@ class OptimizerRunner(Runner):
             self._switch_default(method)
 
     def _switch_default(self, method: Algorithm) -> None:
+        if self.is_fallback:
+            self.check_gossip(method)
         if method.centralized != self.is_fallback:
-            self.check_method(method)
             self.pending.cancel()
             self.parameters.set_averaged(self._world.size > 1 and not method.centralized)
             self._replicas.restart(states_differ=self.step_count > 0)

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
-from hvd_gossip.algorithms.adaptive_groups import choose_algorithm
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
 from hvd_gossip.algorithms.compatibility import (
     Options,
     allreduce_backend_of,
@@ -19,6 +19,7 @@ from hvd_gossip.algorithms.compatibility import (
     momentum_of,
     option_warnings,
 )
+from hvd_gossip.algorithms.fallback import Fallback, choose_default
 from hvd_gossip.algorithms.kept_weights import has_custom_step
 from hvd_gossip.algorithms.notices import warn_of_short_steps
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
@@ -84,7 +85,7 @@ def DistributedOptimizer(
 
     Each step applies the wrapped optimizer's own update, and then averages the parameters with those of some other
     ranks. By default, the update is scaled and the groups are sized so that the mean model follows the model that
-    allreduce would train.
+    allreduce would train. If the default has no tested rule for the optimizer, it averages gradients as Horovod does.
 
     Args:
         optimizer: any `torch.optim.Optimizer`. Its parameters are moved into flat buffers. If `fully_shard` has sharded
@@ -148,6 +149,8 @@ def DistributedOptimizer(
     graph = AUTO if graph is None else graph
     is_unnamed = is_auto(algorithm)
     algorithm = choose_algorithm(graph, group_size, fit_to_link) if is_unnamed else algorithm
+    is_default = is_unnamed and algorithm == AdaptiveGroups.name
+    falls_back = is_default and choose_default(optimizer) == Fallback.name
 
     def check() -> tuple[Algorithm, Options, dict[int, str]]:
         check_transport("allreduce_backend", allreduce_backend, ALLREDUCE_BACKENDS)
@@ -178,17 +181,16 @@ def DistributedOptimizer(
         method = build_algorithm(algorithm)
         names = parameter_names(optimizer, named_parameters)
         check_overlap(overlap, parts, names)
-        method = check_options(method, options)
+        method = check_options(method, fallback_options(options) if falls_back else options)
         return method, options, names
 
     method, options, names = ranks.run_collectively(check)
     allreduce_backend = allreduce_backend_of(method, options)
     if ranks.rank == 0:
-        for message in option_warnings(method, options):
+        for message in option_warnings(method, fallback_options(options) if falls_back else options):
             warn_user(message)
         warn_of_short_steps(method, optimizer, replicas)
     dtype = options.compression or implied_compression(optimizer, method)
-    is_default = is_unnamed and method.chooses_groups
     ranks.check_all_same(
         {
             "algorithm": algorithm if isinstance(algorithm, str) else method.name,
@@ -231,7 +233,13 @@ def DistributedOptimizer(
     distributed.gradient_predivide_factor = gradient_predivide_factor
     distributed.sparse_as_dense = sparse_as_dense
     runner.before_step = FixedAttributes(distributed)
+    runner.check_gossip = partial(check_options, options=options)
     return distributed
+
+
+def fallback_options(options: Options) -> Options:
+    """Return the options without the optimizer's limits on gossip. The fallback has all other limits of the default."""
+    return options._replace(is_custom_optimizer=False, is_zero_redundancy=False, estimates_step_size=False)
 
 
 def implied_compression(optimizer: torch.optim.Optimizer, method: Algorithm) -> torch.dtype | None:

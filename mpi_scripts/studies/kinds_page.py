@@ -1,0 +1,51 @@
+"""Tables of the study of kinds of model, for the page on the default algorithm."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+from kinds_runs import DEFAULT, FILE, SEEDS, Run, first_run, search, stored_row
+from layout import Table, signed
+from model_kinds import HELD_OUT, KINDS, TUNING
+from results import Results, number
+
+HEADER = ["model", "optimizer", "replicas", "learning rate", "allreduce", "default (%)", "bytes"]
+
+
+def column(results: Results, run: Run, name: str) -> np.ndarray:
+    """Return a number for each seed of a run. The loss of a run that has diverged is infinite."""
+    return np.array([number(stored_row(results, replace(run, seed=seed)), name, np.inf) for seed in SEEDS])
+
+
+def table_row(results: Results, first: Run) -> list[str]:
+    """Return allreduce's mean test loss, and the mean and the range of the default's paired differences in percent."""
+    baseline = search(first, partial(stored_row, results))
+    default = replace(baseline, algorithm=DEFAULT)
+    losses = column(results, baseline, "loss")
+    excess = 100 * (column(results, default, "loss") / losses - 1)
+    mean, low, high = (signed(value, "+.1f") for value in (excess.mean(), excess.min(), excess.max()))
+    traffic = column(results, default, "bytes").sum() / column(results, baseline, "bytes").sum()
+    kind = KINDS[first.kind]
+    settings = [kind.title, kind.optimizer, str(first.replicas), f"{baseline.rate:g}"]
+    return [*settings, f"{losses.mean():#.3g}", f"{mean} ({low} to {high})", f"{traffic:.2f}"]
+
+
+def is_measured(results: Results, first: Run) -> bool:
+    """Return whether any run of the default is stored for this kind, number of replicas and schedule."""
+    wanted = (first.kind, str(first.replicas), str(first.steps), DEFAULT)
+    return any((row["kind"], row["n"], row["steps"], row["algorithm"]) == wanted for row in results.rows.values())
+
+
+def half_table(results: Results, half: str) -> Table:
+    """Return the table of one half, without the settings for which the default has not been measured."""
+    runs = [first_run(name, n) for name, kind in KINDS.items() if kind.half == half for n in kind.replicas]
+    return [HEADER, *(table_row(results, run) for run in runs if is_measured(results, run))]
+
+
+def tables(folder: Path) -> dict[str, Table]:
+    """Return the tables by their names on the page."""
+    results = Results(FILE, folder)
+    return {"tuning kinds": half_table(results, TUNING), "held-out kinds": half_table(results, HELD_OUT)}

@@ -1,0 +1,199 @@
+"""One run of the study of kinds of model, and the search for allreduce's learning rate."""
+
+from __future__ import annotations
+
+import math
+import shlex
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from typing import Any
+
+import torch
+from kinds_data import Data, seeded
+from model_kinds import KINDS, OPTIMIZERS, Kind
+from results import TUNING_SEED, Results, Row, number
+from torch import nn
+
+from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.sim import Simulator
+
+FILE = "kinds"
+ALLREDUCE = "allreduce"
+DEFAULT = "auto"
+SEEDS = (1, 2, 3)
+WARMUP_PART = 0.1
+TEST_BATCH_SIZE = 250
+
+
+@dataclass(frozen=True)
+class Run:
+    """The settings of one run. Runs that differ only in algorithm or rate share their batches and initial weights."""
+
+    kind: str
+    replicas: int
+    steps: int
+    rate: float
+    seed: int
+    algorithm: str = ALLREDUCE
+
+    @property
+    def command(self) -> str:
+        """The command that repeats this run, which is also its key in the CSV file."""
+        algorithm = shlex.quote(self.algorithm)
+        return (
+            f"python mpi_scripts/studies/kinds_study.py --kinds {self.kind} --replicas {self.replicas} "
+            f"--steps {self.steps} --rate {self.rate:g} --seeds {self.seed} --algorithms {algorithm}"
+        )
+
+
+class ClippingSimulator(Simulator):
+    """A simulator that clips gradients as a script does: the mean gradient with allreduce, else each replica's own."""
+
+    def __init__(self, *arguments: Any, max_norm: float, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.max_norm = max_norm
+
+    def begin_step(self) -> None:
+        if not self.algorithm.centralized:
+            self.clip()
+        super().begin_step()
+
+    def transform_gradient(self, gradients: Buffers) -> None:
+        super().transform_gradient(gradients)
+        if self.algorithm.centralized:
+            self.clip()
+
+    def clip(self) -> None:
+        """Do for each replica what `torch.nn.utils.clip_grad_norm_` does."""
+        norms = torch.cat(self.gradients.values, dim=1).norm(dim=1, keepdim=True)
+        factors = (self.max_norm / (norms + 1e-6)).clamp(max=1)
+        for values in self.gradients.values:
+            values.mul_(factors)
+
+
+@cache
+def data_of(kind: Kind) -> Data:
+    """Return the data of a kind, which are loaded once."""
+    return kind.data()
+
+
+def schedule(steps: int, step: int) -> float:
+    """Return the factor of the learning rate in a step: linear warm-up, then cosine decay."""
+    warmup = math.ceil(WARMUP_PART * steps)
+    if step < warmup:
+        return (step + 1) / warmup
+    return (1 + math.cos(math.pi * (step - warmup) / max(1, steps - warmup))) / 2
+
+
+def build_simulator(run: Run, model: nn.Module, replicas: int) -> Simulator:
+    """Return the simulator for a run."""
+    kind = KINDS[run.kind]
+    build = Simulator if kind.max_norm is None else partial(ClippingSimulator, max_norm=kind.max_norm)
+    return build(
+        model,
+        replicas,
+        partial(OPTIMIZERS[kind.optimizer], lr=run.rate),
+        kind.loss,
+        algorithm=run.algorithm,
+        chunk=kind.chunk,
+        uneven=kind.has_unused_parameters,
+        seed=run.seed,
+    )
+
+
+def train(run: Run, *, may_merge: bool = True) -> dict[str, object]:
+    """Train the replicas, and return the row of the run.
+
+    Args:
+        run: the settings.
+        may_merge: whether allreduce may be computed as one model on the concatenated batches. That is faster, and
+            gives the same result unless the model has BatchNorm.
+    """
+    kind = KINDS[run.kind]
+    data = data_of(kind)
+    torch.manual_seed(run.seed)
+    model = kind.model()
+    has_batch_norm = any(isinstance(module, nn.BatchNorm2d) for module in model.modules())
+    is_merged = may_merge and run.algorithm == ALLREDUCE and not has_batch_norm
+    simulator = build_simulator(run, model, 1 if is_merged else run.replicas)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(simulator.optimizer, partial(schedule, run.steps))
+    # The offset keeps the batches independent of the initial weights.
+    generator = seeded(run.seed + 1000)
+    start = time.process_time()
+    losses = []
+    for _ in range(run.steps):
+        batch = data.draw(run.replicas, kind.batch_size, generator)
+        if is_merged:
+            batch = tuple(tensor.flatten(0, 1)[None] for tensor in batch)
+        losses.append(simulator.step(batch).mean().item())
+        scheduler.step()
+    return {
+        "kind": run.kind,
+        "n": run.replicas,
+        "algorithm": run.algorithm,
+        "rate": run.rate,
+        "seed": run.seed,
+        "steps": run.steps,
+        "first_loss": losses[0],
+        "loss": evaluate(kind, simulator.stack.averaged()),
+        "bytes": allreduce_bytes(run, simulator) if is_merged else simulator.traffic.bytes,
+        "cpu_seconds": round(time.process_time() - start, 1),
+    }
+
+
+@torch.no_grad()
+def evaluate(kind: Kind, model: nn.Module) -> float:
+    """Return the test loss of a model."""
+    model.eval()
+    test = data_of(kind).test
+    batches = zip(*(tensor.split(TEST_BATCH_SIZE) for tensor in test), strict=True)
+    return sum(kind.loss(model, *batch).item() * len(batch[0]) for batch in batches) / len(test[0])
+
+
+def allreduce_bytes(run: Run, simulator: Simulator) -> int:
+    """Return the bytes that one replica would have sent with allreduce."""
+    traffic = Traffic()
+    for buffer in simulator.buffers:
+        traffic.count_allreduce(buffer[0], run.replicas)
+    return run.steps * traffic.bytes
+
+
+def search(first: Run, row_of: Callable[[Run], Row]) -> Run:
+    """Return the run whose loss is lower than at half and at twice its learning rate.
+
+    Args:
+        first: the run at which the search begins.
+        row_of: returns the row of a run.
+
+    Raises:
+        SystemExit: the best run and both of its neighbors have diverged.
+    """
+    best = first
+    while True:
+        candidates = [replace(best, rate=best.rate * factor) for factor in (1, 0.5, 2)]
+        losses = [number(row_of(run), "loss", math.inf) for run in candidates]
+        if min(losses) == math.inf:
+            raise SystemExit(f"{first.kind} diverges at all learning rates near {best.rate:g}. Lower its first_rate.")
+        if losses[0] == min(losses):
+            return best
+        best = candidates[losses.index(min(losses))]
+
+
+def first_run(name: str, replicas: int, steps: int | None = None) -> Run:
+    """Return the run of allreduce at which the search for a kind's learning rate begins."""
+    kind = KINDS[name]
+    return Run(name, replicas, steps or kind.steps, kind.first_rate, TUNING_SEED)
+
+
+def stored_row(results: Results, run: Run) -> Row:
+    """Return the stored row of a run.
+
+    Raises:
+        SystemExit: the run is missing.
+    """
+    if run.command not in results.rows:
+        raise SystemExit(f"{results.path} lacks runs of {run.kind}. Run kinds_study.py --save.")
+    return results.rows[run.command]

@@ -1,0 +1,326 @@
+"""The kinds of model on which the default algorithm is compared with allreduce.
+
+The constants of the default may be chosen on the kinds of the tuning half only. The stored runs of allreduce belong to
+these definitions: after changing a kind, remove its rows from `kinds.csv`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from itertools import pairwise
+
+import kinds_data
+import kinds_pretrained
+import torch
+from kinds_data import CHARACTERS, CLASSES, FEATURES, ITEMS, TARGETS, TASKS, USERS, Data
+from torch import Tensor, nn, optim
+from torch.nn import functional as F
+
+from hvd_gossip.models import LSTMLanguageModel, SmallCNN, SmallGPT
+from hvd_gossip.models.mlp import mlp
+from hvd_gossip.sim.gradients import Loss
+
+TUNING = "tuning"
+HELD_OUT = "held out"
+IMAGE = (1, 14, 14)
+PIXELS = 14 * 14
+WORDS = 800
+LSTM_WORDS = 500
+WORD_CONTEXT = 3
+CHARACTER_CONTEXT = 6
+OPTIMIZERS: dict[str, Callable[..., optim.Optimizer]] = {
+    "Adam": optim.Adam,
+    "AdamW": optim.AdamW,
+    "RMSprop": optim.RMSprop,
+    "SGD": partial(optim.SGD, momentum=0.9),
+}
+
+Model = Callable[..., Tensor]
+
+
+def cross_entropy(model: Model, inputs: Tensor, labels: Tensor) -> Tensor:
+    """Return the mean cross entropy over all samples, and over all positions of sequences."""
+    return F.cross_entropy(model(inputs).flatten(0, -2), labels.flatten())
+
+
+def binary_cross_entropy(model: Model, inputs: Tensor, labels: Tensor) -> Tensor:
+    """Return the mean cross entropy of a model with one logit."""
+    return F.binary_cross_entropy_with_logits(model(inputs), labels)
+
+
+def squared_error(model: Model, *batch: Tensor) -> Tensor:
+    """Return the mean squared error, where the last tensor of the batch holds the targets."""
+    *inputs, targets = batch
+    return (model(*inputs) - targets).square().mean()
+
+
+@dataclass(frozen=True)
+class Kind:
+    """A model with its data and its training recipe.
+
+    Attributes:
+        title: the description in the table.
+        half: `TUNING` or `HELD_OUT`.
+        model: returns the model with new random weights.
+        data: returns the data.
+        optimizer: a key of `OPTIMIZERS`.
+        first_rate: the learning rate at which the search begins.
+        steps: the length of the schedule.
+        batch_size: the number of samples of one replica in one step.
+        loss: the training and test loss, a mean over samples.
+        replicas: the numbers of replicas in the study.
+        max_norm: the norm to which gradients are clipped, or None.
+        chunk: the number of replicas that the simulator computes together, or None for its default.
+        has_unused_parameters: whether some replicas have no gradient for a parameter in a step.
+    """
+
+    title: str
+    half: str
+    model: Callable[[], nn.Module]
+    data: Callable[[], Data]
+    optimizer: str
+    first_rate: float
+    steps: int
+    batch_size: int
+    loss: Loss = cross_entropy
+    replicas: tuple[int, ...] = (4, 16)
+    max_norm: float | None = None
+    chunk: int | None = None
+    has_unused_parameters: bool = False
+
+
+def perceptron(*widths: int) -> nn.Module:
+    """Return linear layers of these widths, with GELU between them."""
+    layers = nn.Sequential(nn.Linear(widths[0], widths[1]))
+    for inputs, outputs in pairwise(widths[1:]):
+        layers.append(nn.GELU())
+        layers.append(nn.Linear(inputs, outputs))
+    return layers
+
+
+class WordModel(nn.Module):
+    """A feedforward language model, whose output layer may share the weights of the embedding."""
+
+    def __init__(self, *, is_tied: bool, width: int = 16) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(WORDS, width)
+        self.hidden = perceptron(WORD_CONTEXT * width, 2 * width, width)
+        self.decoder = nn.Linear(width, WORDS)
+        nn.init.normal_(self.embedding.weight, std=0.2)
+        if is_tied:
+            self.decoder.weight = self.embedding.weight
+
+    def forward(self, words: Tensor) -> Tensor:
+        return self.decoder(self.hidden(self.embedding(words).flatten(1)))
+
+
+class MixtureOfExperts(nn.Module):
+    """A character model in which a router sends each sample to one expert, as in a Switch Transformer.
+
+    All experts are computed and all but one are masked, so an expert without samples has a gradient of zero.
+    """
+
+    def __init__(self, experts: int = 8, width: int = 24) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(CHARACTERS, 8)
+        self.trunk = nn.Linear(CHARACTER_CONTEXT * 8, width)
+        self.router = nn.Linear(width, experts)
+        self.experts = nn.Linear(width, experts * width)
+        self.decoder = nn.Linear(width, CHARACTERS)
+
+    def forward(self, characters: Tensor) -> Tensor:
+        hidden = torch.tanh(self.trunk(self.embedding(characters).flatten(1)))
+        probabilities = self.router(hidden).softmax(dim=1)
+        gates = probabilities * (probabilities == probabilities.amax(dim=1, keepdim=True))
+        outputs = self.experts(hidden).relu().unflatten(1, (gates.shape[1], -1))
+        return self.decoder(hidden + (gates[..., None] * outputs).sum(dim=1))
+
+
+class Recommender(nn.Module):
+    """Matrix factorization: the logit of a click is the product of the embeddings of a user and an item."""
+
+    def __init__(self, width: int = 8) -> None:
+        super().__init__()
+        self.users = nn.Embedding(USERS, width)
+        self.items = nn.Embedding(ITEMS, width)
+        nn.init.normal_(self.users.weight, std=0.1)
+        nn.init.normal_(self.items.weight, std=0.1)
+
+    def forward(self, pairs: Tensor) -> Tensor:
+        return (self.users(pairs[:, 0]) * self.items(pairs[:, 1])).sum(dim=1)
+
+
+class TaskHeads(nn.Module):
+    """A shared layer with one head per task. The heads of tasks that are not in the batch get no gradient."""
+
+    def __init__(self, width: int = 32) -> None:
+        super().__init__()
+        self.trunk = nn.Linear(FEATURES, width)
+        self.heads = nn.ModuleList(nn.Linear(width, TARGETS, bias=False) for _ in range(TASKS))
+
+    def forward(self, inputs: Tensor, tasks: Tensor) -> Tensor:
+        hidden = torch.tanh(self.trunk(inputs))
+        return sum(self.heads[task](hidden) * (tasks == task)[:, None] for task in set(tasks.tolist()))
+
+
+KINDS = {
+    "autoencoder": Kind(
+        "autoencoder",
+        TUNING,
+        partial(perceptron, PIXELS, 48, 12, 48, PIXELS),
+        kinds_data.images_to_reconstruct,
+        "Adam",
+        first_rate=0.02,
+        steps=300,
+        batch_size=16,
+        loss=squared_error,
+    ),
+    "words": Kind(
+        "word-level language model",
+        HELD_OUT,
+        partial(WordModel, is_tied=False),
+        partial(kinds_data.library_words, WORDS, WORD_CONTEXT),
+        "AdamW",
+        first_rate=0.04,
+        steps=300,
+        batch_size=24,
+    ),
+    "tied": Kind(
+        "tied embeddings",
+        TUNING,
+        partial(WordModel, is_tied=True),
+        partial(kinds_data.library_words, WORDS, WORD_CONTEXT),
+        "RMSprop",
+        first_rate=0.04,
+        steps=300,
+        batch_size=24,
+    ),
+    "experts": Kind(
+        "mixture of experts",
+        HELD_OUT,
+        MixtureOfExperts,
+        partial(kinds_data.library_characters, CHARACTER_CONTEXT),
+        "AdamW",
+        first_rate=0.04,
+        steps=400,
+        batch_size=16,
+    ),
+    "recommender": Kind(
+        "recommender",
+        TUNING,
+        Recommender,
+        kinds_data.clicks,
+        "Adam",
+        first_rate=0.04,
+        steps=500,
+        batch_size=32,
+        loss=binary_cross_entropy,
+        replicas=(4, 16, 64),
+    ),
+    "classes": Kind(
+        "three classes per replica",
+        HELD_OUT,
+        partial(mlp, IMAGE, CLASSES, width=32),
+        kinds_data.three_classes,
+        "AdamW",
+        first_rate=0.04,
+        steps=500,
+        batch_size=16,
+        replicas=(4, 16, 64),
+    ),
+    "heads_adamw": Kind(
+        "task heads, random tasks",
+        TUNING,
+        TaskHeads,
+        partial(kinds_data.several_tasks, is_fixed=False),
+        "AdamW",
+        first_rate=0.16,
+        steps=150,
+        batch_size=16,
+        loss=squared_error,
+        chunk=1,
+        has_unused_parameters=True,
+    ),
+    "heads_sgd": Kind(
+        "task heads, fixed tasks",
+        HELD_OUT,
+        TaskHeads,
+        partial(kinds_data.several_tasks, is_fixed=True),
+        "SGD",
+        first_rate=1.28,
+        steps=150,
+        batch_size=16,
+        loss=squared_error,
+        chunk=1,
+        has_unused_parameters=True,
+    ),
+    "lstm": Kind(
+        "LSTM on words",
+        TUNING,
+        partial(LSTMLanguageModel, LSTM_WORDS, 24, layers=1),
+        partial(kinds_data.documentation_words, LSTM_WORDS, 8),
+        "AdamW",
+        first_rate=0.16,
+        steps=120,
+        batch_size=4,
+    ),
+    "cnn": Kind(
+        "CNN with BatchNorm",
+        HELD_OUT,
+        partial(SmallCNN, IMAGE, CLASSES, width=4),
+        kinds_data.labeled_images,
+        "AdamW",
+        first_rate=0.01,
+        steps=120,
+        batch_size=8,
+    ),
+    "regression": Kind(
+        "regression, loss near 0.01",
+        TUNING,
+        partial(perceptron, FEATURES, 48, TARGETS),
+        partial(kinds_data.noisy_function, 0.09),
+        "AdamW",
+        first_rate=0.08,
+        steps=600,
+        batch_size=16,
+        loss=squared_error,
+    ),
+    "transformer": Kind(
+        "transformer, 100 clipped steps",
+        HELD_OUT,
+        partial(SmallGPT, CHARACTERS, 24, length=16),
+        partial(kinds_data.documentation_characters, 16),
+        "AdamW",
+        first_rate=0.04,
+        steps=100,
+        batch_size=4,
+        max_norm=0.5,
+    ),
+    "minilm": Kind(
+        "pretrained MiniLM",
+        TUNING,
+        kinds_pretrained.LineClassifier,
+        kinds_pretrained.lines_of_modules,
+        "AdamW",
+        first_rate=0.00016,
+        steps=60,
+        batch_size=8,
+        replicas=(4,),
+        chunk=1,
+    ),
+    "resnet": Kind(
+        "pretrained ResNet-18",
+        HELD_OUT,
+        kinds_pretrained.pretrained_resnet,
+        kinds_pretrained.color_images,
+        "AdamW",
+        first_rate=0.00128,
+        steps=60,
+        batch_size=16,
+        replicas=(4,),
+        chunk=1,
+    ),
+}
+"""The kinds by their names on the command line. The two halves alternate."""

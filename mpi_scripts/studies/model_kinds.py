@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from itertools import pairwise
 
 import kinds_data
 import kinds_pretrained
@@ -29,7 +28,7 @@ PIXELS = 14 * 14
 WORDS = 800
 LSTM_WORDS = 500
 WORD_CONTEXT = 3
-CHARACTER_CONTEXT = 6
+CHARACTER_CONTEXT = 3
 OPTIMIZERS: dict[str, Callable[..., optim.Optimizer]] = {
     "Adam": optim.Adam,
     "AdamW": optim.AdamW,
@@ -91,51 +90,56 @@ class Kind:
     has_unused_parameters: bool = False
 
 
-def perceptron(*widths: int) -> nn.Module:
-    """Return linear layers of these widths, with GELU between them."""
-    layers = nn.Sequential(nn.Linear(widths[0], widths[1]))
-    for inputs, outputs in pairwise(widths[1:]):
-        layers.append(nn.GELU())
-        layers.append(nn.Linear(inputs, outputs))
-    return layers
+def autoencoder(width: int = 48, code: int = 24) -> nn.Module:
+    """Return an autoencoder with one hidden layer on each side of the code."""
+    encoder = nn.Sequential(nn.Linear(PIXELS, width), nn.ReLU(), nn.Linear(width, code))
+    decoder = nn.Sequential(nn.Linear(code, width), nn.ReLU(), nn.Linear(width, PIXELS))
+    return nn.Sequential(encoder, decoder)
 
 
-class WordModel(nn.Module):
-    """A feedforward language model, whose output layer may share the weights of the embedding."""
+def regressor(width: int = 48) -> nn.Module:
+    """Return a network with one hidden layer."""
+    return nn.Sequential(nn.Linear(FEATURES, width), nn.GELU(), nn.Linear(width, TARGETS))
 
-    def __init__(self, *, is_tied: bool, width: int = 16) -> None:
-        super().__init__()
-        self.embedding = nn.Embedding(WORDS, width)
-        self.hidden = perceptron(WORD_CONTEXT * width, 2 * width, width)
-        self.decoder = nn.Linear(width, WORDS)
-        nn.init.normal_(self.embedding.weight, std=0.2)
-        if is_tied:
-            self.decoder.weight = self.embedding.weight
 
-    def forward(self, words: Tensor) -> Tensor:
-        return self.decoder(self.hidden(self.embedding(words).flatten(1)))
+def word_model(features: int = 12, width: int = 24) -> nn.Module:
+    """Return a feedforward language model. Most rows of its embedding get no gradient from a batch."""
+    embedding = nn.Embedding(WORDS, features)
+    hidden = nn.Linear(WORD_CONTEXT * features, width)
+    nn.init.normal_(embedding.weight, std=0.6)
+    return nn.Sequential(embedding, nn.Flatten(), hidden, nn.ReLU(), nn.Linear(width, WORDS))
+
+
+def tied_word_model(width: int = 16) -> nn.Module:
+    """Return a log-bilinear language model, whose output layer shares the weights of the embedding."""
+    embedding = nn.Embedding(WORDS, width)
+    decoder = nn.Linear(width, WORDS)
+    decoder.weight = embedding.weight
+    nn.init.normal_(embedding.weight, std=0.2)
+    return nn.Sequential(embedding, nn.Flatten(), nn.Linear(WORD_CONTEXT * width, width), decoder)
 
 
 class MixtureOfExperts(nn.Module):
     """A character model in which a router sends each sample to one expert, as in a Switch Transformer.
 
-    All experts are computed and all but one are masked, so an expert without samples has a gradient of zero.
+    Each expert has two layers. All experts are computed side by side and all but one are masked, so an expert without
+    samples has a gradient of zero.
     """
 
-    def __init__(self, experts: int = 8, width: int = 24) -> None:
+    def __init__(self, experts: int = 16, features: int = 8, width: int = 12) -> None:
         super().__init__()
-        self.embedding = nn.Embedding(CHARACTERS, 8)
-        self.trunk = nn.Linear(CHARACTER_CONTEXT * 8, width)
-        self.router = nn.Linear(width, experts)
-        self.experts = nn.Linear(width, experts * width)
-        self.decoder = nn.Linear(width, CHARACTERS)
+        self.embedding = nn.Embedding(CHARACTERS, features)
+        self.router = nn.Linear(CHARACTER_CONTEXT * features, experts)
+        self.first_layers = nn.Linear(CHARACTER_CONTEXT * features, experts * width)
+        self.second_layers = nn.Linear(experts * width, CHARACTERS)
+        nn.init.normal_(self.second_layers.weight, std=0.1)
 
     def forward(self, characters: Tensor) -> Tensor:
-        hidden = torch.tanh(self.trunk(self.embedding(characters).flatten(1)))
-        probabilities = self.router(hidden).softmax(dim=1)
+        inputs = self.embedding(characters).flatten(1)
+        probabilities = self.router(inputs).softmax(dim=1)
         gates = probabilities * (probabilities == probabilities.amax(dim=1, keepdim=True))
-        outputs = self.experts(hidden).relu().unflatten(1, (gates.shape[1], -1))
-        return self.decoder(hidden + (gates[..., None] * outputs).sum(dim=1))
+        hidden = self.first_layers(inputs).relu().unflatten(1, (gates.shape[1], -1))
+        return self.second_layers((gates[..., None] * hidden).flatten(1))
 
 
 class Recommender(nn.Module):
@@ -169,28 +173,28 @@ KINDS = {
     "autoencoder": Kind(
         "autoencoder",
         TUNING,
-        partial(perceptron, PIXELS, 48, 12, 48, PIXELS),
+        autoencoder,
         kinds_data.images_to_reconstruct,
         "Adam",
-        first_rate=0.02,
-        steps=300,
-        batch_size=16,
+        first_rate=0.01,
+        steps=400,
+        batch_size=8,
         loss=squared_error,
     ),
     "words": Kind(
         "word-level language model",
         HELD_OUT,
-        partial(WordModel, is_tied=False),
+        word_model,
         partial(kinds_data.library_words, WORDS, WORD_CONTEXT),
         "AdamW",
         first_rate=0.04,
-        steps=300,
+        steps=350,
         batch_size=24,
     ),
     "tied": Kind(
         "tied embeddings",
         TUNING,
-        partial(WordModel, is_tied=True),
+        tied_word_model,
         partial(kinds_data.library_words, WORDS, WORD_CONTEXT),
         "RMSprop",
         first_rate=0.04,
@@ -237,7 +241,7 @@ KINDS = {
         partial(kinds_data.several_tasks, is_fixed=False),
         "AdamW",
         first_rate=0.16,
-        steps=150,
+        steps=120,
         batch_size=16,
         loss=squared_error,
         chunk=1,
@@ -250,7 +254,7 @@ KINDS = {
         partial(kinds_data.several_tasks, is_fixed=True),
         "SGD",
         first_rate=1.28,
-        steps=150,
+        steps=120,
         batch_size=16,
         loss=squared_error,
         chunk=1,
@@ -279,7 +283,7 @@ KINDS = {
     "regression": Kind(
         "regression, loss near 0.01",
         TUNING,
-        partial(perceptron, FEATURES, 48, TARGETS),
+        regressor,
         partial(kinds_data.noisy_function, 0.09),
         "AdamW",
         first_rate=0.08,

@@ -182,7 +182,7 @@ def zipf_ids(size: int, count: int, generator: Generator) -> Tensor:
 def noisy_function(noise: float) -> Data:
     """Return the outputs of a random network with one hidden layer, plus Gaussian noise of this standard deviation."""
     truth = seeded(12)
-    first = torch.randn(FEATURES, 8, generator=truth) / FEATURES**0.5
+    first = 0.7 * torch.randn(FEATURES, 8, generator=truth) / FEATURES**0.5
     second = torch.randn(8, TARGETS, generator=truth) / 8**0.5
 
     def draw(replicas: int, batch_size: int, generator: Generator) -> Batch:
@@ -200,8 +200,8 @@ def several_tasks(*, is_fixed: bool) -> Data:
         is_fixed: whether a replica keeps its task. Otherwise it draws a task in every step, and the data are IID.
     """
     truth = seeded(13)
-    trunk = torch.randn(FEATURES, 16, generator=truth) / FEATURES**0.5
-    heads = torch.randn(TASKS, 16, TARGETS, generator=truth) / 16**0.5
+    trunk = 0.5 * torch.randn(FEATURES, 8, generator=truth) / FEATURES**0.5
+    heads = 2 * torch.randn(TASKS, 8, TARGETS, generator=truth) / 8**0.5
     return generated(partial(draw_tasks, trunk, heads, is_fixed))
 
 

@@ -111,12 +111,13 @@ def word_model(features: int = 12, width: int = 24) -> nn.Module:
 
 
 def tied_word_model(width: int = 16) -> nn.Module:
-    """Return a log-bilinear language model, whose output layer shares the weights of the embedding."""
+    """Return a feedforward language model, whose output layer shares the weights of the embedding."""
     embedding = nn.Embedding(WORDS, width)
     decoder = nn.Linear(width, WORDS)
     decoder.weight = embedding.weight
     nn.init.normal_(embedding.weight, std=0.2)
-    return nn.Sequential(embedding, nn.Flatten(), nn.Linear(WORD_CONTEXT * width, width), decoder)
+    hidden = nn.Linear(WORD_CONTEXT * width, width)
+    return nn.Sequential(embedding, nn.Flatten(), hidden, nn.Tanh(), decoder)
 
 
 class MixtureOfExperts(nn.Module):
@@ -176,7 +177,7 @@ KINDS = {
         autoencoder,
         kinds_data.images_to_reconstruct,
         "Adam",
-        first_rate=0.01,
+        first_rate=0.02,
         steps=400,
         batch_size=8,
         loss=squared_error,
@@ -240,7 +241,7 @@ KINDS = {
         TaskHeads,
         partial(kinds_data.several_tasks, is_fixed=False),
         "AdamW",
-        first_rate=0.16,
+        first_rate=0.08,
         steps=120,
         batch_size=16,
         loss=squared_error,
@@ -253,7 +254,7 @@ KINDS = {
         TaskHeads,
         partial(kinds_data.several_tasks, is_fixed=True),
         "SGD",
-        first_rate=1.28,
+        first_rate=0.64,
         steps=120,
         batch_size=16,
         loss=squared_error,
@@ -286,8 +287,8 @@ KINDS = {
         regressor,
         partial(kinds_data.noisy_function, 0.09),
         "AdamW",
-        first_rate=0.08,
-        steps=600,
+        first_rate=0.16,
+        steps=500,
         batch_size=16,
         loss=squared_error,
     ),

@@ -137,19 +137,14 @@ def next_tokens(tokens: Tensor, length: int, *, at_every_position: bool) -> Data
 
 
 @cache
-def library_words(size: int, length: int) -> Data:
+def library_words(size: int, length: int, *, at_every_position: bool = False) -> Data:
     """Return the words of Python's library, each to be predicted from the words before it."""
-    return next_tokens(encode_words(" ".join(library_modules()), size), length, at_every_position=False)
+    return next_tokens(encode_words(" ".join(library_modules()), size), length, at_every_position=at_every_position)
 
 
 def library_characters(length: int) -> Data:
     """Return the characters of Python's library, each to be predicted from the characters before it."""
     return next_tokens(encode_characters(" ".join(library_modules())), length, at_every_position=False)
-
-
-def documentation_words(size: int, length: int) -> Data:
-    """Return sequences of words from the topics of Python's `help()`."""
-    return next_tokens(encode_words(bundled_text().decode(), size), length, at_every_position=True)
 
 
 def documentation_characters(length: int) -> Data:

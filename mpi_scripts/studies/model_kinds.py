@@ -120,6 +120,24 @@ def tied_word_model(width: int = 16) -> nn.Module:
     return nn.Sequential(embedding, nn.Flatten(), hidden, nn.Tanh(), decoder)
 
 
+def word_sequences() -> Data:
+    """Return the data of the LSTM."""
+    return kinds_data.library_words(LSTM_WORDS, 8, at_every_position=True)
+
+
+def lstm(width: int = 24) -> nn.Module:
+    """Return the package's LSTM, whose output bias starts at the log frequencies of the training words.
+
+    With a bias of zero, a short run would learn little more than these frequencies.
+    """
+    model = LSTMLanguageModel(LSTM_WORDS, width, layers=1)
+    _, words = word_sequences().draw(1, 20_000, kinds_data.seeded(15))
+    counts = words.flatten().bincount(minlength=LSTM_WORDS) + 1
+    with torch.no_grad():
+        model.decoder.bias.copy_(torch.log(counts / counts.sum()))
+    return model
+
+
 class MixtureOfExperts(nn.Module):
     """A character model in which a router sends each sample to one expert, as in a Switch Transformer.
 
@@ -264,10 +282,10 @@ KINDS = {
     "lstm": Kind(
         "LSTM on words",
         TUNING,
-        partial(LSTMLanguageModel, LSTM_WORDS, 24, layers=1),
-        partial(kinds_data.library_words, LSTM_WORDS, 8, at_every_position=True),
+        lstm,
+        word_sequences,
         "AdamW",
-        first_rate=0.08,
+        first_rate=0.04,
         steps=120,
         batch_size=8,
     ),

@@ -1,0 +1,349 @@
+"""The kinds of model on which the default algorithm is compared with allreduce.
+
+The constants of the default may be chosen on the kinds of the tuning half only. The stored runs of allreduce belong to
+these definitions: after changing a kind, remove its rows from `kinds.csv`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import kinds_data
+import kinds_pretrained
+import torch
+from kinds_data import CHARACTERS, CLASSES, FEATURES, ITEMS, TARGETS, TASKS, USERS, Data
+from torch import Tensor, nn, optim
+from torch.nn import functional as F
+
+from hvd_gossip.models import LSTMLanguageModel, SmallCNN, SmallGPT
+from hvd_gossip.models.mlp import mlp
+from hvd_gossip.sim.gradients import Loss
+
+TUNING = "tuning"
+HELD_OUT = "held out"
+IMAGE = (1, 14, 14)
+PIXELS = 14 * 14
+WORDS = 800
+LSTM_WORDS = 500
+WORD_CONTEXT = 3
+CHARACTER_CONTEXT = 3
+OPTIMIZERS: dict[str, Callable[..., optim.Optimizer]] = {
+    "Adam": optim.Adam,
+    "AdamW": optim.AdamW,
+    "RMSprop": optim.RMSprop,
+    "SGD": partial(optim.SGD, momentum=0.9),
+}
+
+Model = Callable[..., Tensor]
+
+
+def cross_entropy(model: Model, inputs: Tensor, labels: Tensor) -> Tensor:
+    """Return the mean cross entropy over all samples, and over all positions of sequences."""
+    return F.cross_entropy(model(inputs).flatten(0, -2), labels.flatten())
+
+
+def binary_cross_entropy(model: Model, inputs: Tensor, labels: Tensor) -> Tensor:
+    """Return the mean cross entropy of a model with one logit."""
+    return F.binary_cross_entropy_with_logits(model(inputs), labels)
+
+
+def squared_error(model: Model, *batch: Tensor) -> Tensor:
+    """Return the mean squared error, where the last tensor of the batch holds the targets."""
+    *inputs, targets = batch
+    return (model(*inputs) - targets).square().mean()
+
+
+@dataclass(frozen=True)
+class Kind:
+    """A model with its data and its training recipe.
+
+    Attributes:
+        title: the description in the table.
+        half: `TUNING` or `HELD_OUT`.
+        model: returns the model with new random weights.
+        data: returns the data.
+        optimizer: a key of `OPTIMIZERS`.
+        first_rate: the learning rate at which the search begins.
+        steps: the length of the schedule.
+        batch_size: the number of samples of one replica in one step.
+        loss: the training and test loss, a mean over samples.
+        replicas: the numbers of replicas in the study.
+        max_norm: the norm to which gradients are clipped, or None.
+        chunk: the number of replicas that the simulator computes together, or None for its default.
+        has_unused_parameters: whether some replicas have no gradient for a parameter in a step.
+    """
+
+    title: str
+    half: str
+    model: Callable[[], nn.Module]
+    data: Callable[[], Data]
+    optimizer: str
+    first_rate: float
+    steps: int
+    batch_size: int
+    loss: Loss = cross_entropy
+    replicas: tuple[int, ...] = (4, 16)
+    max_norm: float | None = None
+    chunk: int | None = None
+    has_unused_parameters: bool = False
+
+
+def autoencoder(width: int = 48, code: int = 24) -> nn.Module:
+    """Return an autoencoder with one hidden layer on each side of the code."""
+    encoder = nn.Sequential(nn.Linear(PIXELS, width), nn.ReLU(), nn.Linear(width, code))
+    decoder = nn.Sequential(nn.Linear(code, width), nn.ReLU(), nn.Linear(width, PIXELS))
+    return nn.Sequential(encoder, decoder)
+
+
+def regressor(width: int = 48) -> nn.Module:
+    """Return a network with one hidden layer."""
+    return nn.Sequential(nn.Linear(FEATURES, width), nn.GELU(), nn.Linear(width, TARGETS))
+
+
+def word_model(features: int = 12, width: int = 24) -> nn.Module:
+    """Return a feedforward language model. Most rows of its embedding get no gradient from a batch."""
+    embedding = nn.Embedding(WORDS, features)
+    hidden = nn.Linear(WORD_CONTEXT * features, width)
+    nn.init.normal_(embedding.weight, std=0.6)
+    return nn.Sequential(embedding, nn.Flatten(), hidden, nn.ReLU(), nn.Linear(width, WORDS))
+
+
+def tied_word_model(width: int = 16) -> nn.Module:
+    """Return a feedforward language model, whose output layer shares the weights of the embedding."""
+    embedding = nn.Embedding(WORDS, width)
+    decoder = nn.Linear(width, WORDS)
+    decoder.weight = embedding.weight
+    nn.init.normal_(embedding.weight, std=0.2)
+    hidden = nn.Linear(WORD_CONTEXT * width, width)
+    return nn.Sequential(embedding, nn.Flatten(), hidden, nn.Tanh(), decoder)
+
+
+def word_sequences() -> Data:
+    """Return the data of the LSTM."""
+    return kinds_data.library_words(LSTM_WORDS, 8, at_every_position=True)
+
+
+def lstm(width: int = 24) -> nn.Module:
+    """Return the package's LSTM, whose output bias starts at the log frequencies of the training words.
+
+    With a bias of zero, a short run would learn little more than these frequencies.
+    """
+    model = LSTMLanguageModel(LSTM_WORDS, width, layers=1)
+    _, words = word_sequences().draw(1, 20_000, kinds_data.seeded(15))
+    counts = words.flatten().bincount(minlength=LSTM_WORDS) + 1
+    with torch.no_grad():
+        model.decoder.bias.copy_(torch.log(counts / counts.sum()))
+    return model
+
+
+class MixtureOfExperts(nn.Module):
+    """A character model in which a router sends each sample to one expert, as in a Switch Transformer.
+
+    Each expert has two layers. All experts are computed side by side and all but one are masked, so an expert without
+    samples has a gradient of zero.
+    """
+
+    def __init__(self, experts: int = 16, features: int = 8, width: int = 12) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(CHARACTERS, features)
+        self.router = nn.Linear(CHARACTER_CONTEXT * features, experts)
+        self.first_layers = nn.Linear(CHARACTER_CONTEXT * features, experts * width)
+        self.second_layers = nn.Linear(experts * width, CHARACTERS)
+        nn.init.normal_(self.second_layers.weight, std=0.1)
+
+    def forward(self, characters: Tensor) -> Tensor:
+        inputs = self.embedding(characters).flatten(1)
+        probabilities = self.router(inputs).softmax(dim=1)
+        gates = probabilities * (probabilities == probabilities.amax(dim=1, keepdim=True))
+        hidden = self.first_layers(inputs).relu().unflatten(1, (gates.shape[1], -1))
+        return self.second_layers((gates[..., None] * hidden).flatten(1))
+
+
+class Recommender(nn.Module):
+    """Matrix factorization: the logit of a click is the product of the embeddings of a user and an item."""
+
+    def __init__(self, width: int = 8) -> None:
+        super().__init__()
+        self.users = nn.Embedding(USERS, width)
+        self.items = nn.Embedding(ITEMS, width)
+        nn.init.normal_(self.users.weight, std=0.1)
+        nn.init.normal_(self.items.weight, std=0.1)
+
+    def forward(self, pairs: Tensor) -> Tensor:
+        return (self.users(pairs[:, 0]) * self.items(pairs[:, 1])).sum(dim=1)
+
+
+class TaskHeads(nn.Module):
+    """A shared layer with one head per task. The heads of tasks that are not in the batch get no gradient."""
+
+    def __init__(self, width: int = 32) -> None:
+        super().__init__()
+        self.trunk = nn.Linear(FEATURES, width)
+        self.heads = nn.ModuleList(nn.Linear(width, TARGETS, bias=False) for _ in range(TASKS))
+
+    def forward(self, inputs: Tensor, tasks: Tensor) -> Tensor:
+        hidden = torch.tanh(self.trunk(inputs))
+        return sum(self.heads[task](hidden) * (tasks == task)[:, None] for task in set(tasks.tolist()))
+
+
+KINDS = {
+    "autoencoder": Kind(
+        "autoencoder",
+        TUNING,
+        autoencoder,
+        kinds_data.images_to_reconstruct,
+        "Adam",
+        first_rate=0.02,
+        steps=400,
+        batch_size=8,
+        loss=squared_error,
+    ),
+    "words": Kind(
+        "word-level language model",
+        HELD_OUT,
+        word_model,
+        partial(kinds_data.library_words, WORDS, WORD_CONTEXT),
+        "AdamW",
+        first_rate=0.04,
+        steps=350,
+        batch_size=24,
+    ),
+    "tied": Kind(
+        "tied embeddings",
+        TUNING,
+        tied_word_model,
+        partial(kinds_data.library_words, WORDS, WORD_CONTEXT),
+        "RMSprop",
+        first_rate=0.04,
+        steps=300,
+        batch_size=24,
+    ),
+    "experts": Kind(
+        "mixture of experts",
+        HELD_OUT,
+        MixtureOfExperts,
+        partial(kinds_data.library_characters, CHARACTER_CONTEXT),
+        "AdamW",
+        first_rate=0.04,
+        steps=400,
+        batch_size=16,
+    ),
+    "recommender": Kind(
+        "recommender",
+        TUNING,
+        Recommender,
+        kinds_data.clicks,
+        "Adam",
+        first_rate=0.04,
+        steps=500,
+        batch_size=32,
+        loss=binary_cross_entropy,
+        replicas=(4, 16, 64),
+    ),
+    "classes": Kind(
+        "three classes per replica",
+        HELD_OUT,
+        partial(mlp, IMAGE, CLASSES, width=32),
+        kinds_data.three_classes,
+        "AdamW",
+        first_rate=0.04,
+        steps=500,
+        batch_size=16,
+        replicas=(4, 16, 64),
+    ),
+    "heads_adamw": Kind(
+        "task heads, random tasks",
+        TUNING,
+        TaskHeads,
+        partial(kinds_data.several_tasks, is_fixed=False),
+        "AdamW",
+        first_rate=0.08,
+        steps=120,
+        batch_size=16,
+        loss=squared_error,
+        chunk=1,
+        has_unused_parameters=True,
+    ),
+    "heads_sgd": Kind(
+        "task heads, fixed tasks",
+        HELD_OUT,
+        TaskHeads,
+        partial(kinds_data.several_tasks, is_fixed=True),
+        "SGD",
+        first_rate=0.64,
+        steps=120,
+        batch_size=16,
+        loss=squared_error,
+        chunk=1,
+        has_unused_parameters=True,
+    ),
+    "lstm": Kind(
+        "LSTM on words",
+        TUNING,
+        lstm,
+        word_sequences,
+        "AdamW",
+        first_rate=0.04,
+        steps=120,
+        batch_size=8,
+    ),
+    "cnn": Kind(
+        "CNN with BatchNorm",
+        HELD_OUT,
+        partial(SmallCNN, IMAGE, CLASSES, width=4),
+        kinds_data.labeled_images,
+        "AdamW",
+        first_rate=0.01,
+        steps=120,
+        batch_size=8,
+    ),
+    "regression": Kind(
+        "regression, loss near 0.01",
+        TUNING,
+        regressor,
+        partial(kinds_data.noisy_function, 0.09),
+        "AdamW",
+        first_rate=0.16,
+        steps=500,
+        batch_size=16,
+        loss=squared_error,
+    ),
+    "transformer": Kind(
+        "transformer, 100 clipped steps",
+        HELD_OUT,
+        partial(SmallGPT, CHARACTERS, 24, length=16),
+        partial(kinds_data.documentation_characters, 16),
+        "AdamW",
+        first_rate=0.04,
+        steps=100,
+        batch_size=4,
+        max_norm=0.5,
+    ),
+    "minilm": Kind(
+        "pretrained MiniLM",
+        TUNING,
+        kinds_pretrained.LineClassifier,
+        kinds_pretrained.lines_of_modules,
+        "AdamW",
+        first_rate=0.00016,
+        steps=60,
+        batch_size=8,
+        replicas=(4,),
+        chunk=1,
+    ),
+    "resnet": Kind(
+        "pretrained ResNet-18",
+        HELD_OUT,
+        kinds_pretrained.pretrained_resnet,
+        kinds_pretrained.color_images,
+        "AdamW",
+        first_rate=0.00128,
+        steps=60,
+        batch_size=16,
+        replicas=(4,),
+        chunk=1,
+    ),
+}
+"""The kinds by their names on the command line. The two halves alternate."""

@@ -18,6 +18,13 @@ MEAN = Extension(
     extra_compile_args=["-O3", "-ffp-contract=off", "-fno-trapping-math"],
     optional=True,
 )
+# Packs squared gradients in one pass; without a compiler PyTorch's functions give the same bits.
+SQUARES = Extension(
+    "hvd_gossip.mixing.kernels._squares",
+    ["hvd_gossip/mixing/kernels/squares.c"],
+    extra_compile_args=["-O3", "-ffp-contract=off", "-fno-trapping-math"],
+    optional=True,
+)
 # The graph of a random round in microseconds; without a compiler NumPy draws the same one.
 PERMUTATION = Extension("hvd_gossip.graphs._permutation", ["hvd_gossip/graphs/permutation.c"], optional=True)
 # Ranks of a node wait for each other in shared memory; without a compiler Python's own loop does it.
@@ -70,6 +77,6 @@ class SourcesWithCommit(sdist):
 
 setup(
     version=VERSION["version"](),
-    ext_modules=[MEAN, PERMUTATION, FLAGS, PAIRWISE, FATAL_ERRORS, GUARD],
+    ext_modules=[MEAN, SQUARES, PERMUTATION, FLAGS, PAIRWISE, FATAL_ERRORS, GUARD],
     cmdclass={"build_py": BuildWithCommit, "sdist": SourcesWithCommit},
 )

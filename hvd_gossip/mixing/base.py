@@ -208,10 +208,10 @@ def mix_last(mixer: Mixer, x: Buffers, is_global: bool = False) -> None:
         mixer.mix(x)
 
 
-def mix_early(mixer: Mixer, x: Buffers) -> None:
-    """Announce that the next step begins with `mixer.mix(x)`, so that a mixer with `overlap` can start that average."""
+def mix_early(mixer: Mixer, average: Average) -> None:
+    """Announce an average that the next step begins with, so that a mixer with `overlap` can start it now."""
     if hasattr(mixer, "start_early"):
-        mixer.start_early([Average(x)])
+        mixer.start_early([average])
 
 
 def average_later(mixer: Mixer, average: Average, then: Callable[[Buffers], None]) -> None:

@@ -17,7 +17,7 @@ from hvd_gossip.comm.mixers.background import BackgroundAverage
 from hvd_gossip.comm.mixers.base import RankMixer, check_schedule
 from hvd_gossip.comm.runtime import progress_thread
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress, ProgressThread, result_of
-from hvd_gossip.comm.runtime.stall import Waiting
+from hvd_gossip.comm.runtime.stall import StallContext, Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce, base
 from hvd_gossip.comm.transport.base import Transport
@@ -26,7 +26,8 @@ from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
 from hvd_gossip.comm.transport.messages import CompressedAverage, NeighborAverage
-from hvd_gossip.comm.transport.routes import Routes, direct_transport
+from hvd_gossip.comm.transport.routes import Routes, create_backend, direct_transport
+from hvd_gossip.comm.transport.square_means import SquareTransport
 from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
@@ -36,6 +37,7 @@ from hvd_gossip.graphs.topologies.derived import GroupMeans, sliced_cliques
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, copy_to
 from hvd_gossip.mixing.dtypes import as_real, sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
+from hvd_gossip.mixing.square_means import PackedSquares, count_square_mean
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.volumes import volume
 from hvd_gossip.mixing.work import Work
@@ -154,6 +156,10 @@ class NeighborMixer(RankMixer):
         self._rounds_begun = 0
         name = world.unique_name("mixer")
         self._waiting_for = world.stall_reporter.context(name, lambda: self._rounds_begun, self._describe_wait)
+        self._square_means = 0
+        self._waiting_for_squares = world.stall_reporter.context(
+            f"{name} squares", lambda: self._square_means, self._describe_squares_wait
+        )
         self._sums: allreduce.Sums | None = None
         if overlap and self.thread and not world.may_lose_ranks:
             # Global averages get their own communicator, because the script may call allreduce in the meantime.
@@ -172,6 +178,8 @@ class NeighborMixer(RankMixer):
         self._pooled = self._pool()
         direct = direct_transport(self.graphs, self._new_average(), group)
         self._vectors = Channel(direct, Routes(self.graphs, self._new_average(), group))
+        backend = create_backend(self.world, self._chunk_bytes, group, self.choice.is_direct)
+        self._squares = SquareTransport(self.graphs, backend)
 
     def bind(self, parameters: FlatParameters) -> None:
         if self.size == 1:
@@ -313,6 +321,13 @@ class NeighborMixer(RankMixer):
             self._connect_ahead(buffers)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
+        if isinstance(buffers, PackedSquares):
+            self._wait_until_free(self._squares)
+            self._square_means += 1
+            with profile_range("exchange"), self.traffic.timed(), self._waiting_for_squares:
+                self._squares.average(buffers, buffers)
+            self._count_mean(buffers)
+            return
         self._wait_until_free(None)
         if self._sums is None or self.choice.group:
             self.wait_for_graph()
@@ -357,7 +372,7 @@ class NeighborMixer(RankMixer):
             return None
         if self.thread is None:
             return "MPI was started without MPI_THREAD_MULTIPLE"
-        if average.is_global and self._sums is None:
+        if average.is_global and self._sums is None and not isinstance(average.buffers, PackedSquares):
             return "an average over all ranks has to block with on_failure"
         return None
 
@@ -379,6 +394,9 @@ class NeighborMixer(RankMixer):
         else:
             source = x
         transport = None if average.is_global else self.transport_of(x)
+        if isinstance(x, PackedSquares):
+            transport = self._squares
+            self._square_means += 1
         work = BackgroundAverage(x, source, out, transport, self.traffic, self._release, self._complete)
         self._submit(work)
         self._running.append(work)
@@ -392,7 +410,7 @@ class NeighborMixer(RankMixer):
             else:
                 steps = mean_steps(group, work.source, work.result)
             with self.traffic.timed():
-                work.future = work.progress = Enqueued(group, steps, work.source, self._waiting_for)
+                work.future = work.progress = Enqueued(group, steps, work.source, self._context_of(work.transport))
             return
         assert self.thread
         work.progress = progress = BufferProgress()
@@ -403,7 +421,7 @@ class NeighborMixer(RankMixer):
         work.future = self.thread.submit(progress.run, accelerator.handed_over(task, work.source))
 
     def _run_average(self, transport: Transport, x: Buffers, out: Buffers, progress: BufferProgress) -> int:
-        with profile_range("exchange"), self._waiting_for:
+        with profile_range("exchange"), self._context_of(transport):
             return transport.average(x, out, progress)
 
     @profiled("exchange")
@@ -419,7 +437,7 @@ class NeighborMixer(RankMixer):
         return self.bound is not None
 
     def _complete(self, work: BackgroundAverage, messages: int) -> None:
-        if work.transport:
+        if work.transport and work.transport is not self._squares:
             self._count_average(work.buffers, messages)
             if work.transport.has_connections:
                 self._connect_ahead(work.buffers)
@@ -460,17 +478,27 @@ class NeighborMixer(RankMixer):
 
     def _count_mean(self, buffers: Buffers) -> None:
         for buffer in buffers:
-            self.traffic.count_allreduce(buffer, self.size)
+            if isinstance(buffers, PackedSquares):
+                count_square_mean(self.traffic, len(buffer), self.size)
+            else:
+                self.traffic.count_allreduce(buffer, self.size)
 
     def _waited(self) -> float:
         if self.choice.group:
             return self.choice.group.waited
         seconds = self._vectors.direct.waited + self._vectors.routes.waited + self._compressed.waited
+        seconds += self._squares.waited
         if self.bound:
             seconds += self._parameters.direct.waited
         if self._overlap_routes:
             seconds += self._overlap_routes.waited
         return seconds
+
+    def _context_of(self, transport: Transport | None) -> StallContext:
+        return self._waiting_for_squares if transport is self._squares else self._waiting_for
+
+    def _describe_squares_wait(self) -> Waiting:
+        return Waiting(self._squares.peers, "in the average of the second moments (optimizer.step)")
 
     def _describe_wait(self) -> Waiting:
         assert self._topology is not None

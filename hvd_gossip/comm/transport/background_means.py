@@ -17,7 +17,7 @@ from hvd_gossip.comm.runtime.world import World
 if TYPE_CHECKING:
     from mpi4py.MPI import Request
 
-__all__ = ["Guard", "RankMeans"]
+__all__ = ["Guard", "Mean", "RankMeans"]
 
 Guard = Callable[[Callable[[], Any]], Any]
 """Returns the result of a call that needs other ranks, or None if it is left out or fails because one has died."""

@@ -25,7 +25,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.runtime import stall
+from hvd_gossip.comm.runtime import mpi as MPI, stall
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.utils.compiled import load_library
 
@@ -163,8 +163,13 @@ class SharedBuffers:
         """Wait for ranks that are not there within microseconds."""
         for rank in ranks:
             flags = self.segments[rank].flags.values
-            stall.wait(lambda flags=flags: flags[flag] >= number, rank)  # type: ignore[misc]
+            stall.wait(lambda flags=flags: flags[flag] >= number or self._advance_mpi(), rank)  # type: ignore[misc]
         self._fence()
+
+    def _advance_mpi(self) -> bool:
+        """Let nonblocking collectives advance, because the missing rank may be waiting for one. Return False."""
+        MPI.COMM_SELF.Iprobe()
+        return False
 
 
 def map_all(node: Intracomm, size: int) -> list[mmap.mmap]:

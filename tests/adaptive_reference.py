@@ -6,6 +6,8 @@ import torch
 from torch import nn
 
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.mixing.kernels.packed_squares import BLOCK, pack_squares, subtract_from_squares
+from hvd_gossip.mixing.square_means import mean_of_packed_rows
 
 SHAPES = ((4, 5), (4,), (2, 4), (2,))
 """No tensor has more values than are sampled, so the package's statistics are exact too."""
@@ -50,6 +52,24 @@ def per_tensor(values):
     return torch.cat([part.mean().expand(len(part)) for part in values.split([math.prod(s) for s in SHAPES])])
 
 
+def mean_square(g):
+    """The mean of the replicas' squared gradients, as it arrives in two bits. Each tensor has a block of its own."""
+    parts = []
+    for part in g.split([math.prod(shape) for shape in SHAPES], dim=1):
+        packed = pack_squares(nn.functional.pad(part, (0, BLOCK - part.shape[1])))
+        mean_of_packed_rows(packed)
+        parts.append(subtract_from_squares(g.new_zeros(BLOCK), packed[0])[: part.shape[1]])
+    return torch.cat(parts)
+
+
+def mean_loss(x, step):
+    model, losses = build_model(), []
+    for point, inputs, targets in zip(x, *batch(step, len(x)), strict=True):
+        nn.utils.vector_to_parameters(point, model.parameters())
+        losses.append(loss(model, inputs, targets).item())
+    return sum(losses) / len(losses)
+
+
 def reference(name, nodes, steps, tolerance):
     """Return the parameters of all replicas and the group sizes of at most 48 steps, which are all measured."""
     n, cycle = len(nodes), GroupCycle(nodes)
@@ -57,7 +77,7 @@ def reference(name, nodes, steps, tolerance):
     x = flat(build_model()).repeat(n, 1)
     m, v = torch.zeros_like(x), torch.zeros_like(x)
     gain = 1.0
-    local = mean = progress = scale = level = 0
+    local = mean = progress = scale = level = recent = 0
     measured, window, sizes = [], [], []
     for t in range(steps):
         used = level if t else top
@@ -67,12 +87,13 @@ def reference(name, nodes, steps, tolerance):
             step_size, decayed = 0.05, x
         else:
             m = 0.9 * m + 0.1 * g
-            v = 0.999 * v + 0.001 * g * g
-            root = (v / (1 - 0.999 ** (t + 1))).sqrt()
+            v = 0.999 * v + 0.001 * (mean_square(g) if n > 1 else g * g)
+            # The first step still divides by the own gradient.
+            root = (v / (1 - 0.999 ** (t + 1))).sqrt() if t else g.abs()
             step_size, decayed = 0.03 * gain / (1 - 0.9 ** (t + 1)) / root, x * (1 - 0.03 * 0.1)
         updated = decayed - step_size * m * (1 if name == "sgd" else root / (root + 1e-8))
         excess = float(((x - x.mean(0)) * g).sum()) / n / 2
-        measured.append((used, g, excess, -float(g.mean(0) @ (updated - x).mean(0))))
+        measured.append((used, g, excess, -float(g.mean(0) @ (updated - x).mean(0)), mean_loss(x, t)))
 
         x = torch.from_numpy(cycle(t, used).matrix().toarray()) @ updated
         sizes.append(cycle.sizes[used])
@@ -81,7 +102,7 @@ def reference(name, nodes, steps, tolerance):
         if t < 2:
             continue
 
-        then, g, excess, decrease = measured[t - 2]
+        then, g, excess, decrease, current = measured[t - 2]
         if name == "adamw":
             local = 0.99 * local + 0.01 * per_tensor(g.square().mean(0))
             mean = 0.99 * mean + 0.01 * per_tensor(g.mean(0).square())
@@ -90,6 +111,9 @@ def reference(name, nodes, steps, tolerance):
         progress = 0.995 * progress + decrease
         scale = max(scale, abs(progress))
         limit = tolerance * min(1, scale / 3)
+        if name == "adamw":
+            recent = 0.8 * recent + 0.2 * current if recent else current
+            limit = min(limit, tolerance * (recent / 1.5) ** 1.5)
         window += [excess] * (then == level)
         total = max(sum(window), -4 * sum(window))
         if then == level and (len(window) == 4 or total > 4 * limit):

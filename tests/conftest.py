@@ -77,3 +77,14 @@ def first_cases(items: list[pytest.Item]) -> set[pytest.Item]:
         elif not item.get_closest_marker("slow"):
             first.setdefault(item.nodeid.partition("[")[0], item)
     return set(first.values())
+
+
+@pytest.fixture
+def own_squares(monkeypatch):
+    """Let replicas exchange their squared gradients but keep their own, for tests that the rounding would blur.
+
+    For replicas with equal gradients, this is the mean square without rounding and without a delay.
+    """
+    package = "hvd_gossip.algorithms.feedback"
+    monkeypatch.setattr(f"{package}.second_moments.subtract_from_squares", lambda values, *_: values.zero_())
+    monkeypatch.setattr(f"{package}.optimizer_kinds.may_delay_second_moments", lambda optimizer: False)

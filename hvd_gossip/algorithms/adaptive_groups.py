@@ -3,13 +3,14 @@
 `x <- W (x + gain u(x, g))`, where W averages within groups, and then `m <- m + share (x_before - x) / lr`
 
 This is Ada with feedback control. The groups grow while the excess loss of the replicas is above a tolerance, and
-shrink while it is below half of it. The gain makes the steps of optimizers such as Adam as long as they are with
-allreduce, and a share of each average is fed back into the momentum m.
+shrink while it is below half of it. Optimizers such as Adam share their second moments between all replicas, and the
+gain makes their steps as long as they are with allreduce. A share of each average is fed back into the momentum m.
 
 With a delay, the next gradient is computed while the average is in progress: `x <- W x + gain u(W x, g(x))`. The
 replicas are then at least one local step apart, so averages block again while that causes too much excess loss.
 
-Keeps one copy of the model between steps. In a group of g ranks, each rank sends `2 (g - 1)/g` of the model per step.
+Keeps one copy of the model between steps, or two with second moments. In a group of g ranks, each rank sends
+`2 (g - 1)/g` of the model per step, and 2.25 bits of each second moment as an allreduce would.
 Source: Xie et al., Scaling Up Data Parallelism in Decentralized Deep Learning (2025), arXiv:2509.12213, for a graph
 that becomes sparser during training; the feedback is our own.
 """
@@ -24,7 +25,7 @@ from hvd_gossip.algorithms.feedback.controller import Controller, Groups
 from hvd_gossip.algorithms.overridden_step import embed_step
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.graphs.registry import AUTO, is_auto
-from hvd_gossip.mixing.base import Buffers, Mixer, mix_early, mix_last, set_partition
+from hvd_gossip.mixing.base import Average, Buffers, Mixer, mix_early, mix_last, set_partition
 from hvd_gossip.utils.option_checks import check_flag, check_integer, check_number
 
 __all__ = ["AdaptiveGroups", "choose_algorithm"]
@@ -54,7 +55,7 @@ class AdaptiveGroups(DPSGD):
         self.tolerance = check_number("tolerance", tolerance, lambda t: t > 0, "a number above 0", algorithm=self.name)
         self.max_period = check_integer("max_period", max_period, algorithm=self.name)
         self.delay = None if delay is None else check_flag("delay", delay, algorithm=self.name)
-        self.capabilities = Capabilities(overlaps_forward=True, supports_groups=False)
+        self.capabilities = Capabilities(overlaps_forward=True, supports_groups=False, averages_every_step=True)
 
     def build_controller(self, mixer: Any, prefers_delay: bool = False) -> Controller:
         may_delay = prefers_delay if self.delay is None else self.delay
@@ -67,7 +68,7 @@ class AdaptiveGroups(DPSGD):
             return super().step(x, local, mixer, state)
         controller = feedback.controller
 
-        # 1. Take the average that the last step has delayed, and correct the momentum for it.
+        # 1. Take the averages of squares and parameters that the last step has delayed, and correct the momentum.
         if delayed := controller.delayed_groups:
             feedback.prepare_delayed_average(local.blocks(), momentum_share(controller, delayed, feedback.size))
             set_partition(mixer, *delayed)
@@ -77,21 +78,22 @@ class AdaptiveGroups(DPSGD):
 
         # 2. Choose the groups. This comes before the update, which has to keep its result if a correction follows.
         groups = controller.groups
+        if controller.averages:
+            set_partition(mixer, *groups)
         averages_now = controller.averages_now
         feedback.prepare_average(momentum_share(controller, groups, feedback.size) if averages_now else 0.0)
 
-        # 3. Update. The feedback loop samples the replica around the optimizer's step, and applies the gain.
+        # 3. Update. Around the optimizer's step, the loop shares the second moments, samples and applies the gain.
         local.update()
 
         # 4. Average now or later. With a period above 1, some steps do neither.
         if averages_now:
-            set_partition(mixer, *groups)
             mix_last(mixer, x)
             # 5. Correct the momentum. With overlap, the average arrives only in the next forward pass.
             local.when_averaged(feedback.correct_momentum)
         elif controller.delays:
-            set_partition(mixer, *groups)
-            mix_early(mixer, x)
+            # At the end of the step, `Controller.count_step` records these groups as `delayed_groups`.
+            mix_early(mixer, Average(x))
         return state
 
     def __init_subclass__(cls, **options: Any) -> None:

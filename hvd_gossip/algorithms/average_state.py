@@ -59,6 +59,7 @@ class AverageState(Algorithm):
             mixes_parameters=False,
             averages_state=True,
             supports_shards=False,
+            averages_every_step=False,  # Its averages already include the second moments
         )
 
     def prepare(self, schedule: Schedule) -> Schedule:

@@ -45,6 +45,7 @@ class DPSGD(Algorithm):
             overlaps_forward=order == "atc",
             allows_local_steps=True,
             mixes_parameters=True,
+            averages_every_step=True,
         )
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:

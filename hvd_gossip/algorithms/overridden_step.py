@@ -11,7 +11,7 @@ import functools
 from collections.abc import Callable, Sequence
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
-from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer, IdentityMixer, Mixer, mix_early, set_partition
+from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer, IdentityMixer, Mixer, mix_early
 
 __all__ = ["embed_step"]
 
@@ -30,7 +30,7 @@ class OuterMixer(DelegatingMixer):
     def start_early(self, averages: Sequence[Average]) -> None:
         """Pass the announcement of a delayed average on."""
         for average in averages:
-            mix_early(self._mixer, average.buffers)
+            mix_early(self._mixer, average)
 
 
 def embed_step(outer_step: Step, override: Step) -> Step:
@@ -46,7 +46,6 @@ def embed_step(outer_step: Step, override: Step) -> Step:
         def update() -> None:
             nonlocal state
             inner_mixer = mixer if controller.averages_now else IdentityMixer(mixer.size, mixer.traffic)
-            set_partition(inner_mixer, *controller.groups)
             # Without the feedback loop, `super().step` is D-PSGD's.
             state = override(algorithm, x, dataclasses.replace(local, feedback=None), inner_mixer, state)
             outer_mixer.has_averaged = True

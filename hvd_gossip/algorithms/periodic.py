@@ -72,6 +72,11 @@ class PeriodicGossip(Periodic):
 
     name = "periodic_gossip"
 
+    def __init__(self, period: int, base: Algorithm) -> None:
+        super().__init__(period, base)
+        if self.period > 1:
+            self.capabilities = dataclasses.replace(self.capabilities, averages_every_step=False)
+
     def round_of(self, step_index: int) -> int:
         return self.base.round_of(step_index // self.period)
 

@@ -49,6 +49,7 @@ class Capabilities:
         has_state_per_parameter: its state consists of numbers, and of buffers like x with independent values. When
             parameters are frozen or added, the others then keep their state.
         supports_shards: it may run on each shard of a model separately, because it treats all values independently.
+        averages_every_step: it exchanges in every step, so with the gain its replicas also share their second moments.
     """
 
     uses_gradient: bool = False
@@ -66,6 +67,7 @@ class Capabilities:
     shares_state: bool = False
     has_state_per_parameter: bool = False
     supports_shards: bool = True
+    averages_every_step: bool = False
 
 
 class Pairing(NamedTuple):

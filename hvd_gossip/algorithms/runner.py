@@ -113,7 +113,10 @@ class Runner(ABC):
             mixer: replaces the runner's mixer in this step.
         """
         local = self._local_optimizer(self._observed(update) if self.observers else update)
-        state = self.algorithm.step(self.buffers, local, mixer or self.algorithm_mixer, self._state.value)
+        mixer = mixer or self.algorithm_mixer
+        if self.feedback:
+            self.feedback.mixer = mixer
+        state = self.algorithm.step(self.buffers, local, mixer, self._state.value)
         if state is None and self._state.value is not None:
             raise ValueError(f"The `step` of algorithm {self.algorithm.name!r} returned None. Return its new state.")
         self._state.value = state

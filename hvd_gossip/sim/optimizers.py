@@ -56,6 +56,7 @@ class LocalOptimizers:
 
     Attributes:
         lead: the first optimizer; learning rates and other options set there hold for all.
+        fills_gradients: whether a parameter that only some replicas have used gets a gradient of zeros on the others.
 
     Raises:
         ValueError: the factory returns no optimizer, or one of other parameters.
@@ -82,6 +83,7 @@ class LocalOptimizers:
         self._gradients = [[v[rows] if self.stacked else v[rows][0] for v in gradients.views] for rows in self.rows]
         self.all = [factory(parameters) for parameters in self.parameters]
         self.lead = self.all[0]
+        self.fills_gradients = False
         self._kept_weights = list(map(KeptWeights, self.all))
         self._index = {id(p): index for index, p in enumerate(self.parameters[0])}
 
@@ -109,6 +111,8 @@ class LocalOptimizers:
 
     def update(self, feedback: Feedback | None = None) -> None:
         """Take every replica's own step; one without a gradient takes none."""
+        if feedback and feedback.shares_second_moments(self.lead):
+            feedback.share_second_moments(list(self.blocks()))
         for index in range(len(self.all)):
             self.update_block(index, feedback)
 
@@ -141,7 +145,7 @@ class LocalOptimizers:
                 kept.begin(optimizer)
 
     def _assign_gradients(self, index: int) -> None:
-        present = self._present[self.rows[index]]
+        present = self._present.any(dim=0, keepdim=True) if self.fills_gradients else self._present[self.rows[index]]
         some, every = present.any(dim=0).tolist(), present.all(dim=0).tolist()
         pairs = zip(self.parameters[index], self._gradients[index], strict=True)
         for (parameter, gradient), any_, all_ in zip(pairs, some, every, strict=True):

@@ -170,6 +170,9 @@ class Simulator(Runner):
             if self.algorithm.capabilities.uses_gradient:
                 self.transform_gradient(self.gradients.values)
                 self._mark_present()
+            if self.feedback:
+                self.feedback.loss = losses.abs().nansum()
+            self.optimizers.fills_gradients = bool(self.feedback and self.feedback.is_coupled)
             self.finish_step(partial(self.optimizers.update, self.feedback))
             self.optimizers.follow_averages()
         return losses

@@ -6,9 +6,12 @@ which must not import PyTorch.
 
 from __future__ import annotations
 
+import functools
 import inspect
 import sys
-from collections.abc import Callable, Collection
+import threading
+import traceback
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from types import FrameType
@@ -28,7 +31,9 @@ __all__ = [
     "BatchNorm",
     "Dropout",
     "TorchDispatchMode",
+    "backward_loss",
     "call_after_backward",
+    "call_before_clipping",
     "calling_scaler",
     "count_tensors",
     "create_gloo_on_loopback",
@@ -151,10 +156,25 @@ def outside_transforms() -> AbstractContextManager[Any]:
 
 # Autograd
 
+BACKWARD = Tensor.backward.__code__
+
 
 def is_in_backward() -> bool:
     """Return whether the autograd engine is running a backward pass in this thread."""
     return torch._C._current_graph_task_id() >= 0
+
+
+def backward_loss() -> Tensor | None:
+    """Within a backward pass, return the scalar whose `backward` the script has called, or None if there is none."""
+    # On a GPU, hooks run in a thread of the autograd engine, while the script's thread waits.
+    for newest in (inspect.currentframe(), sys._current_frames().get(threading.main_thread().ident or 0)):
+        frames = [frame for frame, _ in traceback.walk_stack(newest) if frame.f_code is BACKWARD] if newest else []
+        if frames:
+            # Reentrant checkpoints start passes of their own within the script's.
+            arguments = frames[-1].f_locals
+            is_plain = type(arguments["self"]) is Tensor and arguments["gradient"] is None
+            return arguments["self"].reshape(()) if is_plain else None
+    return None
 
 
 def call_after_backward(callback: Callable[[], None]) -> None:
@@ -184,6 +204,8 @@ def has_step_hooks(optimizer: torch.optim.Optimizer) -> tuple[bool, bool]:
     """Return whether an optimizer has hooks before its step, and whether it has hooks after it."""
     # A wrapper such as Lookahead does not call `Optimizer.__init__`, and lacks these attributes.
     before = getattr(optimizer, "_optimizer_step_pre_hooks", None)
+    if before is not None:
+        before = before or sys.modules["torch.optim.optimizer"]._global_optimizer_pre_hooks
     after = getattr(optimizer, "_optimizer_step_post_hooks", None)
     return bool(before), bool(after)
 
@@ -205,6 +227,24 @@ def mark_step_as_wrapped(step: Function) -> Function:
 def mark_step_as_called(optimizer: Any) -> None:
     """Tell schedulers that an optimizer has stepped, so that they do not warn about the order of the calls."""
     optimizer._opt_called = True
+
+
+@functools.cache
+def call_before_clipping(listener: Callable[[Sequence[Tensor]], None]) -> None:
+    """From now on, call a function with the parameters before PyTorch clips their gradients by the norm."""
+    module: Any = torch.nn.utils.clip_grad
+    clip = module._clip_grads_with_norm_
+
+    @functools.wraps(clip)
+    def announced(parameters: Any, *arguments: Any, **options: Any) -> None:
+        parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+        if not torch.compiler.is_compiling():
+            listener(parameters)
+        clip(parameters, *arguments, **options)
+
+    # `clip_grad_norm_` looks this name up in each call, so it does not matter how a script has imported that.
+    module._clip_grads_with_norm_ = announced
+    vars(torch.nn.utils)["clip_grads_with_norm_"] = announced
 
 
 # GradScaler

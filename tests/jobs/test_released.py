@@ -5,13 +5,19 @@ import shutil
 import zlib
 
 import pytest
-from harness import ROOT, records
+from harness import ROOT, SCRIPTS, records
 
 from hvd_gossip.tasks.python_topics import read_topics
 
 needs_the_stored_text = pytest.mark.skipif(
     zlib.crc32("".join(read_topics("characters")).encode()) != 3328411364,
     reason="the run was trained on the help topics of Python 3.11.7, and this Python has other ones",
+)
+# Shared second moments change the steps of AdamW. Without them, the old numbers show that the whole state was loaded.
+with_and_without_sharing = pytest.mark.parametrize(
+    ("wrapper", "tolerance"),
+    [([], 0.01), ([SCRIPTS / "with_own_second_moments.py"], 1e-5)],
+    ids=["shared second moments", "own second moments"],
 )
 
 
@@ -66,17 +72,19 @@ def test_a_stored_run_of_the_default_goes_on_in_the_middle_of_its_epoch(train, t
         assert resumed[-1][entry] == pytest.approx(value, abs=0.01)
 
 
-def test_a_script_continues_its_stored_states_of_the_default(run):
+@with_and_without_sharing
+def test_a_script_continues_its_stored_states_of_the_default(run, wrapper, tolerance):
     folder = ROOT / "tests/released/stored_2d6ca6c"
     expected = json.loads((folder / "expected.json").read_text())["script"]
-    job = run(4, folder / "script.py", folder / "script").check()
+    job = run(4, *wrapper, folder / "script.py", folder / "script").check()
     for found, then in zip(json.loads(job.out), expected, strict=True):
-        assert found["losses"] == pytest.approx(then["losses"], abs=1e-5)
-        assert found["parameters"] == pytest.approx(then["parameters"], abs=1e-5)
+        assert found["losses"] == pytest.approx(then["losses"], abs=tolerance)
+        assert found["parameters"] == pytest.approx(then["parameters"], abs=tolerance)
 
 
-def test_a_sharded_script_continues_its_stored_replicas(run):
+@with_and_without_sharing
+def test_a_sharded_script_continues_its_stored_replicas(run, wrapper, tolerance):
     folder = ROOT / "tests/released/stored_2d6ca6c"
     expected = json.loads((folder / "expected.json").read_text())["sharded"]
-    job = run(4, folder / "sharded.py", folder / "sharded").check()
-    assert json.loads(job.out) == [pytest.approx(losses, abs=1e-5) for losses in expected]
+    job = run(4, *wrapper, folder / "sharded.py", folder / "sharded").check()
+    assert json.loads(job.out) == [pytest.approx(losses, abs=tolerance) for losses in expected]

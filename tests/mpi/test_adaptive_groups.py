@@ -270,7 +270,10 @@ def test_adpsgd_has_the_gain_at_any_pace():
     assert hvd.size() == 1 or 1.1 < script.gossip.feedback.gain <= hvd.size() ** 0.5
 
 
-def test_the_default_keeps_one_copy_of_the_model():
+@pytest.mark.parametrize(("kind", "copies"), [(torch.optim.SGD, 0), (torch.optim.AdamW, 2)])
+def test_the_default_keeps_few_copies_of_the_model(kind, copies):
+    """AdamW needs one for the parameters before the update, and one for the squared gradients."""
+
     def live_bytes():
         gc.collect()
         tensors = (value for value in gc.get_objects() if type(value) is torch.Tensor)
@@ -278,7 +281,7 @@ def test_the_default_keeps_one_copy_of_the_model():
 
     def needed(algorithm):
         before, weight = live_bytes(), torch.nn.Parameter(torch.zeros(1 << 18))
-        optimizer = hvd.DistributedOptimizer(torch.optim.AdamW([weight]), algorithm=algorithm)
+        optimizer = hvd.DistributedOptimizer(kind([weight]), algorithm=algorithm)
         noise = torch.Generator().manual_seed(hvd.rank())
         for _ in range(6):
             weight.grad = torch.randn(len(weight), generator=noise)
@@ -287,7 +290,7 @@ def test_the_default_keeps_one_copy_of_the_model():
         return (live_bytes() - before) / weight.nbytes
 
     kept = []
-    assert needed("auto") - needed("dpsgd") == pytest.approx(int(hvd.size() > 1), abs=0.05)
+    assert needed("auto") - needed("dpsgd") == pytest.approx(copies * (hvd.size() > 1), abs=0.05)
 
 
 def test_a_step_leaves_its_work_on_the_gpu_without_waiting_for_it(monkeypatch):

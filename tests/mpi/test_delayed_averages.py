@@ -50,7 +50,8 @@ def test_overlap_changes_no_bit_and_the_average_is_in_progress_between_steps(opt
     script = overlapped(dtype=torch.float32, **options)
     expected = Script(algorithm=DELAYED, dtype=torch.float32, **options).train(range(12))
     assert torch.equal(script.train(range(12)), expected)
-    assert script.gossip.pending.count == (hvd.size() > 1)
+    # The average of the parameters, and that of the squared gradients.
+    assert script.gossip.pending.count == 2 * (hvd.size() > 1)
 
 
 @pytest.mark.parametrize(

@@ -128,6 +128,7 @@ def addresses(script):
 
 
 @pytest.mark.sampled(2)
+@pytest.mark.usefixtures("own_squares")
 def test_with_equal_data_a_script_gets_what_it_gets_alone(here, case):
     spec, seed, script = case
     method, draw = algorithm(spec), random.Random(seed)
@@ -181,6 +182,7 @@ def test_parameters_stay_where_they_are_and_at_a_rate_of_zero_as_they_were_writt
 
 @pytest.mark.sampled(3)
 @pytest.mark.filterwarnings("ignore:rank .*not finite")
+@pytest.mark.usefixtures("own_squares")
 def test_wrappers_rollbacks_and_conversions_leave_the_model_that_a_script_gets_alone(here, case):
     spec, seed, script = case
     draw = random.Random(seed)

@@ -133,7 +133,9 @@ METHODS = [
 
 
 @pytest.mark.parametrize(("kind", "options"), METHODS, ids=str)
+@pytest.mark.usefixtures("own_squares")
 def test_a_sharded_replica_equals_a_simulated_one(here, mesh, kind, options):
+    """Squares are rounded in blocks, which shards fill differently, so the next test checks their mean."""
     model, optimizer = distributed(mesh, kind, **options)
     train(here, model, optimizer, range(14))
     sim = simulated(here, mesh, kind, 14, **options)
@@ -143,6 +145,22 @@ def test_a_sharded_replica_equals_a_simulated_one(here, mesh, kind, options):
         assert optimizer.gossip.feedback.gain == pytest.approx(sim.feedback.gain)
         assert optimizer.gossip.feedback.excess_loss == pytest.approx(sim.feedback.excess_loss, abs=1e-9)
         assert optimizer.gossip.feedback.group_size == sim.feedback.group_size
+
+
+@pytest.mark.usefixtures("replicated")
+def test_sharded_replicas_share_their_second_moments(here, mesh):
+    def second_moments(model, optimizer):
+        return torch.cat([whole(optimizer.state[p]["exp_avg_sq"]).flatten() for p in model.parameters()])
+
+    model, optimizer = distributed(mesh, "adamw")
+    train(here, model, optimizer, range(6))
+    first, *others = here.allgather(second_moments(model, optimizer))
+    for other in others:
+        torch.testing.assert_close(other, first, rtol=1e-6, atol=1e-15)
+    states = simulated(here, mesh, "adamw", 6).optimizer.state.values()
+    expected = torch.cat([state["exp_avg_sq"][0].flatten() for state in states])
+    assert first.sum().item() == pytest.approx(expected.sum().item(), rel=0.05)
+    assert torch.cosine_similarity(first, expected, dim=0) > 0.9
 
 
 @pytest.mark.parametrize(
@@ -160,6 +178,7 @@ def test_options_of_the_exchange(here, mesh, options, tolerance):
 
 
 @pytest.mark.parametrize(("kind", "options"), [METHODS[0], METHODS[2], METHODS[6]], ids=str)
+@pytest.mark.usefixtures("own_squares")
 def test_shards_are_exchanged_by_the_rules_of_nccl(here, mesh, replicated, monkeypatch, kind, options):
     """Only the exchanges between replicas use the stand-in for NCCL; FSDP itself stays on Gloo."""
     expected = simulated_values(simulated(here, mesh, kind, 8, **options), mesh["replicate"].get_local_rank())

@@ -134,16 +134,3 @@ def test_sharded_optimizers_cannot_gossip(here):
     finally:
         if is_new:
             destroy_process_group()
-
-
-@pytest.mark.parametrize("skew", [0.0, 3.0])
-def test_adam_on_gradients_that_cancel_out_gets_a_warning(here, skew, recwarn):
-    torch.manual_seed(here.rank)
-    model = line(length=64)
-    optimizer = distribute(torch.optim.Adam(model.parameters()), "auto")
-    for _ in range(100):
-        optimizer.zero_grad()
-        model(skew * (here.rank - (here.size - 1) / 2) + torch.randn(64, dtype=torch.float64)).sum().backward()
-        optimizer.step()
-    warned = [warning for warning in recwarn if "cancel out" in str(warning.message)]
-    assert len(warned) == (skew > 0 and here.rank == 0 and here.size > 1)

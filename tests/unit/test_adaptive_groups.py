@@ -74,8 +74,9 @@ def test_the_simulator_equals_the_dense_reference(name, nodes):
 
 
 @pytest.mark.parametrize("name", NORMALIZING)
+@pytest.mark.usefixtures("own_squares")
 def test_equal_gradients_give_the_steps_of_the_plain_optimizer(name):
-    sim = Simulator(build_model(), 4, NORMALIZING[name], loss)
+    sim = Simulator(build_model(), 4, NORMALIZING[name], loss, algorithm="adaptive_groups")
     model = build_model()
     plain = NORMALIZING[name](list(model.parameters()))
     for step in range(12):

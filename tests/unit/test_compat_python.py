@@ -124,7 +124,9 @@ def test_flags_of_classes_mixins_properties_and_instances_count():
 
     own = Own()
     assert own.requirements == Requirements(symmetric=True)
-    assert own.capabilities == Capabilities(allows_local_steps=True, mixes_parameters=True, supports_groups=False)
+    assert own.capabilities == Capabilities(
+        allows_local_steps=True, mixes_parameters=True, supports_groups=False, averages_every_step=True
+    )
     own.symmetric, own.static = False, True
     assert own.requirements == Requirements(static=True)
     assert algorithm("dpsgd").requirements == Requirements()

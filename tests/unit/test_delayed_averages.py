@@ -8,7 +8,7 @@ import torch
 from adaptive_reference import OPTIMIZERS, batch, build_model, flat, gradients, loss
 from torch import nn
 
-from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms import Algorithm, Capabilities
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.feedback.controller import DELAY_WEIGHT, SHORT_RUN, UNLIMITED_RUN, Controller
 from hvd_gossip.cli.main import main
@@ -151,6 +151,7 @@ def test_a_subclass_that_overrides_step_keeps_groups_delays_and_corrections(kind
 def test_inside_another_algorithm_the_default_is_dpsgd_on_that_graph():
     class Wrapper(Algorithm):
         uses_gain = True
+        capabilities = Capabilities(averages_every_step=True)
 
         def step(self, x, local, mixer, state):
             return AdaptiveGroups().step(x, local, mixer, state)

@@ -277,7 +277,7 @@ def test_mistakes_are_told(options, message):
 
 
 def test_batches_for_another_number_of_replicas_are_refused():
-    sim = Simulator(network(), N, sgd)
+    sim = Simulator(network(), N, sgd, algorithm="dpsgd")
     with pytest.raises(ValueError, match="expected batches for 5 replicas"):
         sim.step(batches(0, n=4))
     with pytest.raises(ValueError, match="uneven"):

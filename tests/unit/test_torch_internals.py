@@ -199,6 +199,28 @@ def test_is_in_backward_and_call_after_backward(is_reentrant):
     assert (seen, internals.is_in_backward()) == ([True, True], False)
 
 
+def test_backward_loss():
+    weight = nn.Parameter(torch.ones(2))
+    seen = []
+    weight.register_post_accumulate_grad_hook(lambda _: seen.append(internals.backward_loss()))
+    (3 * weight).sum().backward()
+    weight.sum().backward(torch.tensor(2.0))
+    assert [*seen, internals.backward_loss()] == [6, None, None]
+
+
+def test_call_before_clipping(monkeypatch):
+    # These restore PyTorch's own function afterwards.
+    monkeypatch.setattr(nn.utils.clip_grad, "_clip_grads_with_norm_", nn.utils.clip_grad._clip_grads_with_norm_)
+    monkeypatch.setattr(nn.utils, "clip_grads_with_norm_", nn.utils.clip_grads_with_norm_)
+    weight = nn.Parameter(torch.zeros(1))
+    weight.grad = torch.tensor([4.0])
+    seen = []
+    internals.call_before_clipping(lambda parameters: seen.extend(p.grad.item() for p in parameters))
+    nn.utils.clip_grad_norm_(weight, 2.0)
+    nn.utils.clip_grads_with_norm_([weight], 1.0, torch.tensor(2.0))
+    assert [*seen, weight.grad.item()] == pytest.approx([4, 2, 1], rel=1e-5)
+
+
 def test_step_hooks():
     optimizer = torch.optim.SGD([torch.zeros(1)])
     order = []

@@ -23,6 +23,12 @@ DRIFT_WEIGHT = 4.0
 estimate is what remains after that drift has hidden all of the excess, so its magnitude counts this many times."""
 USUAL_PROGRESS = 3.0
 """The decrease that the samples show, to first order, of a cross-entropy that is trained from scratch."""
+USUAL_LOSS = 1.5
+"""At this loss, the default tolerance is 1 % of the loss. Below it, the limit shrinks."""
+LOSS_EXPONENT = 1.5
+"""The limit shrinks faster than the loss, because regressions with small losses have proved the most sensitive."""
+LOSS_DECAY = 0.8
+"""Per step, of the running mean of the loss."""
 PROGRESS_DECAY = 0.995
 """Per step. The decrease of the loss is summed over about 200 steps, so that gradient noise cannot add up forever."""
 DELAY_WEIGHT = 4.0
@@ -59,6 +65,7 @@ class ControllerState:
         run: the number of delayed averages since the last blocking one.
         max_run: the most that may be delayed in a row.
         first_ratio: the last excess loss after a single delayed average, as a multiple of the limit.
+        loss: the recent magnitude of the loss, or 0 if it is not known.
     """
 
     level: int = 0
@@ -71,13 +78,15 @@ class ControllerState:
     run: int = 0
     max_run: int = 0
     first_ratio: float = 0.0
+    loss: float = 0.0
 
 
 class Controller:
     """Keeps the excess loss between half of a limit and the limit.
 
     The limit is the tolerance, which is meant for a cross-entropy. As long as the loss has never fallen by as much as
-    that usually does, the limit is smaller in proportion. This protects losses of a small scale.
+    that usually does, the limit is smaller in proportion. This protects losses of a small scale. Where the
+    loss itself is known, the limit also shrinks with it, which protects losses that end far below their start.
 
     Args:
         sizes: the group size of each level from 0 on.
@@ -185,7 +194,7 @@ class Controller:
         else:
             self.state.local_steps += 1
 
-    def observe(self, level: int, excess: float, decrease: float, steps: int, run: int = 0) -> None:
+    def observe(self, level: int, excess: float, decrease: float, steps: int, run: int = 0, loss: float = 0.0) -> None:
         """Take a measurement into account, and change the level if it calls for that.
 
         Args:
@@ -194,11 +203,15 @@ class Controller:
             decrease: of the loss of the mean model in that step, to first order.
             steps: the number of steps that the measurement stands for.
             run: the number of delayed averages that preceded that step.
+            loss: the mean magnitude of the replicas' losses in that step, or 0 if it is not known.
         """
         state = self.state
         state.progress = PROGRESS_DECAY**steps * state.progress + steps * decrease
         state.loss_scale = max(state.loss_scale, abs(state.progress))
         limit = self._tolerance * min(1.0, state.loss_scale / USUAL_PROGRESS)
+        if loss:
+            state.loss += (loss - state.loss) * (1 - LOSS_DECAY**steps if state.loss else 1.0)
+            limit = min(limit, self._tolerance * (state.loss / USUAL_LOSS) ** LOSS_EXPONENT)
         if 0 < self._max_run < UNLIMITED_RUN:
             self._adjust_run(run, ratio_of([excess], limit))
             return

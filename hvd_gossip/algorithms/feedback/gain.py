@@ -19,8 +19,6 @@ __all__ = ["TOLERANCE", "Gains"]
 
 DECAY = 0.99
 """Per step, of the running means."""
-CANCELING = 1.5
-"""Gradients cancel out if the square of their mean is so many times smaller than that of independent ones."""
 TOLERANCE = 1e-4
 """A gain this close to 1 comes from rounding errors, and is not worth a copy of the parameters."""
 
@@ -75,8 +73,3 @@ class Gains:
             self.values[position] = gain
             self.moments[position] = row
         self.mean = float(gains.mean())
-
-    def do_gradients_cancel(self, replicas: int) -> bool:
-        """Return whether the mean gradient of most tensors is clearly smaller than independent noise would leave it."""
-        measured = [(local, mean) for local, mean, weight in self.moments if weight and local]
-        return 2 * sum(local > CANCELING * replicas * mean for local, mean in measured) > len(measured)

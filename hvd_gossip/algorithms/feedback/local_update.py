@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections import ChainMap
+from collections.abc import Collection, Iterable, MutableMapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -11,10 +12,25 @@ from torch import Tensor
 from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.utils import accelerator
 
-__all__ = ["LocalUpdate", "Trained", "fill_missing_gradients", "trained_parameters", "whole_of"]
+__all__ = [
+    "Block",
+    "LocalUpdate",
+    "Trained",
+    "effective_gradients",
+    "positioned_parameters",
+    "trained_parameters",
+    "whole_of",
+]
 
 MIN_SINGLE_LENGTH = 1 << 14
 """Smaller tensors are corrected together, since a call would take longer than their arithmetic."""
+
+
+class Block(NamedTuple):
+    """A PyTorch optimizer, and the number of replicas that are stacked in its parameters. A rank has one of each."""
+
+    optimizer: torch.optim.Optimizer
+    rows: int = 1
 
 
 class Trained(NamedTuple):
@@ -36,31 +52,43 @@ def whole_of(parameter: Tensor) -> Tensor:
     return getattr(parameter, "whole", parameter)
 
 
+def positioned_parameters(optimizer: torch.optim.Optimizer) -> list[Trained]:
+    """Return all parameters of an optimizer, in the order of their positions."""
+    pairs = [(p, index) for index, group in enumerate(optimizer.param_groups) for p in group["params"]]
+    return [Trained(position, parameter, index) for position, (parameter, index) in enumerate(pairs)]
+
+
 def trained_parameters(optimizer: torch.optim.Optimizer, ids: Collection[int] | None = None) -> list[Trained]:
     """Return the parameters with these ids, or those that are not frozen; tied ones count once, empty ones not."""
-    pairs = [(p, index) for index, group in enumerate(optimizer.param_groups) for p in group["params"]]
     found: dict[int, Trained] = {}
-    for position, (parameter, index) in enumerate(pairs):
+    for member in positioned_parameters(optimizer):
+        parameter = member.parameter
         is_trained = parameter.requires_grad if ids is None else id(parameter) in ids
         if is_trained and whole_of(parameter).numel():
             # An empty shard has no address.
             key = parameter.data_ptr() if parameter.numel() else id(parameter)
-            found.setdefault(key, Trained(position, parameter, index))
+            found.setdefault(key, member)
     return list(found.values())
 
 
-def fill_missing_gradients(optimizer: torch.optim.Optimizer, trained: Sequence[Trained]) -> list[Tensor]:
-    """Give a replica that has run out of data gradients of zero, as Horovod does; return their parameters.
-
-    Its momentum holds a part of the mean momentum, which would be lost to the others if it took no steps.
-    """
-    has_gradient = any(t.parameter.grad is not None for t in trained)
-    if has_gradient or not isinstance(optimizer, optimizer_kinds.WITH_MOMENTUM):
-        return []
-    filled = [t.parameter for t in trained if t.parameter.requires_grad and optimizer.state.get(t.parameter)]
-    for parameter in filled:
-        parameter.grad = torch.zeros_like(parameter)
-    return filled
+def effective_gradients(optimizer: torch.optim.Optimizer, trained: Sequence[Trained]) -> list[Tensor | None]:
+    """Return the gradients as the optimizer uses them: negated with `maximize`, and with coupled weight decay."""
+    gradients: list[Any] = [t.parameter.grad for t in trained]
+    for index, group in enumerate(optimizer.param_groups):
+        decay = optimizer_kinds.coupled_decay(optimizer, group)
+        if not (decay or group.get("maximize")):
+            continue
+        places = [i for i, t in enumerate(trained) if t.group_index == index and gradients[i] is not None]
+        if not places:
+            continue
+        values: list[Tensor] | tuple[Tensor, ...] = [gradients[i].to_dense() for i in places]
+        if group.get("maximize"):
+            values = torch._foreach_neg(values)
+        if decay:
+            values = torch._foreach_add(values, [trained[i].parameter for i in places], alpha=decay)
+        for place, value in zip(places, values, strict=True):
+            gradients[place] = value
+    return gradients
 
 
 class Correction(NamedTuple):
@@ -80,6 +108,24 @@ class LocalUpdate:
         self._copies: dict[int, Tensor] = {}
         self._scaled: list[tuple[Tensor, Tensor, float]] = []
         self._corrections: list[Correction] = []
+        self._device_steps: dict[int, float] = {}
+        self._options: list[tuple[MutableMapping[str, Any], dict[str, Any]]] = []
+
+    def _steps_of(self, optimizer: torch.optim.Optimizer, trained: Trained) -> float:
+        """Return how many steps an optimizer has taken for a parameter, or 0 if it does not count them."""
+        step = optimizer.state.get(trained.parameter, {}).get("step", 0.0)
+        if not isinstance(step, Tensor) or not accelerator.is_on_device(step):
+            return float(step)
+        # Fused and capturable optimizers count on the GPU. Reading waits for it, so the count is read only once.
+        if trained.position not in self._device_steps:
+            self._device_steps[trained.position] = float(step)
+        return self._device_steps[trained.position]
+
+    def count_step(self, stepping: Iterable[Trained]) -> None:
+        """Note that the optimizer has updated these parameters."""
+        if self._device_steps:
+            for position in self._device_steps.keys() & {t.position for t in stepping}:
+                self._device_steps[position] += 1
 
     def _copy_for(self, trained: Trained) -> Tensor:
         """Return the memory for a copy of a parameter."""
@@ -91,19 +137,53 @@ class LocalUpdate:
                 copy = self._copies[trained.position] = torch.empty_like(parameter, requires_grad=False)
         return copy
 
-    def begin(self, optimizer: torch.optim.Optimizer, stepping: Iterable[Trained], gains: Sequence[float]) -> None:
+    def begin(self, optimizer: torch.optim.Optimizer, stepping: Sequence[Trained], gains: Sequence[float]) -> None:
         """Before the optimizer's step, remember where weight decay alone would take the parameters."""
         self._scaled = []
         for index, group in enumerate(optimizer.param_groups):
-            members = [t for t in stepping if t.group_index == index and gains[t.position] != 1]
-            if not members:
+            members = [t for t in stepping if t.group_index == index]
+            factors = [self._gain_of(optimizer, t, gains, steps_ahead=1) for t in members]
+            decay = optimizer_kinds.decay_factor(optimizer, group)
+            if members and needs_longer_steps(optimizer, members[0].parameter):
+                common = sum(factors) / len(factors)
+                self._lengthen_steps(optimizer, group, common)
+                factors = [factor / common for factor in factors]
+            scaled = [(t, factor) for t, factor in zip(members, factors, strict=True) if factor != 1]
+            if not scaled:
                 continue
-            copies = list(map(self._copy_for, members))
-            copy_scaled(copies, [t.parameter for t in members], optimizer_kinds.decay_factor(optimizer, group))
-            self._scaled += [(t.parameter, copy, gains[t.position]) for t, copy in zip(members, copies, strict=True)]
+            copies = [self._copy_for(t) for t, _ in scaled]
+            copy_scaled(copies, [t.parameter for t, _ in scaled], decay)
+            self._scaled += [(t.parameter, copy, factor) for (t, factor), copy in zip(scaled, copies, strict=True)]
+
+    def _gain_of(
+        self, optimizer: torch.optim.Optimizer, trained: Trained, gains: Sequence[float], steps_ahead: int = 0
+    ) -> float:
+        """Return the gain of a parameter in the last step, or in the next one."""
+        if isinstance(optimizer, torch.optim.RAdam):
+            group = optimizer.param_groups[trained.group_index]
+            if not optimizer_kinds.rectification(group, max(1, self._steps_of(optimizer, trained) + steps_ahead)):
+                return 1.0
+        return gains[trained.position]
+
+    def _lengthen_steps(self, optimizer: torch.optim.Optimizer, group: Any, factor: float) -> None:
+        """Raise the learning rate of a group until `restore_options`, without changing its weight decay."""
+        # The groups of a sharded optimizer are views.
+        options = group.maps[-1] if isinstance(group, ChainMap) else group
+        changes = {"lr": options["lr"] * factor}
+        if options.get("weight_decay") and optimizer_kinds.is_decoupled(optimizer, group):
+            changes["weight_decay"] = options["weight_decay"] / factor
+        self._options.append((options, {name: options[name] for name in changes}))
+        options.update(changes)
+
+    def restore_options(self) -> None:
+        """Give the optimizer its own learning rates back."""
+        while self._options:
+            options, originals = self._options.pop()
+            options.update(originals)
 
     def apply_gain(self) -> None:
         """After the optimizer's step, multiply the rest of each update by its gain."""
+        self.restore_options()
         if self._scaled:
             parameters, copies, gains = zip(*self._scaled, strict=True)
             torch._foreach_lerp_(parameters, copies, [1 - gain for gain in gains])
@@ -127,10 +207,13 @@ class LocalUpdate:
         self._corrections = []
         for trained in stepping:
             group = optimizer.param_groups[trained.group_index]
-            form = optimizer_kinds.step_per_momentum(optimizer, group, optimizer.state.get(trained.parameter, {}))
-            if form and factors[trained.group_index]:
+            if not factors[trained.group_index]:
+                continue
+            state = optimizer.state.get(trained.parameter, {})
+            step = self._steps_of(optimizer, trained)
+            if form := optimizer_kinds.step_per_momentum(optimizer, group, state, step):
                 momentum, squares, scale = form
-                factor = factors[trained.group_index] / (scale * gains[trained.position])
+                factor = factors[trained.group_index] / (scale * self._gain_of(optimizer, trained, gains))
                 self._corrections.append(
                     Correction(trained.parameter, self._copy_for(trained), momentum, squares, factor)
                 )
@@ -148,8 +231,17 @@ class LocalUpdate:
                 together.append(correction)
             else:
                 apply_corrections([correction])
-        if together:
-            apply_corrections(together)
+        # RAdam divides by second moments only after its first steps, and parameters can have taken different numbers.
+        for has_squares in (False, True):
+            if batch := [c for c in together if (c.squares is not None) == has_squares]:
+                apply_corrections(batch)
+
+
+def needs_longer_steps(optimizer: torch.optim.Optimizer, parameter: Tensor) -> bool:
+    """Return whether an update must be long before it is applied, since 16 bits would round a short one to zero."""
+    if parameter.dtype is not torch.bfloat16 or isinstance(optimizer, torch.optim.Adafactor):
+        return False
+    return optimizer_kinds.has_second_moments(optimizer)
 
 
 def copy_scaled(copies: list[Tensor], parameters: list[Tensor], factor: Any) -> None:

@@ -22,14 +22,17 @@ from hvd_gossip.algorithms.feedback.clipping import Clipping
 from hvd_gossip.algorithms.feedback.controller import Controller, ControllerState
 from hvd_gossip.algorithms.feedback.gain import Gains
 from hvd_gossip.algorithms.feedback.local_update import (
+    Block,
     LocalUpdate,
     Trained,
-    fill_missing_gradients,
+    effective_gradients,
     trained_parameters,
     whole_of,
 )
+from hvd_gossip.algorithms.feedback.second_moments import SecondMoments
 from hvd_gossip.graphs.seeds import hash64
 from hvd_gossip.mixing.background_means import BackgroundMeans, PendingMean
+from hvd_gossip.mixing.base import Mixer
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 
@@ -54,13 +57,10 @@ class Method(Protocol):
     def asynchronous(self) -> bool: ...
     @property
     def uses_gain(self) -> bool | None: ...
-
-
-class Block(NamedTuple):
-    """A PyTorch optimizer, and the number of replicas that are stacked in its parameters. A rank has one of each."""
-
-    optimizer: torch.optim.Optimizer
-    rows: int = 1
+    @property
+    def chooses_groups(self) -> bool: ...
+    @property
+    def capabilities(self) -> Any: ...
 
 
 @dataclass
@@ -147,7 +147,12 @@ class Feedback:
     Attributes:
         traffic: the data that one rank has sent for measurements.
         trained_ids: the ids of the averaged parameters, if these differ from the parameters that require a gradient.
+        is_coupled: whether all replicas update the same parameters in each step, and share their second moments.
+        mixer: averages the squared gradients. The runner sets it in each step.
+        loss: the sum of the magnitudes of the local replicas' losses in this step, if the runner knows it.
     """
+
+    mixer: Mixer
 
     def __init__(self, size: int, means: BackgroundMeans, algorithm: Method, controller: Controller | None) -> None:
         self.size = size
@@ -160,10 +165,13 @@ class Feedback:
         self.trained_ids: Collection[int] | None = None
         self.is_asynchronous = algorithm.asynchronous
         self._uses_gain = bool(algorithm.uses_gain)
+        self.is_coupled = algorithm.chooses_groups or algorithm.capabilities.averages_every_step
+        self._second_moments = SecondMoments(size)
+        self.loss: Tensor | None = None
+        self._uses_loss = False
         self._share = 0.0
         self._updates: dict[int, LocalUpdate] = {}
         self._stepping: list[Trained] = []
-        self._filled: list[Tensor] = []
         self._samples: dict[int, Tensor] = {}
         self._before_average: dict[int, Tensor] = {}
         self._sampling: Sampling | None = None
@@ -218,7 +226,9 @@ class Feedback:
         self._share = share
 
     def prepare_delayed_average(self, blocks: Iterable[Block], share: float) -> None:
-        """Remember the parameters at which the gradients were computed, before a delayed average changes them."""
+        """Take the delayed mean of the squares, and remember the parameters before their delayed average."""
+        blocks = list(blocks)
+        self._second_moments.take_delayed(blocks, self.mixer)
         for block, (optimizer, rows) in enumerate(blocks):
             trained = trained_parameters(optimizer, self.trained_ids)
             if not trained:
@@ -228,10 +238,22 @@ class Feedback:
                 _, coordinates, like = self._choose_sample(parameters, rows)
                 self._before_average[block] = self._take(parameters, parameters, coordinates, rows, like)
             self.gains.extend(trained[-1].position + 1)
-            # A replica that has run out of data steps with gradients of zero.
+            # A closure may compute the gradients only within the update.
             stepping = [t for t in trained if t.parameter.grad is not None] or trained
             factors = self._correction_factors(optimizer, share)
             self._update_of(block).prepare_correction(optimizer, stepping, self.gains.values, factors)
+
+    def shares_second_moments(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Return whether the replicas of this optimizer have the same second moments."""
+        return self.is_coupled and self._uses_gain and optimizer_kinds.has_second_moments(optimizer)
+
+    def share_second_moments(self, blocks: Sequence[Block], skips: bool = False) -> None:
+        """Before the first optimizer's `before_update`, let the updates of all replicas have the same denominators."""
+        trained = [trained_parameters(block.optimizer, self.trained_ids) for block in blocks]
+        if trained[0]:
+            delays = bool(self.controller and self.controller.delays)
+            delays = delays and optimizer_kinds.may_delay_second_moments(blocks[0].optimizer)
+            self._second_moments.share(blocks, trained, self.mixer, delays, skips)
 
     def _update_of(self, block: int) -> LocalUpdate:
         if block not in self._updates:
@@ -250,8 +272,6 @@ class Feedback:
             skips: whether it takes no step, because its gradients have overflowed.
         """
         trained = trained_parameters(optimizer, self.trained_ids)
-        if self.controller and not skips:
-            self._filled = fill_missing_gradients(optimizer, trained)
         self._stepping = [] if skips else [t for t in trained if t.parameter.grad is not None]
         if trained:
             self.gains.extend(trained[-1].position + 1)
@@ -280,7 +300,7 @@ class Feedback:
     def _begin_sample(self, optimizer: torch.optim.Optimizer, trained: list[Trained], rows: int, skips: bool) -> None:
         parameters = [t.parameter for t in trained]
         lengths, coordinates, like = self._choose_sample(parameters, rows)
-        gradients = [None if skips else p.grad for p in parameters]
+        gradients = [None] * len(trained) if skips else effective_gradients(optimizer, trained)
         samples = [self._take(tensors, parameters, coordinates, rows, like) for tensors in (gradients, parameters)]
         groups = [optimizer.param_groups[t.group_index] for t in trained]
         epsilons = list(map(optimizer_kinds.epsilon, groups)) if self._needs_gain(optimizer) else []
@@ -289,6 +309,7 @@ class Feedback:
         run = self.controller.state.run if self.controller else 0
         positions = [t.position for t in trained]
         measurement = Measurement(self.state.step, level, lengths, positions, epsilons, by_update, run)
+        self._uses_loss = bool(self.controller and epsilons)
         self._sampling = Sampling(measurement, parameters, coordinates, samples)
 
     def _take(
@@ -309,7 +330,9 @@ class Feedback:
     def after_update(self, optimizer: torch.optim.Optimizer, block: int = 0) -> None:
         """Complete the step of an optimizer: apply the gain, and remember what the average will change."""
         update = self._update_of(block)
+        update.count_step(self._stepping)
         update.apply_gain()
+        self._second_moments.after_update(block)
         if self._sampling:
             self._measurement, parameters, coordinates, samples = self._sampling
             updated = self._take(parameters, parameters, coordinates, len(samples[0]), samples[0])
@@ -322,10 +345,7 @@ class Feedback:
         if self.controller:
             factors = self._correction_factors(optimizer, self._share)
             update.prepare_correction(optimizer, self._stepping if self._share else [], self.gains.values, factors)
-        for parameter in self._filled:
-            parameter.grad = None
         self._stepping = []
-        self._filled = []
 
     def _correction_factors(self, optimizer: torch.optim.Optimizer, share: float) -> list[float]:
         """Return for each parameter group the share of the average that is fed back, over the learning rate."""
@@ -356,6 +376,7 @@ class Feedback:
                 mean = pending.wait()
             if estimates := statistics.sampler(tuple(measurement.lengths)).estimates(mean):
                 self._use(measurement, estimates)
+        self.loss = None
         state.step += 1
 
     def _is_due(self, measurement: Measurement, pending: PendingMean) -> bool:
@@ -368,6 +389,10 @@ class Feedback:
         stacked = torch.cat([self._samples[block] for block in sorted(self._samples)], dim=1)
         shrinkage = self._measure_clipping()
         self.traffic.time_on([stacked])
+        loss = None
+        if self._uses_loss:
+            loss = accelerator.HostCopy(stacked.new_zeros(1) if self.loss is None else self.loss.to(stacked).view(1))
+        # This copy comes last, because its arrival tells that the others have arrived too.
         samples = accelerator.HostCopy(stacked)
         sampler = statistics.sampler(measurement.lengths)
         self.traffic.bytes += 2 * (self.size - 1) * sampler.length * stacked.element_size() // self.size
@@ -375,7 +400,8 @@ class Feedback:
 
         def contribution() -> np.ndarray:
             g, x, updated = samples.values().numpy()
-            return sampler.contribution(g, x, updated, shrinkage())
+            values = sampler.contribution(g, x, updated, shrinkage())
+            return np.append(values, loss.values().numpy()) if loss else values
 
         self._pending.append((measurement, self.means.start(contribution, samples.has_arrived)))
         self._samples = {}
@@ -412,7 +438,9 @@ class Feedback:
             epsilons = np.where(by_update, 0.0, measurement.epsilons).tolist()
             self.gains.update(measurement.positions, squares, epsilons, steps, self.size)
         if self.controller:
-            self.controller.observe(measurement.level, estimates.excess, estimates.decrease, steps, measurement.run)
+            self.controller.observe(
+                measurement.level, estimates.excess, estimates.decrease, steps, measurement.run, estimates.loss
+            )
 
     def summary(self) -> dict[str, Any]:
         """Return the means over the steps since the last call, as entries of a record."""
@@ -438,6 +466,7 @@ class Feedback:
         self.size = size
         self.means = means
         self._updates = {}
+        self._second_moments = SecondMoments(size)
         self._pending.clear()
         self._started = 0
 
@@ -457,6 +486,7 @@ class Feedback:
             "clipping": asdict(self.clipping),
             "controller": asdict(self.controller.state) if self.controller else None,
             "pending": [{**taken._asdict(), "values": torch.tensor(mean.contribution())} for taken, mean in pending],
+            "squares": self._second_moments.state_dict(),
             "partial": {"number": self._started, "measurement": measurement, "samples": dict(self._samples)},
         }
 
@@ -473,6 +503,8 @@ class Feedback:
             self._samples = dict(partial["samples"])
         if self.is_asynchronous:
             return
+        self._updates = {}
+        self._second_moments.load_state_dict(state.get("squares") if state["size"] == self.size else None)
         self._pending.clear()
         for saved in state["pending"] if state["size"] == self.size else ():
             measurement = Measurement(**{name: value for name, value in saved.items() if name != "values"})

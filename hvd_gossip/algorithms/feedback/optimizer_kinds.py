@@ -1,22 +1,33 @@
-"""What the gain and the momentum correction have to know about the optimizers of PyTorch."""
+"""What the gain, the second moments and the momentum correction have to know about the optimizers of PyTorch."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any
 
+import torch
 from torch import Tensor, optim
 
 from hvd_gossip.algorithms.kept_weights import has_custom_step
 
 __all__ = [
     "WITH_MOMENTUM",
+    "coupled_decay",
     "decay_factor",
     "epsilon",
+    "has_second_moments",
     "has_tested_rule",
+    "is_decoupled",
     "is_linear",
+    "may_delay_second_moments",
     "normalizes",
     "orthogonalizes",
+    "rectification",
+    "second_moment_decay",
+    "second_moments",
+    "squared_value",
     "step_per_momentum",
 ]
 
@@ -34,6 +45,10 @@ LINEAR = classes("SGD", "ASGD")
 """The mean of their local updates is the update for the mean gradient."""
 WITH_MOMENTUM = (*ADAM, optim.SGD, optim.RMSprop)
 """Their momentum can be corrected."""
+WITH_SECOND_MOMENTS = (*ADAM, optim.RMSprop, optim.Adagrad, optim.Adafactor)
+"""They divide by the root of a weighted sum of squared gradients."""
+MIN_DELAYED_BETA = 0.8
+"""With this much momentum, the step before a delayed second moment arrives is a small part of a gradient's effect."""
 ALWAYS_DECOUPLED = (*MUON, *classes("AdamW", "Adafactor"))
 
 
@@ -46,7 +61,8 @@ def has_tested_rule(optimizer: optim.Optimizer) -> bool:
     inner = getattr(optimizer, "optimizer", None)
     if packages & {"accelerate", "lightning", "lightning_fabric", "pytorch_lightning"} and inner is not None:
         return has_tested_rule(inner)
-    return isinstance(optimizer, NORMALIZING + LINEAR) and not has_custom_step(optimizer)
+    # The denominators of Adamax and SparseAdam cannot be shared, so rare gradients would move the model too little.
+    return isinstance(optimizer, WITH_SECOND_MOMENTS + MUON + LINEAR) and not has_custom_step(optimizer)
 
 
 def normalizes(optimizer: optim.Optimizer) -> bool:
@@ -72,33 +88,133 @@ def epsilon(group: Mapping[str, Any]) -> float:
     return value if isinstance(value, float) else 0.0
 
 
+def is_decoupled(optimizer: optim.Optimizer, group: Mapping[str, Any]) -> bool:
+    """Return whether the weight decay of a group multiplies the parameters, instead of entering the gradient."""
+    is_declared = not isinstance(optimizer, NORMALIZING)
+    return group.get("decoupled_weight_decay", is_declared or isinstance(optimizer, ALWAYS_DECOUPLED))
+
+
 def decay_factor(optimizer: optim.Optimizer, group: Mapping[str, Any]) -> float | Tensor | None:
     """Return what decoupled weight decay multiplies the parameters of a group by, or None if there is no such decay."""
-    is_declared = not isinstance(optimizer, NORMALIZING)
-    is_decoupled = group.get("decoupled_weight_decay", is_declared or isinstance(optimizer, ALWAYS_DECOUPLED))
-    if not is_decoupled or not group.get("weight_decay"):
+    if not is_decoupled(optimizer, group) or not group.get("weight_decay"):
         return None
     return 1 - group["lr"] * group["weight_decay"]
 
 
+def coupled_decay(optimizer: optim.Optimizer, group: Mapping[str, Any]) -> float:
+    """Return the multiple of the parameters that an optimizer adds to the gradient before it normalizes the sum."""
+    decay = group.get("weight_decay")
+    return decay if decay and normalizes(optimizer) and not is_decoupled(optimizer, group) else 0.0
+
+
+def has_second_moments(optimizer: optim.Optimizer) -> bool:
+    """Return whether the second moments of an optimizer can be shared. A custom step may square something else."""
+    if not (isinstance(optimizer, WITH_SECOND_MOMENTS) and normalizes(optimizer)) or has_custom_step(optimizer):
+        return False
+    # In float16, squares underflow, and subtracting one could leave a negative second moment.
+    return all(p.dtype is not torch.float16 for group in optimizer.param_groups for p in group["params"])
+
+
+def may_delay_second_moments(optimizer: optim.Optimizer) -> bool:
+    """Return whether one update may use the own square in place of the mean; AMSGrad would remember that square."""
+    if not isinstance(optimizer, ADAM):
+        return False
+    return all(group["betas"][0] >= MIN_DELAYED_BETA and not group.get("amsgrad") for group in optimizer.param_groups)
+
+
+def squared_value(optimizer: optim.Optimizer, group: Mapping[str, Any], parameter: Tensor, gradient: Tensor) -> Tensor:
+    """Return the value whose square enters the denominator: the gradient, unless the optimizer centers it."""
+    if not group.get("centered"):
+        return gradient
+    mean = optimizer.state.get(parameter, {}).get("grad_avg", 0.0)
+    return (gradient - mean) * group["alpha"] ** 0.5
+
+
+def second_moment_decay(optimizer: optim.Optimizer, group: Mapping[str, Any], parameter: Tensor) -> float:
+    """Return the factor by which the next step multiplies a second moment, or 0 if there is none yet."""
+    state = optimizer.state.get(parameter)
+    if not state:
+        return 0.0
+    if isinstance(optimizer, ADAM):
+        return float(group["betas"][1])
+    if isinstance(optimizer, optim.Adafactor):
+        return 1 - (float(state["step"]) + 1) ** group["beta2_decay"]
+    return group["alpha"] if isinstance(optimizer, optim.RMSprop) else 1.0
+
+
+def second_moments(
+    optimizer: optim.Optimizer, group: Mapping[str, Any], parameter: Tensor, squares: Tensor, is_before_step: bool
+) -> list[tuple[Tensor, Tensor, float]]:
+    """Return (v, s, w) such that `v += w s` acts like adding `squares` to those of the next or the last step."""
+    state = optimizer.state.get(parameter)
+    if not state:
+        return []
+    if isinstance(optimizer, optim.Adagrad):
+        return [(state["sum"], squares, 1.0)]
+    decay = second_moment_decay(optimizer, group, parameter)
+    weight = (1 - decay) / decay if is_before_step else 1 - decay
+    if not isinstance(optimizer, optim.Adafactor):
+        return [(state["exp_avg_sq" if isinstance(optimizer, ADAM) else "square_avg"], squares, weight)]
+    if not is_before_step:
+        weight = float(state["step"]) ** group["beta2_decay"]
+    if "variance" in state:
+        return [(state["variance"], squares, weight)]
+    rows = squares.mean(dim=-1, keepdim=True)
+    columns = squares.mean(dim=-2, keepdim=True)
+    return [(state["row_var"], rows, weight), (state["col_var"], columns, weight)]
+
+
+def rectification(group: Mapping[str, Any], step: float) -> float:
+    """Return the factor of RAdam's normalized step, or 0 in the first steps, which RAdam does not normalize."""
+    beta = float(group["betas"][1])
+    limit = 2 / (1 - beta) - 1
+    rho = limit - 2 * step * beta**step / (1 - beta**step)
+    return ((rho - 4) * (rho - 2) * limit / ((limit - 4) * (limit - 2) * rho)) ** 0.5 if rho > 5 else 0.0
+
+
 def step_per_momentum(
-    optimizer: optim.Optimizer, group: Mapping[str, Any], state: Mapping[str, Any]
+    optimizer: optim.Optimizer, group: Mapping[str, Any], state: Mapping[str, Any], step: float
 ) -> tuple[Tensor, Tensor | None, float] | None:
-    """Return (m, v, c) such that a parameter moves by `-lr c m / sqrt(v)`; v is None where it does not occur.
+    """Return (m, v, c) such that a gradient which changed m by d has moved its parameter by `-lr c d / sqrt(v)`.
+
+    Args:
+        optimizer: has taken `step` steps of the parameter.
+        group: the parameter's group.
+        state: the parameter's state.
+        step: is needed only for variants of Adam.
 
     Returns:
-        None if the optimizer has no momentum of this form.
+        None if the optimizer has no momentum of this form. v is None where it does not occur.
     """
     if isinstance(optimizer, (optim.SGD, optim.RMSprop)):
         momentum = state.get("momentum_buffer")
-        return None if momentum is None or momentum.is_sparse else (momentum, None, 1.0)
+        scale = 1 + group["momentum"] if group.get("nesterov") else 1.0
+        return None if momentum is None or momentum.is_sparse else (momentum, None, scale)
     if not isinstance(optimizer, ADAM) or not {"exp_avg", "exp_avg_sq", "step"} <= state.keys():
         return None
-    if state["exp_avg"].is_complex():
+    momentum = state["exp_avg"]
+    if momentum.is_complex() or not step:
         return None
-    step = state["step"]
-    if isinstance(step, Tensor) and not step.is_cpu:
-        # Reading the count would wait for the GPU. Without the bias correction, early corrections are weaker.
-        return state["exp_avg"], state["exp_avg_sq"], 1.0
-    first, second = (1 - float(beta) ** float(step) for beta in group["betas"])
-    return state["exp_avg"], state["exp_avg_sq"], second**0.5 / first
+    beta1, beta2 = map(float, group["betas"])
+    scale = 1 / (1 - beta1**step)
+    if isinstance(optimizer, optim.NAdam):
+        scale = nadam_scale(beta1, group["momentum_decay"], step)
+    elif isinstance(optimizer, optim.RAdam):
+        if not rectification(group, step):
+            return momentum, None, scale
+        scale *= rectification(group, step)
+    squares = state["max_exp_avg_sq" if group.get("amsgrad") else "exp_avg_sq"]
+    return momentum, squares, scale * (1 - beta2**step) ** 0.5
+
+
+@lru_cache(maxsize=16)
+def nadam_scale(beta: float, momentum_decay: float, step: float) -> float:
+    """Return c for NAdam, which steps with the gradient as well as with the momentum."""
+
+    def momentum_at(number: float) -> float:
+        return beta * (1 - 0.5 * 0.96 ** (number * momentum_decay))
+
+    # Each factor is near 1/2, so the product of more of them is zero for all purposes.
+    product = math.prod(map(momentum_at, range(1, min(int(step), 64) + 1)))
+    following = momentum_at(step + 1)
+    return (1 - momentum_at(step)) / (1 - product) / (1 - beta) + following / (1 - product * following)

@@ -35,6 +35,7 @@ class Estimates(NamedTuple):
         excess: `mean_i <g_i, x_i - mean x> / 2`, which is `mean_i f(x_i) - f(mean x)` for a quadratic loss f.
         decrease: `-<mean g, mean u>`, the decrease of the loss of the mean model to first order.
         shrinkage: the mean factor by which the gradients were clipped.
+        loss: the mean magnitude of the replicas' losses, or 0 if they have not contributed it.
     """
 
     gradients: np.ndarray
@@ -42,6 +43,7 @@ class Estimates(NamedTuple):
     excess: float
     decrease: float
     shrinkage: float
+    loss: float
 
 
 @lru_cache(maxsize=16)
@@ -97,11 +99,14 @@ class Sampler:
             return rows.sum(axis=0, dtype=np.float64).astype(x.dtype)
 
     def estimates(self, mean: np.ndarray) -> Estimates | None:
-        """Return the estimates from the mean contribution of all replicas, or None if that is not finite."""
+        """Return the estimates from the mean contribution of all replicas, or None if that is not finite.
+
+        The magnitude of the loss may follow at the end of a contribution.
+        """
         if not np.isfinite(mean).all():
             return None
         length = 3 * len(self._weights)
-        mean = mean.astype(np.float64)
+        mean, losses = np.split(mean.astype(np.float64), [self.length])
         g, u, x = mean[:length].reshape(3, -1)
         g_squares, u_squares = mean[length:-3].reshape(2, -1)
         product, has_data, clipped = mean[-3:].tolist()
@@ -114,6 +119,7 @@ class Sampler:
             excess=float(product - g * x @ self._weights) / 2 / unit,
             decrease=-float(g * u @ self._weights) / unit,
             shrinkage=shrinkage,
+            loss=float(losses.sum()) / (has_data or 1.0),
         )
 
     def _mean_squares(self, local: np.ndarray, mean: np.ndarray) -> np.ndarray:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from functools import partial
@@ -15,22 +16,28 @@ from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.clipping import ClippingDetector
 from hvd_gossip.algorithms.feedback.controller import Controller
+from hvd_gossip.algorithms.feedback.local_update import Block, trained_parameters, whole_of
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.comm.runtime.collective_checks import digest
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.background_means import Guard, RankMeans
 from hvd_gossip.comm.transport.votes import Votes
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.torch.engine.missing_gradients import MissingGradients
 from hvd_gossip.torch.engine.non_finite import gradients_of, loss_scale
+from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils import accelerator
-from hvd_gossip.utils.torch_internals import has_step_hooks, register_first_post_hook
-from hvd_gossip.utils.user_warning import warn_user
+from hvd_gossip.utils.torch_internals import (
+    backward_loss,
+    call_before_clipping,
+    has_step_hooks,
+    register_first_post_hook,
+    version_of,
+)
 
 __all__ = ["Closure", "RankFeedback"]
 
 Closure = Callable[[], Any]
-CHECKED_EVERY = 50
-"""Steps between two checks for gradients that cancel out; fewer measurements would be too noisy."""
 
 
 class RankFeedback(Feedback):
@@ -54,14 +61,18 @@ class RankFeedback(Feedback):
         self._detector = ClippingDetector()
         self._norm_before: Tensor | None = None
         self._norms: Tensor | None = None
-        self._has_warned = False
+        self._is_norm_scaled = True
+        self._gradient_marks: list[tuple[int, int]] = []
+        self._measured_optimizer: weakref.ref[torch.optim.Optimizer] | None = None
 
     def _connect(self, guard: Guard) -> RankMeans:
         """Create the communicators, and ask for a meeting in the next step."""
         self._guard = guard
         self._votes = Votes(self._world)
         self._wants_meeting = True
-        return RankMeans(self._world, guard)
+        means = RankMeans(self._world, guard)
+        self._missing = MissingGradients(means)
+        return means
 
     def recover(self, guard: Guard) -> None:
         """Go on with the ranks that are left, which all call this."""
@@ -81,7 +92,7 @@ class RankFeedback(Feedback):
 
     def _checksum(self) -> int:
         """Return a hash of what decides which messages this step sends; integers hash alike in all processes."""
-        numbers = [self.state.step, self.state.due, len(self._pending)]
+        numbers = [self.state.step, self.state.due, len(self._pending), self._second_moments.delayed is not None]
         if self.controller:
             state = self.controller.state
             numbers += [state.level, state.round, state.local_steps, state.run, state.max_run, *(state.delayed or ())]
@@ -93,7 +104,7 @@ class RankFeedback(Feedback):
         steps, digests, are_own = zip(*self._votes.ranks.allgather(own), strict=True)
         if len(set(digests)) > 1 or not all(are_own):
             # The sums that were under way need the part of each rank.
-            state = self._votes.ranks.bcast({**state, "pending": []}, root=steps.index(max(steps)))
+            state = self._votes.ranks.bcast({**state, "pending": [], "squares": None}, root=steps.index(max(steps)))
         self._restore(state)
         return True
 
@@ -109,6 +120,8 @@ class RankFeedback(Feedback):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken, or anew after an empty state; a rank may call it alone."""
+        # The optimizer's counts of its steps have changed, even if this state is left unused.
+        self._updates = {}
         state = {"rank": self._world.rank, "detector": {}, **(state or self.initial_state())}
         if self.is_asynchronous:
             self._restore({**state, "partial": None})
@@ -117,10 +130,35 @@ class RankFeedback(Feedback):
             self._wants_meeting = True
 
     def after_backward(self, optimizer: torch.optim.Optimizer) -> None:
-        """Take the norm of the gradient before the script can clip it, if that matters to the optimizer."""
+        """Take the loss, or the norm of the gradient before the script can clip it, as the optimizer needs."""
         # A state that was loaded decides only in the step whether that is measured.
-        if (self.is_measured or self._loaded is not None) and optimizer_kinds.is_linear(optimizer):
+        if not (self.is_measured or self._loaded is not None):
+            return
+        if self.controller and self._needs_gain(optimizer) and (loss := backward_loss()) is not None:
+            # Accumulated gradients belong to the sum of their losses.
+            magnitude = loss.detach().abs().float()
+            self.loss = magnitude if self.loss is None else self.loss + magnitude.to(self.loss.device)
+        if optimizer_kinds.is_linear(optimizer):
             self._norm_before = self._gradient_norm(optimizer)
+            self._is_norm_scaled = True
+            self._gradient_marks = marks_of(gradients_of(optimizer))
+            self._measured_optimizer = weakref.ref(optimizer)
+            watch_clipping(self)
+
+    def before_clipping(self, parameters: Sequence[Tensor]) -> None:
+        """Take that norm again if the script has changed the gradients, for example divided them by a token count."""
+        optimizer = self._measured_optimizer() if self._measured_optimizer else None
+        if optimizer is None or self._norm_before is None or not self._gradient_marks:
+            return
+        own = {id(whole_of(parameter)) for parameter in parameters_of(optimizer)}
+        if own.isdisjoint(map(id, parameters)):
+            return
+        if marks_of(gradients_of(optimizer)) != self._gradient_marks:
+            self._norm_before = self._gradient_norm(optimizer)
+            # A script unscales its gradients before it clips them.
+            self._is_norm_scaled = False
+        # A script that clips its layers one by one changes the gradients with each call.
+        self._gradient_marks = []
 
     @torch.no_grad()
     def _gradient_norm(self, optimizer: torch.optim.Optimizer) -> Tensor | None:
@@ -131,8 +169,11 @@ class RankFeedback(Feedback):
         return torch.nn.utils.get_total_norm(gradients)
 
     def unscale_norm(self, optimizer: torch.optim.Optimizer) -> None:
-        """Take the factor of a GradScaler out of that norm."""
-        if self._norm_before is not None:
+        """Take the factor of a GradScaler out of the loss and out of that norm."""
+        if self.loss is not None:
+            scale = loss_scale(optimizer)
+            self.loss = None if scale is None else self.loss / scale.to(self.loss.device)
+        if self._norm_before is not None and self._is_norm_scaled:
             scale = loss_scale(optimizer)
             self._norm_before = None if scale is None else self._norm_before / scale.to(self._norm_before.device)
 
@@ -142,7 +183,24 @@ class RankFeedback(Feedback):
         before, self._norm_before = self._norm_before, None
         if self.is_measured and before is not None and (after := self._gradient_norm(optimizer)) is not None:
             self._norms = torch.stack([before.to(after), after])
+        if self.is_coupled:
+            self._fill_gradients(optimizer, skips)
+        if self.shares_second_moments(optimizer):
+            self.share_second_moments([Block(optimizer)], skips)
         super().before_update(optimizer, block, rows, skips)
+
+    def prepare_delayed_average(self, blocks: Iterable[Block], share: float) -> None:
+        # All ranks must correct the momenta of the same parameters, or the sum of the momenta would change.
+        ((optimizer, _),) = blocks
+        self._fill_gradients(optimizer)
+        super().prepare_delayed_average([Block(optimizer)], share)
+
+    def _fill_gradients(self, optimizer: torch.optim.Optimizer, skips: bool = False) -> None:
+        self._missing.fill([t.parameter for t in trained_parameters(optimizer, self.trained_ids)], skips)
+
+    def after_update(self, optimizer: torch.optim.Optimizer, block: int = 0) -> None:
+        super().after_update(optimizer, block)
+        self._missing.remove()
 
     def _measure_clipping(self) -> Callable[[], float]:
         if self._norms is None:
@@ -150,18 +208,6 @@ class RankFeedback(Feedback):
         norms, detector = accelerator.HostCopy(self._norms), self._detector
         self._norms = None
         return lambda: detector.shrinkage(*norms.values().tolist())
-
-    def end_step(self, blocks: int = 1) -> None:
-        super().end_step(blocks)
-        is_due = self.state.step % CHECKED_EVERY == 0 and self._world.rank == 0 and not self._has_warned
-        if is_due and self.gains.do_gradients_cancel(self.size):
-            self._has_warned = True
-            warn_user(
-                "the gradients of the ranks cancel out, as on strongly non-IID data. Optimizers such as Adam normalize "
-                "each rank's gradient by itself, and can then train a much worse model than with allreduce: shuffle "
-                "the data across ranks, or use SGD or algorithm='allreduce'",
-                RuntimeWarning,
-            )
 
     def skip_update(self, optimizer: torch.optim.Optimizer) -> None:
         """Take part in the measurement of a step in which this rank's gradients have overflowed."""
@@ -188,17 +234,42 @@ class RankFeedback(Feedback):
             return loss
 
         begin = partial(advance, 1) if closure is None else None
-        with inner_hooks(optimizer, begin, partial(advance, 0)):
-            result = step() if closure is None else step(evaluate)
+        try:
+            with inner_hooks(optimizer, begin, partial(advance, 0)):
+                result = step() if closure is None else step(evaluate)
+        except BaseException:
+            self._second_moments.after_error()
+            self._update_of(0).restore_options()
+            self._missing.remove()
+            raise
         advance(0)
         return result
+
+
+_watching: weakref.WeakSet[RankFeedback] = weakref.WeakSet()
+
+
+def watch_clipping(feedback: RankFeedback) -> None:
+    """Let PyTorch's `clip_grad_norm_` call `before_clipping` of a feedback loop."""
+    _watching.add(feedback)
+    call_before_clipping(announce_clipping)
+
+
+def announce_clipping(parameters: Sequence[Tensor]) -> None:
+    for feedback in list(_watching):
+        feedback.before_clipping(parameters)
+
+
+def marks_of(gradients: Sequence[Tensor]) -> list[tuple[int, int]]:
+    """Return numbers that change when a script scales all gradients, in place or not."""
+    return [(id(gradient), version_of(gradient)) for gradient in gradients[:1]]
 
 
 def shared_part(state: Mapping[str, Any]) -> list[Any]:
     """Return the entries of a saved state that later decisions depend on, and that all ranks therefore share."""
     loop = [state["loop"][name] for name in ("step", "due", "last_used")]
     pending = [measurement["step"] for measurement in state["pending"]]
-    return [loop, pending, state["controller"], state["gains"], state["clipping"]]
+    return [loop, pending, state["controller"], state["gains"], state["clipping"], bool(state.get("squares"))]
 
 
 @contextmanager

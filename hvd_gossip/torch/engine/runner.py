@@ -251,6 +251,7 @@ class OptimizerRunner(Runner):
         with profile_range("update"):
             # Parameters that cannot live in the buffers get their values only now.
             self.flat.scatter()
+            # These belong to averages that precede the update, such as a delayed one.
             while self._callbacks:
                 self._callbacks.pop(0)(None)
             update()
@@ -398,6 +399,7 @@ class OptimizerRunner(Runner):
         if method.centralized != self.is_fallback:
             self.pending.cancel()
             self.parameters.set_averaged(self._world.size > 1 and not method.centralized)
+            self.kept_weights = self.parameters.kept_weights
             self._replicas.restart(states_differ=self.step_count > 0)
         self._switch_algorithm(method, self._rank_feedback if method.chooses_groups else None)
         self.names_method = self._world.size > 1

@@ -42,7 +42,6 @@ class ShardedFeedback(RankFeedback):
     def __init__(self, sharding: Sharding, guard: Guard, algorithm: Algorithm, controller: Controller | None) -> None:
         super().__init__(sharding.peers, guard, algorithm, controller)
         self._mesh = sharding.mesh
-        self._has_warned = self._mesh.get_local_rank() > 0
 
     def _take(
         self,

@@ -1,0 +1,128 @@
+"""Shared second moments, zero gradients for unused parameters and the detection of clipping, on ranks."""
+
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+
+from hvd_gossip import torch as hvd
+from hvd_gossip.comm.mixers.neighbor import NeighborMixer
+from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.transport.choice import TransportChoice
+from hvd_gossip.graphs import schedule
+from hvd_gossip.mixing import square_means
+from hvd_gossip.mixing.kernels.packed_squares import pack_squares
+from hvd_gossip.sim import Simulator
+
+
+@pytest.fixture(autouse=True)
+def _started():
+    hvd.init()
+    yield
+    hvd.shutdown()
+
+
+@pytest.mark.parametrize("backend", ["mpi", "gloo"])
+@pytest.mark.parametrize("max_group", [2, 3, 32])
+def test_ranks_take_the_mean_of_the_simulator_in_any_number_of_stages(backend, max_group, monkeypatch):
+    monkeypatch.setattr(square_means, "MAX_GROUP", max_group)
+    ranks = world.current()
+    choice = TransportChoice(ranks, backend)
+    choice.follow([torch.zeros(1)])
+    mixer = NeighborMixer(ranks, schedule("complete", ranks.size), chunk_bytes=100, choice=choice)
+    for blocks in (1, 50):
+        rows = pack_squares(torch.randn(ranks.size, 64 * blocks, generator=torch.Generator().manual_seed(blocks)))
+        own = square_means.PackedSquares([rows[ranks.rank].clone()])
+        if ranks.size > 1:
+            mixer.allreduce_mean(own)
+        square_means.mean_of_packed_rows(rows)
+        assert torch.equal(own[0], rows[0])
+
+
+class Heads(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.trunk = nn.Linear(4, 4, dtype=torch.float64)
+        self.heads = nn.ModuleList(nn.Linear(4, 1, dtype=torch.float64) for _ in range(4))
+
+    def forward(self, inputs, task):
+        return self.heads[int(task)](self.trunk(inputs))
+
+
+def loss_of(model, inputs, task):
+    return (model(inputs, task) - inputs[:, :1]).square().mean()
+
+
+def tasks(step):
+    """No rank ever uses the last head."""
+    generator = torch.Generator().manual_seed(step)
+    inputs = torch.randn(hvd.size(), 3, 4, generator=generator, dtype=torch.float64)
+    return inputs, torch.randint(3, (hvd.size(), 1), generator=generator)
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "adaptive_groups:delay=true,tolerance=1"])
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, partial(torch.optim.SGD, momentum=0.9, weight_decay=0.1)])
+def test_heads_that_some_ranks_use_train_as_in_the_simulator(kind, algorithm):
+    factory = partial(kind, lr=0.02)
+    sim = Simulator(Heads(), hvd.size(), factory, loss_of, algorithm=algorithm, chunk=1, uneven=True)
+    model = Heads()
+    optimizer = hvd.DistributedOptimizer(factory(model.parameters()), algorithm=algorithm, overlap=model)
+    for step in range(25):
+        sim.step(tasks(step))
+        optimizer.zero_grad()
+        loss_of(model, *(part[hvd.rank()] for part in tasks(step))).backward()
+        optimizer.step()
+        assert sum(head.weight.grad is not None for head in model.heads) == 1
+    torch.testing.assert_close(model.state_dict(), sim.stack.replica(hvd.rank()).state_dict(), rtol=0, atol=1e-8)
+    torch.testing.assert_close(model.heads[3].state_dict(), Heads().heads[3].state_dict())
+
+
+def test_a_rank_that_has_joined_gives_a_sparse_embedding_a_sparse_gradient():
+    torch.manual_seed(0)
+    model = nn.Embedding(10, 2, sparse=True)
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9))
+    for step in range(3 if hvd.rank() else 6):
+        optimizer.zero_grad()
+        model(torch.tensor([step, hvd.rank()])).sum().backward()
+        optimizer.step()
+    hvd.join()
+    assert optimizer.gossip.step_count == 6
+    assert optimizer.state[model.weight]["momentum_buffer"].is_sparse
+
+
+@pytest.mark.parametrize("has_scaler", [False, True])
+def test_dividing_the_gradients_before_clipping_equals_dividing_the_loss(has_scaler):
+    def trained(divides_gradients):
+        weight = nn.Parameter(torch.zeros(256))
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=0.01))
+        scaler = torch.amp.GradScaler("cpu", enabled=has_scaler)
+        generator = torch.Generator().manual_seed(hvd.rank())
+        for _ in range(25):
+            optimizer.zero_grad()
+            total = (weight * torch.randn(256, generator=generator)).sum()
+            scaler.scale(total if divides_gradients else total / 8).backward()
+            scaler.unscale_(optimizer)
+            if divides_gradients:
+                weight.grad.div_(8)
+            nn.utils.clip_grad_norm_(weight, 1.5)
+            scaler.step(optimizer)
+            scaler.update()
+        assert hvd.size() == 1 or 1.2 < optimizer.gossip.feedback.gain < 1.4
+        return weight
+
+    torch.testing.assert_close(trained(True), trained(False))
+
+
+def test_the_controller_knows_the_unscaled_loss_of_all_backward_passes():
+    weight = nn.Parameter(torch.zeros(4))
+    optimizer = hvd.DistributedOptimizer(torch.optim.AdamW([weight], lr=0.0), backward_passes_per_step=2)
+    scaler = torch.amp.GradScaler("cpu")
+    for _ in range(6):
+        optimizer.zero_grad()
+        for _ in range(2):
+            scaler.scale(weight.sum() + 0.25).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    assert hvd.size() == 1 or optimizer.gossip.feedback.controller.state.loss == pytest.approx(0.5)

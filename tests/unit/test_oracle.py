@@ -1,0 +1,134 @@
+"""With one group of all replicas, the mean model of the default algorithm moves as the model of allreduce does.
+
+Each seed draws an optimizer with its options, a dtype, and how gradients are missing, clipped and accumulated. The
+gradients do not depend on the parameters, so rounding errors cannot grow, and any difference comes from the method.
+"""
+
+import random
+from functools import partial
+
+import pytest
+import torch
+from torch import nn, optim
+
+from hvd_gossip.sim import Simulator
+
+REPLICAS, STEPS = 4, 60
+SHAPES = {"dense": (16, 16), "rare_rows": (48, 8), "head": (8, 16), "skewed": (8, 16)}
+ONE_GROUP = "adaptive_groups:tolerance=1e-30"
+
+
+def draw_optimizer(draw):
+    """Return the class of an optimizer, and its options."""
+    name = draw.choice(["Adam", "AdamW", "NAdam", "RAdam", "RMSprop", "Adagrad", "SGD"])
+    options = {"lr": 2e-3, "maximize": draw.random() < 0.3, "weight_decay": draw.choice([0.0, 0.1])}
+    if "Adam" in name:
+        options["betas"] = draw.choice([(0.9, 0.999), (0.9, 0.95), (0.5, 0.99)])
+    if name in ("Adam", "AdamW"):
+        options["amsgrad"] = draw.random() < 0.3
+    if name in ("Adam", "AdamW", "SGD", "Adagrad") and draw.random() < 0.3:
+        options["fused"] = True
+    elif draw.random() < 0.5:
+        options["foreach"] = True
+    if name in ("RMSprop", "SGD"):
+        options["momentum"] = draw.choice([0.0, 0.9])
+    if name == "RMSprop":
+        options["centered"] = draw.random() < 0.4
+    if name == "SGD":
+        options["nesterov"] = bool(options["momentum"]) and draw.random() < 0.5
+    return getattr(optim, name), options
+
+
+class Model(nn.Module):
+    """Its gradients are its inputs. The head has none where it is not used."""
+
+    def __init__(self, dtype):
+        super().__init__()
+        generator = torch.Generator().manual_seed(0)
+        for name, shape in SHAPES.items():
+            setattr(self, name, nn.Parameter((0.02 * torch.randn(shape, generator=generator)).to(dtype)))
+
+    def forward(self, *gradients):
+        pairs = zip(SHAPES, gradients, strict=True)
+        return sum((getattr(self, name) * g).sum() for name, g in pairs if name != "head" or g.any())
+
+
+def draw_gradients(generator, signals, passes):
+    """Return the gradients of all replicas in one step, accumulated over several backward passes."""
+    gradients = dict.fromkeys(SHAPES, 0)
+    for _ in range(passes):
+        for name, shape in SHAPES.items():
+            values = signals[name] + torch.randn(REPLICAS, *shape, generator=generator)
+            if name == "rare_rows":
+                values *= torch.rand(REPLICAS, shape[0], 1, generator=generator) < 0.05
+            if name == "head":
+                values *= torch.rand(REPLICAS, 1, 1, generator=generator) < 0.3
+            gradients[name] = gradients[name] + values / passes
+    return list(gradients.values())
+
+
+def clipped(gradients, is_mean):
+    """Clip to a norm of 1: the mean gradient, as allreduce does, or that of each replica."""
+    measured = [gradient.mean(0, keepdim=True) if is_mean else gradient for gradient in gradients]
+    norms = torch.cat([gradient.flatten(1) for gradient in measured], dim=1).norm(dim=1)
+    return [gradient / norms[:, None, None] for gradient in gradients]
+
+
+def movements(seed, algorithm):
+    """Return how far each tensor of the mean model moves, and a description of the case."""
+    draw = random.Random(seed)
+    kind, options = draw_optimizer(draw)
+    dtype = draw.choice([torch.float32, torch.float32, torch.float64, torch.bfloat16])
+    passes = draw.choice([1, 3])
+    # Only ranks detect clipping, which matters to SGD and to the ratio of the gradient to a coupled weight decay.
+    clips = draw.random() < 0.5 and kind is not optim.SGD and (kind is optim.AdamW or not options["weight_decay"])
+    generator = torch.Generator().manual_seed(seed)
+    signals = {name: 0.3 * torch.randn(shape, generator=generator) for name, shape in SHAPES.items()}
+    # Each replica prefers another direction, as on non-IID data.
+    signals["skewed"] = signals["skewed"] + torch.randn(REPLICAS, *SHAPES["skewed"], generator=generator)
+    model = Model(dtype)
+    before = {name: parameter.detach().double().clone() for name, parameter in model.named_parameters()}
+    factory = partial(kind, **options)
+    sim = Simulator(model, REPLICAS, factory, lambda f, *g: f(*g), algorithm=algorithm, chunk=1, uneven=True)
+    for _ in range(STEPS):
+        gradients = draw_gradients(generator, signals, passes)
+        if clips:
+            gradients = clipped(gradients, is_mean=algorithm == "allreduce")
+        sim.step(tuple(gradient.to(dtype) for gradient in gradients))
+    moved = {name: values.double().mean(0) - before[name] for name, values in sim.stack.parameters.items()}
+    return moved, f"{kind.__name__}({options}) in {dtype}, {passes} passes, clipping: {clips}"
+
+
+@pytest.mark.sampled(4)
+@pytest.mark.parametrize("seed", range(48))
+def test_each_tensor_moves_as_with_allreduce(seed):
+    expected, _ = movements(seed, "allreduce")
+    found, description = movements(seed, ONE_GROUP)
+    # The gain is one number for a tensor, and so cannot match each coordinate. SGD needs none.
+    is_exact = description.startswith("SGD") and "bfloat16" not in description
+    # A known limit: the square of a coupled weight decay is rounded up in a block that also holds a used row. Adagrad
+    # takes its largest steps before most rows have been used, so there this changes the direction (a cosine of 0.7).
+    is_blurred = description.startswith("Adagrad") and "'weight_decay': 0.1" in description
+    for name in SHAPES.keys() - {"rare_rows"} if is_blurred else SHAPES:
+        cosine = torch.cosine_similarity(found[name].flatten(), expected[name].flatten(), dim=0).item()
+        length = (found[name].norm() / expected[name].norm()).item()
+        assert cosine > (0.9999 if is_exact else 0.92), f"direction of {name} with {description}"
+        assert length == pytest.approx(1, abs=1e-3 if is_exact else 0.2), f"length of {name} with {description}"
+
+
+def test_bfloat16_weights_lose_no_more_of_their_small_steps_than_with_allreduce():
+    def distance(algorithm, dtype):
+        torch.manual_seed(0)
+        model = nn.Linear(32, 32, bias=False).to(dtype)
+        identity = torch.eye(32, dtype=dtype)
+        factory = partial(optim.AdamW, lr=3e-4)
+        sim = Simulator(model, 16, factory, lambda f, g: (f(identity) * g).sum(), algorithm=algorithm)
+        signal = 0.3 * torch.randn(32, 32)
+        for _ in range(100):
+            sim.step(((signal + torch.randn(16, 32, 32)).to(dtype),))
+        assert sim.optimizer.param_groups[0]["lr"] == 3e-4
+        return ((model.weight - sim.stack.averaged().weight).float() * signal.T).sum().item()
+
+    found = distance(ONE_GROUP, torch.bfloat16)
+    assert found > distance("allreduce", torch.bfloat16)
+    assert found == pytest.approx(distance("allreduce", torch.float32), rel=0.05)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import kinds_page
 import numpy as np
 from designs import STUDIES, as_default, baselines
 from layout import Table, accuracies, difference_text, interval_text, paired
@@ -65,7 +66,8 @@ def loss_table(pairs: Pairs) -> Table:
 def tables(folder: Path) -> dict[str, Table]:
     """Return the tables of the page by their names."""
     text, *others = STUDIES["default"][0]
-    return {"SGD": accuracy_table(read(folder, others)), "AdamW": loss_table(read(folder, [text]))}
+    found = {"SGD": accuracy_table(read(folder, others)), "AdamW": loss_table(read(folder, [text]))}
+    return found | kinds_page.tables(folder)
 
 
 def pictures(folder: Path) -> dict[str, Any]:

@@ -129,7 +129,6 @@ class OptimizerRunner(Runner):
         default = mixers.default_method(optimizer) if mixers else None
         is_averaged = self._world.size > 1 and not (default or self.algorithm).centralized
         self.parameters = OptimizerParameters(optimizer, names, self._world, is_averaged)
-        self.kept_weights = self.parameters.kept_weights
         self._gradients = GradientExchange(self.parameters, scale)
         self._replicas = EqualReplicas(self._world)
         self.pending = PendingWork(mixer, self.algorithm.name, self._world)
@@ -188,8 +187,9 @@ class OptimizerRunner(Runner):
             self.parameters.trained.begin_step(self.optimizer)
             if not self._prepare_gradients(scaler):
                 update = self._skip_update
-            if self.kept_weights.names:
-                self.kept_weights.begin(self.optimizer)
+            kept_weights = self.kept_weights
+            if kept_weights.names:
+                kept_weights.begin(self.optimizer)
 
             self._callbacks = []
             with self.flat as x:
@@ -197,7 +197,7 @@ class OptimizerRunner(Runner):
                 self.finish_step(partial(self._update, update))
                 self._state.writes.end_step(self.algorithm, x, self._state.value)
                 self.pending.end_step()
-            self.pending.when_averaged(partial(after_average, self._callbacks, self.kept_weights))
+            self.pending.when_averaged(partial(after_average, self._callbacks, kept_weights))
 
             self.parameters.trained.end_step(self.step_count, self._averaged_steps())
             self._replicas.end_step()
@@ -399,7 +399,6 @@ class OptimizerRunner(Runner):
         if method.centralized != self.is_fallback:
             self.pending.cancel()
             self.parameters.set_averaged(self._world.size > 1 and not method.centralized)
-            self.kept_weights = self.parameters.kept_weights
             self._replicas.restart(states_differ=self.step_count > 0)
         self._switch_algorithm(method, self._rank_feedback if method.chooses_groups else None)
         self.names_method = self._world.size > 1
@@ -515,6 +514,11 @@ class OptimizerRunner(Runner):
     def flat(self) -> FlatParameters:
         """The trained parameters in flat buffers."""
         return self.parameters.flat
+
+    @property
+    def kept_weights(self) -> KeptWeights:
+        """The weights that the optimizer keeps in its state. They are replaced when the fallback begins or ends."""
+        return self.parameters.kept_weights
 
     @property
     def buffers(self) -> Buffers:

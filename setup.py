@@ -8,21 +8,24 @@ from setuptools.command.build_py import build_py
 from setuptools.command.sdist import sdist
 
 VERSION = runpy.run_path("hvd_gossip/utils/version.py")
+# Without fused multiply-adds all processors give the same bits. Nothing looks at floating-point exceptions or at errno,
+# and without them conversions and roots are vectorized.
+ARITHMETIC = ["-O3", "-ffp-contract=off", "-fno-trapping-math", "-fno-math-errno"]
 
 # Averages by one pass over memory; without a compiler PyTorch's own functions do it, in several.
 MEAN = Extension(
     "hvd_gossip.mixing.kernels._mean",
     ["hvd_gossip/mixing/kernels/mean.c"],
     depends=["hvd_gossip/mixing/kernels/mean.h", "hvd_gossip/mixing/kernels/sixteen_bits.h"],
-    # Nothing looks at floating-point exceptions, and without them conversions are vectorized.
-    extra_compile_args=["-O3", "-ffp-contract=off", "-fno-trapping-math"],
+    extra_compile_args=ARITHMETIC,
     optional=True,
 )
 # Packs squared gradients in one pass; without a compiler PyTorch's functions give the same bits.
 SQUARES = Extension(
     "hvd_gossip.mixing.kernels._squares",
     ["hvd_gossip/mixing/kernels/squares.c"],
-    extra_compile_args=["-O3", "-ffp-contract=off", "-fno-trapping-math"],
+    depends=["hvd_gossip/mixing/kernels/blocks.h"],
+    extra_compile_args=ARITHMETIC,
     optional=True,
 )
 # The graph of a random round in microseconds; without a compiler NumPy draws the same one.
@@ -33,7 +36,7 @@ FLAGS = Extension("hvd_gossip.comm.transport._flags", ["hvd_gossip/comm/transpor
 PAIRWISE = Extension(
     "hvd_gossip.comm.asynchronous._pairwise",
     ["hvd_gossip/comm/asynchronous/pairwise.c"],
-    extra_compile_args=["-O3", "-ffp-contract=off", "-fno-trapping-math"],
+    extra_compile_args=ARITHMETIC,
     libraries=["pthread"],
     optional=True,
 )

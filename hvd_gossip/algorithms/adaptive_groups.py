@@ -9,7 +9,7 @@ gain makes their steps as long as they are with allreduce. A share of each avera
 With a delay, the next gradient is computed while the average is in progress: `x <- W x + gain u(W x, g(x))`. The
 replicas are then at least one local step apart, so averages block again while that causes too much excess loss.
 
-Keeps one copy of the model between steps, or two with second moments. In a group of g ranks, each rank sends
+Keeps one copy of the model between steps, or two with second moments on a GPU. In a group of g ranks, each rank sends
 `2 (g - 1)/g` of the model per step, and 2.25 bits of each second moment as an allreduce would.
 Source: Xie et al., Scaling Up Data Parallelism in Decentralized Deep Learning (2025), arXiv:2509.12213, for a graph
 that becomes sparser during training; the feedback is our own.

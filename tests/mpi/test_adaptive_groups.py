@@ -10,6 +10,7 @@ from pretended_gpu import Streams, strict_groups
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime import world
+from hvd_gossip.mixing.kernels import packed_squares
 from hvd_gossip.sim import Simulator
 
 TIGHT = "adaptive_groups:tolerance=0.002"
@@ -270,9 +271,9 @@ def test_adpsgd_has_the_gain_at_any_pace():
     assert hvd.size() == 1 or 1.1 < script.gossip.feedback.gain <= hvd.size() ** 0.5
 
 
-@pytest.mark.parametrize(("kind", "copies"), [(torch.optim.SGD, 0), (torch.optim.AdamW, 2)])
+@pytest.mark.parametrize(("kind", "copies"), [(torch.optim.SGD, 0), (torch.optim.AdamW, 1)])
 def test_the_default_keeps_few_copies_of_the_model(kind, copies):
-    """AdamW needs one for the parameters before the update, and one for the squared gradients."""
+    """AdamW needs one for the parameters before their average, and without a compiler one for the squares."""
 
     def live_bytes():
         gc.collect()
@@ -290,6 +291,7 @@ def test_the_default_keeps_few_copies_of_the_model(kind, copies):
         return (live_bytes() - before) / weight.nbytes
 
     kept = []
+    copies += bool(copies and packed_squares.library() is None)
     assert needed("auto") - needed("dpsgd") == pytest.approx(copies * (hvd.size() > 1), abs=0.05)
 
 

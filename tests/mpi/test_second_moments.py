@@ -7,11 +7,13 @@ import torch
 from torch import nn
 
 from hvd_gossip import torch as hvd
+from hvd_gossip.algorithms.feedback import local_update
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.graphs import schedule
 from hvd_gossip.mixing import square_means
+from hvd_gossip.mixing.kernels import packed_squares
 from hvd_gossip.mixing.kernels.packed_squares import pack_squares
 from hvd_gossip.sim import Simulator
 
@@ -38,6 +40,32 @@ def test_ranks_take_the_mean_of_the_simulator_in_any_number_of_stages(backend, m
             mixer.allreduce_mean(own)
         square_means.mean_of_packed_rows(rows)
         assert torch.equal(own[0], rows[0])
+
+
+@pytest.mark.parametrize("algorithm", ["adaptive_groups:tolerance=1e9", "adaptive_groups:tolerance=1e9,delay=true"])
+@pytest.mark.parametrize(
+    "kind", [torch.optim.AdamW, partial(torch.optim.Adam, fused=True), torch.optim.RMSprop, torch.optim.Adafactor]
+)
+def test_the_shortcuts_for_large_tensors_on_a_cpu_change_nothing(kind, algorithm, monkeypatch):
+    def trained():
+        shapes = [(260, 257), (5,), (70, 3)]
+        parameters = [nn.Parameter(torch.ones(shape)) for shape in shapes]
+        groups = [{"params": parameters[:1], "lr": 0.02}, {"params": parameters[1:]}]
+        optimizer = hvd.DistributedOptimizer(kind(groups, lr=0.01), algorithm=algorithm)
+        options = [dict(group) for group in optimizer.param_groups]
+        generator = torch.Generator().manual_seed(hvd.rank())
+        for _ in range(14):
+            for parameter in parameters:
+                parameter.grad = torch.randn(parameter.shape, generator=generator) + 0.2
+            optimizer.step()
+        assert optimizer.param_groups == options
+        assert hvd.size() == 1 or optimizer.gossip.feedback.gain > 1.2
+        return torch.cat([parameter.detach().flatten() for parameter in parameters])
+
+    fast = trained()
+    monkeypatch.setattr(packed_squares, "library", lambda: None)
+    monkeypatch.setattr(local_update, "MIN_OWN_GROUP_LENGTH", 1 << 30)
+    torch.testing.assert_close(fast, trained(), rtol=0, atol=2e-5)
 
 
 class Heads(nn.Module):

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Collection, Iterable, MutableMapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, MutableMapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
+from hvd_gossip.mixing.kernels import packed_squares
 from hvd_gossip.utils import accelerator
 
 __all__ = [
@@ -24,6 +25,8 @@ __all__ = [
 
 MIN_SINGLE_LENGTH = 1 << 14
 """Smaller tensors are corrected together, since a call would take longer than their arithmetic."""
+MIN_OWN_GROUP_LENGTH = 1 << 16
+"""On a CPU, a parameter group of its own costs a tensor of this size less than a copy for its gain."""
 
 
 class Block(NamedTuple):
@@ -137,10 +140,12 @@ class LocalUpdate:
                 copy = self._copies[trained.position] = torch.empty_like(parameter, requires_grad=False)
         return copy
 
-    def begin(self, optimizer: torch.optim.Optimizer, stepping: Sequence[Trained], gains: Sequence[float]) -> None:
+    def begin(self, block: Block, stepping: Sequence[Trained], gains: Sequence[float]) -> None:
         """Before the optimizer's step, remember where weight decay alone would take the parameters."""
+        optimizer = block.optimizer
         self._scaled = []
-        for index, group in enumerate(optimizer.param_groups):
+        may_regroup = block.rows == 1 and can_regroup(optimizer)
+        for index, group in enumerate(list(optimizer.param_groups)):
             members = [t for t in stepping if t.group_index == index]
             factors = [self._gain_of(optimizer, t, gains, steps_ahead=1) for t in members]
             decay = optimizer_kinds.decay_factor(optimizer, group)
@@ -149,6 +154,8 @@ class LocalUpdate:
                 self._lengthen_steps(optimizer, group, common)
                 factors = [factor / common for factor in factors]
             scaled = [(t, factor) for t, factor in zip(members, factors, strict=True) if factor != 1]
+            if may_regroup:
+                scaled = self._regroup(optimizer, group, scaled)
             if not scaled:
                 continue
             copies = [self._copy_for(t) for t, _ in scaled]
@@ -169,14 +176,31 @@ class LocalUpdate:
         """Raise the learning rate of a group until `restore_options`, without changing its weight decay."""
         # The groups of a sharded optimizer are views.
         options = group.maps[-1] if isinstance(group, ChainMap) else group
-        changes = {"lr": options["lr"] * factor}
-        if options.get("weight_decay") and optimizer_kinds.is_decoupled(optimizer, group):
-            changes["weight_decay"] = options["weight_decay"] / factor
+        self._change_options(options, longer_steps(optimizer, group, factor))
+
+    def _change_options(self, options: MutableMapping[str, Any], changes: Mapping[str, Any]) -> None:
         self._options.append((options, {name: options[name] for name in changes}))
         options.update(changes)
 
+    def _regroup(
+        self, optimizer: torch.optim.Optimizer, group: dict[str, Any], scaled: list[tuple[Trained, float]]
+    ) -> list[tuple[Trained, float]]:
+        """Give large tensors their gain as a learning rate until `restore_options`, and return the other tensors."""
+        large = {
+            id(t.parameter): {**group, "params": [], **longer_steps(optimizer, group, factor)}
+            for t, factor in scaled
+            if t.parameter.is_cpu and t.parameter.numel() >= MIN_OWN_GROUP_LENGTH
+        }
+        if large:
+            rest: dict[str, Any] = {"params": []}
+            for parameter in group["params"]:
+                large.get(id(parameter), rest)["params"].append(parameter)
+            self._change_options(group, rest)
+            self._change_options(vars(optimizer), {"param_groups": [*optimizer.param_groups, *large.values()]})
+        return [(t, factor) for t, factor in scaled if id(t.parameter) not in large]
+
     def restore_options(self) -> None:
-        """Give the optimizer its own learning rates back."""
+        """Give the optimizer its own groups and learning rates back."""
         while self._options:
             options, originals = self._options.pop()
             options.update(originals)
@@ -229,12 +253,29 @@ class LocalUpdate:
             # A GPU wants few kernels. On a CPU, one large tensor at a time stays in the cache and needs less memory.
             if correction.before.numel() < MIN_SINGLE_LENGTH or accelerator.is_on_device(correction.before):
                 together.append(correction)
-            else:
+                continue
+            parameter, before, momentum, squares, factor = correction
+            if squares is None or not packed_squares.correct_momentum(momentum, before, parameter, squares, factor):
                 apply_corrections([correction])
         # RAdam divides by second moments only after its first steps, and parameters can have taken different numbers.
         for has_squares in (False, True):
             if batch := [c for c in together if (c.squares is not None) == has_squares]:
                 apply_corrections(batch)
+
+
+def longer_steps(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], factor: float) -> dict[str, Any]:
+    """Return the options with which a group takes longer steps, but keeps its weight decay."""
+    changes = {"lr": group["lr"] * factor}
+    if group.get("weight_decay") and optimizer_kinds.is_decoupled(optimizer, group):
+        changes["weight_decay"] = group["weight_decay"] / factor
+    return changes
+
+
+def can_regroup(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether the step is PyTorch's own, is proportional to the learning rate, and reads plain groups."""
+    if "param_groups" not in vars(optimizer) or isinstance(optimizer, torch.optim.Adafactor):
+        return False
+    return optimizer_kinds.has_second_moments(optimizer)
 
 
 def needs_longer_steps(optimizer: torch.optim.Optimizer, parameter: Tensor) -> bool:

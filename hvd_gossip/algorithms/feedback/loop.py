@@ -278,7 +278,7 @@ class Feedback:
         if trained and self.is_measured:
             self._begin_sample(optimizer, trained, rows, skips)
         if self._needs_gain(optimizer):
-            self._update_of(block).begin(optimizer, self._stepping, self.gains.values)
+            self._update_of(block).begin(Block(optimizer, rows), self._stepping, self.gains.values)
         elif self._uses_gain and self._stepping and self.clipping.gain > 1:
             # Scaling the update instead would scale the weight decay too.
             gradients: list[Any] = [t.parameter.grad for t in self._stepping]

@@ -143,25 +143,26 @@ def second_moment_decay(optimizer: optim.Optimizer, group: Mapping[str, Any], pa
 
 
 def second_moments(
-    optimizer: optim.Optimizer, group: Mapping[str, Any], parameter: Tensor, squares: Tensor, is_before_step: bool
-) -> list[tuple[Tensor, Tensor, float]]:
-    """Return (v, s, w) such that `v += w s` acts like adding `squares` to those of the next or the last step."""
+    optimizer: optim.Optimizer, group: Mapping[str, Any], parameter: Tensor, is_before_step: bool
+) -> list[tuple[Tensor, float, int | None]]:
+    """Return (v, w, dim) such that `v += w s` acts like adding s to the squares of the next or the last step.
+
+    If `dim` is not None, v holds the means over that dimension.
+    """
     state = optimizer.state.get(parameter)
     if not state:
         return []
     if isinstance(optimizer, optim.Adagrad):
-        return [(state["sum"], squares, 1.0)]
+        return [(state["sum"], 1.0, None)]
     decay = second_moment_decay(optimizer, group, parameter)
     weight = (1 - decay) / decay if is_before_step else 1 - decay
     if not isinstance(optimizer, optim.Adafactor):
-        return [(state["exp_avg_sq" if isinstance(optimizer, ADAM) else "square_avg"], squares, weight)]
+        return [(state["exp_avg_sq" if isinstance(optimizer, ADAM) else "square_avg"], weight, None)]
     if not is_before_step:
         weight = float(state["step"]) ** group["beta2_decay"]
     if "variance" in state:
-        return [(state["variance"], squares, weight)]
-    rows = squares.mean(dim=-1, keepdim=True)
-    columns = squares.mean(dim=-2, keepdim=True)
-    return [(state["row_var"], rows, weight), (state["col_var"], columns, weight)]
+        return [(state["variance"], weight, None)]
+    return [(state["row_var"], weight, -1), (state["col_var"], weight, -2)]
 
 
 def rectification(group: Mapping[str, Any], step: float) -> float:

@@ -12,7 +12,6 @@ The optimizer's own step stays as it is. It adds `weight * own` to its second mo
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from itertools import accumulate
 from typing import Any, NamedTuple
 
 import torch
@@ -20,9 +19,9 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.local_update import Block, Trained, effective_gradients, positioned_parameters
-from hvd_gossip.algorithms.feedback.statistics import real_length
+from hvd_gossip.algorithms.feedback.squares import Squares, real, squares_for
 from hvd_gossip.mixing.base import Average, Mixer, mix_early
-from hvd_gossip.mixing.kernels.packed_squares import BLOCK, BLOCK_BYTES, MIN_SQUARE, pack_squares, subtract_from_squares
+from hvd_gossip.mixing.kernels.packed_squares import Difference
 from hvd_gossip.mixing.square_means import PackedSquares
 
 __all__ = ["SecondMoments"]
@@ -34,46 +33,13 @@ KEPT_PART = 0.25
 the mean is lost because a rank dies."""
 
 
-class Squares:
-    """One value for each coordinate of the trained parameters, in a matrix with one row for each local replica.
-
-    Args:
-        blocks: the optimizers.
-        parameters: the trained parameters of each optimizer.
-
-    Attributes:
-        values: the matrix. Each parameter begins a new block of the packed format.
-        views: for each optimizer, the values of each parameter in its shape.
-    """
-
-    def __init__(self, blocks: Sequence[Block], parameters: Sequence[Sequence[Tensor]]) -> None:
-        self.key = describe(blocks, parameters)
-        first = parameters[0]
-        lengths = [real_length(parameter) // blocks[0].rows for parameter in first]
-        starts = [0, *accumulate(-(-length // BLOCK) * BLOCK for length in lengths)]
-        is_double = any(parameter.dtype.to_real() == torch.float64 for parameter in first)
-        dtype = torch.float64 if is_double else torch.float32
-        with torch.inference_mode(False):
-            self.values = first[0].new_zeros(sum(block.rows for block in blocks), starts[-1], dtype=dtype)
-        self.views: list[list[Tensor]] = []
-        for rows, tensors in zip(self.values.split([block.rows for block in blocks]), parameters, strict=True):
-            places = zip(tensors, starts, lengths, strict=False)
-            self.views.append([rows[:, start : start + length].view(real(p).shape) for p, start, length in places])
-        spans = zip(starts, lengths, starts[1:], strict=False)
-        self._gaps = [self.values[:, start + length : end] for start, length, end in spans]
-
-    def clear_gaps(self) -> None:
-        """Set the values between the parameters to zero."""
-        torch._foreach_zero_(self._gaps)
-
-
 class Addition(NamedTuple):
     """A difference of squares that has yet to be added to the second moment of a parameter."""
 
     optimizer: torch.optim.Optimizer
     group: Mapping[str, Any]
     parameter: Tensor
-    difference: Tensor
+    difference: Tensor | Difference
 
 
 class SecondMoments:
@@ -90,12 +56,16 @@ class SecondMoments:
         self.size = size
         self.delayed: tuple[list[int], PackedSquares] | None = None
         self._squares: Squares | None = None
+        self._layout: object = None
         self._added: list[Addition] = []
         self._later: dict[int, list[Addition]] = {}
 
     def _squares_for(self, blocks: Sequence[Block], parameters: Sequence[Sequence[Tensor]]) -> Squares:
-        if self._squares is None or self._squares.key != describe(blocks, parameters):
-            self._squares = Squares(blocks, parameters)
+        rows = [block.rows for block in blocks]
+        layout = [rows, *((p.shape, p.dtype, p.device) for p in parameters[0])]
+        if self._squares is None or self._layout != layout:
+            self._squares = squares_for(rows, parameters)
+            self._layout = layout
         return self._squares
 
     def share(
@@ -111,29 +81,27 @@ class SecondMoments:
             skips: whether this replica takes no step, because its gradients have overflowed.
         """
         squares = self._squares_for(blocks, [[t.parameter for t in members] for members in trained])
-        squares.clear_gaps()
-        for (optimizer, _), members, views in zip(blocks, trained, squares.views, strict=True):
-            gather_gradients(optimizer, members, views, skips)
-        packed = PackedSquares([pack_squares(squares.values).squeeze(0)])
+        values = [values_to_square(b.optimizer, members, skips) for b, members in zip(blocks, trained, strict=True)]
+        packed = PackedSquares([squares.pack(values)])
         margin = max(MARGINS[t.parameter.dtype.to_real()] for t in trained[0])
         if delays:
             self.delayed = [t.position for t in trained[0]], packed
             mix_early(mixer, Average(packed, is_global=True))
-            squares.values.square_().mul_(max(KEPT_PART / self.size, margin) - 1).add_(MIN_SQUARE)
+            differences = squares.differences(None, max(KEPT_PART / self.size, margin))
         else:
             mixer.allreduce_mean(packed)
-            subtract_from_squares(squares.values, packed[0], margin)
+            differences = squares.differences(packed[0], margin)
 
         self._added = []
-        for index, ((optimizer, _), members, views) in enumerate(zip(blocks, trained, squares.views, strict=True)):
+        for index, ((optimizer, _), members, terms) in enumerate(zip(blocks, trained, differences, strict=True)):
             later = self._later[index] = []
-            for member, view in zip(members, views, strict=True):
+            for member, term in zip(members, terms, strict=True):
                 if skips or member.parameter.grad is None:
                     continue
                 group = optimizer.param_groups[member.group_index]
                 # An optimizer creates its state only in its first step.
                 is_now = not delays and optimizer_kinds.second_moment_decay(optimizer, group, member.parameter) > 0
-                (self._added if is_now else later).append(Addition(optimizer, group, member.parameter, view))
+                (self._added if is_now else later).append(Addition(optimizer, group, member.parameter, term))
         add_differences(self._added, is_before_update=True)
 
     def after_update(self, block: int) -> None:
@@ -148,8 +116,8 @@ class SecondMoments:
 
     def after_error(self) -> None:
         """Leave valid second moments after an optimizer has raised an error before it added its own squares."""
-        for optimizer, group, parameter, difference in self._added:
-            for moment, _, _ in optimizer_kinds.second_moments(optimizer, group, parameter, difference, True):
+        for optimizer, group, parameter, _ in self._added:
+            for moment, _, _ in optimizer_kinds.second_moments(optimizer, group, parameter, True):
                 real(moment).abs_()
         self._added = []
         self._later = {}
@@ -161,17 +129,15 @@ class SecondMoments:
         positions, packed = self.delayed
         members = [[positioned_parameters(optimizer)[index] for index in positions] for optimizer, _ in blocks]
         squares = self._squares_for(blocks, [[t.parameter for t in trained] for trained in members])
-        device = squares.values.device
         # A checkpoint may have been loaded on another device, or saved for another shard.
-        packed[0] = packed[0].to(device)
-        if packed[0].numel() * BLOCK == squares.values.numel() * BLOCK_BYTES:
+        packed[0] = packed[0].to(members[0][0].parameter.device)
+        if packed[0].numel() == squares.nbytes:
             mixer.allreduce_mean(packed)
-            subtract_from_squares(squares.values.zero_(), packed[0])
             additions = []
-            for (optimizer, _), trained, views in zip(blocks, members, squares.views, strict=True):
-                for member, view in zip(trained, views, strict=True):
+            for (optimizer, _), trained, terms in zip(blocks, members, squares.unpack(packed[0]), strict=True):
+                for member, term in zip(trained, terms, strict=True):
                     group = optimizer.param_groups[member.group_index]
-                    additions.append(Addition(optimizer, group, member.parameter, view))
+                    additions.append(Addition(optimizer, group, member.parameter, term))
             add_differences(additions)
         self.delayed = None
 
@@ -187,41 +153,32 @@ class SecondMoments:
         self.delayed = (list(state["positions"]), PackedSquares([state["packed"].clone()])) if state else None
 
 
-def describe(blocks: Sequence[Block], parameters: Sequence[Sequence[Tensor]]) -> list[object]:
-    return [[block.rows for block in blocks], *((p.shape, p.dtype, p.device) for p in parameters[0])]
-
-
-def real(tensor: Tensor) -> Tensor:
-    """Return a complex tensor as pairs of real numbers, which is how optimizers treat it."""
-    return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
-
-
-def gather_gradients(
-    optimizer: torch.optim.Optimizer, trained: Sequence[Trained], views: Sequence[Tensor], skips: bool
-) -> None:
-    """Write the values that an optimizer will square into the views, or zeros where it has no gradient."""
-    targets = []
-    sources = []
-    for member, gradient, view in zip(trained, effective_gradients(optimizer, trained), views, strict=True):
+def values_to_square(optimizer: torch.optim.Optimizer, trained: Sequence[Trained], skips: bool) -> list[Tensor | None]:
+    """Return the values that an optimizer will square, or None where it has no gradient."""
+    values: list[Tensor | None] = []
+    for member, gradient in zip(trained, effective_gradients(optimizer, trained), strict=True):
         if gradient is None or skips:
-            view.zero_()
+            values.append(None)
             continue
         group = optimizer.param_groups[member.group_index]
         dense = gradient.to_dense() if gradient.is_sparse else gradient
-        targets.append(view)
-        sources.append(real(optimizer_kinds.squared_value(optimizer, group, member.parameter, dense)))
-    if targets:
-        torch._foreach_copy_(targets, sources)
+        values.append(real(optimizer_kinds.squared_value(optimizer, group, member.parameter, dense)))
+    return values
 
 
 def add_differences(additions: Sequence[Addition], is_before_update: bool = False) -> None:
-    """Add differences of squares to second moments, in one operation for each weight."""
+    """Add differences of squares to second moments; on a GPU, this takes one operation for each weight."""
     by_weight: dict[float, tuple[list[Tensor], list[Tensor]]] = {}
     for optimizer, group, parameter, difference in additions:
-        terms = optimizer_kinds.second_moments(optimizer, group, parameter, difference, is_before_update)
-        for moment, term, weight in terms:
-            moments, differences = by_weight.setdefault(weight, ([], []))
+        for moment, weight, dim in optimizer_kinds.second_moments(optimizer, group, parameter, is_before_update):
+            if isinstance(difference, Difference) and dim is None and difference.can_add_to(moment):
+                difference.add_to(moment, weight)
+                continue
+            term = difference.compute() if isinstance(difference, Difference) else difference
+            if dim is not None:
+                term = term.mean(dim=dim, keepdim=True)
+            moments, terms = by_weight.setdefault(weight, ([], []))
             moments.append(real(moment))
-            differences.append(term.to(moment.device))
-    for weight, (moments, differences) in by_weight.items():
-        torch._foreach_add_(moments, differences, alpha=weight)
+            terms.append(term.to(moment.device))
+    for weight, (moments, terms) in by_weight.items():
+        torch._foreach_add_(moments, terms, alpha=weight)

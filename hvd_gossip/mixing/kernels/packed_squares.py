@@ -11,13 +11,25 @@ from __future__ import annotations
 
 import ctypes
 from functools import lru_cache
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.utils.compiled import load_library
 
-__all__ = ["BLOCK", "BLOCK_BYTES", "MIN_SQUARE", "pack_squares", "packed_sum", "subtract_from_squares"]
+__all__ = [
+    "BLOCK",
+    "BLOCK_BYTES",
+    "MIN_SQUARE",
+    "Difference",
+    "correct_momentum",
+    "library",
+    "pack_squares",
+    "pack_squares_into",
+    "packed_sum",
+    "subtract_from_squares",
+]
 
 BLOCK = 64
 BITS = 2
@@ -38,8 +50,8 @@ def library() -> ctypes.CDLL | None:
     return load_library("hvd_gossip.mixing.kernels._squares")
 
 
-def address(tensor: Tensor) -> ctypes.c_void_p:
-    return ctypes.c_void_p(tensor.data_ptr())
+def address(tensor: Tensor | None) -> ctypes.c_void_p:
+    return ctypes.c_void_p(None if tensor is None else tensor.data_ptr())
 
 
 def pack_squares(values: Tensor) -> Tensor:
@@ -52,11 +64,52 @@ def pack_squares(values: Tensor) -> Tensor:
     """
     values = values.float()
     shape = (*values.shape[:-1], values.shape[-1] // BLOCK * BLOCK_BYTES)
-    if not (values.is_cpu and (compiled := library())):
+    if not (values.is_cpu and library()):
         return pack_blocks(values.view(-1, BLOCK).square()).view(shape)
     packed = values.new_empty(shape, dtype=torch.uint8)
-    compiled.pack_squares(address(packed), address(values), ctypes.c_size_t(values.numel() // BLOCK))
+    pack_squares_into(packed, values)
     return packed
+
+
+def pack_squares_into(packed: Tensor, values: Tensor) -> None:
+    """Pack contiguous float32 values in main memory with the compiled function; zeros fill the last block."""
+    compiled = library()
+    assert compiled
+    compiled.pack_squares(address(packed), address(values), ctypes.c_size_t(values.numel()))
+
+
+class Difference(NamedTuple):
+    """`max(mean, margin values^2, MIN_SQUARE) - values^2`, which a compiled function computes while it adds it.
+
+    Attributes:
+        shape: of the values.
+        mean: packed squares, or None for zeros.
+        values: contiguous float32 values in main memory, or None for zeros.
+        margin: the part of the own squares that is kept in any case.
+    """
+
+    shape: torch.Size
+    mean: Tensor | None
+    values: Tensor | None
+    margin: float
+
+    def can_add_to(self, total: Tensor) -> bool:
+        """Return whether `add_to` can write to a tensor."""
+        return total.is_cpu and total.dtype == torch.float32 and total.shape == self.shape and total.is_contiguous()
+
+    def add_to(self, total: Tensor, weight: float) -> None:
+        """Add a multiple of the difference to a tensor."""
+        compiled = library()
+        assert compiled
+        addresses = map(address, (total, self.values, self.mean))
+        numbers = map(ctypes.c_float, (weight, self.margin, MIN_SQUARE))
+        compiled.add_difference(*addresses, ctypes.c_size_t(total.numel()), *numbers)
+
+    def compute(self) -> Tensor:
+        """Return the difference."""
+        total = torch.zeros(self.shape, dtype=torch.float32, device="cpu")
+        self.add_to(total, 1.0)
+        return total
 
 
 def subtract_from_squares(values: Tensor, packed: Tensor, margin: float = 0.0) -> Tensor:
@@ -87,6 +140,18 @@ def packed_sum(rows: Tensor, weight: float) -> Tensor:
     return packed
 
 
+def correct_momentum(momentum: Tensor, before: Tensor, after: Tensor, squares: Tensor, factor: float) -> bool:
+    """Add `factor sqrt(squares) (before - after)` in one pass, if the compiled function can; return whether it has."""
+    tensors = (momentum, before, after, squares)
+    compiled = library()
+    if not (compiled and all(t.is_cpu and t.dtype == torch.float32 and t.is_contiguous() for t in tensors)):
+        return False
+    if not momentum.shape == before.shape == after.shape == squares.shape:
+        return False
+    compiled.correct_momentum(*map(address, tensors), ctypes.c_size_t(momentum.numel()), ctypes.c_float(factor))
+    return True
+
+
 def pack_blocks(blocks: Tensor) -> Tensor:
     # The bits of a positive float grow with its logarithm.
     bits = blocks.abs().view(torch.int32)
@@ -115,7 +180,7 @@ def levels_of(codes: Tensor) -> Tensor:
 
 
 def sum_of(blocks: Tensor) -> Tensor:
-    """Return the sum of each block as a column, added in the order of `squares.c`."""
+    """Return the sum of each block as a column, added in the order of `blocks.h`."""
     first, second, third, fourth = blocks.chunk(4, dim=1)
     lanes = (first + second) + (third + fourth)
     while lanes.shape[1] > 1:

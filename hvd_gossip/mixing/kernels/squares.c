@@ -1,18 +1,6 @@
 /* Packing of squared gradients; packed_squares.py describes the format and calls these functions. */
 
-#include <stddef.h>
-#include <stdint.h>
-#include <string.h>
-
-#define BLOCK 64
-#define LANES 16
-
-#if defined(__x86_64__) && defined(__GNUC__) && !defined(__clang__) && defined(__gnu_linux__)
-#define CLONES __attribute__((target_clones("avx512f", "avx2", "default")))
-#else
-#define CLONES
-#endif
-#define INLINE static inline __attribute__((always_inline))
+#include "blocks.h"
 
 #define BITS 2
 #define SHIFT 3
@@ -21,104 +9,95 @@
 #define BLOCK_BYTES (CODE_BYTES + 2)
 #define MANTISSA 23
 #define ONE 0x3f800000
-#define INFINITE 0x7f800000
 
-INLINE int32_t
-bits_of(float value)
+INLINE floats
+levels_of(ints codes)
 {
-    int32_t bits;
-    memcpy(&bits, &value, sizeof bits);
-    return bits;
-}
-
-INLINE float
-float_of(int32_t bits)
-{
-    float value;
-    memcpy(&value, &bits, sizeof value);
-    return value;
-}
-
-/* The order of the additions is fixed, so that all processors give the same result. */
-INLINE float
-sum_of(const float *values)
-{
-    float lanes[LANES];
-    for (int i = 0; i < LANES; i++)
-        lanes[i] = (values[i] + values[i + LANES]) + (values[i + 2 * LANES] + values[i + 3 * LANES]);
-    for (int i = 0; i < 8; i++)
-        lanes[i] += lanes[i + 8];
-    for (int i = 0; i < 4; i++)
-        lanes[i] += lanes[i + 4];
-    return (lanes[0] + lanes[2]) + (lanes[1] + lanes[3]);
+    return (floats)(ONE - (codes * SHIFT << MANTISSA));
 }
 
 INLINE void
-pack_block(uint8_t *restrict out, const float *restrict values)
+pack_block(uint8_t *restrict out, const floats *block)
 {
-    int32_t largest = 0, codes[BLOCK];
-    float levels[BLOCK];
-    /* The bits of a positive float grow with its logarithm. */
-    for (int i = 0; i < BLOCK; i++) {
-        const int32_t bits = bits_of(values[i]) & INT32_MAX;
-        largest = bits > largest ? bits : largest;
-    }
-    for (int i = 0; i < BLOCK; i++) {
-        const int32_t half_octaves = (largest - (bits_of(values[i]) & INT32_MAX)) >> (MANTISSA - 1);
-        int32_t code = 0;
+    const int32_t largest = largest_magnitude_bits(block);
+    ints codes[VECTORS] = {0};
+    floats levels[VECTORS];
+    for (int i = 0; i < VECTORS; i++) {
+        const ints half_octaves = (largest - magnitude_bits(block[i])) >> (MANTISSA - 1);
+        /* A true comparison of vectors gives -1. */
         for (int level = 0; level < LAST_CODE; level++)
-            code += half_octaves >= (2 * level + 1) * SHIFT;
-        codes[i] = code;
-        levels[i] = float_of(ONE - (code * SHIFT << MANTISSA));
+            codes[i] -= half_octaves > (2 * level + 1) * SHIFT - 1;
+        levels[i] = levels_of(codes[i]);
     }
-    for (int i = 0; i < CODE_BYTES; i++) {
-        int32_t byte = 0;
-        for (int part = 0; part < 8 / BITS; part++)
-            byte |= codes[part * CODE_BYTES + i] << part * BITS;
-        out[i] = (uint8_t)byte;
-    }
-    const uint32_t exact = (uint32_t)bits_of(sum_of(values) / sum_of(levels));
-    const uint16_t scale = exact < INFINITE - 0x8000 ? (uint16_t)((exact + 0x8000) >> 16) : 0;
-    memcpy(out + CODE_BYTES, &scale, sizeof scale);
+    store_codes(out, codes, BITS);
+    store_scale(out + CODE_BYTES, sum_of(block) / sum_of(levels));
 }
 
 INLINE void
-add_block(float *restrict out, const uint8_t *restrict packed, float weight)
+add_block(floats *restrict out, const uint8_t *restrict packed, float weight)
 {
-    uint16_t bits;
-    memcpy(&bits, packed + CODE_BYTES, sizeof bits);
-    const float scale = float_of((int32_t)bits << 16) * weight;
-    for (int part = 0; part < 8 / BITS; part++)
-        for (int i = 0; i < CODE_BYTES; i++) {
-            const int32_t code = packed[i] >> part * BITS & LAST_CODE;
-            out[part * CODE_BYTES + i] += scale * float_of(ONE - (code * SHIFT << MANTISSA));
-        }
+    const float scale = load_scale(packed + CODE_BYTES) * weight;
+    for (int i = 0; i < VECTORS; i++)
+        out[i] += scale * levels_of(load_codes(packed, i, BITS));
 }
 
 CLONES void
-pack_squares(uint8_t *out, const float *values, size_t blocks)
+pack_squares(uint8_t *out, const float *values, size_t length)
 {
-    for (size_t block = 0; block < blocks; block++, values += BLOCK) {
-        float squares[BLOCK];
-        for (int i = 0; i < BLOCK; i++)
-            squares[i] = values[i] * values[i];
-        pack_block(out + block * BLOCK_BYTES, squares);
+    for (size_t begin = 0; begin < length; begin += BLOCK, out += BLOCK_BYTES) {
+        floats squares[VECTORS];
+        load_block(squares, values + begin, length - begin);
+        for (int i = 0; i < VECTORS; i++)
+            squares[i] *= squares[i];
+        pack_block(out, squares);
     }
 }
 
-/* values <- max(unpacked, margin values^2, floor) - values^2 */
-CLONES void
-subtract_from_squares(float *values, const uint8_t *packed, size_t blocks, float margin, float floor)
+/* block <- max(unpacked, margin block^2, floor) - block^2; without `packed`, the first term is zero. */
+INLINE void
+subtract_block(floats *restrict block, const uint8_t *restrict packed, float margin, float floor)
 {
-    for (size_t block = 0; block < blocks; block++, values += BLOCK) {
-        float squares[BLOCK] = {0};
-        add_block(squares, packed + block * BLOCK_BYTES, 1.0f);
-        for (int i = 0; i < BLOCK; i++) {
-            const float own = values[i] * values[i];
-            const float least = margin * own > floor ? margin * own : floor;
-            values[i] = (squares[i] > least ? squares[i] : least) - own;
-        }
+    floats squares[VECTORS] = {0};
+    if (packed)
+        add_block(squares, packed, 1.0f);
+    for (int i = 0; i < VECTORS; i++) {
+        const floats own = block[i] * block[i];
+        const ints least = larger((ints)(margin * own), (ints)(floor + (floats){0}));
+        block[i] = (floats)larger((ints)squares[i], least) - own;
     }
+}
+
+CLONES void
+subtract_from_squares(floats *values, const uint8_t *packed, size_t blocks, float margin, float floor)
+{
+    for (size_t block = 0; block < blocks; block++)
+        subtract_block(values + block * VECTORS, packed + block * BLOCK_BYTES, margin, floor);
+}
+
+/* Add a multiple of what `subtract_from_squares` would give. Missing values or squares count as zeros. */
+CLONES void
+add_difference(float *total, const float *values, const uint8_t *packed, size_t length, float weight, float margin,
+               float floor)
+{
+    for (size_t begin = 0; begin < length; begin += BLOCK) {
+        floats difference[VECTORS] = {0}, sum[VECTORS];
+        if (values)
+            load_block(difference, values + begin, length - begin);
+        subtract_block(difference, packed ? packed + begin / BLOCK * BLOCK_BYTES : NULL, margin, floor);
+        load_block(sum, total + begin, length - begin);
+        for (int i = 0; i < VECTORS; i++)
+            sum[i] += weight * difference[i];
+        store_block(total + begin, sum, length - begin);
+    }
+}
+
+/* momentum += factor sqrt(squares) (before - after) */
+CLONES void
+correct_momentum(float *restrict momentum, const float *restrict before, const float *restrict after,
+                 const float *restrict squares, size_t length, float factor)
+{
+    for (size_t i = 0; i < length; i++)
+        momentum[i] += factor * (before[i] - after[i]) * __builtin_sqrtf(squares[i]);
 }
 
 /* Pack the weighted sum of the rows of a matrix, each of which has so many blocks. */
@@ -126,7 +105,7 @@ CLONES void
 sum_squares(uint8_t *out, const uint8_t *rows, size_t count, size_t blocks, float weight)
 {
     for (size_t block = 0; block < blocks; block++) {
-        float total[BLOCK] = {0};
+        floats total[VECTORS] = {0};
         for (size_t row = 0; row < count; row++)
             add_block(total, rows + (row * blocks + block) * BLOCK_BYTES, weight);
         pack_block(out + block * BLOCK_BYTES, total);

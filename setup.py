@@ -28,6 +28,14 @@ SQUARES = Extension(
     extra_compile_args=ARITHMETIC,
     optional=True,
 )
+# Packs the differences of few-bit averages, likewise.
+DIFFERENCES = Extension(
+    "hvd_gossip.mixing.kernels._differences",
+    ["hvd_gossip/mixing/kernels/differences.c"],
+    depends=["hvd_gossip/mixing/kernels/blocks.h"],
+    extra_compile_args=ARITHMETIC,
+    optional=True,
+)
 # The graph of a random round in microseconds; without a compiler NumPy draws the same one.
 PERMUTATION = Extension("hvd_gossip.graphs._permutation", ["hvd_gossip/graphs/permutation.c"], optional=True)
 # Ranks of a node wait for each other in shared memory; without a compiler Python's own loop does it.
@@ -80,6 +88,6 @@ class SourcesWithCommit(sdist):
 
 setup(
     version=VERSION["version"](),
-    ext_modules=[MEAN, SQUARES, PERMUTATION, FLAGS, PAIRWISE, FATAL_ERRORS, GUARD],
+    ext_modules=[MEAN, SQUARES, DIFFERENCES, PERMUTATION, FLAGS, PAIRWISE, FATAL_ERRORS, GUARD],
     cmdclass={"build_py": BuildWithCommit, "sdist": SourcesWithCommit},
 )

@@ -6,8 +6,9 @@ import torch
 from torch import nn
 
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
-from hvd_gossip.mixing.kernels.packed_squares import BLOCK, pack_squares, subtract_from_squares
-from hvd_gossip.mixing.square_means import mean_of_packed_rows
+from hvd_gossip.mixing.kernels.packed_blocks import BLOCK
+from hvd_gossip.mixing.kernels.packed_squares import pack_squares, subtract_from_squares
+from hvd_gossip.mixing.packed_means import PackedSquares, mean_of_packed_rows
 
 SHAPES = ((4, 5), (4,), (2, 4), (2,))
 """No tensor has more values than are sampled, so the package's statistics are exact too."""
@@ -57,7 +58,7 @@ def mean_square(g):
     parts = []
     for part in g.split([math.prod(shape) for shape in SHAPES], dim=1):
         packed = pack_squares(nn.functional.pad(part, (0, BLOCK - part.shape[1])))
-        mean_of_packed_rows(packed)
+        mean_of_packed_rows(PackedSquares([packed]))
         parts.append(subtract_from_squares(g.new_zeros(BLOCK), packed[0])[: part.shape[1]])
     return torch.cat(parts)
 

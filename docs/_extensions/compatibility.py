@@ -61,6 +61,7 @@ IN_MATRIX = ("``overlap``", "``compression=fp16``", "``fit_to_link``", "``group_
 REQUIRED = {"periodic_gossip": ":period=2", "periodic_global_average": ":period=2"}
 """Options that have no default."""
 VARIANTS = {
+    "adaptive_groups": "bits=auto",
     "diloco": "delay=1",
     "dpsgd": "order=awc",
     "gradient_tracking": "order=atc",

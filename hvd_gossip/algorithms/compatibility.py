@@ -227,6 +227,7 @@ RULES = (
         "`compression` cannot be combined with allreduce_backend='mpi', because MPI cannot sum 16-bit floats. Use "
         "'horovod', 'nccl' or 'gloo'.",
     ),
+    Rule(lambda a, o: o.compression and getattr(a, "bits", None), option_conflict("`compression`", "the option bits")),
     Rule(
         lambda a, o: o.compression and not a.capabilities.allows_compression and hasattr(a, "compression"),
         conflict("`compression`", "which rounds changes rather than models", "Use '{name}:compression=bf16'."),

@@ -21,7 +21,7 @@ from hvd_gossip.algorithms.feedback.optimizer_kinds import has_tested_rule
 from hvd_gossip.algorithms.registry import algorithm
 from hvd_gossip.compat.states import upgrade_counters
 from hvd_gossip.mixing.base import Buffers, Mixer
-from hvd_gossip.mixing.dtypes import sent_dtype
+from hvd_gossip.mixing.dtypes import real_rows, sent_dtype
 
 __all__ = ["ConstantFeedback", "Fallback", "build_default", "choose_default", "method_to_continue"]
 
@@ -39,7 +39,7 @@ class Fallback(Allreduce):
         self._compression = compression
 
     def transform_gradient(self, x: Buffers, g: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
-        values = [torch.view_as_real(buffer).flatten(-2) if buffer.is_complex() else buffer for buffer in g]
+        values = list(map(real_rows, g))
         # Values that are too large for float16 have to become infinite, so that a GradScaler lowers its scale.
         sent = [real.to(sent_dtype(real.dtype, self._compression)) for real in values]
         mixer.allreduce_mean(sent)
@@ -58,6 +58,7 @@ class ConstantFeedback:
     gain: float = 1.0
     period: int = 1
     is_delayed: bool = False
+    bits: int | None = None
 
     def __bool__(self) -> bool:
         return False

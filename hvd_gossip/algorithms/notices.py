@@ -6,6 +6,7 @@ import torch
 
 from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.feedback import optimizer_kinds
+from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.user_warning import warn_user
@@ -13,15 +14,16 @@ from hvd_gossip.utils.user_warning import warn_user
 __all__ = ["describe_fallback", "describe_method", "warn_of_short_steps"]
 
 
-def describe_method(
-    algorithm: Algorithm, optimizer: torch.optim.Optimizer, old_default: str, may_delay: bool = False
-) -> str:
-    """Return the start-up line of an algorithm that is measured; `old_default` is how the user would name D-PSGD."""
-    gain = describe_gain(optimizer) if algorithm.uses_gain else "updates are not scaled"
-    if algorithm.chooses_groups:
-        delay = "; averages may arrive one step late (adaptive_groups:delay=false prevents that)" if may_delay else ""
-        return f"algorithm {algorithm.name} ({old_default} gives the previous default); {gain}{delay}"
-    return f"algorithm {algorithm.name}; {gain}"
+def describe_method(algorithm: Algorithm, optimizer: torch.optim.Optimizer, feedback: Feedback) -> str:
+    """Return the start-up line of an algorithm that is measured."""
+    clauses = [f"algorithm {algorithm.name}"]
+    if feedback.bits:
+        clauses[0] += ", with a few bits per parameter"
+    clauses.append(describe_gain(optimizer) if algorithm.uses_gain else "updates are not scaled")
+    if feedback.may_delay:
+        options = "bits=auto,delay=false" if feedback.bits else "delay=false"
+        clauses.append(f"averages may arrive one step late (adaptive_groups:{options} prevents that)")
+    return "; ".join(clauses)
 
 
 def describe_fallback(optimizer: torch.optim.Optimizer) -> str:

@@ -77,17 +77,17 @@ def gossip_kind(
     world: World,
     algorithm: str = "auto",
     graph: str = "auto",
-    compression: str = "none",
+    compression: str = "auto",
     overlap: bool = False,
     fit_to_link: bool = False,
 ) -> Method:
     """Return `hvd.DistributedOptimizer` with these arguments."""
-    spec_string.check_choice("compression", compression, COMPRESSION_DTYPES)
+    spec_string.check_choice("compression", compression, ["auto", *COMPRESSION_DTYPES])
     method: Method = partial(
         gossip,
         algorithm=algorithm,
         graph=graph,
-        compression=COMPRESSION_DTYPES[compression],
+        compression=COMPRESSION_DTYPES.get(compression, compression),
         overlap=check_flag("overlap", overlap),
         fit_to_link=fit_to_link,
     )

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.compat.attributes import keep_old_start
+from hvd_gossip.mixing.packed_means import Packed
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.work import Buffers, Work
 
@@ -55,10 +56,11 @@ def assign(x: Buffers, values: Buffers) -> None:
 def copy_to(out: Buffers | None, x: Buffers) -> Buffers:
     """Return the values of x in `out`, or in new buffers if that is None."""
     if out is None:
-        return copies(x)
-    if out is not x:
+        out = copies(x)
+    elif out is not x:
         assign(out, x)
-    return out
+    # Only the list knows the format of packed buffers.
+    return x.with_buffers(out) if isinstance(x, Packed) else out
 
 
 class Average(NamedTuple):

@@ -14,6 +14,7 @@ __all__ = [
     "drop_non_finite",
     "from_sent",
     "is_inexact",
+    "real_rows",
     "round_to",
     "sent_bytes",
     "sent_dtype",
@@ -46,6 +47,11 @@ def sent_dtype(dtype: torch.dtype, compression: torch.dtype | None) -> torch.dty
 def as_real(vector: Tensor) -> Tensor:
     """Return a view of a complex vector in which real and imaginary parts alternate; a real vector as it is."""
     return torch.view_as_real(vector).view(-1) if vector.is_complex() else vector
+
+
+def real_rows(buffer: Tensor) -> Tensor:
+    """Return what `as_real` does, also for a matrix with a row for each replica."""
+    return torch.view_as_real(buffer).flatten(-2) if buffer.is_complex() else buffer
 
 
 def drop_non_finite(differences: Tensor) -> Tensor:

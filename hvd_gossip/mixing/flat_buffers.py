@@ -167,6 +167,10 @@ class FlatParameters:
             slot.view(filled).copy_(view)
         self._copy(self.buffers, filled)
 
+    def gaps(self) -> list[Tensor]:
+        """Return the positions in each buffer that belong to no parameter."""
+        return self._layout.gaps()
+
     def slots_of(self, tensors: Iterable[Tensor]) -> list[Slot]:
         """Return the slots of the parameters that have the memory of these tensors."""
         places = {(tensor.data_ptr(), tensor.numel()) for tensor in tensors if tensor.layout == torch.strided}

@@ -10,6 +10,8 @@ import torch
 from torch import Tensor
 from torch.nn.parameter import UninitializedParameter
 
+from hvd_gossip.utils import accelerator
+
 __all__ = ["Layout", "Slot", "alias", "check_tensors"]
 
 ALIGNMENT = 64
@@ -81,6 +83,16 @@ class Layout:
         """Return new buffers, filled with zeros."""
         sizes = zip(self.kinds, self.lengths, self.tails, strict=True)
         return [torch.zeros(length + tail, dtype=dtype, device=device) for (dtype, device), length, tail in sizes]
+
+    def gaps(self) -> list[Tensor]:
+        """Return the positions in each buffer that belong to no tensor."""
+        gaps = []
+        for members, (_, device), length in zip(self.members, self.kinds, self.lengths, strict=True):
+            spans = sorted({(self.slots[index].offset, self.slots[index].end) for index in members})
+            ends = [offset for offset, _ in spans[1:]] + [length]
+            positions = [at for (_, begin), end in zip(spans, ends, strict=True) for at in range(begin, end)]
+            gaps.append(accelerator.to_device(torch.tensor(positions, dtype=torch.int64, device="cpu"), device))
+        return gaps
 
     def spread(self, values: Sequence[float]) -> list[float | Tensor]:
         """Return for each buffer the value of its tensors: one number where it is the same, else a vector [d]."""

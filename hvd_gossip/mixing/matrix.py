@@ -24,7 +24,7 @@ from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
 from hvd_gossip.mixing.kernels.partition_means import partition_means
 from hvd_gossip.mixing.kernels.weighted_average import WeightedMean, matrix_average
-from hvd_gossip.mixing.square_means import PackedSquares, count_square_mean, mean_of_packed_rows
+from hvd_gossip.mixing.packed_means import Packed, count_packed_mean, mean_of_packed_rows
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.volumes import volume
 
@@ -94,8 +94,8 @@ class MatrixMixer(Mixer):
             self._add(sent.bytes, sent.messages, int(sent.neighbors.sum()) if index == 0 else 0)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
-        if isinstance(buffers, PackedSquares):
-            self._mean_of_squares(*buffers)
+        if isinstance(buffers, Packed):
+            self._mean_of_packed(buffers)
             return
         with self.traffic.timed():
             mean_of_rows(buffers)
@@ -105,12 +105,12 @@ class MatrixMixer(Mixer):
                 traffic.count_allreduce(buffer[0], self.size)
                 self._add(traffic.bytes, traffic.messages)
 
-    def _mean_of_squares(self, packed: Tensor) -> None:
+    def _mean_of_packed(self, packed: Packed) -> None:
         with self.traffic.timed():
             mean_of_packed_rows(packed)
         traffic = Traffic()
-        count_square_mean(traffic, packed.shape[1], self.size)
-        self._add(traffic.bytes, traffic.messages)
+        count_packed_mean(traffic, packed, self.size)
+        self._add(traffic.bytes, traffic.messages, traffic.neighbors * self.size)
 
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
         with self.traffic.timed():

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
-from hvd_gossip.algorithms.adaptive_groups import choose_algorithm
+from hvd_gossip.algorithms.adaptive_groups import build_controllers, choose_algorithm
 from hvd_gossip.algorithms.base import LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, requires_closure
 from hvd_gossip.algorithms.fallback import build_default, choose_default, method_to_continue
@@ -19,6 +19,7 @@ from hvd_gossip.algorithms.notices import describe_fallback, warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.runner import Runner, needs_feedback_loop, prepare_schedule
 from hvd_gossip.graphs import Schedule, Topology
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.mixing.background_means import SimulatedMeans
 from hvd_gossip.mixing.base import Buffers, Mixer
@@ -53,6 +54,7 @@ class Simulator(Runner):
             "dpsgd" if a graph or group size is given or a "dpsgd" checkpoint is loaded. As on ranks, it averages
             gradients if it has no tested rule for the optimizer.
         compression: the dtype that exchanged values are rounded to: torch.bfloat16, torch.float16, or None.
+            "auto" is None, unless the default algorithm uses few bits, as after `span_nodes`.
         group_size: the number of consecutive replicas that form a group, or None for no groups. The replicas of a group
             hold their mean, and the graph connects groups instead of replicas.
         chunk: the number of replicas that are computed together (default: enough for 1,024 samples, or 1 for models
@@ -86,7 +88,7 @@ class Simulator(Runner):
         *,
         graph: str | Topology | Schedule = "auto",
         algorithm: str | Algorithm = "auto",
-        compression: torch.dtype | None = None,
+        compression: Any = "auto",
         group_size: int | None = None,
         chunk: int | None = None,
         randomness: str = "ranks",
@@ -95,7 +97,8 @@ class Simulator(Runner):
     ) -> None:
         spec_string.check_choice("randomness", randomness, RANDOMNESS)
         chunk = choose_chunk(chunk, randomness, model)
-        compression = getattr(compression, "dtype", compression)  # of hvd.Compression
+        self._is_automatic = is_auto(algorithm) and is_auto(compression)
+        compression = None if is_auto(compression) else getattr(compression, "dtype", compression)  # of hvd.Compression
         method = build_algorithm(choose_algorithm(graph, group_size) if is_auto(algorithm) else algorithm)
         options = Options(is_named(graph), group_size, compression, is_simulated=True)
         check_options(method, options)
@@ -115,23 +118,35 @@ class Simulator(Runner):
         check_options(method, options)
         warn_of_short_steps(method, self.optimizer, n)
         self._is_default = is_auto(algorithm) and method.chooses_groups
-        self._prefers_delay = False
+        self._spans_nodes = False
+        self._overlap = False
         self.feedback = self._build_feedback(method)
         self._continued: str | None = None
         self._has_stepped = False
         self._follow_default()
 
     def prefer_delay(self) -> None:
-        """Before the first step, let the default algorithm delay averages as it does with `overlap` between nodes."""
-        self._prefers_delay = True
+        """Before the first step, let the default algorithm delay exact averages, as with `overlap` between nodes."""
+        self._is_automatic = False
+        self.span_nodes(overlap=True)
+
+    def span_nodes(self, overlap: bool = False) -> None:
+        """Before the first step, let the default algorithm use few bits and delays, as it does between nodes."""
+        self._spans_nodes = True
+        self._overlap = overlap
         if self.feedback:
             self.feedback = self._build_feedback(self.requested_algorithm)
 
     def _build_feedback(self, method: Algorithm) -> Feedback | None:
         if self.n == 1 or not needs_feedback_loop(method):
             return None
-        controller = method.build_controller(self.mixer, self._prefers_delay)
-        return Feedback(self.n, SimulatedMeans(self.n), method, controller)
+        controller, alternative = build_controllers(
+            method, self.mixer, spans_nodes=self._spans_nodes, overlap=self._overlap, is_automatic=self._is_automatic
+        )
+        feedback = Feedback(self.n, SimulatedMeans(self.n), method, controller)
+        feedback.alternative = alternative
+        feedback.anchor.gaps = self.stack.layout.gaps()
+        return feedback
 
     @property
     def n(self) -> int:
@@ -210,8 +225,8 @@ class Simulator(Runner):
         self.optimizers.keep(rows, self.gradients)
         self.replace_mixer(mixer)
         if self.feedback:
-            controller = self.algorithm.build_controller(mixer)
-            self.feedback.resize(self.n, SimulatedMeans(self.n), controller.sizes if controller else ())
+            cycle = getattr(mixer, "schedule", None)
+            self.feedback.resize(self.n, SimulatedMeans(self.n), cycle if isinstance(cycle, GroupCycle) else None)
 
     def _mark_present(self) -> None:
         """Let a replica without a gradient of its own step where the algorithm has given it one."""

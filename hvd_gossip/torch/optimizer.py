@@ -33,7 +33,7 @@ from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.registry import AUTO, is_auto
 from hvd_gossip.mixing.wide_parameters import is_narrow
 from hvd_gossip.torch.collective_ops.reduce_op import Average, ReduceOp, Sum, reduction
-from hvd_gossip.torch.compression import Compression, sent_as
+from hvd_gossip.torch.compression import sent_as
 from hvd_gossip.torch.engine.asynchronous import AsynchronousRunner, SuperLearnerRunner
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
 from hvd_gossip.torch.engine.overlap import overlap_exchanges
@@ -63,7 +63,7 @@ STEP_SIZE_OPTIONS = {"d0", "reps_rel"}
 def DistributedOptimizer(
     optimizer: torch.optim.Optimizer,
     named_parameters: Iterable[tuple[str, Tensor]] | None = None,
-    compression: Any = Compression.none,
+    compression: Any = "auto",
     backward_passes_per_step: int = 1,
     op: ReduceOp = Average,
     gradient_predivide_factor: float = 1.0,
@@ -91,8 +91,9 @@ def DistributedOptimizer(
         optimizer: any `torch.optim.Optimizer`. Its parameters are moved into flat buffers. If `fully_shard` has sharded
             them, the ranks of their mesh form one replica, and ranks that hold the same shard average with each other.
         named_parameters: `model.named_parameters()`. The names appear in error messages.
-        compression: `Compression.fp16` or `Compression.bf16` sends the parameters as 16-bit floats. With
-            `algorithm="allreduce"` it applies to the gradients, and only fp16 is supported.
+        compression: with "auto", the default algorithm sends a few bits per parameter between nodes, and everything
+            else is exact, as with `Compression.none`. `Compression.fp16` or `Compression.bf16` sends the parameters as
+            16-bit floats. With `algorithm="allreduce"` that applies to the gradients, and only fp16 is supported.
         backward_passes_per_step: the number of backward passes whose gradients accumulate before `step`. As in Horovod,
             one more pass raises an AssertionError, and so does `zero_grad` between `backward` and `step`.
         op: `Average`. With `algorithm="allreduce"`, `Sum` adds up the gradients instead.
@@ -109,8 +110,8 @@ def DistributedOptimizer(
             also pass "allreduce", any other name in `hvd_gossip.algorithms`, or an `Algorithm`. The option `gain=true`,
             as in "adpsgd:gain=true", makes the steps of optimizers such as Adam as long as they are with allreduce.
         allreduce_backend: the library for `algorithm="allreduce"`: "horovod", "mpi", "nccl" or "gloo".
-        overlap: pass the model to overlap communication with its forward and backward passes. On several nodes, the
-            default algorithm may then apply an average one step late.
+        overlap: pass the model to overlap communication with its forward and backward passes. Few-bit averages do not
+            need this. On several nodes, other averages of the default algorithm may then arrive one step late.
         parts: modules of that model. Each one then waits only for the average of its own parameters.
         group_size: the number of consecutive ranks that form a group and hold its mean, or "node" for the ranks of a
             node. `graph` then connects groups instead of ranks.
@@ -160,7 +161,7 @@ def DistributedOptimizer(
         options = Options(
             graph=is_named(graph),
             group_size=group_size,
-            compression=sent_as(compression),
+            compression=None if is_auto(compression) else sent_as(compression),
             overlap=overlap is not None,
             parts=bool(parts),
             fit_to_link=check_flag("fit_to_link", fit_to_link),
@@ -191,6 +192,7 @@ def DistributedOptimizer(
             warn_user(message)
         warn_of_short_steps(method, optimizer, replicas)
     dtype = options.compression or implied_compression(optimizer, method)
+    chooses_compression = is_default and is_auto(compression)
     ranks.check_all_same(
         {
             "algorithm": algorithm if isinstance(algorithm, str) else method.name,
@@ -198,6 +200,7 @@ def DistributedOptimizer(
             "the algorithm's gain": bool(method.uses_gain),
             "allreduce_backend": allreduce_backend,
             "compression": dtype,
+            "whether compression is 'auto'": chooses_compression,
             "op": op,
             "group_size": group_size,
             "overlap": overlap is not None,
@@ -212,6 +215,7 @@ def DistributedOptimizer(
         ranks = sharding.peers
     overlaps = overlap is not None
     mixers = MixerBuilder(ranks, method, graph, allreduce_backend, dtype, group_size, overlaps, transport, is_default)
+    mixers.chooses_compression = chooses_compression
     make_way_for(optimizer, ranks)
     resources = Resources(ranks)
 
@@ -246,7 +250,7 @@ def implied_compression(optimizer: torch.optim.Optimizer, method: Algorithm) -> 
     """Return the dtype of a 16-bit model that is averaged in float32, so that it sends no more bytes than it has."""
     parameters = [parameter for parameter in parameters_of(optimizer) if parameter.requires_grad]
     is_narrow_model = len({parameter.dtype for parameter in parameters}) == 1 and is_narrow(parameters[0])
-    can_compress = method.capabilities.allows_compression and not method.centralized
+    can_compress = method.capabilities.allows_compression and not (method.centralized or getattr(method, "bits", None))
     return parameters[0].dtype if is_narrow_model and can_compress and has_custom_step(optimizer) else None
 
 

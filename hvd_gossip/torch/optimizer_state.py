@@ -58,6 +58,9 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
         if runner is not None and not runner.algorithm.capabilities.shares_state:
             for name in ("algorithm", "writes", "rank", "parameters_changed"):
                 state_dict["hvd_gossip"].pop(name, None)
+            if feedback := state_dict["hvd_gossip"].get("feedback"):
+                # It is as large as the model, and of no use to other ranks.
+                feedback["anchor"] = None
     if sharding:
         state_dict = broadcast_sharded_state(sharding, optimizer, state_dict, root_rank)
     else:

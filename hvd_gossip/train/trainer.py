@@ -312,9 +312,8 @@ class Trainer:
     def _claim_folder(self) -> None:
         self._recorder.claim()
         self._recorder.say(f"training on {self.backend.device_text}")
-        if (stepper := self.backend.stepper).feedback:
-            text = describe_method(self._algorithm, self.backend.optimizer, "--algorithm dpsgd", stepper.may_delay)
-            self._recorder.say(text)
+        if feedback := self.backend.stepper.feedback:
+            self._recorder.say(describe_method(self._algorithm, self.backend.optimizer, feedback))
         save_about(self.folder, self.task, self.backend.model, self.config.n or 1, self.backend.is_simulated)
 
     def _resume(self) -> None:

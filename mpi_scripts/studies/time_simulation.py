@@ -93,11 +93,10 @@ def build_simulator(workload: Workload, model: nn.Module, hosts: int, kind: str,
         lambda replica, inputs, targets: workload.task.loss(replica(inputs), targets),
         algorithm=algorithm,
         graph=options.get("graph", "auto"),
-        compression=COMPRESSION_DTYPES[options.get("compression", "none")] if kind == "gossip" else None,
+        compression=COMPRESSION_DTYPES.get(options.get("compression", "auto"), "auto") if kind == "gossip" else None,
         uneven=algorithm.startswith(("adpsgd", "a2cid2")),
     )
-    if options.get("overlap"):
-        sim.prefer_delay()
+    sim.span_nodes(bool(options.get("overlap")))
     return sim
 
 

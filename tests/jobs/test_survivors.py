@@ -112,7 +112,9 @@ PAIRS = "before the messages,before the graph,after the messages"
 CLIQUES = "before the scatter,during the graph,before the gather,after the gather"
 BACKGROUND = "before the background average,during the background average"
 DELAYED = {"algorithm": "adaptive_groups:delay=true", "overlap": True}
+FEW_BITS = "before the packed sum,before the anchor restarts,before the anchor moves,during the graph"
 DEFAULT_PATHS = {
+    "delayed few bits": (f"{FEW_BITS},{BACKGROUND}", {"algorithm": "adaptive_groups:delay=true,bits=2", "width": 200}),
     "votes": (VOTES, {}),
     "statistics": (STATISTICS, {}),
     "messages of pairs": (PAIRS, {"width": 100_000}),
@@ -120,6 +122,7 @@ DEFAULT_PATHS = {
     "delayed messages of cliques": (CLIQUES, {**DELAYED, "level": 1}),
 }
 OTHER_DEFAULT_PATHS = {
+    "few bits": (FEW_BITS, {"algorithm": "adaptive_groups:bits=2", "width": 200}),
     "shared memory": (SHARED, {}),
     "messages of cliques": (CLIQUES, {"level": 1}),
     "delayed votes": (VOTES, DELAYED),

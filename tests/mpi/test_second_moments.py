@@ -12,7 +12,7 @@ from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.graphs import schedule
-from hvd_gossip.mixing import square_means
+from hvd_gossip.mixing import packed_means
 from hvd_gossip.mixing.kernels import packed_squares
 from hvd_gossip.mixing.kernels.packed_squares import pack_squares
 from hvd_gossip.sim import Simulator
@@ -28,17 +28,17 @@ def _started():
 @pytest.mark.parametrize("backend", ["mpi", "gloo"])
 @pytest.mark.parametrize("max_group", [2, 3, 32])
 def test_ranks_take_the_mean_of_the_simulator_in_any_number_of_stages(backend, max_group, monkeypatch):
-    monkeypatch.setattr(square_means, "MAX_GROUP", max_group)
+    monkeypatch.setattr(packed_means, "MAX_GROUP", max_group)
     ranks = world.current()
     choice = TransportChoice(ranks, backend)
     choice.follow([torch.zeros(1)])
     mixer = NeighborMixer(ranks, schedule("complete", ranks.size), chunk_bytes=100, choice=choice)
     for blocks in (1, 50):
         rows = pack_squares(torch.randn(ranks.size, 64 * blocks, generator=torch.Generator().manual_seed(blocks)))
-        own = square_means.PackedSquares([rows[ranks.rank].clone()])
+        own = packed_means.PackedSquares([rows[ranks.rank].clone()])
         if ranks.size > 1:
             mixer.allreduce_mean(own)
-        square_means.mean_of_packed_rows(rows)
+        packed_means.mean_of_packed_rows(packed_means.PackedSquares([rows]))
         assert torch.equal(own[0], rows[0])
 
 

@@ -14,6 +14,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor, Shard
 
 from hvd_gossip import torch as hvd
+from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.sim import Simulator
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
@@ -145,6 +146,23 @@ def test_a_sharded_replica_equals_a_simulated_one(here, mesh, kind, options):
         assert optimizer.gossip.feedback.gain == pytest.approx(sim.feedback.gain)
         assert optimizer.gossip.feedback.excess_loss == pytest.approx(sim.feedback.excess_loss, abs=1e-9)
         assert optimizer.gossip.feedback.group_size == sim.feedback.group_size
+
+
+@pytest.mark.usefixtures("replicated")
+def test_sharded_replicas_delay_few_bit_averages_and_resume_exactly(here, mesh, monkeypatch):
+    monkeypatch.setattr(Controller, "_max_run", property(lambda self: UNLIMITED_RUN * bool(self.state.round)))
+    model, optimizer = distributed(mesh, algorithm="adaptive_groups:bits=8,delay=true")
+    train(here, model, optimizer, range(7))
+    assert optimizer.gossip.pending.count == 1
+    saved = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+    train(here, model, optimizer, range(7, 14))
+    expected = values(model)
+    sim = simulated(here, mesh, "momentum", 14, algorithm="adaptive_groups:delay=true")
+    torch.testing.assert_close(expected, simulated_values(sim, mesh["replicate"].get_local_rank()), rtol=0, atol=0.02)
+    model.load_state_dict(saved[0])
+    optimizer.load_state_dict(saved[1])
+    train(here, model, optimizer, range(7, 14))
+    assert torch.equal(values(model), expected)
 
 
 @pytest.mark.usefixtures("replicated")

@@ -9,9 +9,9 @@ from adaptive_reference import batch, build_model, loss
 from torch import optim
 
 from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
-from hvd_gossip.mixing import square_means
+from hvd_gossip.mixing import packed_means
 from hvd_gossip.mixing.kernels import packed_squares
-from hvd_gossip.mixing.kernels.packed_squares import MIN_SQUARE, pack_squares, packed_sum, subtract_from_squares
+from hvd_gossip.mixing.kernels.packed_squares import MIN_SQUARE, pack_squares, subtract_from_squares, sum_squares
 from hvd_gossip.sim import Simulator
 
 
@@ -21,7 +21,7 @@ def heavy_tailed(*shape):
 
 
 def unpacked(packed):
-    return subtract_from_squares(torch.zeros(packed.numel() // packed_squares.BLOCK_BYTES * 64), packed)
+    return subtract_from_squares(torch.zeros(packed.numel() // 18 * 64), packed)
 
 
 def test_a_block_keeps_its_sum_and_rounds_no_value_far_down():
@@ -29,6 +29,13 @@ def test_a_block_keeps_its_sum_and_rounds_no_value_far_down():
     found = unpacked(pack_squares(squares.sqrt())).view(100, 64)
     torch.testing.assert_close(found.sum(1), squares.sum(1), rtol=2**-8, atol=0)
     assert (found > squares / 8).all()
+
+
+@pytest.mark.parametrize("ratio", [1, 2, 32, 2**15])
+def test_one_bit_follows_the_spread_of_each_block(ratio):
+    squares = torch.tensor([1.0] * 48 + [ratio] * 16)
+    found = subtract_from_squares(torch.zeros(64), pack_squares(squares.sqrt(), 1), bits=1)
+    torch.testing.assert_close(found, squares, rtol=2**-5, atol=0)
 
 
 @pytest.mark.parametrize("value", [0.0, torch.nan, torch.inf, 1e30])
@@ -39,7 +46,8 @@ def test_a_block_that_is_zero_or_overflows_counts_as_zero(value):
     assert unpacked(pack_squares(values)).tolist() == pytest.approx([MIN_SQUARE] * 64 + [4] * 64, rel=1e-6, abs=0)
 
 
-def test_the_compiled_functions_give_the_bits_of_pytorchs(monkeypatch):
+@pytest.mark.parametrize("bits", [1, 2])
+def test_the_compiled_functions_give_the_bits_of_pytorchs(bits, monkeypatch):
     if packed_squares.library() is None:
         pytest.skip("the package was installed without a compiler")
     values = heavy_tailed(4, 4096)
@@ -48,8 +56,9 @@ def test_the_compiled_functions_give_the_bits_of_pytorchs(monkeypatch):
     values[2, :64] = 1e-21
 
     def results():
-        packed = pack_squares(values)
-        return packed, packed_sum(packed, 0.25), subtract_from_squares(values.clone(), packed, 0.1).nan_to_num()
+        packed = pack_squares(values, bits)
+        differences = subtract_from_squares(values.clone(), packed, 0.1, bits)
+        return packed, sum_squares(packed, [0.25] * 4, bits), differences.nan_to_num()
 
     compiled = results()
     monkeypatch.setattr(packed_squares, "library", lambda: None)
@@ -60,7 +69,7 @@ def test_the_compiled_functions_give_the_bits_of_pytorchs(monkeypatch):
 def test_the_mean_of_any_number_of_replicas_keeps_the_sum(replicas):
     values = heavy_tailed(replicas, 256)
     packed = pack_squares(values)
-    square_means.mean_of_packed_rows(packed)
+    packed_means.mean_of_packed_rows(packed_means.PackedSquares([packed]))
     assert (packed == packed[0]).all()
     assert unpacked(packed[0]).sum().item() == pytest.approx(values.square().mean(0).sum().item(), rel=0.01)
 

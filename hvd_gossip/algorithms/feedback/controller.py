@@ -7,10 +7,11 @@ average ends each *run* of delayed ones, and runs get longer only while the exce
 
 from __future__ import annotations
 
+import copy
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Any, NamedTuple
 
 __all__ = ["Controller", "ControllerState", "Groups"]
 
@@ -94,6 +95,10 @@ class Controller:
         max_period: the most steps from one average to the next.
         may_delay: whether an average may arrive after the next gradient has been computed.
 
+    Attributes:
+        rounds: whether the averages are few-bit averages.
+        nodes: for those, the node of each replica, or nothing if each replica counts as a node.
+
     Example:
         >>> controller = Controller([2, 4, 8], tolerance=0.01)
         >>> controller.count_step()
@@ -102,6 +107,9 @@ class Controller:
         >>> controller.state.level
         1
     """
+
+    rounds = False
+    nodes: tuple[int, ...] = ()
 
     def __init__(self, sizes: Sequence[int], tolerance: float, max_period: int = 1, may_delay: bool = False) -> None:
         self.sizes = sizes
@@ -112,9 +120,23 @@ class Controller:
         self.state = ControllerState()
 
     @property
+    def _highest(self) -> int:
+        return len(self.sizes) - 1
+
+    @property
+    def bits(self) -> int | None:
+        """The number of bits of this step's average, or None if it is no few-bit average."""
+        return None
+
+    @property
+    def square_bits(self) -> int:
+        """The number of bits of this step's squared gradients."""
+        return 2
+
+    @property
     def level(self) -> int:
         """The level of this step; a loaded state may come from a job that had other levels."""
-        highest = len(self.sizes) - 1
+        highest = self._highest
         # The first average includes all replicas, since a script may start them from different parameters.
         return min(max(self.state.level, self._lowest), highest) if self.state.round else highest
 
@@ -148,6 +170,11 @@ class Controller:
     def _max_run(self) -> int:
         # A loaded state may come from a job that delayed its averages.
         return self.state.max_run if self.may_delay else 0
+
+    @property
+    def lets_ranks_drift(self) -> bool:
+        """Whether ranks may be more than a step apart, so that measurements need longer to arrive."""
+        return self.may_delay
 
     @property
     def delays(self) -> bool:
@@ -230,7 +257,7 @@ class Controller:
         """Choose the next level, given the excess loss over the limit."""
         level = self.level
         if ratio > 1:
-            highest = len(self.sizes) - 1
+            highest = self._highest
             enough = (up for up in range(level + 1, highest) if ratio * self._spread(up) <= self._spread(level))
             self.state.level = next(enough, highest)
         elif ratio < 0.5:
@@ -238,7 +265,7 @@ class Controller:
 
     def _switch_delay(self, ratio: float) -> bool:
         """Begin with delays, or end an unlimited run, if the excess loss calls for it; return whether it does."""
-        highest = len(self.sizes) - 1
+        highest = self._highest
         if self._max_run:
             with_all_ranks = ratio * self._spread(highest) / self._spread(self.level)
             if with_all_ranks <= DELAY_WEIGHT:
@@ -269,6 +296,21 @@ class Controller:
         growth = ratio / state.first_ratio if state.first_ratio else 1.0
         if ratio * min(growth, 1e12) ** (added / max(1, run - 1)) <= ALARM * DELAY_WEIGHT:
             state.max_run = max(state.max_run, longer)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state."""
+        return asdict(self.state) | ({"rounds": True} if self.rounds else {})
+
+    def continues(self, state: Mapping[str, Any] | None) -> bool:
+        """Return whether a state was saved before the first average, or by this kind of controller."""
+        return not state or not state["round"] or state.get("rounds", False) == self.rounds
+
+    def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
+        """Continue where `state_dict` was taken. After another kind of controller, begin at the highest level."""
+        self.state = ControllerState(**{k: copy.deepcopy(v) for k, v in (state or {}).items() if k != "rounds"})
+        if not self.continues(state):
+            self.state.level = self._highest
+            self.state.window = []
 
 
 def ratio_of(excesses: Sequence[float], limit: float) -> float:

@@ -189,7 +189,7 @@ class LocalUpdate:
         large = {
             id(t.parameter): {**group, "params": [], **longer_steps(optimizer, group, factor)}
             for t, factor in scaled
-            if t.parameter.is_cpu and t.parameter.numel() >= MIN_OWN_GROUP_LENGTH
+            if t.parameter.numel() >= MIN_OWN_GROUP_LENGTH and not accelerator.is_on_device(t.parameter)
         }
         if large:
             rest: dict[str, Any] = {"params": []}

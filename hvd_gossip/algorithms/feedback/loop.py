@@ -18,8 +18,9 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds, statistics
+from hvd_gossip.algorithms.feedback.anchor import Anchor
 from hvd_gossip.algorithms.feedback.clipping import Clipping
-from hvd_gossip.algorithms.feedback.controller import Controller, ControllerState
+from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.gain import Gains
 from hvd_gossip.algorithms.feedback.local_update import (
     Block,
@@ -30,6 +31,7 @@ from hvd_gossip.algorithms.feedback.local_update import (
     whole_of,
 )
 from hvd_gossip.algorithms.feedback.second_moments import SecondMoments
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.seeds import hash64
 from hvd_gossip.mixing.background_means import BackgroundMeans, PendingMean
 from hvd_gossip.mixing.base import Mixer
@@ -78,6 +80,7 @@ class FeedbackState:
         excess_sum: the sum of the excess loss over these steps.
         group_steps: of these steps, how many had each group size; 1 stands for no average.
         delayed_steps: how many of them left their average to the next step.
+        bits_sum: the sum of the bits that they sent for each value, with few-bit averages.
     """
 
     step: int = 0
@@ -90,6 +93,7 @@ class FeedbackState:
     excess_sum: float = 0.0
     group_steps: dict[int, int] = field(default_factory=dict)
     delayed_steps: int = 0
+    bits_sum: int = 0
 
 
 class Measurement(NamedTuple):
@@ -103,6 +107,7 @@ class Measurement(NamedTuple):
         epsilons: what the optimizer adds to the size of each one's gradient; empty if it needs no gain.
         by_update: whether each one's update has a fixed length, so that the gain follows from the updates.
         run: the number of delayed averages that preceded that step.
+        reports_jumps: whether the last value is the part of the replicas whose parameters have jumped.
     """
 
     step: int
@@ -112,6 +117,7 @@ class Measurement(NamedTuple):
     epsilons: list[float]
     by_update: list[bool]
     run: int = 0
+    reports_jumps: bool = False
 
 
 class Sampling(NamedTuple):
@@ -145,6 +151,8 @@ class Feedback:
         controller: the controller that chooses the groups, or None to apply only the gain.
 
     Attributes:
+        anchor: the state of few-bit averages.
+        alternative: another kind of controller, which takes over if a state of its kind is loaded, or None.
         traffic: the data that one rank has sent for measurements.
         trained_ids: the ids of the averaged parameters, if these differ from the parameters that require a gradient.
         is_coupled: whether all replicas update the same parameters in each step, and share their second moments.
@@ -158,6 +166,9 @@ class Feedback:
         self.size = size
         self.means = means
         self.controller = controller
+        self._preferred = controller
+        self.alternative: Controller | None = None
+        self.anchor = Anchor()
         self.state = FeedbackState()
         self.gains = Gains()
         self.clipping = Clipping()
@@ -195,6 +206,11 @@ class Feedback:
         return self.controller.group_size if self.controller else None
 
     @property
+    def bits(self) -> int | None:
+        """The number of bits in which each value of the next average travels, or None without few-bit averages."""
+        return self.controller.bits if self.controller else None
+
+    @property
     def period(self) -> int:
         """The number of steps between averages."""
         return self.controller.period if self.controller else 1
@@ -228,6 +244,7 @@ class Feedback:
     def prepare_delayed_average(self, blocks: Iterable[Block], share: float) -> None:
         """Take the delayed mean of the squares, and remember the parameters before their delayed average."""
         blocks = list(blocks)
+        self._second_moments.nodes = self.controller.nodes if self.controller else ()
         self._second_moments.take_delayed(blocks, self.mixer)
         for block, (optimizer, rows) in enumerate(blocks):
             trained = trained_parameters(optimizer, self.trained_ids)
@@ -251,6 +268,9 @@ class Feedback:
         """Before the first optimizer's `before_update`, let the updates of all replicas have the same denominators."""
         trained = [trained_parameters(block.optimizer, self.trained_ids) for block in blocks]
         if trained[0]:
+            if self.controller:
+                self._second_moments.bits = self.controller.square_bits
+                self._second_moments.nodes = self.controller.nodes
             delays = bool(self.controller and self.controller.delays)
             delays = delays and optimizer_kinds.may_delay_second_moments(blocks[0].optimizer)
             self._second_moments.share(blocks, trained, self.mixer, delays, skips)
@@ -308,7 +328,7 @@ class Feedback:
         level = self.controller.level if self.controller else 0
         run = self.controller.state.run if self.controller else 0
         positions = [t.position for t in trained]
-        measurement = Measurement(self.state.step, level, lengths, positions, epsilons, by_update, run)
+        measurement = Measurement(self.state.step, level, lengths, positions, epsilons, by_update, run, bool(self.bits))
         self._uses_loss = bool(self.controller and epsilons)
         self._sampling = Sampling(measurement, parameters, coordinates, samples)
 
@@ -374,6 +394,9 @@ class Feedback:
             measurement, pending = self._pending.popleft()
             with self.traffic.timed():
                 mean = pending.wait()
+            if measurement.reports_jumps:
+                self.anchor.wants_exact = bool(mean[-1] > 0)
+                mean = mean[:-1]
             if estimates := statistics.sampler(tuple(measurement.lengths)).estimates(mean):
                 self._use(measurement, estimates)
         self.loss = None
@@ -382,16 +405,19 @@ class Feedback:
     def _is_due(self, measurement: Measurement, pending: PendingMean) -> bool:
         if self.is_asynchronous:
             return pending.is_done()
-        lag = DELAYED_LAG if self.may_delay else LAG
+        lag = DELAYED_LAG if self.controller and self.controller.lets_ranks_drift else LAG
         return self.state.step >= measurement.step + lag
 
     def _start_mean(self, measurement: Measurement) -> None:
         stacked = torch.cat([self._samples[block] for block in sorted(self._samples)], dim=1)
         shrinkage = self._measure_clipping()
         self.traffic.time_on([stacked])
-        loss = None
+        numbers = []
         if self._uses_loss:
-            loss = accelerator.HostCopy(stacked.new_zeros(1) if self.loss is None else self.loss.to(stacked).view(1))
+            numbers.append(stacked.new_zeros(()) if self.loss is None else self.loss)
+        if measurement.reports_jumps:
+            numbers.append(self.anchor.has_jumped.sum())
+        copies = [accelerator.HostCopy(number.to(stacked).view(1)) for number in numbers]
         # This copy comes last, because its arrival tells that the others have arrived too.
         samples = accelerator.HostCopy(stacked)
         sampler = statistics.sampler(measurement.lengths)
@@ -401,7 +427,7 @@ class Feedback:
         def contribution() -> np.ndarray:
             g, x, updated = samples.values().numpy()
             values = sampler.contribution(g, x, updated, shrinkage())
-            return np.append(values, loss.values().numpy()) if loss else values
+            return np.concatenate([values, *(number.values().numpy() for number in copies)])
 
         self._pending.append((measurement, self.means.start(contribution, samples.has_arrived)))
         self._samples = {}
@@ -424,6 +450,7 @@ class Feedback:
             size = self.controller.group_size if self.controller.averages else 1
             state.group_steps[size] = state.group_steps.get(size, 0) + 1
             state.delayed_steps += self.controller.delays
+            state.bits_sum += self.controller.bits or 0
             self.controller.count_step()
 
     def _use(self, measurement: Measurement, estimates: statistics.Estimates) -> None:
@@ -451,18 +478,23 @@ class Feedback:
             entries["group_size"] = sum(size * count for size, count in state.group_steps.items()) / steps
             entries["group_steps"] = {str(size): count for size, count in sorted(state.group_steps.items())}
             entries["excess_loss"] = state.excess_sum / steps
+        if state.bits_sum:
+            entries["bits"] = state.bits_sum / steps
         if self.may_delay and steps:
             entries["delayed_part"] = state.delayed_steps / steps
         state.counted_steps = 0
         state.gain_sum = state.excess_sum = 0.0
         state.group_steps = {}
-        state.delayed_steps = 0
+        state.delayed_steps = state.bits_sum = 0
         return entries
 
-    def resize(self, size: int, means: BackgroundMeans, group_sizes: Sequence[int]) -> None:
-        """Go on with another number of replicas, which can form groups of these sizes; measurements begin anew."""
-        if self.controller:
-            self.controller.sizes = group_sizes
+    def resize(self, size: int, means: BackgroundMeans, cycle: GroupCycle | None) -> None:
+        """Go on with another number of replicas, which can form these groups; measurements begin anew."""
+        for controller in (self._preferred, self.alternative):
+            if controller and cycle:
+                controller.sizes = cycle.sizes
+                controller.nodes = cycle.nodes if controller.rounds else ()
+        self.anchor.reset()
         self.size = size
         self.means = means
         self._updates = {}
@@ -484,9 +516,10 @@ class Feedback:
             "loop": asdict(self.state),
             "gains": asdict(self.gains),
             "clipping": asdict(self.clipping),
-            "controller": asdict(self.controller.state) if self.controller else None,
+            "controller": self.controller.state_dict() if self.controller else None,
             "pending": [{**taken._asdict(), "values": torch.tensor(mean.contribution())} for taken, mean in pending],
             "squares": self._second_moments.state_dict(),
+            "anchor": self.anchor.state_dict(),
             "partial": {"number": self._started, "measurement": measurement, "samples": dict(self._samples)},
         }
 
@@ -495,8 +528,10 @@ class Feedback:
         self.state = FeedbackState(**copy.deepcopy(state["loop"]))
         self.gains = Gains(**copy.deepcopy(state["gains"]))
         self.clipping = Clipping(**state["clipping"])
-        if self.controller:
-            self.controller.state = ControllerState(**copy.deepcopy(state["controller"] or {}))
+        if self._preferred:
+            continues = self._preferred.continues(state["controller"])
+            self.controller = self._preferred if continues else self.alternative or self._preferred
+            self.controller.load_state_dict(state["controller"])
         if partial := state["partial"]:
             self._started = partial["number"]
             self._measurement = partial["measurement"] and Measurement(**partial["measurement"])
@@ -505,6 +540,7 @@ class Feedback:
             return
         self._updates = {}
         self._second_moments.load_state_dict(state.get("squares") if state["size"] == self.size else None)
+        self.anchor.load_state_dict(state.get("anchor") if state["size"] == self.size and self.bits else None)
         self._pending.clear()
         for saved in state["pending"] if state["size"] == self.size else ():
             measurement = Measurement(**{name: value for name, value in saved.items() if name != "values"})

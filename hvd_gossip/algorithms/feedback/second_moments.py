@@ -21,8 +21,9 @@ from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.local_update import Block, Trained, effective_gradients, positioned_parameters
 from hvd_gossip.algorithms.feedback.squares import Squares, real, squares_for
 from hvd_gossip.mixing.base import Average, Mixer, mix_early
-from hvd_gossip.mixing.kernels.packed_squares import Difference
-from hvd_gossip.mixing.square_means import PackedSquares
+from hvd_gossip.mixing.kernels.packed_blocks import block_bytes
+from hvd_gossip.mixing.kernels.packed_squares import BITS, Difference
+from hvd_gossip.mixing.packed_means import PackedSquares
 
 __all__ = ["SecondMoments"]
 
@@ -50,11 +51,15 @@ class SecondMoments:
 
     Attributes:
         delayed: the positions of the parameters and the packed squares, while their mean is left to the next step.
+        bits: of the squares that are sent next.
+        nodes: the node of each replica, if the squares of a node shall be summed first.
     """
 
     def __init__(self, size: int) -> None:
         self.size = size
         self.delayed: tuple[list[int], PackedSquares] | None = None
+        self.bits = BITS
+        self.nodes: tuple[int, ...] = ()
         self._squares: Squares | None = None
         self._layout: object = None
         self._added: list[Addition] = []
@@ -82,7 +87,8 @@ class SecondMoments:
         """
         squares = self._squares_for(blocks, [[t.parameter for t in members] for members in trained])
         values = [values_to_square(b.optimizer, members, skips) for b, members in zip(blocks, trained, strict=True)]
-        packed = PackedSquares([squares.pack(values)])
+        squares.bits = self.bits
+        packed = PackedSquares([squares.pack(values)], self.bits, self.nodes)
         margin = max(MARGINS[t.parameter.dtype.to_real()] for t in trained[0])
         if delays:
             self.delayed = [t.position for t in trained[0]], packed
@@ -131,7 +137,9 @@ class SecondMoments:
         squares = self._squares_for(blocks, [[t.parameter for t in trained] for trained in members])
         # A checkpoint may have been loaded on another device, or saved for another shard.
         packed[0] = packed[0].to(members[0][0].parameter.device)
-        if packed[0].numel() == squares.nbytes:
+        packed.nodes = self.nodes
+        squares.bits = packed.bits
+        if packed[0].numel() == squares.blocks * block_bytes(packed.bits):
             mixer.allreduce_mean(packed)
             additions = []
             for (optimizer, _), trained, terms in zip(blocks, members, squares.unpack(packed[0]), strict=True):
@@ -145,12 +153,14 @@ class SecondMoments:
         """Return this process's part of a delayed mean, which a resumed job takes again."""
         if self.delayed is None:
             return None
-        positions, (packed,) = self.delayed
-        return {"positions": list(positions), "packed": packed.clone()}
+        positions, packed = self.delayed
+        return {"positions": list(positions), "packed": packed[0].clone(), "bits": packed.bits}
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
         """Continue where `state_dict` was taken."""
-        self.delayed = (list(state["positions"]), PackedSquares([state["packed"].clone()])) if state else None
+        self.delayed = None
+        if state:
+            self.delayed = list(state["positions"]), PackedSquares([state["packed"].clone()], state.get("bits", BITS))
 
 
 def values_to_square(optimizer: torch.optim.Optimizer, trained: Sequence[Trained], skips: bool) -> list[Tensor | None]:

@@ -15,7 +15,9 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.feedback.statistics import real_length
 from hvd_gossip.mixing.kernels import packed_squares
-from hvd_gossip.mixing.kernels.packed_squares import BLOCK, BLOCK_BYTES, MIN_SQUARE, Difference
+from hvd_gossip.mixing.kernels.packed_blocks import BLOCK, block_bytes, count_blocks
+from hvd_gossip.mixing.kernels.packed_squares import MIN_SQUARE, Difference
+from hvd_gossip.utils import accelerator
 
 __all__ = ["Squares", "real", "squares_for"]
 
@@ -27,10 +29,12 @@ class Squares(Protocol):
     """The squares of one step. Each parameter begins a new block of the packed format.
 
     Attributes:
-        nbytes: the packed size of the squares of all local replicas.
+        blocks: the number of blocks of all local replicas.
+        bits: of each packed square.
     """
 
-    nbytes: int
+    blocks: int
+    bits: int = packed_squares.BITS
 
     def pack(self, values: Values) -> Tensor:
         """Return the packed squares, with one row for each replica if there are several."""
@@ -44,7 +48,7 @@ class Squares(Protocol):
 
 def squares_for(rows: Sequence[int], parameters: Sequence[Sequence[Tensor]]) -> Squares:
     """Return the faster way for optimizers with these parameters, in which so many replicas are stacked."""
-    is_plain = all(parameter.is_cpu and parameter.dtype == torch.float32 for parameter in parameters[0])
+    is_plain = all(p.dtype == torch.float32 and not accelerator.is_on_device(p) for p in parameters[0])
     if sum(rows) == 1 and is_plain and packed_squares.library():
         return DirectSquares(parameters[0])
     return FlatSquares(rows, parameters)
@@ -61,12 +65,12 @@ class FlatSquares(Squares):
     def __init__(self, rows: Sequence[int], parameters: Sequence[Sequence[Tensor]]) -> None:
         first = parameters[0]
         lengths = [real_length(parameter) // rows[0] for parameter in first]
-        starts = [0, *accumulate(-(-length // BLOCK) * BLOCK for length in lengths)]
+        starts = [0, *accumulate(count_blocks(length) * BLOCK for length in lengths)]
         is_double = any(parameter.dtype.to_real() == torch.float64 for parameter in first)
         dtype = torch.float64 if is_double else torch.float32
         with torch.inference_mode(False):
             self._matrix = first[0].new_zeros(sum(rows), starts[-1], dtype=dtype)
-        self.nbytes = self._matrix.numel() // BLOCK * BLOCK_BYTES
+        self.blocks = self._matrix.numel() // BLOCK
         self._views: list[list[Tensor]] = []
         for part, tensors in zip(self._matrix.split(list(rows)), parameters, strict=True):
             places = zip(tensors, starts, lengths, strict=False)
@@ -79,17 +83,17 @@ class FlatSquares(Squares):
         torch._foreach_zero_(self._gaps + [view for view, value in pairs if value is None])
         if present := [(view, value) for view, value in pairs if value is not None]:
             torch._foreach_copy_([view for view, _ in present], [value for _, value in present])
-        return packed_squares.pack_squares(self._matrix).squeeze(0)
+        return packed_squares.pack_squares(self._matrix, self.bits).squeeze(0)
 
     def differences(self, mean: Tensor | None, margin: float) -> list[list[Tensor]]:
         if mean is None:
             self._matrix.square_().mul_(margin - 1).add_(MIN_SQUARE)
         else:
-            packed_squares.subtract_from_squares(self._matrix, mean, margin)
+            packed_squares.subtract_from_squares(self._matrix, mean, margin, self.bits)
         return self._views
 
     def unpack(self, mean: Tensor) -> list[list[Tensor]]:
-        packed_squares.subtract_from_squares(self._matrix.zero_(), mean)
+        packed_squares.subtract_from_squares(self._matrix.zero_(), mean, 0.0, self.bits)
         return self._views
 
 
@@ -98,27 +102,30 @@ class DirectSquares(Squares):
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._shapes = [parameter.shape for parameter in parameters]
-        self._sizes = [-(-parameter.numel() // BLOCK) * BLOCK_BYTES for parameter in parameters]
+        self._counts = [count_blocks(parameter.numel()) for parameter in parameters]
         self._values: list[Tensor | None] = []
-        self.nbytes = sum(self._sizes)
+        self.blocks = sum(self._counts)
+
+    def _split(self, packed: Tensor) -> Sequence[Tensor]:
+        return packed.view(self.blocks, block_bytes(self.bits)).split(self._counts)
 
     def pack(self, values: Values) -> Tensor:
         self._values = [None if value is None else value.float().contiguous() for value in values[0]]
-        packed = torch.empty(self.nbytes, dtype=torch.uint8, device="cpu")
-        for part, value in zip(packed.split(self._sizes), self._values, strict=True):
+        packed = torch.empty(self.blocks * block_bytes(self.bits), dtype=torch.uint8, device="cpu")
+        for part, value in zip(self._split(packed), self._values, strict=True):
             if value is None:
                 part.zero_()
             else:
-                packed_squares.pack_squares_into(part, value)
+                packed_squares.pack_squares_into(part, value, self.bits)
         return packed
 
     def differences(self, mean: Tensor | None, margin: float) -> list[list[Difference]]:
-        means = [None] * len(self._sizes) if mean is None else mean.split(self._sizes)
+        means = [None] * len(self._counts) if mean is None else self._split(mean)
         terms = zip(self._shapes, means, self._values, strict=True)
         # The script may free its gradients after the step.
         self._values = []
-        return [[Difference(shape, part, value, margin) for shape, part, value in terms]]
+        return [[Difference(shape, part, value, margin, self.bits) for shape, part, value in terms]]
 
     def unpack(self, mean: Tensor) -> list[list[Difference]]:
-        self._values = [None] * len(self._sizes)
+        self._values = [None] * len(self._counts)
         return self.differences(mean, 0.0)

@@ -16,6 +16,7 @@ from torch import Tensor
 from hvd_gossip.comm.mixers.background import BackgroundAverage
 from hvd_gossip.comm.mixers.base import RankMixer, check_schedule
 from hvd_gossip.comm.runtime import progress_thread
+from hvd_gossip.comm.runtime.failures import create_side_lock
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress, ProgressThread, result_of
 from hvd_gossip.comm.runtime.stall import StallContext, Waiting
 from hvd_gossip.comm.runtime.world import World
@@ -26,8 +27,8 @@ from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
 from hvd_gossip.comm.transport.messages import CompressedAverage, NeighborAverage
+from hvd_gossip.comm.transport.packed_means import PackedTransport
 from hvd_gossip.comm.transport.routes import Routes, create_backend, direct_transport
-from hvd_gossip.comm.transport.square_means import SquareTransport
 from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
@@ -37,7 +38,7 @@ from hvd_gossip.graphs.topologies.derived import GroupMeans, sliced_cliques
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, copy_to
 from hvd_gossip.mixing.dtypes import as_real, sent_dtype
 from hvd_gossip.mixing.flat_buffers import FlatParameters
-from hvd_gossip.mixing.square_means import PackedSquares, count_square_mean
+from hvd_gossip.mixing.packed_means import Packed, count_packed_mean
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.volumes import volume
 from hvd_gossip.mixing.work import Work
@@ -156,10 +157,11 @@ class NeighborMixer(RankMixer):
         self._rounds_begun = 0
         name = world.unique_name("mixer")
         self._waiting_for = world.stall_reporter.context(name, lambda: self._rounds_begun, self._describe_wait)
-        self._square_means = 0
-        self._waiting_for_squares = world.stall_reporter.context(
-            f"{name} squares", lambda: self._square_means, self._describe_squares_wait
+        self._packed_means = 0
+        self._waiting_for_packed = world.stall_reporter.context(
+            f"{name} packed", lambda: self._packed_means, self._describe_packed_wait
         )
+        self._side_lock = create_side_lock() if world.may_lose_ranks else contextlib.nullcontext()
         self._sums: allreduce.Sums | None = None
         if overlap and self.thread and not world.may_lose_ranks:
             # Global averages get their own communicator, because the script may call allreduce in the meantime.
@@ -179,7 +181,7 @@ class NeighborMixer(RankMixer):
         direct = direct_transport(self.graphs, self._new_average(), group)
         self._vectors = Channel(direct, Routes(self.graphs, self._new_average(), group))
         backend = create_backend(self.world, self._chunk_bytes, group, self.choice.is_direct)
-        self._squares = SquareTransport(self.graphs, backend)
+        self._packed = PackedTransport(self.graphs, backend)
 
     def bind(self, parameters: FlatParameters) -> None:
         if self.size == 1:
@@ -285,6 +287,10 @@ class NeighborMixer(RankMixer):
         # Building a communicator is collective, so all ranks must begin it at the same point of the step. With
         # overlap, they may start their other averages at different times, and only that of the parameters will do.
         is_common_point = is_bound or not self._overlap
+        graphs, *place = self._next_round
+        if isinstance(self.schedule, GroupCycle) and graphs(*place) is self._topology:
+            # The thread may be busy with an average, for which the next round would then have to wait.
+            return
         if self.schedule.period != 1 and is_common_point and self.thread:
             # This is chosen here, because `unbind` may replace it before the thread runs, on some ranks only.
             channel = self._parameters if is_bound else self._vectors
@@ -321,11 +327,11 @@ class NeighborMixer(RankMixer):
             self._connect_ahead(buffers)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
-        if isinstance(buffers, PackedSquares):
-            self._wait_until_free(self._squares)
-            self._square_means += 1
-            with profile_range("exchange"), self.traffic.timed(), self._waiting_for_squares:
-                self._squares.average(buffers, buffers)
+        if isinstance(buffers, Packed):
+            self._wait_until_free(self._packed)
+            self._begin_packed(buffers)
+            with profile_range("exchange"), self.traffic.timed(), self._waiting_for_packed:
+                self._packed.average(buffers, buffers)
             self._count_mean(buffers)
             return
         self._wait_until_free(None)
@@ -337,6 +343,13 @@ class NeighborMixer(RankMixer):
         with self.traffic.timed():
             self._run_mean(buffers, buffers)
         self._count_mean(buffers)
+
+    def _begin_packed(self, packed: Packed) -> None:
+        self.world.check_in_use()
+        if packed.is_equal_on_node:
+            self.wait_for_graph()
+        self._packed.teams_of(packed)
+        self._packed_means += 1
 
     @profiled("exchange")
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
@@ -364,15 +377,17 @@ class NeighborMixer(RankMixer):
     # Background averages
 
     def why_blocking(self, average: Average) -> str | None:
-        if not self._overlap:
+        x = average.buffers
+        is_packed = isinstance(x, Packed)
+        if not self._overlap and (not isinstance(x, Packed) or x.needs_overlap):
             return super().why_blocking(average)
-        if self.bound is None:
+        if self.bound is None and not is_packed:
             return "no parameters are bound to the mixer"
         if self.choice.group:
             return None
         if self.thread is None:
             return "MPI was started without MPI_THREAD_MULTIPLE"
-        if average.is_global and self._sums is None and not isinstance(average.buffers, PackedSquares):
+        if average.is_global and self._sums is None and not is_packed:
             return "an average over all ranks has to block with on_failure"
         return None
 
@@ -394,9 +409,9 @@ class NeighborMixer(RankMixer):
         else:
             source = x
         transport = None if average.is_global else self.transport_of(x)
-        if isinstance(x, PackedSquares):
-            transport = self._squares
-            self._square_means += 1
+        if isinstance(x, Packed):
+            transport = self._packed
+            self._begin_packed(x)
         work = BackgroundAverage(x, source, out, transport, self.traffic, self._release, self._complete)
         self._submit(work)
         self._running.append(work)
@@ -421,7 +436,10 @@ class NeighborMixer(RankMixer):
         work.future = self.thread.submit(progress.run, accelerator.handed_over(task, work.source))
 
     def _run_average(self, transport: Transport, x: Buffers, out: Buffers, progress: BufferProgress) -> int:
-        with profile_range("exchange"), self._context_of(transport):
+        # Open MPI gets an agreement on failed ranks wrong if this thread calls it at the same time. Agreements can wait
+        # for packed averages, because all ranks start these within the same step.
+        lock = self._side_lock if isinstance(x, Packed) else contextlib.nullcontext()
+        with lock, profile_range("exchange"), self._context_of(transport):
             return transport.average(x, out, progress)
 
     @profiled("exchange")
@@ -434,10 +452,10 @@ class NeighborMixer(RankMixer):
     def _release(self, work: BackgroundAverage) -> bool:
         if work in self._running:
             self._running.remove(work)
-        return self.bound is not None
+        return self.bound is not None or isinstance(work.buffers, Packed)
 
     def _complete(self, work: BackgroundAverage, messages: int) -> None:
-        if work.transport and work.transport is not self._squares:
+        if work.transport and work.transport is not self._packed:
             self._count_average(work.buffers, messages)
             if work.transport.has_connections:
                 self._connect_ahead(work.buffers)
@@ -477,17 +495,18 @@ class NeighborMixer(RankMixer):
         self.traffic.waited = self._waited()
 
     def _count_mean(self, buffers: Buffers) -> None:
+        if isinstance(buffers, Packed):
+            count_packed_mean(self.traffic, buffers, self.size)
+            self.traffic.waited = self._waited()
+            return
         for buffer in buffers:
-            if isinstance(buffers, PackedSquares):
-                count_square_mean(self.traffic, len(buffer), self.size)
-            else:
-                self.traffic.count_allreduce(buffer, self.size)
+            self.traffic.count_allreduce(buffer, self.size)
 
     def _waited(self) -> float:
         if self.choice.group:
             return self.choice.group.waited
         seconds = self._vectors.direct.waited + self._vectors.routes.waited + self._compressed.waited
-        seconds += self._squares.waited
+        seconds += self._packed.waited
         if self.bound:
             seconds += self._parameters.direct.waited
         if self._overlap_routes:
@@ -495,10 +514,11 @@ class NeighborMixer(RankMixer):
         return seconds
 
     def _context_of(self, transport: Transport | None) -> StallContext:
-        return self._waiting_for_squares if transport is self._squares else self._waiting_for
+        return self._waiting_for_packed if transport is self._packed else self._waiting_for
 
-    def _describe_squares_wait(self) -> Waiting:
-        return Waiting(self._squares.peers, "in the average of the second moments (optimizer.step)")
+    def _describe_packed_wait(self) -> Waiting:
+        description, peers = self._packed.current
+        return Waiting(peers, f"in the average of {description} (optimizer.step)")
 
     def _describe_wait(self) -> Waiting:
         assert self._topology is not None

@@ -11,16 +11,26 @@ import numpy as np
 from hvd_gossip.graphs.families.node_peers import numbered
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.graphs.topologies.base import Topology
+from hvd_gossip.graphs.topologies.cliques import Cliques
 from hvd_gossip.graphs.topologies.derived import GroupMeans, Partition
 
-__all__ = ["GroupCycle"]
+__all__ = ["ALL_RANKS", "WITHIN_NODES", "GroupCycle"]
 
 MAX_GROUP_NODES = 32
 """A larger group would send over 97 % of the bytes of an allreduce, so the next level has all nodes."""
 CYCLE_LENGTHS = (8, 6, 4, 3, 3)
 """Partitions of each level. Large groups mix in fewer rounds, and each partition costs a communicator."""
+WITHIN_NODES, ALL_RANKS = -1, -2
+"""Levels for few-bit averages: each node is a group, or all ranks are. The members of a group get identical results."""
 CANDIDATES = 16
 """Random orders of the nodes, of which a round takes the one that repeats the fewest pairs."""
+
+
+class IdenticalMeans(Partition):
+    """A partition in which even pairs average as a clique. Otherwise, each member rounds the mean in its own way."""
+
+    def _find_cliques(self) -> Cliques:
+        return Cliques(self.groups)
 
 
 class GroupCycle:
@@ -34,6 +44,7 @@ class GroupCycle:
 
     Attributes:
         sizes: the number of ranks in the largest group of each level, if all nodes have the mean number of ranks.
+        nodes: the node of each rank, or nothing if each rank counts as a node.
 
     Example:
         >>> cycle = GroupCycle([0] * 6)
@@ -53,6 +64,7 @@ class GroupCycle:
         limits = [2**level for level in range(1, MAX_GROUP_NODES.bit_length())]
         self._group_counts = sorted({1, *(math.ceil(count / limit) for limit in limits)}, reverse=True)
         self.sizes = [round(math.ceil(count / groups) * self.n / count) for groups in self._group_counts]
+        self.nodes: tuple[int, ...] = tuple(self._nodes.tolist()) if count < self.n else ()
         self._orders = draw_orders(count)
         self._graphs: dict[tuple[int, int], Topology] = {}
 
@@ -63,16 +75,20 @@ class GroupCycle:
     def partition(self, round: int, level: int) -> Topology:
         """Return the partition of a round at a level; levels beyond the last one mean the last one."""
         level = min(level, len(self.sizes) - 1)
-        index = round % CYCLE_LENGTHS[level] if self._group_counts[level] > 1 else 0
+        index = round % CYCLE_LENGTHS[level] if level >= 0 and self._group_counts[level] > 1 else 0
         if (index, level) not in self._graphs:
             self._graphs[index, level] = self._build(index, level)
         return self._graphs[index, level]
 
     def _build(self, index: int, level: int) -> Topology:
-        name = f"groups of {self.sizes[level]} round {index}"
-        groups = cut(self._orders[index], self._group_counts[level])
-        between = Partition(name, groups, self._masses)
-        return between if between.n == self.n else GroupMeans(name, between, self._nodes)
+        if level == WITHIN_NODES:
+            return IdenticalMeans("nodes", self._nodes)
+        if level == ALL_RANKS:
+            between: Partition = IdenticalMeans("all ranks", np.zeros_like(self._masses), self._masses)
+        else:
+            groups = cut(self._orders[index], self._group_counts[level])
+            between = Partition(f"groups of {self.sizes[level]} round {index}", groups, self._masses)
+        return between if between.n == self.n else GroupMeans(between.name, between, self._nodes)
 
 
 def cut(order: np.ndarray, count: int) -> np.ndarray:

@@ -1,4 +1,4 @@
-/* Arithmetic on blocks of 64 floats, which squares.c packs into a few bits.
+/* Arithmetic on blocks of 64 floats, which squares.c and differences.c pack into a few bits.
  *
  * The vector types are an extension of GCC and Clang, which compile them for any processor. Sums have a fixed order, so
  * that all processors and PyTorch's operators give the same bits.
@@ -14,6 +14,7 @@
 #define CLONES
 #endif
 #define INLINE static inline __attribute__((always_inline))
+#define UNROLLED _Pragma("GCC unroll 8")
 #ifdef __clang__
 #define SHUFFLE(vector, ...) __builtin_shufflevector(vector, vector, __VA_ARGS__)
 #else
@@ -25,12 +26,25 @@
 #define BLOCK 64
 #define LANES 8
 #define VECTORS (BLOCK / LANES)
+#define BLOCK_BYTES(bits) (BLOCK * (bits) / 8 + 2)
 #define INFINITE 0x7f800000
 
 typedef float floats __attribute__((vector_size(4 * LANES), aligned(4), may_alias));
 typedef int32_t ints __attribute__((vector_size(4 * LANES), aligned(1), may_alias));
 
 #define BYTE_POSITIONS ((ints){0, 8, 16, 24, 0, 8, 16, 24})
+
+INLINE int32_t
+bits_of(float value)
+{
+    return ((ints)(floats){value})[0];
+}
+
+INLINE float
+float_of(int32_t bits)
+{
+    return ((floats)(ints){bits})[0];
+}
 
 /* Read a block, of which only so many values may exist; the others are zeros. */
 INLINE void
@@ -42,7 +56,7 @@ load_block(floats *restrict block, const float *restrict values, size_t length)
         memcpy(padded, values, length * sizeof(float));
         values = padded;
     }
-    for (int i = 0; i < VECTORS; i++)
+    UNROLLED for (int i = 0; i < VECTORS; i++)
         block[i] = ((const floats *)values)[i];
 }
 
@@ -51,10 +65,27 @@ store_block(float *restrict values, const floats *restrict block, size_t length)
 {
     float padded[BLOCK];
     float *out = length < BLOCK ? padded : values;
-    for (int i = 0; i < VECTORS; i++)
+    UNROLLED for (int i = 0; i < VECTORS; i++)
         ((floats *)out)[i] = block[i];
     if (length < BLOCK)
         memcpy(values, padded, length * sizeof(float));
+}
+
+INLINE void
+add_to_block(float *restrict values, const floats *restrict terms, size_t length)
+{
+    floats sum[VECTORS];
+    load_block(sum, values, length);
+    UNROLLED for (int i = 0; i < VECTORS; i++)
+        sum[i] += terms[i];
+    store_block(values, sum, length);
+}
+
+INLINE ints
+smaller(ints a, ints b)
+{
+    const ints is_larger = a > b;
+    return (b & is_larger) | (a & ~is_larger);
 }
 
 INLINE ints
@@ -75,7 +106,7 @@ INLINE int32_t
 largest_magnitude_bits(const floats *block)
 {
     ints lanes = magnitude_bits(block[0]);
-    for (int i = 1; i < VECTORS; i++)
+    UNROLLED for (int i = 1; i < VECTORS; i++)
         lanes = larger(lanes, magnitude_bits(block[i]));
     lanes = larger(lanes, SHUFFLE(lanes, 4, 5, 6, 7, 0, 1, 2, 3));
     lanes = larger(lanes, SHUFFLE(lanes, 2, 3, 0, 1, 6, 7, 4, 5));
@@ -93,35 +124,31 @@ sum_of(const floats *block)
     return lanes[0] + lanes[1];
 }
 
-/* Store a scale as bfloat16. A scale that is negative or not finite becomes zero. */
+/* Store the scale of a packed block as bfloat16. A scale that is negative or not finite becomes zero. */
 INLINE void
-store_scale(uint8_t *out, float scale)
+store_scale(uint8_t *out, float scale, const int bits)
 {
-    uint32_t bits;
-    memcpy(&bits, &scale, sizeof bits);
-    const uint16_t rounded = bits < INFINITE - 0x8000 ? (uint16_t)((bits + 0x8000) >> 16) : 0;
-    memcpy(out, &rounded, sizeof rounded);
+    const uint32_t exact = bits_of(scale);
+    const uint16_t rounded = exact < INFINITE - 0x8000 ? (uint16_t)((exact + 0x8000) >> 16) : 0;
+    memcpy(out + bits * LANES, &rounded, sizeof rounded);
 }
 
 INLINE float
-load_scale(const uint8_t *packed)
+load_scale(const uint8_t *packed, const int bits)
 {
     uint16_t rounded;
-    memcpy(&rounded, packed, sizeof rounded);
-    const uint32_t bits = (uint32_t)rounded << 16;
-    float scale;
-    memcpy(&scale, &bits, sizeof scale);
-    return scale;
+    memcpy(&rounded, packed + bits * LANES, sizeof rounded);
+    return float_of((int32_t)rounded << 16);
 }
 
-/* Store the codes of a block in `8 bits` bytes. Byte i holds the codes i, i + 8 bits, i + 16 bits, and so on. */
+/* Store a part of each code in `8 width` bytes. Byte i holds those of the codes i, i + 8 width, and so on. */
 INLINE void
-store_codes(uint8_t *restrict out, const ints *codes, const int bits)
+store_plane(uint8_t *restrict out, const ints *codes, const int width, const int lowest)
 {
     ints bytes[VECTORS] = {0};
-    for (int i = 0; i < VECTORS; i++)
-        bytes[i % bits] |= codes[i] << i / bits * bits;
-    for (int i = 0; i < bits; i++) {
+    UNROLLED for (int i = 0; i < VECTORS; i++)
+        bytes[i % width] |= (codes[i] >> lowest & ((1 << width) - 1)) << i / width * width;
+    UNROLLED for (int i = 0; i < width; i++) {
         ints words = bytes[i] << BYTE_POSITIONS;
         words |= SHUFFLE(words, 2, 3, 0, 1, 6, 7, 4, 5);
         words |= SHUFFLE(words, 1, 0, 3, 2, 5, 4, 7, 6);
@@ -130,13 +157,36 @@ store_codes(uint8_t *restrict out, const ints *codes, const int bits)
     }
 }
 
-/* Return vector i of the codes that `store_codes` has stored. */
+INLINE ints
+load_plane(const uint8_t *packed, int i, const int width)
+{
+    typedef int64_t longs __attribute__((vector_size(4 * LANES)));
+    int64_t bytes;
+    memcpy(&bytes, packed + i % width * LANES, sizeof bytes);
+    const ints words = SHUFFLE((ints)(bytes + (longs){0}), 0, 0, 0, 0, 5, 5, 5, 5);
+    return words >> (BYTE_POSITIONS + i / width * width) & ((1 << width) - 1);
+}
+
+/* Codes are cut into parts of 8, 4, 2 and 1 bits, which divide a byte. */
+INLINE void
+store_codes(uint8_t *restrict out, const ints *codes, const int bits)
+{
+    UNROLLED for (int width = 8; width; width /= 2)
+        if (bits & width) {
+            store_plane(out, codes, width, bits % width);
+            out += width * LANES;
+        }
+}
+
+/* Return vector i of the codes of a packed block. */
 INLINE ints
 load_codes(const uint8_t *packed, int i, const int bits)
 {
-    int64_t bytes;
-    memcpy(&bytes, packed + i % bits * LANES, sizeof bytes);
-    typedef int64_t longs __attribute__((vector_size(4 * LANES)));
-    const ints words = SHUFFLE((ints)(bytes + (longs){0}), 0, 0, 0, 0, 5, 5, 5, 5);
-    return words >> (BYTE_POSITIONS + i / bits * bits) & ((1 << bits) - 1);
+    ints codes = {0};
+    UNROLLED for (int width = 8; width; width /= 2)
+        if (bits & width) {
+            codes |= load_plane(packed, i, width) << bits % width;
+            packed += width * LANES;
+        }
+    return codes;
 }

@@ -1,8 +1,10 @@
-"""Squared gradients in two bits each, for replicas that share the second moments of their optimizers.
+"""Squared gradients in one or two bits each, for replicas that share the second moments of their optimizers.
 
-A block of 64 values has one scale in bfloat16, and each value is rounded to 1, 1/8, 1/64 or 1/512 times that scale. The
-scale keeps the sum of the block. No value is rounded to zero unless its whole block is zero, because an optimizer
-divides by its root. A block that is not finite counts as zero, so that an overflow stays on its own replica.
+A block of 64 values has one scale, which keeps the sum of the block. With two bits, each value is rounded to 1, 1/8,
+1/64 or 1/512 times that scale. With one bit, the values above and below the mean of the block are each replaced by
+about their mean, and four bits of the scale tell how many octaves these are apart. No value is rounded to zero unless
+its whole block is zero, because an optimizer divides by its root. A block that is not finite counts as zero, so that an
+overflow stays on its own replica.
 
 The functions of `squares.c` do this in one pass over memory. PyTorch's operators give the same bits on other devices.
 """
@@ -10,36 +12,49 @@ The functions of `squares.c` do this in one pass over memory. PyTorch's operator
 from __future__ import annotations
 
 import ctypes
-from functools import lru_cache
+from collections.abc import Sequence
+from functools import lru_cache, reduce
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from hvd_gossip.mixing.kernels.packed_blocks import (
+    BLOCK,
+    INFINITE,
+    address,
+    block_bytes,
+    is_plain,
+    load_block,
+    round_scales,
+    scales_of,
+    store_block,
+    sum_of,
+)
+from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.compiled import load_library
 
 __all__ = [
-    "BLOCK",
-    "BLOCK_BYTES",
+    "BITS",
     "MIN_SQUARE",
     "Difference",
     "correct_momentum",
     "library",
     "pack_squares",
     "pack_squares_into",
-    "packed_sum",
     "subtract_from_squares",
+    "sum_squares",
 ]
 
-BLOCK = 64
 BITS = 2
+"""Unless the averages of the parameters have so few bits that these would count."""
 SHIFT = 3
-"""Each level is 2**SHIFT times smaller than the one before."""
-CODE_BYTES = BLOCK * BITS // 8
-BLOCK_BYTES = CODE_BYTES + 2
+"""With two bits, each level is 2**SHIFT times smaller than the one before."""
+SHIFT_BITS = 4
+"""With one bit, each block has its own shift. Its scale gives up so many bits for that, and its sign."""
+DROPPED_BITS = 15 + SHIFT_BITS
 MANTISSA = 23
 ONE = 0x3F800000
-INFINITE = 0x7F800000
 MIN_SQUARE = 1e-30
 """Far below the square of any optimizer's epsilon, and far above the numbers that float32 rounds coarsely."""
 
@@ -50,11 +65,7 @@ def library() -> ctypes.CDLL | None:
     return load_library("hvd_gossip.mixing.kernels._squares")
 
 
-def address(tensor: Tensor | None) -> ctypes.c_void_p:
-    return ctypes.c_void_p(None if tensor is None else tensor.data_ptr())
-
-
-def pack_squares(values: Tensor) -> Tensor:
+def pack_squares(values: Tensor, bits: int = BITS) -> Tensor:
     """Return the packed squares of a contiguous tensor whose last dimension is a multiple of `BLOCK`.
 
     Example:
@@ -63,19 +74,19 @@ def pack_squares(values: Tensor) -> Tensor:
         (18, [64.0, 1.0])
     """
     values = values.float()
-    shape = (*values.shape[:-1], values.shape[-1] // BLOCK * BLOCK_BYTES)
-    if not (values.is_cpu and library()):
-        return pack_blocks(values.view(-1, BLOCK).square()).view(shape)
+    shape = (*values.shape[:-1], values.shape[-1] // BLOCK * block_bytes(bits))
+    if not (is_plain(values) and library()):
+        return pack_blocks(values.view(-1, BLOCK).square(), bits).view(shape)
     packed = values.new_empty(shape, dtype=torch.uint8)
-    pack_squares_into(packed, values)
+    pack_squares_into(packed, values, bits)
     return packed
 
 
-def pack_squares_into(packed: Tensor, values: Tensor) -> None:
+def pack_squares_into(packed: Tensor, values: Tensor, bits: int) -> None:
     """Pack contiguous float32 values in main memory with the compiled function; zeros fill the last block."""
     compiled = library()
     assert compiled
-    compiled.pack_squares(address(packed), address(values), ctypes.c_size_t(values.numel()))
+    compiled.pack_squares(address(packed), address(values), ctypes.c_size_t(values.numel()), bits)
 
 
 class Difference(NamedTuple):
@@ -86,16 +97,18 @@ class Difference(NamedTuple):
         mean: packed squares, or None for zeros.
         values: contiguous float32 values in main memory, or None for zeros.
         margin: the part of the own squares that is kept in any case.
+        bits: of the packed squares.
     """
 
     shape: torch.Size
     mean: Tensor | None
     values: Tensor | None
     margin: float
+    bits: int
 
     def can_add_to(self, total: Tensor) -> bool:
         """Return whether `add_to` can write to a tensor."""
-        return total.is_cpu and total.dtype == torch.float32 and total.shape == self.shape and total.is_contiguous()
+        return is_plain(total) and total.shape == self.shape
 
     def add_to(self, total: Tensor, weight: float) -> None:
         """Add a multiple of the difference to a tensor."""
@@ -103,7 +116,7 @@ class Difference(NamedTuple):
         assert compiled
         addresses = map(address, (total, self.values, self.mean))
         numbers = map(ctypes.c_float, (weight, self.margin, MIN_SQUARE))
-        compiled.add_difference(*addresses, ctypes.c_size_t(total.numel()), *numbers)
+        compiled.add_difference(*addresses, ctypes.c_size_t(total.numel()), self.bits, *numbers)
 
     def compute(self) -> Tensor:
         """Return the difference."""
@@ -112,31 +125,28 @@ class Difference(NamedTuple):
         return total
 
 
-def subtract_from_squares(values: Tensor, packed: Tensor, margin: float = 0.0) -> Tensor:
+def subtract_from_squares(values: Tensor, packed: Tensor, margin: float = 0.0, bits: int = BITS) -> Tensor:
     """Replace contiguous values by `max(unpacked, margin values^2, MIN_SQUARE) - values^2`, and return them."""
-    if values.is_cpu and values.dtype == torch.float32 and (compiled := library()):
+    if is_plain(values) and (compiled := library()):
         blocks = ctypes.c_size_t(values.numel() // BLOCK)
         limits = map(ctypes.c_float, (margin, MIN_SQUARE))
-        compiled.subtract_from_squares(address(values), address(packed), blocks, *limits)
+        compiled.subtract_from_squares(address(values), address(packed), blocks, bits, *limits)
         return values
-    squares = unpack_blocks(packed.view(-1, BLOCK_BYTES), 1.0).view(values.shape).clamp_(min=MIN_SQUARE)
+    squares = unpack_blocks(packed, 1.0, bits).view(values.shape).clamp_(min=MIN_SQUARE)
     own = values.square_()
     return torch.sub(torch.maximum(squares, margin * own), own, out=values)
 
 
-def packed_sum(rows: Tensor, weight: float) -> Tensor:
-    """Return `weight` times the sum of the packed rows of a contiguous matrix, packed again."""
-    count, nbytes = rows.shape
-    blocks = nbytes // BLOCK_BYTES
-    if not (rows.is_cpu and (compiled := library())):
-        terms = unpack_blocks(rows.view(-1, BLOCK_BYTES), weight).view(count, blocks, BLOCK)
-        total = terms[0]
-        for term in terms[1:]:
-            total += term
-        return pack_blocks(total).view(-1)
-    packed = rows.new_empty(nbytes)
-    sizes = map(ctypes.c_size_t, (count, blocks))
-    compiled.sum_squares(address(packed), address(rows), *sizes, ctypes.c_float(weight))
+def sum_squares(parts: Tensor, weights: Sequence[float], bits: int = BITS) -> Tensor:
+    """Return the weighted sum of the packed rows of a contiguous matrix, packed again."""
+    count, nbytes = parts.shape
+    compiled = None if accelerator.is_on_device(parts) else library()
+    if compiled is None:
+        terms = (unpack_blocks(part, weight, bits) for part, weight in zip(parts, weights, strict=True))
+        return pack_blocks(reduce(Tensor.add_, terms), bits).view(-1)
+    packed = parts.new_empty(nbytes)
+    sizes = map(ctypes.c_size_t, (count, nbytes // block_bytes(bits)))
+    compiled.sum_squares(address(packed), address(parts), (ctypes.c_float * count)(*weights), *sizes, bits)
     return packed
 
 
@@ -144,7 +154,7 @@ def correct_momentum(momentum: Tensor, before: Tensor, after: Tensor, squares: T
     """Add `factor sqrt(squares) (before - after)` in one pass, if the compiled function can; return whether it has."""
     tensors = (momentum, before, after, squares)
     compiled = library()
-    if not (compiled and all(t.is_cpu and t.dtype == torch.float32 and t.is_contiguous() for t in tensors)):
+    if not (compiled and is_plain(*tensors)):
         return False
     if not momentum.shape == before.shape == after.shape == squares.shape:
         return False
@@ -152,37 +162,40 @@ def correct_momentum(momentum: Tensor, before: Tensor, after: Tensor, squares: T
     return True
 
 
-def pack_blocks(blocks: Tensor) -> Tensor:
-    # The bits of a positive float grow with its logarithm.
-    bits = blocks.abs().view(torch.int32)
-    half_octaves = (bits.amax(1, keepdim=True) - bits) >> (MANTISSA - 1)
-    codes = ((half_octaves + SHIFT) // (2 * SHIFT)).clamp_(max=2**BITS - 1)
-    exact = (sum_of(blocks) / sum_of(levels_of(codes))).view(torch.int32)
-    is_finite = (exact >= 0) & (exact < INFINITE - 0x8000)
-    scales = torch.where(is_finite, (exact + 0x8000) >> 16, 0).to(torch.int16)
-    shifted = codes.view(-1, 8 // BITS, CODE_BYTES) << positions_of(codes)
-    return torch.cat([shifted.sum(1).to(torch.uint8), scales.view(torch.uint8)], dim=1)
+def pack_blocks(blocks: Tensor, bits: int) -> Tensor:
+    if bits == 1:
+        return pack_one_bit(blocks)
+    octaves = logarithms(blocks)
+    half_octaves = (octaves.amax(1, keepdim=True) - octaves) >> (MANTISSA - 1)
+    codes = ((half_octaves + SHIFT) // (2 * SHIFT)).clamp_(max=3)
+    return store_block(codes.to(torch.uint8), round_scales(sum_of(blocks) / sum_of(levels_of(codes * SHIFT))), 2)
 
 
-def unpack_blocks(packed: Tensor, weight: float) -> Tensor:
-    scales = packed[:, CODE_BYTES:].clone(memory_format=torch.contiguous_format).view(torch.bfloat16).float() * weight
-    codes = (packed[:, None, :CODE_BYTES].int() >> positions_of(packed)) & (2**BITS - 1)
-    return scales * levels_of(codes.view(-1, BLOCK))
+def pack_one_bit(blocks: Tensor) -> Tensor:
+    total = sum_of(blocks)
+    is_small = blocks < total / BLOCK
+    count = is_small.sum(1, keepdim=True, dtype=torch.float32)
+    small_total = sum_of(torch.where(is_small, blocks, 0))
+    ratios = logarithms((total - small_total) * count) - logarithms(small_total * (BLOCK - count))
+    shifts = (((ratios >> (MANTISSA - 1)) + 1) >> 1).clamp_(0, 2**SHIFT_BITS - 1)
+    exact = (total / (BLOCK - count + count * levels_of(shifts))).view(torch.int32)
+    rounded = (exact + 2 ** (DROPPED_BITS - 1)) >> DROPPED_BITS
+    is_finite = (exact >= 0) & (exact < INFINITE - 2**DROPPED_BITS)
+    return store_block(is_small.to(torch.uint8), torch.where(is_finite, rounded << SHIFT_BITS | shifts, 0), 1)
 
 
-def positions_of(like: Tensor) -> Tensor:
-    """Return the lowest bit of each code in a byte, as a column."""
-    return torch.arange(0, 8, BITS, dtype=torch.int32, device=like.device)[:, None]
+def unpack_blocks(packed: Tensor, weight: float, bits: int) -> Tensor:
+    codes, words = load_block(packed, bits)
+    if bits == 2:
+        return scales_of(words) * weight * levels_of(codes.int() * SHIFT)
+    scales = (words >> SHIFT_BITS << DROPPED_BITS).view(torch.float32)
+    return scales * weight * levels_of(codes * (words & (2**SHIFT_BITS - 1)))
 
 
-def levels_of(codes: Tensor) -> Tensor:
-    return (ONE - (codes * SHIFT << MANTISSA)).view(torch.float32)
+def logarithms(values: Tensor) -> Tensor:
+    """Return the bits of the magnitudes, which grow with their logarithm."""
+    return values.abs().view(torch.int32)
 
 
-def sum_of(blocks: Tensor) -> Tensor:
-    """Return the sum of each block as a column, added in the order of `blocks.h`."""
-    first, second, third, fourth = blocks.chunk(4, dim=1)
-    lanes = (first + second) + (third + fourth)
-    while lanes.shape[1] > 1:
-        lanes = torch.add(*lanes.chunk(2, dim=1))
-    return lanes
+def levels_of(shifts: Tensor) -> Tensor:
+    return (ONE - (shifts << MANTISSA)).view(torch.float32)

@@ -76,7 +76,7 @@ class RankFeedback(Feedback):
 
     def recover(self, guard: Guard) -> None:
         """Go on with the ranks that are left, which all call this."""
-        self.resize(self._world.size, self._connect(guard), GroupCycle(self._world.nodes()).sizes)
+        self.resize(self._world.size, self._connect(guard), GroupCycle(self._world.nodes()))
 
     def agree(self) -> bool:
         """Before a step, let loaded states take effect if all ranks have one; return whether they do."""
@@ -96,6 +96,7 @@ class RankFeedback(Feedback):
         if self.controller:
             state = self.controller.state
             numbers += [state.level, state.round, state.local_steps, state.run, state.max_run, *(state.delayed or ())]
+            numbers += [self.controller.rounds, self.anchor.is_exact]
         return hash(tuple(numbers))
 
     def _meet(self) -> bool:
@@ -103,8 +104,10 @@ class RankFeedback(Feedback):
         own = (state["loop"]["step"], digest(shared_part(state)), state["rank"] == self._world.rank)
         steps, digests, are_own = zip(*self._votes.ranks.allgather(own), strict=True)
         if len(set(digests)) > 1 or not all(are_own):
-            # The sums that were under way need the part of each rank.
-            state = self._votes.ranks.bcast({**state, "pending": [], "squares": None}, root=steps.index(max(steps)))
+            # The sums that were under way need the part of each rank, and so does the anchor.
+            state = self._votes.ranks.bcast(
+                {**state, "pending": [], "squares": None, "anchor": None}, root=steps.index(max(steps))
+            )
         self._restore(state)
         return True
 
@@ -269,7 +272,9 @@ def shared_part(state: Mapping[str, Any]) -> list[Any]:
     """Return the entries of a saved state that later decisions depend on, and that all ranks therefore share."""
     loop = [state["loop"][name] for name in ("step", "due", "last_used")]
     pending = [measurement["step"] for measurement in state["pending"]]
-    return [loop, pending, state["controller"], state["gains"], state["clipping"], bool(state.get("squares"))]
+    anchor = state.get("anchor")
+    anchor = anchor and [anchor["restarts"], anchor["wants_exact"], [len(vector) for vector in anchor["vectors"]]]
+    return [loop, pending, state["controller"], state["gains"], state["clipping"], bool(state.get("squares")), anchor]
 
 
 @contextmanager

@@ -151,6 +151,7 @@ class MixerBuilder:
 
     Attributes:
         transport: what that has become, for the parameters that it has last been told.
+        chooses_compression: whether the user has named neither an algorithm nor a compression.
         has_background: whether the mixer can run averages in the background.
         automatic: what "auto" has become, or None where the user has named a graph.
 
@@ -171,6 +172,7 @@ class MixerBuilder:
         is_default: bool = False,
     ) -> None:
         self.is_default = is_default
+        self.chooses_compression = False
         self._graph_method = DPSGD() if is_default else method
         self._ranks = ranks
         self._method = method

@@ -23,6 +23,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
+from hvd_gossip.mixing.packed_means import PackedDifferences
 from hvd_gossip.mixing.work import Work
 from hvd_gossip.torch.engine.overlap import STEPS_BEFORE_WARNING, ParameterGuard, warn_of_blocking
 from hvd_gossip.torch.engine.writes import EarlyAverage, WatchedPartialAverage
@@ -61,6 +62,7 @@ class PendingWork(DelegatingMixer):
         self._lock = threading.RLock()
         self._has_warned = False
         self._blocking_mixes = 0
+        self._has_packed = False
         self.guard: ParameterGuard | None = None
         self.may_defer = True
         self._deferred: Work | None = None
@@ -249,12 +251,14 @@ class PendingWork(DelegatingMixer):
         if self._take_early(buffers, is_global=False):
             return
         self._mixer.mix(buffers)
-        if self.guard and self._is_bound(buffers):
+        # A few-bit average begins with blocking ones, and needs no guard for the rest.
+        if self.guard and self._is_bound(buffers) and not self._has_packed:
             self._blocking_mixes += 1
             if self._blocking_mixes == STEPS_BEFORE_WARNING:
                 self._warn_once(f"algorithm {self._algorithm_name!r} ends its step with mixer.mix. Use mix_last")
 
     def allreduce_mean(self, buffers: Buffers) -> None:
+        self._has_packed |= isinstance(buffers, PackedDifferences)
         if not self._take_early(buffers, is_global=True):
             self._mixer.allreduce_mean(buffers)
 

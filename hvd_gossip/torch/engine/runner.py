@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms.adaptive_groups import build_controllers
 from hvd_gossip.algorithms.base import AfterAverage, LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.loop import Block
@@ -139,6 +140,7 @@ class OptimizerRunner(Runner):
         self.before_step: Callable[[Any], None] = lambda optimizer: None
         self.check_gossip: Callable[[Algorithm], object] = lambda method: None
         self.warns_of_nan = True
+        self._rank_feedback: RankFeedback | None = None
         self._flatten(self.parameters.trained.initial(optimizer))
         self._needs_meeting = self._needs_all_ranks()
         self._number = register_steps(self, self._joining_ranks) if self._needs_meeting else None
@@ -159,11 +161,17 @@ class OptimizerRunner(Runner):
     def _build_feedback(self) -> RankFeedback | None:
         if self._world.size == 1 or not needs_feedback_loop(self.algorithm):
             return None
-        # On one node an average takes about as long as a copy, which is not worth a different result.
-        prefers_delay = self._overlap and self._world.spans_nodes
-        controller = self.algorithm.build_controller(self.mixer, prefers_delay)
+        controller, alternative = build_controllers(
+            self.algorithm,
+            self.mixer,
+            spans_nodes=self._world.spans_nodes,
+            overlap=self._overlap,
+            is_automatic=bool(self._mixers and self._mixers.chooses_compression),
+        )
         with self.resources.collect():
             feedback = self._new_feedback(controller)
+        feedback.alternative = alternative
+        feedback.anchor.gaps = self.flat.gaps()
         feedback.trained_ids = self.parameters.ids
         return feedback
 
@@ -274,7 +282,11 @@ class OptimizerRunner(Runner):
         self.names_method = False
         text = "algorithm dpsgd, since a graph was set or a state of dpsgd was loaded"
         if self.feedback:
-            text = describe_method(self.algorithm, self.optimizer, 'algorithm="dpsgd"', self.may_delay)
+            text = describe_method(self.algorithm, self.optimizer, self.feedback)
+            mixers = self._mixers
+            if mixers and mixers.is_default and not mixers.chooses_compression and self._world.spans_nodes:
+                # Horovod's examples pass `Compression.none`.
+                text += "; leaving out the argument compression is faster between nodes"
         elif self.is_fallback:
             text = describe_fallback(self.optimizer)
         if self._world.rank == 0:
@@ -347,6 +359,8 @@ class OptimizerRunner(Runner):
             if self._mixers:
                 self._mixers.transport.follow(self.buffers)
             self._bind()
+        if self._rank_feedback:
+            self._rank_feedback.anchor.gaps = self.flat.gaps()
         self._gradients.reset()
         self._replicas.restart()
         watched = tensors if self._world.size > 1 else []
@@ -366,11 +380,19 @@ class OptimizerRunner(Runner):
         """Continue with other parameters. The algorithm's state is reset, unless it can be carried over."""
         with torch.no_grad(), self.parameters.updating_converted():
             self.cancel_pending()
+            self._end_rounding()
         self._state.before_new_buffers(self.algorithm)
         old = self.flat
         self._flatten(self.parameters.find_trained())
         old.move_out()
         self._state.after_new_buffers(self.algorithm, old.buffers)
+
+    def _end_rounding(self) -> None:
+        """Remove what few-bit averages have left of the replicas' differences, which a frozen parameter would keep."""
+        if self._rank_feedback and self._rank_feedback.anchor.vectors:
+            self._rank_feedback.anchor.reset()
+            with self.parameters.following_average(), self.flat as x:
+                self.mixer.allreduce_mean(x)
 
     def declare_replaced(self, tensors: Sequence[Tensor]) -> None:
         """Let the parameters among these tensors count as replaced, whatever their values."""
@@ -380,6 +402,8 @@ class OptimizerRunner(Runner):
         """Follow another schedule from the next step on, on all ranks alike."""
         if self.may_delay:
             self.pending.cancel()
+        if self._rank_feedback:
+            self._rank_feedback.anchor.reset()
         old = self.mixer.schedule
         self.mixer.set_schedule(schedule)
         self.follow_default()
@@ -532,7 +556,7 @@ class OptimizerRunner(Runner):
 
     @property
     def algorithm_mixer(self) -> Mixer:
-        return self.pending if self._has_background else self.mixer
+        return self.pending if self._has_background or (self.feedback and self.feedback.bits) else self.mixer
 
     @property
     def transport(self) -> str:

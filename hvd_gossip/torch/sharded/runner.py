@@ -168,4 +168,6 @@ class ShardedRunner(OptimizerRunner):
                 "the state of each replica, save and load checkpoints through hvd.ReplicaState."
             )
             state = {key: value for key, value in state.items() if key not in SHARD_STATE}
+            if "feedback" in state:
+                state["feedback"] = {**state["feedback"], "anchor": None}
         super().load_state_dict(state)

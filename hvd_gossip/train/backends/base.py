@@ -35,10 +35,6 @@ class Stepper(Protocol):
         """Measures the replicas, if the algorithm needs that."""
 
     @property
-    def may_delay(self) -> bool:
-        """Whether averages may arrive one step late."""
-
-    @property
     def traffic(self) -> Traffic:
         """What one replica has sent so far."""
 

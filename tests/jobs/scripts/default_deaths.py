@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 
 import hvd_gossip.torch as hvd
-from hvd_gossip.algorithms.feedback import loop
+from hvd_gossip.algorithms.feedback import anchor, loop
 from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.comm.mixers.background import BackgroundAverage
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
@@ -24,6 +24,7 @@ from hvd_gossip.comm.transport import background_means, chunks, dist_graph, grou
 from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
 from hvd_gossip.mixing.kernels.clique_average import CliqueAverage
+from hvd_gossip.mixing.packed_means import PackedDifferences
 from hvd_gossip.torch.engine.feedback import RankFeedback, shared_part
 
 STEPS_BETWEEN_DEATHS = 8
@@ -40,12 +41,15 @@ POINTS = {
     "before the scatter": (group_average.Piece, "scatter"),
     "before the gather": (group_average.Piece, "gather"),
     "after the gather": (CliqueAverage, "apply"),
+    "before the packed sum": (PackedDifferences, "sum"),
+    "before the anchor moves": (anchor, "apply_differences"),
     "before posting": (SharedBuffers, "post_and_start"),
     "after reading": (SharedBuffers, "complete"),
     "before the background average": (NeighborMixer, "start"),
     "during the background average": (BackgroundAverage, "_finish"),
 }
 AFTER_A_RECOVERY = {
+    "before the anchor restarts": (anchor.Anchor, "restart"),
     "before connecting": (votes.Votes, "__init__"),
     "while connecting": (background_means.RankMeans, "__init__"),
     "before the meeting": (RankFeedback, "_meet"),
@@ -64,6 +68,8 @@ def die_at(point):
         steps = optimizer.gossip.step_count - first_step
         # Graph communicators are only built in the first rounds.
         is_due = steps >= STEPS_BETWEEN_DEATHS or point in AFTER_A_RECOVERY or "graph" in point
+        if point == "before the anchor restarts":
+            is_due = bool(world.current().recovery.losses)
         if point == "during the meeting":
             is_due = arguments[0] is optimizer.gossip.feedback._votes.ranks
         if hvd.rank() == 0 and is_due:
@@ -96,7 +102,10 @@ def agree_and_record(feedback, agree=RankFeedback.agree):
     if has_met:
         first_step = runner.step_count
     if not runner.mixer.is_alone and not world.current().recovery.has_failed:
-        states[f"step {runner.step_count} of {hvd.size()} ranks"] = digest(shared_part(feedback.state_dict()))
+        anchors = [vector.tolist() for vector in feedback.anchor.vectors]
+        shared = [shared_part(feedback.state_dict()), anchors]
+        if not world.current().recovery.has_failed:
+            states[f"step {runner.step_count} of {hvd.size()} ranks"] = digest(shared)
     return has_met
 
 

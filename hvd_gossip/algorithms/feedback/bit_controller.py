@@ -1,0 +1,89 @@
+"""The number of bits of few-bit averages, and their delay, as a function of the excess loss."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from hvd_gossip.algorithms.feedback.controller import DELAY_SPREAD, DELAY_WEIGHT, SHORT_RUN, UNLIMITED_RUN, Controller
+
+__all__ = ["BitController"]
+
+LADDER = (2, 3, 4, 5)
+"""The numbers of bits that the excess loss chooses from."""
+ROUNDING_SPREAD = 2.0
+"""What rounding to b bits adds to the excess loss is this times `4^-b`, where pairs without a delay have 1."""
+MAX_BITS_FOR_ONE = 2
+"""Up to so many bits, the squared gradients travel in one bit instead of two."""
+
+
+class BitController(Controller):
+    """A controller whose groups always hold all replicas, and whose levels are numbers of bits.
+
+    Args:
+        sizes: as for `Controller`; only the last one counts.
+        tolerance: in units of the loss.
+        max_period: the most steps from one average to the next.
+        may_delay: whether an average may arrive after the next gradient has been computed.
+        bits: a fixed number of bits, or None to choose it.
+    """
+
+    rounds = True
+
+    def __init__(
+        self,
+        sizes: Sequence[int],
+        tolerance: float,
+        max_period: int = 1,
+        may_delay: bool = False,
+        bits: int | None = None,
+    ) -> None:
+        self._ladder = LADDER if bits is None else (bits,)
+        super().__init__(sizes, tolerance, max_period, may_delay)
+
+    @property
+    def _highest(self) -> int:
+        return len(self._ladder) - 1
+
+    def size_of(self, level: int) -> int:
+        return self.sizes[-1]
+
+    def _bits_of(self, level: int) -> int:
+        return self._ladder[min(max(0, level), self._highest)]
+
+    @property
+    def bits(self) -> int:
+        return self._bits_of(self.level)
+
+    @property
+    def square_bits(self) -> int:
+        return 1 if self.bits <= MAX_BITS_FOR_ONE else 2
+
+    @property
+    def lets_ranks_drift(self) -> bool:
+        return self._max_run >= UNLIMITED_RUN
+
+    def _spread(self, level: int) -> float:
+        rounding = ROUNDING_SPREAD * 4.0 ** -self._bits_of(level)
+        return rounding + DELAY_SPREAD * (self._period_of(level) - 1 + bool(self._max_run))
+
+    def _adjust_level(self, ratio: float) -> None:
+        level = self.level
+        if self._max_run and level >= 0 and ratio > 1:
+            # A delay causes far more excess loss than rounding does, so more bits would not help.
+            return
+        if ratio > 1 or level <= 0:
+            super()._adjust_level(ratio)
+        elif ratio * self._spread(level - 1) < self._spread(level):
+            self.state.level = level - 1
+
+    def _switch_delay(self, ratio: float) -> bool:
+        if self._max_run:
+            if ratio <= DELAY_WEIGHT or self.level < 0:
+                return False
+            self.state.max_run = SHORT_RUN if ratio < 2 * DELAY_WEIGHT else 0
+            return True
+        if ratio * DELAY_SPREAD > DELAY_WEIGHT * self._spread(self.level):
+            return False
+        self.state.max_run = 1
+        self.state.level = 0
+        return True

@@ -1,0 +1,185 @@
+"""The transport of packed vectors: a group average in each of the stages of `hvd_gossip.mixing.packed_means`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import chain, count, repeat
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hvd_gossip.comm.runtime.progress_thread import BufferProgress
+from hvd_gossip.comm.transport.backend import Backend
+from hvd_gossip.comm.transport.base import Steps, Transport
+from hvd_gossip.comm.transport.batches import finish
+from hvd_gossip.comm.transport.chunks import Edges, Neighbors
+from hvd_gossip.comm.transport.dist_graph import DistGraphs, sending_order
+from hvd_gossip.comm.transport.group_average import Group, cut, group_average
+from hvd_gossip.graphs import Row, Topology
+from hvd_gossip.graphs.topologies.derived import Partition
+from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.kernels.clique_average import WireFormat
+from hvd_gossip.mixing.kernels.packed_blocks import block_bytes
+from hvd_gossip.mixing.packed_means import Packed, Stage, stages
+
+__all__ = ["PackedTransport"]
+
+TAG = 1
+"""Keeps these messages apart from those of other averages, which may run in a second thread."""
+SLICE_BITS = 4
+"""Slices have as many blocks as fill a chunk with so many bits. Their leftovers then fit any number of bits."""
+
+
+class Team(NamedTuple):
+    """The ranks that form a rank's group in one stage.
+
+    Attributes:
+        group: their places.
+        peers: the way to them.
+        ranks: the other members.
+        weights: of the members, or None if their vectors are equal.
+    """
+
+    group: Group
+    peers: Neighbors
+    ranks: Sequence[int]
+    weights: Sequence[float] | None
+
+
+def find_teams(graphs: DistGraphs, plan: Sequence[Stage], has_graphs: bool) -> list[Team]:
+    """Return this rank's groups, up to the first in which it owns no slice.
+
+    With `has_graphs`, all ranks build the graph communicator of each stage together.
+    """
+    rank = graphs.world.rank
+    teams = []
+    # Each list has the ranks that hold one slice of all inputs of the stage.
+    holders = [list(range(graphs.world.size))]
+    for depth, (groups, weights) in enumerate(plan):
+        owners = min(map(len, groups))
+        labels = np.arange(graphs.world.size)
+        own = None
+        for ranks in holders:
+            for group in groups:
+                members = [ranks[member] for member in group]
+                labels[members] = members[0]
+                if rank in members:
+                    own = members, weights and [weights[member] for member in group]
+        graph = None
+        if has_graphs:
+            graph = graphs[Partition(f"stage {depth} of a few-bit average", np.unique(labels, return_inverse=True)[1])]
+        if own:
+            members, own_weights = own
+            sources = sorted(set(members) - {rank})
+            destinations = sending_order(sources, rank)
+            places = [list(map(members.index, others)) for others in (sources, destinations)]
+            peers = Edges(graphs.comm, sources, destinations, TAG) if graph is None else graph
+            teams.append(Team(Group(len(members), owners, members.index(rank), *places), peers, sources, own_weights))
+        holders = [[ranks[group[place]] for group in groups] for ranks in holders for place in range(owners)]
+    return teams
+
+
+class StageMean(WireFormat):
+    """One mean from some stage on. The owner of a slice sums it, and passes the sum on to the next stage.
+
+    Args:
+        backend: carries the slices.
+        teams: this rank's groups from this stage on.
+        packed: has the format.
+        place: identifies the vectors of this stage from mean to mean.
+    """
+
+    def __init__(self, backend: Backend, teams: Sequence[Team], packed: Packed, place: tuple[int, ...] = ()) -> None:
+        self._backend = backend
+        self._team, *self._later_teams = teams
+        self._packed = packed
+        self._place = place
+        self._numbers = count()
+
+    def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
+        if not len(own):
+            return own
+        place = (*self._place, next(self._numbers))
+        if self._team.weights is None:
+            total = own.clone()
+        else:
+            parts[self._team.group.place] = own
+            total = self._packed.sum(parts, self._team.weights, place)
+        if self._later_teams:
+            finish(StageMean(self._backend, self._later_teams, self._packed, place).steps([total], [total]))
+        return total
+
+    def steps(self, x: Buffers, out: Buffers, starts_all: bool = False) -> Steps:
+        """Write the sum over the ranks of this stage. If an exchange fails, `out` stays as it is."""
+        group = self._team.group
+        vectors = list(self._pad(x))
+        blocks = max(1, self._backend.chunk_bytes // block_bytes(SLICE_BITS))
+        lengths = repeat(group.owners * blocks * block_bytes(self._packed.bits))
+        pieces = chain(*(cut(self, 0, vector, vector, lengths) for vector in vectors))
+        if group.size > 1:
+            for _ in group_average(self._backend, self._team.peers, group, [pieces], starts_all):
+                yield 0, 0
+        else:
+            # This node has a single rank, but others have more.
+            for piece in pieces:
+                piece.out.copy_(self.reduce(piece.values, torch.empty_like(piece.values[None]), torch.uint8))
+        for result, vector in zip(out, vectors, strict=True):
+            result.copy_(vector[: len(result)])
+        return 0
+
+    def _pad(self, x: Buffers) -> Iterator[Tensor]:
+        """Yield copies where the backend can read them, with a whole number of blocks for each owner."""
+        unit = self._team.group.owners * block_bytes(self._packed.bits)
+        for vector in x:
+            device = torch.device("cpu") if self._backend.needs_staging else vector.device
+            padded = vector.new_zeros(-(-len(vector) // unit) * unit, device=device)
+            padded[: len(vector)] = vector
+            yield padded
+
+
+class PackedTransport(Transport):
+    """Takes the mean of packed vectors over all ranks, one at a time and whatever the graph of the round.
+
+    Args:
+        graphs: has the communicators.
+        backend: carries the slices.
+
+    Attributes:
+        current: the description of the last mean that has begun, and the ranks that this one exchanges with.
+    """
+
+    def __init__(self, graphs: DistGraphs, backend: Backend) -> None:
+        self._graphs = graphs
+        self._backend = backend
+        self._teams: dict[object, list[Team]] = {}
+        self.current: tuple[str, list[int]] = "", []
+
+    @property
+    def waited(self) -> float:
+        return self._backend.waited
+
+    def prepare(self, topology: Topology, row: Row) -> None:
+        """Do nothing: the groups depend only on the nodes."""
+
+    def teams_of(self, packed: Packed) -> list[Team]:
+        """Return this rank's groups. The first call for a kind of vector is collective, and in the main thread."""
+        key = packed.nodes, packed.is_equal_on_node
+        if key not in self._teams:
+            plan = stages(self._graphs.world.size, *key)
+            # Ranks start other means at different points of a step, where they cannot build communicators together.
+            self._teams[key] = find_teams(self._graphs, plan, self._backend.is_mpi and packed.is_equal_on_node)
+        return self._teams[key]
+
+    def average(self, x: Buffers, out: Buffers, progress: BufferProgress | None = None) -> int:
+        return finish(self._mean(x).steps(x, out))
+
+    def steps(self, x: Buffers, out: Buffers) -> Steps:
+        return self._mean(x).steps(x, out, self._backend.starts_all)
+
+    def _mean(self, x: Buffers) -> StageMean:
+        assert isinstance(x, Packed)
+        teams = self.teams_of(x)
+        self.current = x.description, [rank for team in teams for rank in team.ranks]
+        return StageMean(self._backend, teams, x)

@@ -1,0 +1,179 @@
+"""The mean of packed vectors over all replicas: its formats and the order of its sums, for ranks and the simulator.
+
+The mean is taken in stages. In each group of a stage, each member sums one slice and packs the sum again. The owners of
+the same slice in different groups form the groups of the next stage, and the result returns the same way. The first
+groups are the nodes. Up to 32 nodes then form a single group, and up to 1,024 the rows and the columns of a grid. So a
+rank has at most 31 peers in each stage, and sends about as much as in a ring allreduce of the packed bytes.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+from itertools import pairwise
+from typing import ClassVar, NamedTuple, TypeAlias
+
+import torch
+from torch import Tensor
+
+from hvd_gossip.mixing.kernels import packed_squares
+from hvd_gossip.mixing.kernels.packed_blocks import BLOCK, block_bytes
+from hvd_gossip.mixing.kernels.packed_differences import sum_differences
+from hvd_gossip.mixing.traffic import Traffic
+
+__all__ = [
+    "Leftovers",
+    "Packed",
+    "PackedDifferences",
+    "PackedSquares",
+    "Stage",
+    "count_packed_mean",
+    "mean_of_packed_rows",
+    "stages",
+]
+
+MAX_GROUP = 32
+Nodes: TypeAlias = tuple[int, ...]
+"""The node of each replica, or nothing if each replica counts as a node."""
+Leftovers: TypeAlias = dict[tuple[int, ...], Tensor]
+"""What was rounded away from the sums of this process, by their place in the mean."""
+
+
+class Packed(list[Tensor], ABC):
+    """Buffers of packed blocks. `allreduce_mean` and `start` of a mixer return their mean in the same format.
+
+    Args:
+        buffers: vectors of bytes, or in the simulator matrices with a row for each replica.
+        bits: of each value.
+        nodes: the node of each replica, if the ranks of a node shall form the first groups.
+
+    Attributes:
+        is_equal_on_node: whether the replicas of a node have the same buffers, which then need no sum.
+        needs_overlap: whether only a mixer with `overlap` takes their mean in the background.
+    """
+
+    description: ClassVar[str]
+    is_equal_on_node = False
+    needs_overlap = False
+
+    def __init__(self, buffers: Iterable[Tensor], bits: int, nodes: Nodes = ()) -> None:
+        super().__init__(buffers)
+        self.bits = bits
+        self.nodes = nodes
+
+    def with_buffers(self, buffers: Iterable[Tensor]) -> Packed:
+        """Return other buffers in the same format."""
+        other = copy.copy(self)
+        other[:] = buffers
+        return other
+
+    @abstractmethod
+    def sum(self, parts: Tensor, weights: Sequence[float], place: tuple[int, ...]) -> Tensor:
+        """Return the packed, weighted sum of the rows of a matrix; `place` identifies the slice from mean to mean."""
+
+
+class PackedSquares(Packed):
+    """Squared gradients."""
+
+    description = "the second moments"
+
+    def __init__(self, buffers: Iterable[Tensor], bits: int = packed_squares.BITS, nodes: Nodes = ()) -> None:
+        super().__init__(buffers, bits, nodes)
+
+    def sum(self, parts: Tensor, weights: Sequence[float], place: tuple[int, ...]) -> Tensor:
+        return packed_squares.sum_squares(parts, weights, self.bits)
+
+
+class PackedDifferences(Packed):
+    """Differences from an anchor.
+
+    Args:
+        leftovers: for the error feedback of the sums, or None to drop their rounding errors. With them, the ranks of a
+            node must have the same buffers.
+    """
+
+    description = "the parameters"
+
+    def __init__(
+        self, buffers: Iterable[Tensor], bits: int, nodes: Nodes = (), leftovers: Leftovers | None = None
+    ) -> None:
+        super().__init__(buffers, bits, nodes)
+        self.is_equal_on_node = leftovers is not None
+        self.needs_overlap = leftovers is None
+        self._leftovers = leftovers
+
+    def sum(self, parts: Tensor, weights: Sequence[float], place: tuple[int, ...]) -> Tensor:
+        length = parts.shape[1] // block_bytes(self.bits) * BLOCK
+        leftovers = {} if self._leftovers is None else self._leftovers
+        if place not in leftovers or len(leftovers[place]) != length:
+            with torch.inference_mode(False):
+                leftovers[place] = parts.new_zeros(length, dtype=torch.float32)
+        # A checkpoint may have been loaded on another device.
+        leftovers[place] = leftovers[place].to(parts.device)
+        return sum_differences(parts, weights, leftovers[place], self.bits)
+
+
+class Stage(NamedTuple):
+    """The sums of one stage. Its inputs are the replicas, or else the groups of the stage before.
+
+    Attributes:
+        groups: the inputs of each sum.
+        weights: of each input, or None if the inputs of a group are equal and their sum is left to the next stage.
+    """
+
+    groups: Sequence[Sequence[int]]
+    weights: Sequence[float] | None
+
+
+def stages(size: int, nodes: Nodes = (), is_equal_on_node: bool = False) -> list[Stage]:
+    """Return the stages of a mean of so many replicas.
+
+    Example:
+        >>> [stage.groups for stage in stages(33)]
+        [[range(0, 16), range(16, 33)], [range(0, 2)]]
+        >>> stages(4, (0, 1, 1, 1), is_equal_on_node=True)
+        [Stage(groups=[[0], [1, 2, 3]], weights=None), Stage(groups=[range(0, 2)], weights=[0.25, 0.75])]
+    """
+    # Dividing in the first sums keeps them from overflowing.
+    weights = [1 / size] * size
+    members: dict[int, list[int]] = {}
+    for replica, node in enumerate(nodes):
+        members.setdefault(node, []).append(replica)
+    result = []
+    if 1 < len(members) < size:
+        result.append(Stage(list(members.values()), None if is_equal_on_node else weights))
+        weights = [len(group) / size if is_equal_on_node else 1.0 for group in members.values()]
+    while len(weights) > 1:
+        count = math.ceil(len(weights) / MAX_GROUP)
+        bounds = pairwise(len(weights) * index // count for index in range(count + 1))
+        result.append(Stage([range(begin, end) for begin, end in bounds], weights))
+        weights = [1.0] * count
+    return result
+
+
+def mean_of_packed_rows(packed: Packed) -> None:
+    """Replace the packed vectors of all replicas, `[n, bytes]` each, by their mean."""
+    for index, rows in enumerate(packed):
+        inputs = list(rows)
+        for depth, (groups, weights) in enumerate(stages(len(rows), packed.nodes, packed.is_equal_on_node)):
+            sums = []
+            for number, group in enumerate(groups):
+                if weights is None:
+                    sums.append(inputs[group[0]])
+                    continue
+                parts = torch.stack([inputs[member] for member in group])
+                sums.append(packed.sum(parts, [weights[member] for member in group], (index, depth, number)))
+            inputs = sums
+        rows.copy_(inputs[0].clone().expand_as(rows))
+
+
+def count_packed_mean(traffic: Traffic, packed: Packed, size: int) -> None:
+    """Add what a replica sends for such a mean."""
+    peers = sum(len(stage.groups[0]) - 1 for stage in stages(size, packed.nodes))
+    for buffer in packed:
+        traffic.bytes += 2 * (size - 1) * buffer.shape[-1] // size
+        traffic.messages += 2 * peers
+    if packed.is_equal_on_node:
+        traffic.neighbors += peers

@@ -1,0 +1,261 @@
+"""Few-bit averages on ranks: the simulator's values on any nodes, resuming, and the script's writes."""
+
+import copy
+from functools import partial
+
+import pytest
+import torch
+from adaptive_reference import OPTIMIZERS, batch, flat, loss
+from pretended_gpu import Streams, strict_groups
+from torch import nn
+
+from hvd_gossip import torch as hvd
+from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
+from hvd_gossip.comm.runtime import world
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.mixing import packed_means
+from hvd_gossip.sim import Simulator
+
+FEW_BITS = "adaptive_groups:bits=auto,delay=true"
+NODES = {"one rank each": [0, 1, 2, 3, 4, 5, 6], "pairs": [0, 0, 2, 2, 4, 4, 6], "unequal": [0, 1, 0, 0, 1, 5, 6]}
+SEVERAL = pytest.mark.ranks(2, 3, 4, 6, 7, reason="a single rank does not average")
+
+
+@pytest.fixture(autouse=True)
+def _started():
+    hvd.init()
+    yield
+    hvd.shutdown()
+
+
+@pytest.fixture
+def always_delayed(monkeypatch):
+    monkeypatch.setattr(Controller, "_max_run", property(lambda c: UNLIMITED_RUN * bool(c.state.round and c.may_delay)))
+
+
+def place(monkeypatch, name):
+    """Pretend that the ranks are on several nodes."""
+    nodes = NODES[name][: hvd.size()]
+    monkeypatch.setattr(world.World, "nodes", lambda _: nodes)
+    monkeypatch.setattr(world.World, "spans_nodes", hvd.size() > 1)
+    return nodes
+
+
+def build_model(dtype=torch.float64, seed=3):
+    """The model has several blocks for each rank, and gaps between its parameters."""
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(5, 101), nn.Tanh(), nn.Linear(101, 2)).to(dtype)
+
+
+class Script:
+    def __init__(self, name="adamw", dtype=torch.float64, overlap=False, **options):
+        self.model = build_model(dtype)
+        self.dtype = dtype
+        options |= {"overlap": self.model} if overlap else {}
+        self.optimizer = hvd.DistributedOptimizer(OPTIMIZERS[name](self.model.parameters()), **options)
+        self.feedback = self.optimizer.gossip.feedback
+
+    def backward(self, step):
+        self.optimizer.zero_grad()
+        loss(self.model, *(part[hvd.rank()] for part in batch(step, hvd.size(), self.dtype))).backward()
+
+    def train(self, steps):
+        for step in steps:
+            self.backward(step)
+            self.optimizer.step()
+        return flat(self.model)
+
+    def set_rate(self, rate):
+        self.optimizer.param_groups[0]["lr"] = rate
+
+    def save(self):
+        return copy.deepcopy((self.model.state_dict(), self.optimizer.state_dict()))
+
+    def load(self, saved):
+        self.model.load_state_dict(saved[0])
+        self.optimizer.load_state_dict(copy.deepcopy(saved[1]))
+
+    def check_anchors(self):
+        anchors = hvd.allgather(self.feedback.anchor.vectors[0][None])
+        assert anchors.isfinite().all()
+        assert (anchors == anchors[0]).all()
+
+
+@SEVERAL
+@pytest.mark.parametrize("nodes", NODES)
+@pytest.mark.parametrize("max_group", [2, 32])
+@pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.parametrize("carrier", ["shared memory", "messages", "gloo"])
+def test_the_default_between_nodes_equals_the_simulator(nodes, max_group, name, carrier, monkeypatch):
+    monkeypatch.setattr(packed_means, "MAX_GROUP", max_group)
+    monkeypatch.setenv("HVD_GOSSIP_SHARED_MEMORY", str(int(carrier == "shared memory")))
+    monkeypatch.setenv("HVD_GOSSIP_CHUNK_BYTES", "80")
+    cycle = GroupCycle(place(monkeypatch, nodes))
+    sim = Simulator(build_model(), hvd.size(), OPTIMIZERS[name], loss, graph=cycle, algorithm=FEW_BITS)
+    for step in range(50):
+        sim.step(batch(step, hvd.size()))
+    script = Script(name, transport="gloo" if carrier == "gloo" else "mpi")
+    torch.testing.assert_close(script.train(range(50)), flat(sim.stack.replica(hvd.rank())), rtol=0, atol=1e-6)
+    script.check_anchors()
+    assert script.feedback.may_delay
+    assert script.feedback.summary()["bits"] == sim.feedback.summary()["bits"] <= 5
+
+
+@pytest.mark.parametrize("delay", [0, 2])
+@pytest.mark.parametrize("transport", ["mpi", "gloo"])
+def test_diloco_with_four_bits_equals_the_simulator(delay, transport):
+    algorithm = f"diloco:period=4,delay={delay},compression=int4"
+    sim = Simulator(build_model(), hvd.size(), OPTIMIZERS["sgd"], loss, algorithm=algorithm)
+    for step in range(19):
+        sim.step(batch(step, hvd.size()))
+    script = Script("sgd", algorithm=algorithm, transport=transport)
+    torch.testing.assert_close(script.train(range(19)), flat(sim.stack.replica(hvd.rank())), rtol=0, atol=1e-6)
+    assert script.optimizer.gossip.traffic.bytes == sim.traffic.bytes
+
+
+@pytest.mark.parametrize(
+    "options", [{"compression": hvd.Compression.none}, {"compression": None}, {"algorithm": "adaptive_groups"}]
+)
+def test_an_explicit_choice_keeps_exact_blocking_averages(options, monkeypatch):
+    on_one_node = Script().train(range(20))
+    place(monkeypatch, "one rank each")
+    assert torch.equal(Script(**options).train(range(20)), on_one_node)
+
+
+@pytest.mark.parametrize("stop", [0, 1, 15])
+@pytest.mark.parametrize("nodes", NODES)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("transport", ["mpi", "gloo"])
+def test_a_resumed_script_is_equal_bit_for_bit(stop, nodes, dtype, transport, monkeypatch, always_delayed):
+    place(monkeypatch, nodes)
+    build = partial(Script, dtype=dtype, transport=transport)
+    expected = build().train(range(30))
+    first = build(overlap=True)
+    first.train(range(stop))
+    saved = first.save()
+    assert torch.equal(first.train(range(stop, 30)), expected)
+    for script in (build(), first):
+        script.load(saved)
+        assert torch.equal(script.train(range(stop, 30)), expected)
+
+
+@SEVERAL
+@pytest.mark.parametrize("has_few_bits", [False, True])
+def test_a_stored_run_keeps_its_method(has_few_bits, monkeypatch):
+    first = Script(algorithm="adaptive_groups:bits=auto" if has_few_bits else "auto")
+    first.train(range(10))
+    saved = first.save()
+    expected = first.train(range(10, 25))
+    if not has_few_bits:
+        place(monkeypatch, "one rank each")
+    script = Script()
+    script.load(saved)
+    assert torch.equal(script.train(range(10, 25)), expected)
+    assert bool(script.feedback.bits) == has_few_bits
+
+
+@SEVERAL
+@pytest.mark.parametrize("route", ["rank 0 alone", "broadcast", "all load that of rank 0"])
+@pytest.mark.parametrize("steps_before", [0, 5])
+def test_the_anchors_agree_however_a_state_is_loaded(route, steps_before, always_delayed):
+    first = Script(algorithm=FEW_BITS)
+    first.train(range(20))
+    saved = hvd.broadcast_object(first.save())
+    script = Script(algorithm=FEW_BITS)
+    script.train(range(steps_before))
+    if hvd.rank() == 0 or route == "all load that of rank 0":
+        script.load(saved)
+    if route == "broadcast":
+        hvd.broadcast_parameters(script.model.state_dict(), 0)
+        hvd.broadcast_optimizer_state(script.optimizer, 0)
+    script.train(range(20, 40))
+    script.check_anchors()
+    assert hvd.consensus_distance(script.model) < 5 * hvd.consensus_distance(first.model)
+
+
+@SEVERAL
+@pytest.mark.parametrize("algorithm", [FEW_BITS, "adaptive_groups:bits=2"])
+def test_loaded_weights_are_not_rounded(algorithm, always_delayed):
+    script = Script("sgd", algorithm=algorithm)
+    script.train(range(10))
+    other = build_model(seed=4)
+    script.model.load_state_dict(other.state_dict())
+    script.set_rate(0.0)
+    for step in range(25):
+        torch.testing.assert_close(script.train([step]), flat(other), rtol=0, atol=1e-12)
+    assert not script.feedback.anchor.is_exact
+    torch.testing.assert_close(script.feedback.anchor.vectors[0], script.optimizer.gossip.buffers[0])
+
+
+@SEVERAL
+@pytest.mark.parametrize("steps_with_nan", [1, 12])
+@pytest.mark.parametrize("loads_state", [False, True])
+def test_training_goes_on_after_a_rollback(steps_with_nan, loads_state, always_delayed):
+    script = Script("sgd", algorithm=FEW_BITS)
+    script.optimizer.gossip.warns_of_nan = False
+    script.optimizer.param_groups[0]["momentum"] = 0.9 * loads_state
+    script.train(range(10))
+    saved = script.save()
+    expected = script.train(range(10, 35))
+    script.backward(0)
+    if hvd.rank() == 0:
+        script.model[0].weight.grad.fill_(torch.nan)
+    script.optimizer.step()
+    spoiled = script.train(range(1, steps_with_nan))
+    assert steps_with_nan == 1 or spoiled.isnan().any()
+    script.check_anchors()
+    if loads_state:
+        script.load(saved)
+    script.model.load_state_dict(saved[0])
+    torch.testing.assert_close(script.train(range(10, 35)), expected, rtol=0, atol=0 if loads_state else 0.1)
+
+
+@SEVERAL
+def test_clamping_after_each_step_needs_no_exact_average(always_delayed):
+    script = Script(algorithm=FEW_BITS)
+    for step in range(30):
+        with torch.no_grad():
+            script.model[0].weight.clamp_(-0.3, 0.3)
+        script.train([step])
+    assert script.feedback.anchor.restarts == 1
+
+
+@SEVERAL
+def test_a_frozen_layer_ends_equal_on_all_ranks(always_delayed):
+    script = Script(algorithm=FEW_BITS)
+    script.train(range(10))
+    script.model[0].requires_grad_(False)
+    script.train(range(10, 20))
+    weights = hvd.allgather(script.model[0].weight[None])
+    assert (weights == weights[0]).all()
+    script.check_anchors()
+
+
+@SEVERAL
+def test_ranks_that_have_joined_take_part(always_delayed):
+    script = Script(algorithm=FEW_BITS)
+    script.train(range(8 + 3 * hvd.rank()))
+    hvd.join()
+    script.train(range(5))
+    script.check_anchors()
+    assert script.optimizer.gossip.step_count == 8 + 3 * (hvd.size() - 1) + 5
+
+
+@SEVERAL
+@pytest.mark.parametrize("nodes", NODES)
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_the_host_does_not_wait_for_the_gpu(nodes, name, monkeypatch, always_delayed):
+    place(monkeypatch, nodes)
+    expected = Script(name, dtype=torch.float32).train(range(8))
+    streams = Streams(monkeypatch)
+    with strict_groups(world.current(), monkeypatch, streams):
+        script = Script(name, dtype=torch.float32, transport="nccl")
+        with streams.late(own=True, others=True):
+            for step in range(8):
+                script.backward(step)
+                gradients = streams.current_stream().record_event()
+                script.optimizer.step()
+                # AdamW itself reads its count of steps, which only the pretended GPU keeps on the device.
+                assert name == "adamw" or not gradients.query()
+            script.optimizer.gossip.cancel_pending()
+        torch.testing.assert_close(flat(script.model), expected, rtol=0, atol=0.02)

@@ -1,0 +1,146 @@
+"""Few-bit averages in the simulator: their equations, their grid, their bytes, and the choice of the bits."""
+
+import copy
+from functools import partial
+
+import pytest
+import torch
+from adaptive_reference import batch, loss
+from torch import nn
+
+from hvd_gossip.algorithms import algorithm
+from hvd_gossip.algorithms.feedback.anchor import AnchoredMixer
+from hvd_gossip.algorithms.feedback.bit_controller import LADDER, BitController
+from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
+from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.mixing.kernels.packed_differences import hadamard, signs
+from hvd_gossip.mixing.packed_means import stages
+from hvd_gossip.sim import Simulator
+
+SGD = partial(torch.optim.SGD, lr=0.05, momentum=0.9)
+
+
+def build_model(width=101, dtype=torch.float64):
+    torch.manual_seed(3)
+    return nn.Sequential(nn.Linear(5, width), nn.Tanh(), nn.Linear(width, 2)).to(dtype)
+
+
+def trained(n, steps, optimizer=SGD, width=101, decays=False, **options):
+    sim = Simulator(build_model(width), n, optimizer, loss, **options)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(sim.optimizer, lambda step: 1 - decays * step / max(1, steps))
+    for step in range(steps):
+        sim.step(batch(step, n))
+        scheduler.step()
+    return sim
+
+
+def final_loss(sim):
+    inputs, targets = batch(10_000, 500)
+    return loss(sim.stack.averaged(), inputs, targets).item()
+
+
+@pytest.fixture(params=[False, True], ids=["blocking", "delayed"])
+def is_delayed(request, monkeypatch):
+    run = UNLIMITED_RUN * request.param
+    monkeypatch.setattr(Controller, "_max_run", property(lambda self: run * bool(self.state.round)))
+    return request.param
+
+
+@pytest.mark.parametrize("nodes", [[0] * 5, [0, 1, 1, 0, 1, 2], [0] * 67, [rank // 2 for rank in range(69)]])
+def test_the_mean_of_the_replicas_is_kept_up_to_the_leftovers(nodes, is_delayed):
+    n = len(nodes)
+    plain = partial(torch.optim.SGD, lr=0.05)
+    sim = Simulator(
+        nn.Linear(64, 2, bias=False).double(), n, plain, graph=GroupCycle(nodes), algorithm="adaptive_groups:bits=2"
+    )
+    generator = torch.Generator().manual_seed(0)
+    expected = sim.buffers[0].mean(0)
+    for _ in range(20):
+        sim.step((torch.randn(n, 3, 64, generator=generator).double(), torch.randint(2, (n, 3), generator=generator)))
+        expected -= 0.05 * sim.gradients.values[0].mean(0)
+    anchor = sim.feedback.anchor
+    assert bool(anchor.delayed) == is_delayed
+    AnchoredMixer(sim.mixer, anchor, 2, ()).finish_delayed(sim.buffers)
+    rotated = sum(anchor.leftovers.values()).view(-1, 64)
+    leftover = (hadamard(rotated) * signs(rotated.device) / 64).flatten()
+    assert leftover.abs().max() > 1e-4
+    torch.testing.assert_close(sim.buffers[0].mean(0) + leftover, expected, rtol=0, atol=1e-6)
+
+
+@pytest.mark.parametrize("size", [2, 32, 33, 97, 1008, 10_000])
+@pytest.mark.parametrize("ranks_per_node", [1, 8])
+def test_a_rank_has_few_peers_at_any_size(size, ranks_per_node):
+    plan = stages(size, tuple(rank // ranks_per_node for rank in range(size)))
+    inputs = size
+    for groups, _ in plan:
+        assert sorted(member for group in groups for member in group) == list(range(inputs))
+        inputs = len(groups)
+    assert inputs == 1
+    assert sum(max(map(len, groups)) - 1 for groups, _ in plan) <= (62 if size <= 1024 else 93)
+
+
+@pytest.mark.parametrize("optimizer", [partial(SGD, lr=0.005), partial(torch.optim.AdamW, lr=0.003)])
+def test_few_bits_train_the_model_of_allreduce_with_a_quarter_of_its_bytes(optimizer):
+    exact = trained(8, 150, optimizer, width=1000, decays=True, algorithm="allreduce")
+    rounded = trained(8, 150, optimizer, width=1000, decays=True, algorithm="adaptive_groups:bits=auto,delay=true")
+    assert final_loss(rounded) == pytest.approx(final_loss(exact), rel=0.015)
+    # These replicas are in float64.
+    assert rounded.traffic.bytes < 0.25 * exact.traffic.bytes / 2 + rounded.feedback.traffic.bytes
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_run_resumes_exactly(dtype, is_delayed):
+    whole, resumed = (
+        Simulator(build_model(dtype=dtype), 5, torch.optim.AdamW, loss, algorithm="adaptive_groups:bits=auto")
+        for _ in "ab"
+    )
+    for step in range(14):
+        if step == 7:
+            resumed.load_state_dict(copy.deepcopy(whole.state_dict()))
+        for sim in (whole, resumed) if step >= 7 else (whole,):
+            sim.step(batch(step, 5, dtype))
+    assert torch.equal(resumed.buffers[0], whole.buffers[0])
+
+
+def test_a_script_that_always_jumps_gets_exact_averages(is_delayed):
+    sim = trained(4, 5, algorithm="adaptive_groups:bits=2")
+    for step in range(5, 40):
+        sim.buffers[0].neg_()
+        sim.step(batch(step, 4))
+        assert step < 10 or (sim.buffers[0] == sim.buffers[0][0]).all()
+
+
+def test_between_nodes_the_default_is_the_algorithm_with_the_option():
+    sim = Simulator(build_model(), 4, SGD, loss)
+    sim.span_nodes()
+    for step in range(30):
+        sim.step(batch(step, 4))
+    assert torch.equal(sim.buffers[0], trained(4, 30, algorithm="adaptive_groups:bits=auto,delay=true").buffers[0])
+
+
+def test_the_bits_follow_the_excess_loss():
+    controller = BitController([16], tolerance=0.01)
+    controller.count_step()
+    for excess_with_two_bits, expected in [(0.001, 2), (0.03, 3), (10.0, LADDER[-1]), (0.1, 4), (0.001, 2)]:
+        for _ in range(20):
+            controller.observe(controller.level, excess_with_two_bits * 4.0 ** (2 - controller.bits), 5.0, 1)
+        assert controller.bits == expected
+
+
+def test_diloco_with_four_bits_trains_as_with_all_of_them():
+    spec = "diloco:period=4,outer_momentum=0.5"
+    exact = trained(4, 80, algorithm=spec)
+    rounded = trained(4, 80, algorithm=spec + ",compression=int4")
+    assert final_loss(rounded) == pytest.approx(final_loss(exact), rel=0.01)
+    assert rounded.traffic.bytes == pytest.approx(exact.traffic.bytes * 4.25 / 64, rel=0.05)
+
+
+@pytest.mark.parametrize("bits", ["0", "9", "2.5", "true", "few"])
+def test_other_numbers_of_bits_are_refused(bits):
+    with pytest.raises(ValueError, match="bits must be auto or an integer from 1 to 8"):
+        algorithm(f"adaptive_groups:bits={bits}")
+
+
+def test_bits_and_a_compression_exclude_each_other():
+    with pytest.raises(ValueError, match="cannot be combined with the option bits"):
+        trained(2, 0, algorithm="adaptive_groups:bits=4", compression=torch.bfloat16)

@@ -31,13 +31,16 @@ from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, average_later, finish_later
-from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, round_to, sent_dtype
+from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, real_rows, round_to, sent_dtype
+from hvd_gossip.mixing.kernels.packed_differences import pack_differences, unpack_differences
+from hvd_gossip.mixing.packed_means import PackedDifferences
 from hvd_gossip.mixing.writes import Write
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_integer, check_number, check_range
 
 __all__ = ["DiLoCo", "NoLoCo"]
 
+PACKED_BITS = 4
 TRIED_ROUNDS, MAX_GROWTH = 200, 2.0
 """Replicas drift apart if their disagreement grows so many times in the second half of so many rounds."""
 
@@ -136,7 +139,8 @@ class DiLoCo(OuterOptimizer):
         outer_momentum: the momentum mu of the outer optimizer.
         delay: the number of steps with which the communication overlaps. Must be less than `period`.
         xi: the weight of a replica's own model in the outer step. With 0, the updates made during the delay are lost.
-        compression: "none", "bf16" or "fp16". Only the changes `x - theta` and their mean are rounded, never the model.
+        compression: "none", "bf16", "fp16", or "int4" for 4.25 bits per value. Only the changes `x - theta` and their
+            mean are rounded, never the model.
 
     Raises:
         ValueError: an option is out of range.
@@ -154,10 +158,13 @@ class DiLoCo(OuterOptimizer):
         compression: str = "none",
     ) -> None:
         super().__init__(period, outer_lr, outer_momentum, delay, xi)
-        spec_string.check_choice("compression", compression, COMPRESSION_DTYPES, owner="algorithm 'diloco'")
+        spec_string.check_choice("compression", compression, [*COMPRESSION_DTYPES, "int4"], owner="algorithm 'diloco'")
         self.compression = compression
 
     def _start_average(self, mixer: Mixer, state: State) -> None:
+        if self.compression == "int4":
+            start_packed_average(mixer, state)
+            return
         if (dtype := COMPRESSION_DTYPES[self.compression]) is None:
             super()._start_average(mixer, state)
             return
@@ -169,6 +176,18 @@ class DiLoCo(OuterOptimizer):
         changes = (a.sub_(theta) for a, theta in zip(state.pending_average, state.outer, strict=True))
         rounded = [d if d.is_complex() else round_to(d, sent_dtype(d.dtype, dtype)) for d in changes]
         average_later(mixer, Average(rounded, is_global=True), add_outer)
+
+
+def start_packed_average(mixer: Mixer, state: State) -> None:
+    """Start DiLoCo's average in the format of few-bit averages, with theta as the anchor."""
+    pairs = [(real_rows(a), real_rows(theta)) for a, theta in zip(state.pending_average, state.outer, strict=True)]
+
+    def add_outer(means: Buffers) -> None:
+        for (a, theta), mean in zip(pairs, means, strict=True):
+            a.copy_(theta + unpack_differences(mean, a.shape[-1], PACKED_BITS))
+
+    changes = (pack_differences(a.sub_(theta), None, PACKED_BITS) for a, theta in pairs)
+    average_later(mixer, Average(PackedDifferences(changes, PACKED_BITS), is_global=True), add_outer)
 
 
 class NoLoCo(OuterOptimizer):

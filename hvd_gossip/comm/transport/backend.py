@@ -17,6 +17,7 @@ from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.staging import Staging
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.dtypes import real_rows
 from hvd_gossip.utils import accelerator
 
 __all__ = ["TCP_PIECE_BYTES", "Backend", "BackendTransport", "Slices", "check_buffer"]
@@ -58,6 +59,7 @@ class Backend(ABC):
         messages: the number of messages that have been sent since it was last reset.
         is_mpi: whether the backend uses graph communicators, and paces each vector separately.
         needs_staging: whether the vectors of a device must be copied to main memory.
+        max_pieces: the most pieces of a vector, however large, or None if `piece_bytes` holds.
         starts_all: whether an enqueued average must start all of its messages in its first step.
     """
 
@@ -68,6 +70,7 @@ class Backend(ABC):
     is_mpi = False
     needs_staging = False
     starts_all = False
+    max_pieces: int | None = None
 
     @property
     @abstractmethod
@@ -91,7 +94,12 @@ class Backend(ABC):
     def piece_lengths(self, peers: Neighbors, vector: Tensor, itemsize: int) -> Iterator[int]:
         """Return the lengths of the pieces in which a clique averages a vector; all members get the same lengths."""
         members = peers.degrees[0] + 1
-        return repeat(members * (self._slice_bytes(self.piece_bytes, members) // itemsize))
+        length = self._slice_bytes(self.piece_bytes, members) // itemsize
+        return repeat(members * max(length, -(-self.min_piece_length(vector) // members)))
+
+    def min_piece_length(self, vector: Tensor) -> int:
+        """Return the fewest real numbers in a piece of a vector."""
+        return -(-real_rows(vector).numel() // self.max_pieces) if self.max_pieces else 1
 
     def _slice_bytes(self, piece_bytes: int, members: int) -> int:
         return min(self.chunk_bytes, max(MIN_SLICE_BYTES, piece_bytes // members))

@@ -31,6 +31,8 @@ __all__ = ["BatchBackend", "Enqueued", "exchange_now", "finish", "mean_by", "mea
 
 CHUNK_BYTES = 32 << 20
 """For one neighbor in one batch: a millisecond of a fast network, and little of the memory of a GPU."""
+MAX_PIECES = 2
+"""Of a group average by NCCL. Each piece costs the host one call for each member, during which the GPU may idle."""
 TCP_CHUNK_BYTES = 256 << 10
 """That of Gloo between nodes: more would wait in the queues of a slow link, and its acknowledgments behind it."""
 
@@ -47,7 +49,8 @@ def finish(steps: Steps) -> int:
 class BatchBackend(Backend):
     """Carries averages by a group of torch.distributed, with one batch for each exchange. Its peers are `Edges`.
 
-    Memory: a few chunks for each source. While an average is enqueued for Gloo, it holds all that it has received.
+    Memory: a few chunks for each source. A group average by NCCL holds all that it has received, and so does any
+    average while it is enqueued for Gloo.
     """
 
     def __init__(self, group: TorchGroup) -> None:
@@ -57,6 +60,7 @@ class BatchBackend(Backend):
         self.chunk_bytes = TCP_CHUNK_BYTES if is_tcp else CHUNK_BYTES
         self.lead_bytes = CHUNK_BYTES if group.blocks_host else 0
         self.starts_all = group.blocks_host
+        self.max_pieces = None if group.blocks_host else MAX_PIECES
 
     @property
     def waited(self) -> float:

@@ -87,7 +87,11 @@ class GroupTransport(BackendTransport):
         super().__init__(graphs, new_backend())
         self._is_compressed = compression is not None
         self._direct = MessageTransport(graphs, new_backend(), compression)
-        self._cliques = CliqueTransport(graphs, new_backend(), compression)
+        between = new_backend()
+        if between.max_pieces:
+            # It carries slices of pieces.
+            between.max_pieces = 1
+        self._cliques = CliqueTransport(graphs, between, compression)
         self._row_of = lru_cache(maxsize=CACHED_GRAPHS)(lambda owners: owners.row(graphs.world.rank))
         self._groups = np.empty(0)
         self._ring: Ring | None = None
@@ -146,7 +150,8 @@ class GroupTransport(BackendTransport):
         for index, (buffer, result) in enumerate(zip(x, out, strict=True)):
             if result is not buffer:
                 result.copy_(buffer)
-            lengths = repeat(max(1, PIECE_BYTES // buffer.dtype.to_real().itemsize))
+            length = PIECE_BYTES // buffer.dtype.to_real().itemsize
+            lengths = repeat(max(length, self._backend.min_piece_length(buffer)))
             pieces += cut(self._format, index, result, result, lengths)
         if self._ring or self._group.size == 1:
             return self._steps_without_scatter(pieces)

@@ -18,7 +18,7 @@ from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.torch_group import TorchGroup
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.graphs.topologies import derived
-from hvd_gossip.graphs.topologies.derived import GroupMeans, sliced_cliques
+from hvd_gossip.graphs.topologies.derived import GroupMeans, is_single_group, sliced_cliques
 from hvd_gossip.mixing.base import Buffers
 
 __all__ = ["Routes", "direct_transport"]
@@ -57,6 +57,9 @@ class Routes:
         self.groups = GroupTransport(graphs, new_backend, average.compression)
         # Where ranks go on without others, an allreduce would block the communicator of the whole job.
         needs_mean = graphs.world.size > derived.MAX_CLIQUE and not graphs.world.may_lose_ranks
+        # NCCL's own allreduce knows the links between GPUs.
+        self._prefers_mean = group is not None and not group.blocks_host and not self._is_compressed
+        needs_mean |= self._prefers_mean
         self._mean = MeanTransport(graphs.world, group) if needs_mean else None
 
     @property
@@ -66,7 +69,7 @@ class Routes:
 
     def find(self, topology: Topology, direct: Transport) -> Transport:
         """Return the transport of a graph, alike on all ranks; `direct` exchanges whole vectors along its edges."""
-        if topology.is_allreduce and self._mean:
+        if self._mean and (topology.is_allreduce or (self._prefers_mean and is_single_group(topology))):
             return self._mean
         if isinstance(topology, GroupMeans):
             return self.groups

@@ -11,7 +11,7 @@ import scipy
 from hvd_gossip.graphs.topologies.base import Row, Topology
 from hvd_gossip.graphs.topologies.cliques import Cliques, cliques_of_labels
 
-__all__ = ["GroupMeans", "Hierarchical", "Partition", "Permuted", "Shuffled", "sliced_cliques"]
+__all__ = ["GroupMeans", "Hierarchical", "Partition", "Permuted", "Shuffled", "is_single_group", "sliced_cliques"]
 
 MAX_CLIQUE = 64
 """A partition with a single group of more replicas is an allreduce, so that no rank connects to all others."""
@@ -24,6 +24,15 @@ def sliced_cliques(topology: Topology, is_compressed: bool) -> Cliques | None:
     if cliques and is_compressed and cliques.largest == 3 and not isinstance(topology, Partition):
         return None
     return cliques
+
+
+def is_single_group(topology: Topology) -> bool:
+    """Return whether a graph is a partition, of replicas or of their groups, that gives all replicas their mean."""
+    shares = np.full(topology.n, 1 / topology.n)
+    if isinstance(topology, GroupMeans):
+        shares = np.bincount(topology.groups) / topology.n
+        topology = topology.between
+    return isinstance(topology, Partition) and np.array_equal(topology.weights, shares)
 
 
 class Permuted(Topology):

@@ -74,7 +74,8 @@ def step_costs(
         # The run itself warns of its graph and its algorithm.
         warnings.simplefilter("ignore", UserWarning)
         method, graph = setup.build_method(config, config.n or 1)
-        if needs_feedback(graph) or method.name in ADAPTIVE_ALGORITHMS or config.fit_to_link or config.failures:
+        is_adaptive = needs_feedback(graph) or method.name in ADAPTIVE_ALGORITHMS or getattr(method, "bits", None)
+        if is_adaptive or config.fit_to_link or config.failures:
             raise ValueError("its traffic is only known after training")
         if isinstance(graph, GroupCycle):
             chosen = [record.get("group_steps") for record in records] or [None] * (config.epochs or 0)
@@ -114,7 +115,7 @@ def measure(config: TrainConfig, method: Algorithm, graph: Schedule, epoch: int,
         lambda model, inputs: model(inputs).square().mean(),
         graph=graph,
         algorithm=config.algorithm,
-        compression=None if method.centralized else COMPRESSION_DTYPES[config.compression],
+        compression=None if method.centralized else COMPRESSION_DTYPES.get(config.compression),
         group_size=None if config.group_size is None else int(config.group_size),
         uneven=method.asynchronous,
     )
@@ -135,7 +136,7 @@ def measure(config: TrainConfig, method: Algorithm, graph: Schedule, epoch: int,
     before = take(period if method.capabilities.averages_later else 0)
     sent, seconds = ((take(steps) - before) / steps).tolist()
     # The simulator rounds no gradients, which ranks do.
-    return StepCost(sent / 2 if method.centralized and config.compression != "none" else sent, seconds)
+    return StepCost(sent / 2 if method.centralized and config.compression == "fp16" else sent, seconds)
 
 
 def period_of(method: object) -> int:

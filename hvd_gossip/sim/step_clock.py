@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import lru_cache, partial
 from typing import Any
@@ -22,6 +22,7 @@ from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, DelegatingMixer, Mixer
 from hvd_gossip.mixing.dtypes import sent_dtype
 from hvd_gossip.mixing.matrix import GroupedMixer, MatrixMixer, real_numbers
+from hvd_gossip.mixing.packed_means import Packed
 from hvd_gossip.mixing.work import Work
 from hvd_gossip.sim.compute_times import ComputeTimes
 
@@ -235,6 +236,7 @@ class ClockedMixer(DelegatingMixer):
         self._clock, self._compression = clock, compression
         self._graph_of: Callable[[Any], Topology] = lambda schedule: schedule(0, 0)
         self._scale, self._averages_later = scale, averages_later
+        self._early: Buffers | None = None
 
     def set_round(self, round: int, epoch: int) -> None:
         super().set_round(round, epoch)
@@ -246,6 +248,14 @@ class ClockedMixer(DelegatingMixer):
 
     def can_overlap(self, average: Average) -> bool:
         return self._averages_later
+
+    def start_early(self, averages: Sequence[Average]) -> None:
+        """Let packed squares travel in the background; the `allreduce_mean` of the next step only waits for them."""
+        for buffers, _ in averages:
+            if self._averages_later and isinstance(buffers, Packed):
+                self._early = buffers
+                with self._clock.in_background():
+                    self._time_mean(buffers)
 
     @keep_old_start
     def start(self, average: Average, out: Buffers | None = None) -> Work:
@@ -268,6 +278,12 @@ class ClockedMixer(DelegatingMixer):
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         super().allreduce_mean(buffers)
+        if buffers is self._early:
+            self._clock.wait_for_background()
+        else:
+            self._time_mean(buffers)
+
+    def _time_mean(self, buffers: Buffers) -> None:
         self._clock.allreduce(sum(self._timed_length(x) * x.dtype.to_real().itemsize for x in buffers))
 
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:

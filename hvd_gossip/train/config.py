@@ -253,7 +253,7 @@ def default_run(config: TrainConfig, n: int) -> str:
     config = with_algorithm(config)
     method = algorithm(config.algorithm)
     graph = "" if method.centralized or method.chooses_groups else f"-{config.graph}"
-    wire = "" if config.compression == "none" else f"-{config.compression}"
+    wire = "" if config.compression in (AUTO, "none") else f"-{config.compression}"
     wire += "-fit" * config.fit_to_link
     groups = "" if config.group_size is None else f"-g{config.group_size}"
     name = f"{config.task}{graph}-{config.algorithm}{wire}-n{n}{groups}-s{config.seed}"
@@ -286,7 +286,9 @@ def unflatten(options: dict[str, Any]) -> dict[str, Any]:
 def stored(options: dict[str, Any]) -> dict[str, Any]:
     """Return dotted names and values that any release has stored, in today's words, with the options added since."""
     defaults = {name: value for name, value in flat(nested(TrainConfig())).items() if name not in ALWAYS_STORED}
-    return stored_options(options, defaults)
+    values = stored_options(options, defaults)
+    # Few bits are stored as an option of the algorithm, so nothing else is left for "auto" to choose.
+    return values | {"compression": "none"} if values.get("compression") == AUTO else values
 
 
 def identity(config: TrainConfig) -> dict[str, Any]:

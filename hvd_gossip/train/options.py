@@ -117,8 +117,9 @@ class TrainConfig:
     allreduce_backend: str = "horovod"
     """Backend of the allreduce algorithm: horovod, mpi (if Horovod is not installed), nccl or gloo. On GPUs, nccl is
     used instead of Horovod if Horovod was built without NCCL."""
-    compression: Literal["none", "bf16", "fp16"] = "none"
-    """Reduced precision for communication. Applies to parameters, or to gradients with allreduce (fp16 only)."""
+    compression: Literal["auto", "none", "bf16", "fp16"] = "auto"
+    """Reduced precision for communication. Applies to parameters, or to gradients with allreduce (fp16 only). auto is
+    none, except that train uses a few bits per parameter with the default algorithm on several nodes."""
     overlap: bool = False
     """Whether to overlap communication with the forward and backward passes. Results do not change, except that the
     default algorithm may then apply averages between nodes one step late."""

@@ -57,7 +57,7 @@ def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
     if config.group_size == "node":
         config = dataclasses.replace(config, group_size=str(ranks_of_node(ranks)))
     # Ranks may see different folders, and that of rank 0 counts.
-    config = from_first(ranks, partial(setup.keep_algorithm, config, size))
+    config = from_first(ranks, partial(setup.keep_algorithm, config, size, spans_nodes=ranks.spans_nodes))
     if config.graph == AUTO:
         config = choose_graph(config, ranks, size)
     parts = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: setup.build(config, size)))

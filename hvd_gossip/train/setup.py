@@ -15,7 +15,7 @@ from torch import nn
 
 from hvd_gossip import tasks
 from hvd_gossip.algorithms import Algorithm, algorithm
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
+from hvd_gossip.algorithms.adaptive_groups import FEW_BITS, AdaptiveGroups
 from hvd_gossip.algorithms.automatic_graph import automatic_graph
 from hvd_gossip.algorithms.compatibility import Options, check_options
 from hvd_gossip.algorithms.dpsgd import DPSGD
@@ -165,7 +165,7 @@ def check(config: TrainConfig, n: int) -> None:
         build_method(config, n)
 
 
-def keep_algorithm(config: TrainConfig, n: int, prefix: str = "") -> TrainConfig:
+def keep_algorithm(config: TrainConfig, n: int, prefix: str = "", spans_nodes: bool = False) -> TrainConfig:
     """Return the configuration with an algorithm in place of "auto": that of its run folder, or that of a new run.
 
     Earlier releases ran dpsgd by default, and their commands continue their runs.
@@ -174,10 +174,16 @@ def keep_algorithm(config: TrainConfig, n: int, prefix: str = "") -> TrainConfig
         config: as the user gave it.
         n: the number of replicas.
         prefix: of the names of default run folders.
+        spans_nodes: whether the ranks are on several nodes, where the default uses few bits.
     """
+    chooses_bits = config.compression == AUTO
+    if chooses_bits:
+        config = dataclasses.replace(config, compression="none")
     chosen = configuration.with_algorithm(config)
     if config.algorithm != AUTO or chosen.algorithm != AdaptiveGroups.name:
         return chosen
+    if chooses_bits:
+        chosen = choose_bits(chosen, n, prefix, spans_nodes)
     old = dataclasses.replace(config, algorithm=DPSGD.name)
     if config.run is not None:
         path = configuration.run_path(config, n) / run_folder.CONFIG
@@ -188,6 +194,17 @@ def keep_algorithm(config: TrainConfig, n: int, prefix: str = "") -> TrainConfig
         if run_folder.predates_adaptive_groups(folder.with_name(prefix + folder.name)):
             return old
     return chosen
+
+
+def choose_bits(config: TrainConfig, n: int, prefix: str, spans_nodes: bool) -> TrainConfig:
+    """Return the default's configuration with few bits if its run has begun with them, or begins on several nodes."""
+    folder = configuration.run_path(config, n)
+    if config.run is None:
+        folder = folder.with_name(prefix + folder.name)
+    path = folder / run_folder.CONFIG
+    has_few_bits = run_folder.read_config(path).get("algorithm") == FEW_BITS if path.exists() else spans_nodes
+    # The name of the folder must not depend on the nodes.
+    return dataclasses.replace(config, algorithm=FEW_BITS, run=config.run or str(folder)) if has_few_bits else config
 
 
 def choose_graph(config: TrainConfig, n: int, nodes: Sequence[int] = ()) -> TrainConfig:
@@ -227,7 +244,7 @@ def options_of(config: TrainConfig) -> Options:
     return Options(
         graph=config.graph != AUTO,
         group_size=int(size) if size and size.isdigit() else size,
-        compression=COMPRESSION_DTYPES[config.compression],
+        compression=COMPRESSION_DTYPES.get(config.compression),
         overlap=config.overlap,
         fit_to_link=config.fit_to_link,
         on_failure=config.on_failure != "abort",
@@ -260,7 +277,7 @@ def build_method(config: TrainConfig, n: int) -> tuple[Algorithm, Schedule]:
     if optimizer.name == "sgd":
         check_options(method, Options(momentum=optimizer.momentum or 0.0))
     # A simulation or a single rank survives with any backend, so only the optimizer checks it against `on_failure`.
-    compression = COMPRESSION_DTYPES[config.compression]
+    compression = COMPRESSION_DTYPES.get(config.compression)
     check_options(method, Options(compression=compression, allreduce_backend=config.allreduce_backend))
     if not method.centralized:
         method.prepare(graph)

@@ -187,7 +187,7 @@ def test_an_unknown_optimizer_is_left_unscaled_until_it_says_that_it_normalizes(
         sim = Simulator(build_model(), 4, factory, loss, algorithm="auto" if factory is declared else "adaptive_groups")
         train(sim, range(6))
         assert (sim.feedback.gain > 1) == (factory is declared)
-        assert words in describe_method(algorithm("auto"), sim.optimizer, "dpsgd")
+        assert words in describe_method(algorithm("auto"), sim.optimizer, sim.feedback)
 
 
 def test_simulated_adpsgd_has_the_gain_and_resumes_with_it():
@@ -300,11 +300,22 @@ def test_every_level_keeps_the_mean_and_the_nodes_together_and_reaches_consensus
         np.testing.assert_allclose(product, 1 / n, atol=1e-3)
 
 
+def test_a_run_shows_its_bits_in_its_lines_records_curves_and_report(tmp_path, capsys):
+    run, page = tmp_path / "run", tmp_path / "page"
+    options = ["--algorithm=adaptive_groups:bits=3", "--clock.ranks_per_node=2"]
+    main(["simulate", "-n=8", "--model=mlp", "--epochs=2", *options, f"--run={run}"])
+    assert re.search(r"excess loss \S+, 3 bits, \d+% delayed", capsys.readouterr().out)
+    assert [record["bits"] for record in log.read(run / "metrics.jsonl")] == [3, 3]
+    assert "replicas/bits" in EventAccumulator(str(run / "tensorboard")).Reload().Tags()["scalars"]
+    main(["report", str(run), f"--out={page}"])
+    assert "bits" in (page / "feedback.csv").read_text()
+
+
 def test_a_run_shows_its_groups_in_its_lines_records_curves_and_report(tmp_path, capsys):
     run, page = tmp_path / "run", tmp_path / "page"
     main(["simulate", "-n=8", "--model=mlp", "--epochs=2", "--optimizer.name=adam", "--lr.base=0.001", f"--run={run}"])
     lines = capsys.readouterr().out
-    assert "algorithm adaptive_groups (--algorithm dpsgd gives the previous default)" in lines
+    assert "algorithm adaptive_groups; updates of Adam are scaled" in lines
     assert re.search(r"group size [\d.]+, gain [\d.]+, excess loss ", lines)
     first, last = log.read(run / "metrics.jsonl")
     assert sum(last["group_steps"].values()) == last["step"] - first["step"]

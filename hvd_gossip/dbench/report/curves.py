@@ -128,7 +128,7 @@ def plot_feedback(data: ReportData) -> Panel:
     measured = ReportData([group for group in data.groups if "gain" in group.runs[0].records[0]])
     if not measured.groups:
         return Panel("feedback", title, "No plot: no implementation uses adaptive_groups or gain=true.", None, [])
-    names = {"group size": "group_size", "gain": "gain", "excess loss": "excess_loss"}
+    names = {"group size": "group_size", "bits": "bits", "gain": "gain", "excess loss": "excess_loss"}
     lines = [
         (label, partial(Run.values, name=name), "linear")
         for label, name in names.items()

@@ -22,13 +22,13 @@ def attach_clock(sim: Simulator, config: TrainConfig) -> StepClock:
     """Return a clock of synchronous steps, which the simulator's mixer tells of each average from now on."""
     can = sim.requested_algorithm.capabilities
     in_background = runs_in_background(sim.requested_algorithm, Options(overlap=config.overlap))
-    is_later = in_background and can.averages_later
+    is_later = (in_background and can.averages_later) or bool(sim.feedback and sim.feedback.bits)
     # Delay-by-one has no other purpose than overlap, so it is timed that way even without the option.
     is_delayed = can.mixes_copy and can.mixes_parameters
     clock = StepClock(
         sim.mixer,
         *clock_model(config, sim.n),
-        COMPRESSION_DTYPES[config.compression],
+        COMPRESSION_DTYPES.get(config.compression),
         is_hidden=is_delayed or (in_background and not is_later),
         delay=int(is_delayed),
         scale=scale_of(sim, config),

@@ -103,7 +103,7 @@ class MPIBackend(Backend):
             graph=setup.schedule if setup.has_graph else None,
             algorithm=config.algorithm if config.fit_to_link else setup.algorithm,
             allreduce_backend=config.allreduce_backend,
-            compression=COMPRESSION_DTYPES[config.compression],
+            compression=COMPRESSION_DTYPES.get(config.compression),
             overlap=self.model if config.overlap else None,
             parts=overlapping_parts(self.model, setup) if overlaps else (),
             group_size=None if config.group_size is None else int(config.group_size),

@@ -62,15 +62,15 @@ class SimulatedBackend(Backend):
             lambda model, inputs, targets: task.loss(model(inputs), targets),
             graph=setup.schedule,
             algorithm=setup.algorithm,
-            compression=COMPRESSION_DTYPES[config.compression],
+            compression=COMPRESSION_DTYPES.get(config.compression),
             group_size=None if config.group_size is None else int(config.group_size),
             chunk=choose_chunk(self.model, setup, self._device),
             uneven=is_uneven or setup.algorithm.asynchronous or bool(self._failures),
             seed=config.seed,
         )
         # Without a clock, the replicas stand for ranks on one node.
-        if config.overlap and config.clock != ClockConfig() and n > config.clock.ranks_per_node:
-            self.sim.prefer_delay()
+        if config.clock != ClockConfig() and n > config.clock.ranks_per_node:
+            self.sim.span_nodes(config.overlap)
         self.optimizer, self.stepper = self.sim.optimizer, self.sim
         for optimizer, parameters in zip(self.sim.optimizers.all, self.sim.optimizers.parameters, strict=True):
             initial_model.install_optimizer_state(
@@ -125,7 +125,7 @@ class SimulatedBackend(Backend):
             graph = GroupCycle([number // config.clock.ranks_per_node for number in self._numbers])
         else:
             graph = resized(graph, list(groups), check=self._setup.algorithm.prepare)
-        compression = COMPRESSION_DTYPES[config.compression]
+        compression = COMPRESSION_DTYPES.get(config.compression)
         self.sim.keep(rows, build_mixer(self._setup.algorithm, graph, compression, list(groups.values())))
         self._shards.generators = [self._shards.generators[row] for row in rows]
 

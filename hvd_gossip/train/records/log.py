@@ -176,7 +176,7 @@ def line(record: dict[str, Any], epochs: int, metric: Metric) -> str:
     if pace := record.get("asynchrony"):
         staleness = f"staleness {np.mean(pace['staleness_mean']):.1f} (max {max(pace['staleness_max'])})  "
     names = {"group_size": "mean group size {:.3g}", "gain": "gain {:.3g}", "excess_loss": "excess loss {:.2g}"}
-    names |= {"delayed_part": "{:.0%} delayed"}
+    names |= {"bits": "{:.2g} bits", "delayed_part": "{:.0%} delayed"}
     measured = ", ".join(text.format(record[key]) for key, text in names.items() if key in record and key != name)
     measured += "  " if measured else ""
     speed = ""

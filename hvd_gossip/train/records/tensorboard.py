@@ -23,6 +23,7 @@ SCALARS = {
     "consensus_distance": "replicas/consensus distance",
     "neighbors_per_step": "replicas/neighbors",
     "group_size": "replicas/group size",
+    "bits": "replicas/bits",
     "gain": "replicas/gain",
     "excess_loss": "replicas/excess loss",
     "delayed_part": "replicas/delayed averages",

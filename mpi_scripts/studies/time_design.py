@@ -348,8 +348,8 @@ def chosen(results: Results, task: str, name: str, condition: str) -> Run:
 
 def conditions_of(name: str) -> list[str]:
     """Return where a method is measured."""
-    only = {ALONE: EQUAL, DEFAULT: EQUAL, ASYNCHRONOUS: STRAGGLER, CHOCO: SLOW_LINK}
-    return [only[name]] if name in only else [EQUAL, SLOW_LINK, STRAGGLER]
+    only = {ALONE: [EQUAL], DEFAULT: [EQUAL, SLOW_LINK], ASYNCHRONOUS: [STRAGGLER], CHOCO: [SLOW_LINK]}
+    return only.get(name, [EQUAL, SLOW_LINK, STRAGGLER])
 
 
 @cache

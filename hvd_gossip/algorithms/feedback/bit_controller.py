@@ -12,8 +12,14 @@ LADDER = (2, 3, 4, 5)
 """The numbers of bits that the excess loss chooses from."""
 ROUNDING_SPREAD = 2.0
 """What rounding to b bits adds to the excess loss is this times `4^-b`, where pairs without a delay have 1."""
+FEW_REPLICAS = 16
+"""With more replicas, the excess loss of rounding counts `sqrt(n / FEW_REPLICAS)` times. It misses the rounding error
+of the mean, which does not shrink with n as the noise of the mean gradient does."""
 MAX_BITS_FOR_ONE = 2
 """Up to so many bits, the squared gradients travel in one bit instead of two."""
+EARLY_ROUNDS = 200
+"""In so many averages they have two bits in any case. Gradients differ most in size early in training, and one bit cost
+schedules of about 100 steps 2 % of their loss."""
 
 
 class BitController(Controller):
@@ -56,11 +62,16 @@ class BitController(Controller):
 
     @property
     def square_bits(self) -> int:
-        return 1 if self.bits <= MAX_BITS_FOR_ONE else 2
+        return 1 if self.bits <= MAX_BITS_FOR_ONE and self.state.round >= EARLY_ROUNDS else 2
 
     @property
     def lets_ranks_drift(self) -> bool:
         return self._max_run >= UNLIMITED_RUN
+
+    @property
+    def _weight(self) -> float:
+        is_due_to_rounding = self.level >= 0 and not self._max_run
+        return max(1.0, self.group_size / FEW_REPLICAS) ** 0.5 if is_due_to_rounding else 1.0
 
     def _spread(self, level: int) -> float:
         rounding = ROUNDING_SPREAD * 4.0 ** -self._bits_of(level)
@@ -71,6 +82,7 @@ class BitController(Controller):
         if self._max_run and level >= 0 and ratio > 1:
             # A delay causes far more excess loss than rounding does, so more bits would not help.
             return
+        ratio *= self._weight
         if ratio > 1 or level <= 0:
             super()._adjust_level(ratio)
         elif ratio * self._spread(level - 1) < self._spread(level):
@@ -82,7 +94,7 @@ class BitController(Controller):
                 return False
             self.state.max_run = SHORT_RUN if ratio < 2 * DELAY_WEIGHT else 0
             return True
-        if ratio * DELAY_SPREAD > DELAY_WEIGHT * self._spread(self.level):
+        if ratio * self._weight * DELAY_SPREAD > DELAY_WEIGHT * self._spread(self.level):
             return False
         self.state.max_run = 1
         self.state.level = 0

@@ -1,0 +1,113 @@
+"""Fine-tune distilgpt2 with the default algorithm, beside DistributedDataParallel and its fp16 hook.
+
+python mpi_scripts/benchmarks/slow_hosts.py --mbit 1000 python mpi_scripts/benchmarks/fine_tuning.py
+
+This needs `pip install transformers`. The hosts have no way out, so run the script once with `--steps 0` and without
+them, which downloads the model. All methods get the same batches of Python's help topics.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import time
+from functools import partial
+from pydoc_data.topics import topics
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+import hvd_gossip.torch as hvd
+from hvd_gossip.bench import methods
+from hvd_gossip.bench.workload import rate_factor
+from hvd_gossip.comm.runtime import world
+from hvd_gossip.tasks.text import cross_entropy
+from hvd_gossip.utils.allocator import keep_freed_memory
+
+MODEL = "distilbert/distilgpt2"
+ALONE = "alone"
+METHODS: dict[str, methods.Method] = {
+    ALONE: methods.alone,
+    "ddp": methods.data_parallel,
+    "fp16": partial(methods.data_parallel, hook=default_hooks.fp16_compress_hook),
+    "default": methods.gossip,
+}
+LENGTH = 64
+TEST_SEQUENCES = 48
+UNTIMED_STEPS = 2
+"""In these, DDP rebuilds its buckets and the default takes an exact average."""
+
+
+class LanguageModel(nn.Module):
+    """Returns the logits. Dropout is off, so that the methods differ less by chance."""
+
+    def __init__(self, is_local: bool) -> None:
+        super().__init__()
+        dropouts = dict.fromkeys(["attn_pdrop", "embd_pdrop", "resid_pdrop"], 0.0)
+        self.model = AutoModelForCausalLM.from_pretrained(MODEL, local_files_only=is_local, **dropouts)
+        self.train()
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        return self.model(tokens, use_cache=False).logits
+
+
+def sequences(is_local: bool) -> Tensor:
+    """Return the text in shuffled sequences of tokens, each with one more token for the targets."""
+    tokenizer = AutoTokenizer.from_pretrained(MODEL, local_files_only=is_local, model_max_length=10**9)
+    tokens = torch.tensor(tokenizer(" ".join(" ".join(topics.values()).split())).input_ids)
+    rows = tokens.unfold(0, LENGTH + 1, LENGTH)
+    return rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))]
+
+
+def train(name: str, rows: Tensor, steps: int, rate: float) -> tuple[float, float]:
+    """Return the mean seconds of a step, and the test loss of the mean model."""
+    model = LanguageModel(is_local=True)
+    training = METHODS[name](model, partial(torch.optim.AdamW, lr=rate, fused=True))
+    assert training.optimizer
+    batches = rows[TEST_SEQUENCES + hvd.rank() :: hvd.size()]
+    start = 0.0
+    for step in range(steps):
+        if step == UNTIMED_STEPS:
+            hvd.barrier()
+            start = time.perf_counter()
+        training.optimizer.param_groups[0]["lr"] = rate * rate_factor((step + 0.5) / steps)
+        batch = batches[step % len(batches)][None]
+        training.step(cross_entropy, batch[:, :-1], batch[:, 1:])
+    training.finish()
+    hvd.barrier()
+    seconds = (time.perf_counter() - start) / (steps - UNTIMED_STEPS)
+    with hvd.averaged(model), torch.no_grad():
+        test = rows[hvd.rank() : TEST_SEQUENCES : hvd.size()]
+        loss = hvd.allreduce(cross_entropy(model(test[:, :-1]), test[:, 1:]))
+    return seconds, loss.item()
+
+
+def main() -> None:
+    """Print each method's step, the part of it beyond that of ranks which train alone, and its test loss."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--steps", type=int, default=30)
+    parser.add_argument("--lr", type=float, default=1e-4)
+    options = parser.parse_args()
+    if options.steps <= UNTIMED_STEPS:
+        LanguageModel(is_local=False)
+        sequences(is_local=False)
+        return
+    hvd.init()
+    torch.set_num_threads(1)
+    keep_freed_memory()
+    if hvd.size() == 1 or not methods.start_gloo(world.current()):
+        raise SystemExit("this benchmark needs several ranks and Gloo")
+    rows = sequences(is_local=True)
+    computation = 0.0
+    for name in METHODS:
+        seconds, loss = train(name, rows, options.steps, options.lr)
+        gc.collect()
+        computation = seconds if name == ALONE else computation
+        if hvd.rank() == 0:
+            print(f"{name:8} step {seconds:.2f} s, beyond computation {seconds - computation:.2f} s, loss {loss:.4f}")
+
+
+if __name__ == "__main__":
+    main()

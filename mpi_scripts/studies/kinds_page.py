@@ -7,12 +7,22 @@ from functools import partial
 from pathlib import Path
 
 import numpy as np
-from kinds_runs import DEFAULT, FILE, SEEDS, Run, first_run, search, stored_row
+from kinds_runs import DEFAULT, FEW_BITS, FILE, SEEDS, Run, first_run, search, stored_row
 from layout import Table, signed
 from model_kinds import HELD_OUT, KINDS, TUNING
 from results import Results, number
 
-HEADER = ["model", "optimizer", "replicas", "learning rate", "allreduce", "default (%)", "bytes"]
+HEADER = [
+    "model",
+    "optimizer",
+    "replicas",
+    "learning rate",
+    "allreduce",
+    "default (%)",
+    "bytes",
+    "few bits (%)",
+    "bytes",
+]
 
 
 def column(results: Results, run: Run, name: str) -> np.ndarray:
@@ -20,29 +30,39 @@ def column(results: Results, run: Run, name: str) -> np.ndarray:
     return np.array([number(stored_row(results, replace(run, seed=seed)), name, np.inf) for seed in SEEDS])
 
 
-def table_row(results: Results, first: Run) -> list[str]:
-    """Return allreduce's mean test loss, and the mean and the range of the default's paired differences in percent."""
-    baseline = search(first, partial(stored_row, results))
-    default = replace(baseline, algorithm=DEFAULT)
-    losses = column(results, baseline, "loss")
-    excess = 100 * (column(results, default, "loss") / losses - 1)
+def comparison(results: Results, baseline: Run, algorithm: str) -> list[str]:
+    """Return the mean and the range of an algorithm's paired differences in percent, and its part of the bytes."""
+    run = replace(baseline, algorithm=algorithm)
+    if not is_measured(results, run):
+        return ["–", "–"]
+    excess = 100 * (column(results, run, "loss") / column(results, baseline, "loss") - 1)
     mean, low, high = (signed(value, "+.1f") for value in (excess.mean(), excess.min(), excess.max()))
-    traffic = column(results, default, "bytes").sum() / column(results, baseline, "bytes").sum()
+    traffic = column(results, run, "bytes").sum() / column(results, baseline, "bytes").sum()
+    return [f"{mean} ({low} to {high})", f"{traffic:.2f}"]
+
+
+def table_row(results: Results, first: Run) -> list[str]:
+    """Return allreduce's mean test loss, and how the default compares with exact and with few-bit averages."""
+    baseline = search(first, partial(stored_row, results))
     kind = KINDS[first.kind]
     settings = [kind.title, kind.optimizer, str(first.replicas), f"{baseline.rate:g}"]
-    return [*settings, f"{losses.mean():#.3g}", f"{mean} ({low} to {high})", f"{traffic:.2f}"]
+    loss = f"{column(results, baseline, 'loss').mean():#.3g}"
+    excess, traffic = comparison(results, baseline, FEW_BITS)
+    # A second range would make the table wider than the page.
+    return [*settings, loss, *comparison(results, baseline, DEFAULT), excess.split()[0], traffic]
 
 
-def is_measured(results: Results, first: Run) -> bool:
-    """Return whether any run of the default is stored for this kind, number of replicas and schedule."""
-    wanted = (first.kind, str(first.replicas), str(first.steps), DEFAULT)
+def is_measured(results: Results, run: Run) -> bool:
+    """Return whether any run is stored for this kind, number of replicas, schedule and algorithm."""
+    wanted = (run.kind, str(run.replicas), str(run.steps), run.algorithm)
     return any((row["kind"], row["n"], row["steps"], row["algorithm"]) == wanted for row in results.rows.values())
 
 
 def half_table(results: Results, half: str) -> Table:
     """Return the table of one half, without the settings for which the default has not been measured."""
     runs = [first_run(name, n) for name, kind in KINDS.items() if kind.half == half for n in kind.replicas]
-    return [HEADER, *(table_row(results, run) for run in runs if is_measured(results, run))]
+    measured = [run for run in runs if is_measured(results, replace(run, algorithm=DEFAULT))]
+    return [HEADER, *(table_row(results, run) for run in measured)]
 
 
 def tables(folder: Path) -> dict[str, Table]:

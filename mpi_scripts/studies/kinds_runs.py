@@ -23,6 +23,8 @@ from hvd_gossip.sim import Simulator
 FILE = "kinds"
 ALLREDUCE = "allreduce"
 DEFAULT = "auto"
+FEW_BITS = "adaptive_groups:bits=auto,delay=true"
+"""What the default does between nodes."""
 SEEDS = (1, 2, 3)
 WARMUP_PART = 0.1
 TEST_BATCH_SIZE = 250

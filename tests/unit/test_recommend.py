@@ -165,7 +165,7 @@ JOB = "--parameters 60000 --compute 0.4 --link inter_node:latency=1e-4,bandwidth
         ("-n 1008 --ranks_per_node 6", "default"),
         ("-n 16", "default"),
         (f"-n 16 {JOB}1.25e6", "default"),
-        (f"-n 16 {JOB}1.25e5", "CHOCO"),
+        (f"-n 16 {JOB}1.25e5", "default"),
         (f"-n 16 {JOB}1.25e6 --slowdown 3", "AD-PSGD"),
         (f"-n 16 {JOB}1.25e6 --slowdown 1.2", "default"),
         # The link carries too few exchanges for AD-PSGD.
@@ -182,10 +182,9 @@ def test_the_default_comes_first_unless_another_method_reaches_the_same_accuracy
         make_parser().parse_args(["train", *shlex.split(method["options"])])
 
 
-def test_overlap_and_compression_are_recommended_only_between_nodes_that_need_them(capsys):
-    assert ranked_methods(capsys, *f"-n 16 {JOB}1.25e6".split())[0]["options"] == "--overlap true --compression bf16"
-    assert ranked_methods(capsys, *f"-n 16 {JOB}1.25e9".split())[0]["options"] == ""
-    assert ranked_methods(capsys, "-n", "8", "--ranks_per_node", "8")[0]["options"] == ""
+@pytest.mark.parametrize("bandwidth", ["1.25e5", "1.25e6", "1.25e9"])
+def test_the_default_needs_no_options_on_any_link(capsys, bandwidth):
+    assert ranked_methods(capsys, *f"-n 16 {JOB}{bandwidth}".split())[0]["options"] == ""
 
 
 def measured_jobs():

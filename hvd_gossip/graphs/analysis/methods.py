@@ -9,14 +9,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from hvd_gossip.graphs.analysis.cost import edge_cost, ring_allreduce_cost, schedule_cost, tree_allreduce_cost
+from hvd_gossip.graphs.analysis.cost import ring_allreduce_cost, schedule_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.recommend import TIE, Training
 from hvd_gossip.graphs.registry import schedule
 
 __all__ = ["Method", "rank_methods"]
 
-STEPS = {"default": 1.05, "AD-PSGD": 1.49, "CHOCO": 1.28}
+STEPS = {"default": 1.05, "AD-PSGD": 1.49}
 """The steps to full accuracy relative to allreduce, on the task of the study on which a method needs the most."""
+FEW_BITS = 4.5
+"""The bits per parameter that the default usually sends between nodes, with the squared gradients of Adam."""
+DELAYED_PART = 0.7
+"""The part of its averages that the default has delayed in the study. These hide behind the whole next step."""
 MEASURED_REPLICAS = 16
 """Pairs and fixed graphs need more steps as they grow, so they are not ranked for more replicas than the study has."""
 MARGIN = 1.2
@@ -62,16 +66,18 @@ def mean_seconds(training: Training, bytes_per_parameter: float | None = None) -
 
 
 def default_method(training: Training) -> Method:
-    """Return the default algorithm with its largest groups, and with overlap and 16 bits where they shorten a step."""
-    plain = training.times.in_turn(mean_seconds(training))
-    overlapped = training.times.overlapped(mean_seconds(training, min(2, training.bytes_per_parameter)))
-    if training.n > training.machine.ranks_per_node and TIE * overlapped < plain:
-        return Method("default", "--overlap true --compression bf16", overlapped, STEPS["default"])
-    return Method("default", "", plain, STEPS["default"])
+    """Return the default algorithm: with few bits between nodes, and on one node with its largest groups."""
+    times = training.times
+    if training.n <= training.machine.ranks_per_node:
+        return Method("default", "", times.in_turn(mean_seconds(training)), STEPS["default"])
+    exchange = mean_seconds(training, FEW_BITS / 8)
+    delayed = max(times.slowdown * times.compute, exchange)
+    seconds = DELAYED_PART * delayed + (1 - DELAYED_PART) * times.in_turn(exchange)
+    return Method("default", "", seconds, STEPS["default"])
 
 
 def specialized_methods(training: Training) -> Iterator[Method]:
-    """Yield AD-PSGD for a straggler, and CHOCO for links on which even 16 bits take longer than the computation."""
+    """Yield AD-PSGD for a straggler."""
     n = training.n
     if not (training.compute and 1 < n <= MEASURED_REPLICAS):
         return
@@ -83,7 +89,3 @@ def specialized_methods(training: Training) -> Iterator[Method]:
             "--data.sharding dynamic"
         )
         yield Method("AD-PSGD", options, training.times.asynchronous(pair, 1), STEPS["AD-PSGD"])
-    if n.bit_count() == 1 and mean_seconds(training, width) > training.slowdown * training.compute:
-        signs = edge_cost(schedule("hypercube", n)(0), training.parameters / 8, training.machine).seconds
-        options = "--graph hypercube --algorithm choco:compressor=sign,gamma=0.7,gain=true"
-        yield Method("CHOCO", options, training.times.in_turn(signs), STEPS["CHOCO"])

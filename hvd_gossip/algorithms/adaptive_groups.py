@@ -71,7 +71,8 @@ class AdaptiveGroups(DPSGD):
         self.delay = None if delay is None else check_flag("delay", delay, algorithm=self.name)
         if not (bits is None or is_auto(bits) or (type(bits) is int and 1 <= bits <= MAX_BITS)):
             raise ValueError(
-                f"algorithm {self.name!r}: bits must be auto or an integer from 1 to {MAX_BITS}, but got {bits!r}."
+                f"algorithm {self.name!r}: bits must be auto or an integer from 1 to {MAX_BITS}, but got {bits!r}. "
+                "Leave it out for exact averages."
             )
         self.bits = bits
         self.capabilities = Capabilities(overlaps_forward=True, supports_groups=False, averages_every_step=True)

@@ -18,7 +18,8 @@ def describe_method(algorithm: Algorithm, optimizer: torch.optim.Optimizer, feed
     """Return the start-up line of an algorithm that is measured."""
     clauses = [f"algorithm {algorithm.name}"]
     if feedback.bits:
-        clauses[0] += ", with a few bits per parameter"
+        bits = getattr(algorithm, "bits", None)
+        clauses[0] += f", with {bits}-bit averages" if isinstance(bits, int) else ", with a few bits per parameter"
     clauses.append(describe_gain(optimizer) if algorithm.uses_gain else "updates are not scaled")
     if feedback.may_delay:
         options = "bits=auto,delay=false" if feedback.bits else "delay=false"

@@ -41,6 +41,8 @@ from hvd_gossip.utils.option_checks import check_integer, check_number, check_ra
 __all__ = ["DiLoCo", "NoLoCo"]
 
 PACKED_BITS = 4
+CHECKSUMS = 32_749
+"""A prime that is small enough for exact sums of squares."""
 TRIED_ROUNDS, MAX_GROWTH = 200, 2.0
 """Replicas drift apart if their disagreement grows so many times in the second half of so many rounds."""
 
@@ -162,6 +164,8 @@ class DiLoCo(OuterOptimizer):
         self.compression = compression
 
     def _start_average(self, mixer: Mixer, state: State) -> None:
+        if self.compression != "none":
+            equalize(mixer, [*state.outer, *state.momentum])
         if self.compression == "int4":
             start_packed_average(mixer, state)
             return
@@ -176,6 +180,18 @@ class DiLoCo(OuterOptimizer):
         changes = (a.sub_(theta) for a, theta in zip(state.pending_average, state.outer, strict=True))
         rounded = [d if d.is_complex() else round_to(d, sent_dtype(d.dtype, dtype)) for d in changes]
         average_later(mixer, Average(rounded, is_global=True), add_outer)
+
+
+def equalize(mixer: Mixer, vectors: Buffers) -> None:
+    """Replace vectors by their means if they differ between replicas, which a mean of changes would never repair."""
+    sums = [real_rows(vector).view(torch.int32).sum(-1, dtype=torch.int32).cpu() for vector in vectors]
+    checksum = (torch.stack(sums).sum(0) % CHECKSUMS).double()
+    moments = torch.stack([checksum, checksum.square()], dim=-1)
+    mixer.allreduce_mean([moments])
+    mean, mean_square = moments.flatten()[:2].tolist()
+    # The variance of integers that differ is at least about 1/n.
+    if mean_square - mean**2 > 0.25 / mixer.size:
+        mixer.allreduce_mean(vectors)
 
 
 def start_packed_average(mixer: Mixer, state: State) -> None:

@@ -135,6 +135,15 @@ def test_diloco_with_four_bits_trains_as_with_all_of_them():
     assert rounded.traffic.bytes == pytest.approx(exact.traffic.bytes * 4.25 / 64, rel=0.05)
 
 
+@pytest.mark.parametrize("options", ["compression=int4", "compression=bf16", "compression=int4,delay=1"])
+def test_compressed_diloco_unites_replicas_that_start_apart(options):
+    sim = Simulator(build_model(), 3, SGD, loss, algorithm=f"diloco:period=4,{options}")
+    sim.stack.parameters["2.bias"][1] += 0.5
+    for step in range(4 + sim.algorithm.delay):
+        sim.step(batch(step, 3))
+    assert (sim.buffers[0] == sim.buffers[0][0]).all()
+
+
 @pytest.mark.parametrize("bits", ["0", "9", "2.5", "true", "few"])
 def test_other_numbers_of_bits_are_refused(bits):
     with pytest.raises(ValueError, match="bits must be auto or an integer from 1 to 8"):

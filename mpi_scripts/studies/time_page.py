@@ -11,6 +11,7 @@ from layout import Table
 from time_design import (
     ALONE,
     CONDITIONS,
+    DEFAULT,
     EQUAL,
     HOSTS,
     METHODS,
@@ -21,6 +22,7 @@ from time_design import (
     MissingRunsError,
     Run,
     chosen,
+    conditions_of,
     modeled_step,
     parameter_shapes,
     score,
@@ -63,14 +65,15 @@ def control_text(study: Study, task: str) -> str:
 def ratios_table(study: Study) -> Table:
     """Return our ratios to the fastest rival, with the range over seeds, and to the best limit of any rival."""
     table = [["condition", "our method", "task", "fastest rival", "ratio (range)", "ratio to the limit"]]
-    for condition, name in OURS.items():
+    cases = [(condition, DEFAULT) for condition in conditions_of(DEFAULT)] + list(OURS.items())
+    for condition, name in cases:
         for task in TASKS:
             times = study.times(task, condition)
             ours = times[name]
             rival = fastest_rival(times)
             limit = min(physical_limit(times[other].run, condition) for other in RIVALS)
             spread = f"{min(ours.seconds) / rival.mean:.2f} to {max(ours.seconds) / rival.mean:.2f}"
-            ratio = f"{ours.mean / rival.mean:.2f} ({spread})"
+            ratio = f"{ours.mean / rival.mean:.2f} ({spread if len(ours.seconds) > 1 else 'one seed'})"
             table.append([condition, name, task, rival.run.name, ratio, f"{ours.mean / limit:.2f}"])
     return table
 

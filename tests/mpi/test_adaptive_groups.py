@@ -144,7 +144,7 @@ def test_the_first_step_names_the_method_once(caplog):
     Script().train(range(3))
     lines = caplog.messages
     assert len(lines) == (hvd.rank() == 0 and hvd.size() > 1)
-    assert all('adaptive_groups (algorithm="dpsgd" gives' in line and "AdamW are scaled" in line for line in lines)
+    assert all("algorithm adaptive_groups; updates of AdamW are scaled" in line for line in lines)
 
 
 def test_a_state_of_the_previous_default_continues_with_it_also_after_another_save():

@@ -59,11 +59,13 @@ def test_overlap_changes_no_bit_and_the_average_is_in_progress_between_steps(opt
     [
         ("auto", True, True, True),
         ("auto", True, False, False),
-        ("auto", False, True, False),
+        ("auto", False, True, True),
+        ("adaptive_groups", True, True, True),
+        ("adaptive_groups", False, True, False),
         ("adaptive_groups:delay=false", True, True, False),
     ],
 )
-def test_averages_are_delayed_by_default_only_with_overlap_between_nodes(
+def test_averages_are_delayed_by_default_only_between_nodes_with_few_bits_or_overlap(
     algorithm, overlap, has_nodes, delays, monkeypatch, caplog
 ):
     monkeypatch.setattr(world.World, "spans_nodes", has_nodes)

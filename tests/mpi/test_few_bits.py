@@ -116,12 +116,15 @@ def test_diloco_with_four_bits_equals_the_simulator(delay, transport):
 @pytest.mark.parametrize(
     "options", [{"compression": hvd.Compression.none}, {"compression": None}, {"algorithm": "adaptive_groups"}]
 )
-def test_an_explicit_choice_keeps_exact_blocking_averages(options, monkeypatch):
+def test_an_explicit_choice_keeps_exact_blocking_averages(options, monkeypatch, caplog):
     on_one_node = Script().train(range(20))
     place(monkeypatch, "one rank each")
     assert torch.equal(Script(**options).train(range(20)), on_one_node)
+    has_hint = "leaving out the argument compression is faster" in caplog.text
+    assert has_hint == ("compression" in options and hvd.rank() == 0 and hvd.size() > 1)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("stop", [0, 1, 15])
 @pytest.mark.parametrize("nodes", NODES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

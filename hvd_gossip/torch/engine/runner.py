@@ -389,8 +389,11 @@ class OptimizerRunner(Runner):
 
     def _end_rounding(self) -> None:
         """Remove what few-bit averages have left of the replicas' differences, which a frozen parameter would keep."""
-        if self._rank_feedback and self._rank_feedback.anchor.vectors:
-            self._rank_feedback.anchor.reset()
+        if self._rank_feedback is None:
+            return
+        has_rounded = bool(self._rank_feedback.anchor.vectors)
+        self._rank_feedback.anchor.reset()
+        if has_rounded:
             with self.parameters.following_average(), self.flat as x:
                 self.mixer.allreduce_mean(x)
 

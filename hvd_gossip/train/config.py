@@ -286,8 +286,11 @@ def unflatten(options: dict[str, Any]) -> dict[str, Any]:
 def stored(options: dict[str, Any]) -> dict[str, Any]:
     """Return dotted names and values that any release has stored, in today's words, with the options added since."""
     defaults = {name: value for name, value in flat(nested(TrainConfig())).items() if name not in ALWAYS_STORED}
-    values = stored_options(options, defaults)
-    # Few bits are stored as an option of the algorithm, so nothing else is left for "auto" to choose.
+    return with_plain_compression(stored_options(options, defaults))
+
+
+def with_plain_compression(values: dict[str, Any]) -> dict[str, Any]:
+    """Replace the compression "auto" by "none"; a run stores few bits as an option of its algorithm."""
     return values | {"compression": "none"} if values.get("compression") == AUTO else values
 
 
@@ -298,8 +301,12 @@ def identity(config: TrainConfig) -> dict[str, Any]:
 
 def differences(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     """Return the forbidden differences of two flat configurations, each as text."""
+    before = with_plain_compression(old)
+    after = with_plain_compression(new)
     names = sorted((old.keys() | new.keys()) - set(RESUMABLE_OPTIONS))
-    return [f"{name}: {old.get(name)!r}, now {new.get(name)!r}" for name in names if old.get(name) != new.get(name)]
+    return [
+        f"{name}: {old.get(name)!r}, now {new.get(name)!r}" for name in names if before.get(name) != after.get(name)
+    ]
 
 
 keep_old_names(__name__)

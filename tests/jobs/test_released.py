@@ -82,6 +82,15 @@ def test_a_script_continues_its_stored_states_of_the_default(run, wrapper, toler
         assert found["parameters"] == pytest.approx(then["parameters"], abs=tolerance)
 
 
+def test_a_script_continues_its_stored_few_bit_averages(run):
+    folder = ROOT / "tests/released/stored_ac6d12b"
+    expected = json.loads((folder / "expected.json").read_text())["script"]
+    job = run(4, folder / "script.py", folder / "script").check()
+    for found, then in zip(json.loads(job.out), expected, strict=True):
+        assert found["losses"] == pytest.approx(then["losses"], abs=1e-4)
+        assert found["parameters"] == pytest.approx(then["parameters"], abs=1e-4)
+
+
 @with_and_without_sharing
 def test_a_sharded_script_continues_its_stored_replicas(run, wrapper, tolerance):
     folder = ROOT / "tests/released/stored_2d6ca6c"

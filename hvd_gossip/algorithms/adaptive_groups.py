@@ -88,9 +88,8 @@ class AdaptiveGroups(DPSGD):
         """
         may_delay = prefers_delay if self.delay is None else self.delay
         bits = self.bits if isinstance(self.bits, int) else None
-        controller = BitController(mixer.schedule.sizes, self.tolerance, self.max_period, may_delay, bits)
-        controller.nodes = mixer.schedule.nodes
-        return controller
+        cycle = mixer.schedule
+        return BitController(cycle.sizes, self.tolerance, self.max_period, may_delay, bits, cycle.nodes)
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         feedback = local.feedback
@@ -104,6 +103,8 @@ class AdaptiveGroups(DPSGD):
             mixer = anchored = AnchoredMixer(mixer, feedback.anchor, controller.bits, controller.nodes)
 
         # 1. Take the averages of squares and parameters that the last step has delayed, and correct the momentum.
+        if feedback.has_delayed_squares:
+            feedback.take_delayed_squares(local.blocks())
         if delayed := controller.delayed_groups:
             feedback.prepare_delayed_average(local.blocks(), momentum_share(controller, delayed, feedback.size))
             if anchored:
@@ -125,12 +126,14 @@ class AdaptiveGroups(DPSGD):
         # 3. Update. Around the optimizer's step, the loop shares the second moments, samples and applies the gain.
         local.update()
 
-        # 4. Average now or later. With a period above 1, some steps do neither.
+        # 4. Average now or later. With a period above 1, some steps do neither. Delayed squares come last, so that
+        #    they do not hold up a blocking average.
         if averages_now:
             mix_last(mixer, x)
         elif controller.delays:
             # At the end of the step, `Controller.count_step` records these groups as `delayed_groups`.
             mix_early(mixer, Average(x))
+        feedback.start_delayed_squares()
 
         # 5. Correct the momentum. With overlap, the average arrives only in the next forward pass.
         if changes_x:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -143,9 +143,8 @@ class Simulator(Runner):
         controller, alternative = build_controllers(
             method, self.mixer, spans_nodes=self._spans_nodes, overlap=self._overlap, is_automatic=self._is_automatic
         )
-        feedback = Feedback(self.n, SimulatedMeans(self.n), method, controller)
-        feedback.alternative = alternative
-        feedback.anchor.gaps = self.stack.layout.gaps()
+        feedback = Feedback(self.n, SimulatedMeans(self.n), method, controller, alternative)
+        feedback.anchor.gaps = cache(self.stack.layout.gaps)
         return feedback
 
     @property

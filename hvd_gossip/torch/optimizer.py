@@ -214,8 +214,9 @@ def DistributedOptimizer(
         # From here on, this rank only deals with the ranks that hold the same shard.
         ranks = sharding.peers
     overlaps = overlap is not None
-    mixers = MixerBuilder(ranks, method, graph, allreduce_backend, dtype, group_size, overlaps, transport, is_default)
-    mixers.chooses_compression = chooses_compression
+    mixers = MixerBuilder(
+        ranks, method, graph, allreduce_backend, dtype, group_size, overlaps, transport, is_default, chooses_compression
+    )
     make_way_for(optimizer, ranks)
     resources = Resources(ranks)
 

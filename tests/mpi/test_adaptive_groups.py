@@ -27,8 +27,10 @@ def _started():
 class Script:
     """A model and its distributed optimizer."""
 
+    build_model = staticmethod(build_model)
+
     def __init__(self, name="adamw", overlap=False, parts=False, dtype=torch.float64, **options):
-        self.model, self.dtype = build_model(dtype), dtype
+        self.model, self.dtype = self.build_model(dtype), dtype
         options |= {"overlap": self.model} if overlap else {}
         options |= {"parts": list(self.model)} if parts else {}
         self.optimizer = hvd.DistributedOptimizer(OPTIMIZERS[name](self.model.parameters()), **options)

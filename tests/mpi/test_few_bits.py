@@ -1,6 +1,5 @@
 """Few-bit averages on ranks: the simulator's values on any nodes, resuming, and the script's writes."""
 
-import copy
 from functools import partial
 
 import pytest
@@ -10,11 +9,14 @@ from pretended_gpu import Streams, strict_groups
 from torch import nn
 
 from hvd_gossip import torch as hvd
+from hvd_gossip.algorithms.feedback import bit_controller
 from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.mixing import packed_means
 from hvd_gossip.sim import Simulator
+
+from . import test_adaptive_groups as adaptive
 
 FEW_BITS = "adaptive_groups:bits=auto,delay=true"
 NODES = {"one rank each": [0, 1, 2, 3, 4, 5, 6], "pairs": [0, 0, 2, 2, 4, 4, 6], "unequal": [0, 1, 0, 0, 1, 5, 6]}
@@ -28,9 +30,12 @@ def _started():
     hvd.shutdown()
 
 
-@pytest.fixture
-def always_delayed(monkeypatch):
-    monkeypatch.setattr(Controller, "_max_run", property(lambda c: UNLIMITED_RUN * bool(c.state.round and c.may_delay)))
+@pytest.fixture(params=["all delayed", "squares delayed"])
+def delays(request, monkeypatch):
+    """From the second step on, delay both averages, or only that of the squares."""
+    run = UNLIMITED_RUN * (request.param == "all delayed")
+    monkeypatch.setattr(Controller, "_max_run", property(lambda c: run * bool(c.state.round and c.may_delay)))
+    monkeypatch.setattr(bit_controller, "BLOCKING_ROUNDS", 1)
 
 
 def place(monkeypatch, name):
@@ -47,33 +52,19 @@ def build_model(dtype=torch.float64, seed=3):
     return nn.Sequential(nn.Linear(5, 101), nn.Tanh(), nn.Linear(101, 2)).to(dtype)
 
 
-class Script:
-    def __init__(self, name="adamw", dtype=torch.float64, overlap=False, **options):
-        self.model = build_model(dtype)
-        self.dtype = dtype
-        options |= {"overlap": self.model} if overlap else {}
-        self.optimizer = hvd.DistributedOptimizer(OPTIMIZERS[name](self.model.parameters()), **options)
-        self.feedback = self.optimizer.gossip.feedback
+class Script(adaptive.Script):
+    build_model = staticmethod(build_model)
+
+    @property
+    def feedback(self):
+        return self.gossip.feedback
 
     def backward(self, step):
         self.optimizer.zero_grad()
-        loss(self.model, *(part[hvd.rank()] for part in batch(step, hvd.size(), self.dtype))).backward()
-
-    def train(self, steps):
-        for step in steps:
-            self.backward(step)
-            self.optimizer.step()
-        return flat(self.model)
+        self.loss(step).backward()
 
     def set_rate(self, rate):
         self.optimizer.param_groups[0]["lr"] = rate
-
-    def save(self):
-        return copy.deepcopy((self.model.state_dict(), self.optimizer.state_dict()))
-
-    def load(self, saved):
-        self.model.load_state_dict(saved[0])
-        self.optimizer.load_state_dict(copy.deepcopy(saved[1]))
 
     def check_anchors(self):
         anchors = hvd.allgather(self.feedback.anchor.vectors[0][None])
@@ -129,7 +120,7 @@ def test_an_explicit_choice_keeps_exact_blocking_averages(options, monkeypatch, 
 @pytest.mark.parametrize("nodes", NODES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("transport", ["mpi", "gloo"])
-def test_a_resumed_script_is_equal_bit_for_bit(stop, nodes, dtype, transport, monkeypatch, always_delayed):
+def test_a_resumed_script_is_equal_bit_for_bit(stop, nodes, dtype, transport, monkeypatch, delays):
     place(monkeypatch, nodes)
     build = partial(Script, dtype=dtype, transport=transport)
     expected = build().train(range(30))
@@ -160,7 +151,7 @@ def test_a_stored_run_keeps_its_method(has_few_bits, monkeypatch):
 @SEVERAL
 @pytest.mark.parametrize("route", ["rank 0 alone", "broadcast", "all load that of rank 0"])
 @pytest.mark.parametrize("steps_before", [0, 5])
-def test_the_anchors_agree_however_a_state_is_loaded(route, steps_before, always_delayed):
+def test_the_anchors_agree_however_a_state_is_loaded(route, steps_before, delays):
     first = Script(algorithm=FEW_BITS)
     first.train(range(20))
     saved = hvd.broadcast_object(first.save())
@@ -178,7 +169,7 @@ def test_the_anchors_agree_however_a_state_is_loaded(route, steps_before, always
 
 @SEVERAL
 @pytest.mark.parametrize("algorithm", [FEW_BITS, "adaptive_groups:bits=2"])
-def test_loaded_weights_are_not_rounded(algorithm, always_delayed):
+def test_loaded_weights_are_not_rounded(algorithm, delays):
     script = Script("sgd", algorithm=algorithm)
     script.train(range(10))
     other = build_model(seed=4)
@@ -193,7 +184,7 @@ def test_loaded_weights_are_not_rounded(algorithm, always_delayed):
 @SEVERAL
 @pytest.mark.parametrize("steps_with_nan", [1, 12])
 @pytest.mark.parametrize("loads_state", [False, True])
-def test_training_goes_on_after_a_rollback(steps_with_nan, loads_state, always_delayed):
+def test_training_goes_on_after_a_rollback(steps_with_nan, loads_state, delays):
     script = Script("sgd", algorithm=FEW_BITS)
     script.optimizer.gossip.warns_of_nan = False
     script.optimizer.param_groups[0]["momentum"] = 0.9 * loads_state
@@ -214,7 +205,7 @@ def test_training_goes_on_after_a_rollback(steps_with_nan, loads_state, always_d
 
 
 @SEVERAL
-def test_clamping_after_each_step_needs_no_exact_average(always_delayed):
+def test_clamping_after_each_step_needs_no_exact_average(delays):
     script = Script(algorithm=FEW_BITS)
     for step in range(30):
         with torch.no_grad():
@@ -224,7 +215,7 @@ def test_clamping_after_each_step_needs_no_exact_average(always_delayed):
 
 
 @SEVERAL
-def test_a_frozen_layer_ends_equal_on_all_ranks(always_delayed):
+def test_a_frozen_layer_ends_equal_on_all_ranks(delays):
     script = Script(algorithm=FEW_BITS)
     script.train(range(10))
     script.model[0].requires_grad_(False)
@@ -235,7 +226,7 @@ def test_a_frozen_layer_ends_equal_on_all_ranks(always_delayed):
 
 
 @SEVERAL
-def test_ranks_that_have_joined_take_part(always_delayed):
+def test_ranks_that_have_joined_take_part(delays):
     script = Script(algorithm=FEW_BITS)
     script.train(range(8 + 3 * hvd.rank()))
     hvd.join()
@@ -247,7 +238,7 @@ def test_ranks_that_have_joined_take_part(always_delayed):
 @SEVERAL
 @pytest.mark.parametrize("nodes", NODES)
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_the_host_does_not_wait_for_the_gpu(nodes, name, monkeypatch, always_delayed):
+def test_the_host_does_not_wait_for_the_gpu(nodes, name, monkeypatch, delays):
     place(monkeypatch, nodes)
     expected = Script(name, dtype=torch.float32).train(range(8))
     streams = Streams(monkeypatch)

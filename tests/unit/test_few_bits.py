@@ -10,7 +10,7 @@ from torch import nn
 
 from hvd_gossip.algorithms import algorithm
 from hvd_gossip.algorithms.feedback.anchor import AnchoredMixer
-from hvd_gossip.algorithms.feedback.bit_controller import LADDER, BitController
+from hvd_gossip.algorithms.feedback.bit_controller import BLOCKING_ROUNDS, LADDER, BitController
 from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.mixing.kernels.packed_differences import hadamard, signs
@@ -125,6 +125,33 @@ def test_the_bits_follow_the_excess_loss():
         for _ in range(20):
             controller.observe(controller.level, excess_with_two_bits * 4.0 ** (2 - controller.bits), 5.0, 1)
         assert controller.bits == expected
+
+
+@pytest.mark.parametrize(("bits", "expected"), [(None, [2, 1, 1, 2]), (2, [2, 2, 2, 2])])
+def test_one_bit_needs_an_unlimited_run_far_below_the_limit(bits, expected):
+    controller = BitController([16], tolerance=0.01, may_delay=True, bits=bits)
+    controller.count_step()
+    controller.state.max_run = UNLIMITED_RUN
+    found = []
+    for excess in (0.005, 0.002, 0.005, 0.02):
+        for _ in range(4):
+            controller.observe(controller.level, excess, 5.0, 1, run=20)
+        found.append(controller.bits)
+    assert found == expected
+    assert controller.delays
+
+
+@pytest.mark.parametrize("delay", [False, True])
+def test_blocking_steps_delay_their_squares_after_the_first_ones(delay, monkeypatch):
+    monkeypatch.setattr(Controller, "_max_run", 0)
+    sim = Simulator(build_model(), 4, torch.optim.AdamW, loss, algorithm=f"adaptive_groups:bits=4,delay={delay}")
+    for step in range(BLOCKING_ROUNDS + 5):
+        sim.step(batch(step, 4))
+        assert sim.feedback.has_delayed_squares == (delay and step >= BLOCKING_ROUNDS)
+    sim.feedback.take_delayed_squares(sim.optimizers.blocks())
+    for state in sim.optimizer.state.values():
+        moments = state["exp_avg_sq"]
+        torch.testing.assert_close(moments, moments.mean(0).expand_as(moments), rtol=0.1, atol=0)
 
 
 def test_diloco_with_four_bits_trains_as_with_all_of_them():

@@ -16,7 +16,7 @@ Source: Koloskova et al., Decentralized Stochastic Optimization and Gossip Algor
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -54,13 +54,14 @@ class Anchor:
         delayed: the average that the last step has left to the next one, or None.
         has_jumped: for each local replica, whether it stays out of the averages until the next exact one.
         wants_exact: whether the last measurement has reported a jump.
-        gaps: the positions between the parameters in each buffer. A checkpoint omits them, so they have to stay zero.
+        gaps: returns the positions between the parameters in each buffer. A checkpoint omits them, so they have to
+            stay zero.
     """
 
     has_jumped: Tensor
 
     def __init__(self) -> None:
-        self.gaps: Sequence[Tensor] = ()
+        self.gaps: Callable[[], Sequence[Tensor]] = tuple
         self.restarts = 0
         self.reset()
 
@@ -114,6 +115,7 @@ class Anchor:
                 self.vectors.append(first.to(anchor_dtype(buffer), copy=True).nan_to_num_(0.0, 0.0, 0.0))
         self.restarts += 1
         self.leftovers = {}
+        # This step's measurement still reports `has_jumped`, so that averages stay exact while the jumps go on.
         self._jumps = None
 
     def state_dict(self) -> dict[str, Any] | None:
@@ -220,7 +222,7 @@ class AnchoredMixer(DelegatingMixer):
             common = mean if mean.dim() == 1 else mean[0]
             takes_part = ~anchor.has_jumped.to(device)
             apply_differences(real_rows(buffer), vector, sent.to(device), common.to(device), bits, takes_part)
-        for buffer, gaps in zip(x, anchor.gaps, strict=False):
+        for buffer, gaps in zip(x, anchor.gaps(), strict=False):
             buffer.index_fill_(-1, gaps, 0)
 
 

@@ -20,6 +20,11 @@ MAX_BITS_FOR_ONE = 2
 EARLY_ROUNDS = 200
 """In so many averages they have two bits in any case. Gradients differ most in size early in training, and one bit cost
 schedules of about 100 steps 2 % of their loss."""
+BLOCKING_ROUNDS = 30
+"""After so many averages, one step weighs little in a second moment, and blocking steps delay their squares too."""
+ONE_BIT_RATIO = 0.25
+"""An unlimited run goes down to one bit below this part of the limit, and back above the limit. One bit about doubles
+the excess loss of a delay, and diverges with blocking averages at high learning rates."""
 
 
 class BitController(Controller):
@@ -31,6 +36,7 @@ class BitController(Controller):
         max_period: the most steps from one average to the next.
         may_delay: whether an average may arrive after the next gradient has been computed.
         bits: a fixed number of bits, or None to choose it.
+        nodes: the node of each replica, or nothing if each replica counts as a node.
     """
 
     rounds = True
@@ -42,7 +48,9 @@ class BitController(Controller):
         max_period: int = 1,
         may_delay: bool = False,
         bits: int | None = None,
+        nodes: tuple[int, ...] = (),
     ) -> None:
+        self.nodes = nodes
         self._ladder = LADDER if bits is None else (bits,)
         super().__init__(sizes, tolerance, max_period, may_delay)
 
@@ -58,20 +66,36 @@ class BitController(Controller):
 
     @property
     def bits(self) -> int:
+        if self.state.has_one_bit and self._may_use_one_bit:
+            return 1
         return self._bits_of(self.level)
 
     @property
+    def _may_use_one_bit(self) -> bool:
+        is_automatic = len(self._ladder) > 1
+        return is_automatic and self._max_run >= UNLIMITED_RUN and self.level == 0 and self._max_period == 1
+
+    @property
     def square_bits(self) -> int:
-        return 1 if self.bits <= MAX_BITS_FOR_ONE and self.state.round >= EARLY_ROUNDS else 2
+        is_one_enough = self.bits <= MAX_BITS_FOR_ONE and self.state.round >= EARLY_ROUNDS
+        return 1 if is_one_enough else super().square_bits
+
+    @property
+    def delays_squares(self) -> bool:
+        return self.delays or (self.may_delay and self.state.round >= BLOCKING_ROUNDS)
 
     @property
     def lets_ranks_drift(self) -> bool:
         return self._max_run >= UNLIMITED_RUN
 
     @property
+    def _rounding_weight(self) -> float:
+        return max(1.0, self.group_size / FEW_REPLICAS) ** 0.5
+
+    @property
     def _weight(self) -> float:
         is_due_to_rounding = self.level >= 0 and not self._max_run
-        return max(1.0, self.group_size / FEW_REPLICAS) ** 0.5 if is_due_to_rounding else 1.0
+        return self._rounding_weight if is_due_to_rounding else 1.0
 
     def _spread(self, level: int) -> float:
         rounding = ROUNDING_SPREAD * 4.0 ** -self._bits_of(level)
@@ -89,6 +113,8 @@ class BitController(Controller):
             self.state.level = level - 1
 
     def _switch_delay(self, ratio: float) -> bool:
+        threshold = 1.0 if self.state.has_one_bit else ONE_BIT_RATIO
+        self.state.has_one_bit = self._may_use_one_bit and ratio * self._rounding_weight < threshold
         if self._max_run:
             if ratio <= DELAY_WEIGHT or self.level < 0:
                 return False

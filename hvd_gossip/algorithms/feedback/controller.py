@@ -13,6 +13,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
+from hvd_gossip.mixing.kernels import packed_squares
+
 __all__ = ["Controller", "ControllerState", "Groups"]
 
 WINDOW = 4
@@ -67,6 +69,7 @@ class ControllerState:
         max_run: the most that may be delayed in a row.
         first_ratio: the last excess loss after a single delayed average, as a multiple of the limit.
         loss: the recent magnitude of the loss, or 0 if it is not known.
+        has_one_bit: whether the few-bit averages of an unlimited run send a single bit.
     """
 
     level: int = 0
@@ -80,6 +83,7 @@ class ControllerState:
     max_run: int = 0
     first_ratio: float = 0.0
     loss: float = 0.0
+    has_one_bit: bool = False
 
 
 class Controller:
@@ -131,7 +135,12 @@ class Controller:
     @property
     def square_bits(self) -> int:
         """The number of bits of this step's squared gradients."""
-        return 2
+        return packed_squares.BITS
+
+    @property
+    def delays_squares(self) -> bool:
+        """Whether this step leaves the mean of its squared gradients to the next step, if the optimizer allows it."""
+        return self.delays
 
     @property
     def level(self) -> int:

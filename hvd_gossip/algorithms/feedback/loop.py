@@ -141,7 +141,8 @@ class Feedback:
 
     A runner calls `before_update` and `after_update` around each optimizer's step, and finally `end_step`. That is all
     that the gain needs. An algorithm that corrects the momentum also calls `prepare_average` before the update, or
-    `prepare_delayed_average` before a delayed average, and `correct_momentum` once the average has arrived.
+    `prepare_delayed_average` before a delayed average, and `correct_momentum` once the average has arrived. If its
+    controller may delay, it begins a step with `take_delayed_squares` and ends it with `start_delayed_squares`.
 
     Args:
         size: the number of replicas.
@@ -149,10 +150,10 @@ class Feedback:
         algorithm: determines whether the gain is used and whether the replicas run asynchronously. If they do, each
             measurement is used when it arrives, and the next measurement starts only then.
         controller: the controller that chooses the groups, or None to apply only the gain.
+        alternative: another kind of controller, which takes over if a state of its kind is loaded, or None.
 
     Attributes:
         anchor: the state of few-bit averages.
-        alternative: another kind of controller, which takes over if a state of its kind is loaded, or None.
         traffic: the data that one rank has sent for measurements.
         trained_ids: the ids of the averaged parameters, if these differ from the parameters that require a gradient.
         is_coupled: whether all replicas update the same parameters in each step, and share their second moments.
@@ -162,12 +163,19 @@ class Feedback:
 
     mixer: Mixer
 
-    def __init__(self, size: int, means: BackgroundMeans, algorithm: Method, controller: Controller | None) -> None:
+    def __init__(
+        self,
+        size: int,
+        means: BackgroundMeans,
+        algorithm: Method,
+        controller: Controller | None,
+        alternative: Controller | None = None,
+    ) -> None:
         self.size = size
         self.means = means
         self.controller = controller
         self._preferred = controller
-        self.alternative: Controller | None = None
+        self._alternative = alternative
         self.anchor = Anchor()
         self.state = FeedbackState()
         self.gains = Gains()
@@ -231,6 +239,11 @@ class Feedback:
         return bool(self.controller and self.controller.state.delayed)
 
     @property
+    def has_delayed_squares(self) -> bool:
+        """Whether the mean of the last step's squared gradients arrives only in the next step."""
+        return self._second_moments.delayed is not None
+
+    @property
     def is_measured(self) -> bool:
         """Whether this step is measured."""
         if self.controller and self.controller.ends_run:
@@ -241,11 +254,17 @@ class Feedback:
         """Let the next update remember its result, so that this share of the following average can be fed back."""
         self._share = share
 
-    def prepare_delayed_average(self, blocks: Iterable[Block], share: float) -> None:
-        """Take the delayed mean of the squares, and remember the parameters before their delayed average."""
-        blocks = list(blocks)
+    def start_delayed_squares(self) -> None:
+        """Start the mean of this step's squared gradients, if it is delayed."""
+        self._second_moments.start_delayed(self.mixer)
+
+    def take_delayed_squares(self, blocks: Iterable[Block]) -> None:
+        """Add the delayed mean of the last step's squared gradients to the second moments."""
         self._second_moments.nodes = self.controller.nodes if self.controller else ()
-        self._second_moments.take_delayed(blocks, self.mixer)
+        self._second_moments.take_delayed(list(blocks), self.mixer)
+
+    def prepare_delayed_average(self, blocks: Iterable[Block], share: float) -> None:
+        """Remember the parameters before their delayed average."""
         for block, (optimizer, rows) in enumerate(blocks):
             trained = trained_parameters(optimizer, self.trained_ids)
             if not trained:
@@ -271,7 +290,7 @@ class Feedback:
             if self.controller:
                 self._second_moments.bits = self.controller.square_bits
                 self._second_moments.nodes = self.controller.nodes
-            delays = bool(self.controller and self.controller.delays)
+            delays = bool(self.controller and self.controller.delays_squares)
             delays = delays and optimizer_kinds.may_delay_second_moments(blocks[0].optimizer)
             self._second_moments.share(blocks, trained, self.mixer, delays, skips)
 
@@ -490,7 +509,7 @@ class Feedback:
 
     def resize(self, size: int, means: BackgroundMeans, cycle: GroupCycle | None) -> None:
         """Go on with another number of replicas, which can form these groups; measurements begin anew."""
-        for controller in (self._preferred, self.alternative):
+        for controller in (self._preferred, self._alternative):
             if controller and cycle:
                 controller.sizes = cycle.sizes
                 controller.nodes = cycle.nodes if controller.rounds else ()
@@ -530,7 +549,7 @@ class Feedback:
         self.clipping = Clipping(**state["clipping"])
         if self._preferred:
             continues = self._preferred.continues(state["controller"])
-            self.controller = self._preferred if continues else self.alternative or self._preferred
+            self.controller = self._preferred if continues else self._alternative or self._preferred
             self.controller.load_state_dict(state["controller"])
         if partial := state["partial"]:
             self._started = partial["number"]

@@ -82,7 +82,7 @@ class SecondMoments:
             blocks: the optimizers.
             trained: the parameters of each optimizer, which are the same on all replicas.
             mixer: takes the mean.
-            delays: whether the mean is left to `take_delayed` in the next step.
+            delays: whether the mean is left to `start_delayed`, and to `take_delayed` in the next step.
             skips: whether this replica takes no step, because its gradients have overflowed.
         """
         squares = self._squares_for(blocks, [[t.parameter for t in members] for members in trained])
@@ -92,7 +92,6 @@ class SecondMoments:
         margin = max(MARGINS[t.parameter.dtype.to_real()] for t in trained[0])
         if delays:
             self.delayed = [t.position for t in trained[0]], packed
-            mix_early(mixer, Average(packed, is_global=True))
             differences = squares.differences(None, max(KEPT_PART / self.size, margin))
         else:
             mixer.allreduce_mean(packed)
@@ -127,6 +126,11 @@ class SecondMoments:
                 real(moment).abs_()
         self._added = []
         self._later = {}
+
+    def start_delayed(self, mixer: Mixer) -> None:
+        """Start the mean that this step leaves to the next one, if there is one."""
+        if self.delayed is not None:
+            mix_early(mixer, Average(self.delayed[1], is_global=True))
 
     def take_delayed(self, blocks: Sequence[Block], mixer: Mixer) -> None:
         """Add the mean square that the last step has left to this one."""

@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -25,6 +25,7 @@ from hvd_gossip.comm.transport.votes import Votes
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.torch.engine.missing_gradients import MissingGradients
 from hvd_gossip.torch.engine.non_finite import gradients_of, loss_scale
+from hvd_gossip.torch.engine.parameters import OptimizerParameters
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import (
@@ -52,11 +53,19 @@ class RankFeedback(Feedback):
         guard: is given every call that needs other ranks.
         algorithm: what is run; the ranks of an asynchronous one have no state in common.
         controller: None to apply only the gain.
+        alternative: the controller that continues a loaded state of another kind, or None.
     """
 
-    def __init__(self, world: World, guard: Guard, algorithm: Algorithm, controller: Controller | None) -> None:
+    def __init__(
+        self,
+        world: World,
+        guard: Guard,
+        algorithm: Algorithm,
+        controller: Controller | None,
+        alternative: Controller | None = None,
+    ) -> None:
         self._world = world
-        super().__init__(world.size, self._connect(guard), algorithm, controller)
+        super().__init__(world.size, self._connect(guard), algorithm, controller, alternative)
         self._loaded: Mapping[str, Any] | None = None
         self._detector = ClippingDetector()
         self._norm_before: Tensor | None = None
@@ -78,6 +87,17 @@ class RankFeedback(Feedback):
         """Go on with the ranks that are left, which all call this."""
         self.resize(self._world.size, self._connect(guard), GroupCycle(self._world.nodes()))
 
+    def follow(self, parameters: OptimizerParameters) -> None:
+        """Work on these parameters, which have just been moved into new buffers."""
+        self.trained_ids = parameters.ids
+        self.anchor.gaps = cache(parameters.flat.gaps)
+
+    def drop_anchor(self) -> bool:
+        """Make the next average an exact one, and return whether few-bit averages have left the replicas apart."""
+        has_rounded = bool(self.anchor.vectors)
+        self.anchor.reset()
+        return has_rounded
+
     def agree(self) -> bool:
         """Before a step, let loaded states take effect if all ranks have one; return whether they do."""
         if self.is_asynchronous:
@@ -92,11 +112,11 @@ class RankFeedback(Feedback):
 
     def _checksum(self) -> int:
         """Return a hash of what decides which messages this step sends; integers hash alike in all processes."""
-        numbers = [self.state.step, self.state.due, len(self._pending), self._second_moments.delayed is not None]
+        numbers = [self.state.step, self.state.due, len(self._pending), self.has_delayed_squares]
         if self.controller:
             state = self.controller.state
             numbers += [state.level, state.round, state.local_steps, state.run, state.max_run, *(state.delayed or ())]
-            numbers += [self.controller.rounds, self.anchor.is_exact]
+            numbers += [self.controller.bits or 0, self.anchor.is_exact]
         return hash(tuple(numbers))
 
     def _meet(self) -> bool:

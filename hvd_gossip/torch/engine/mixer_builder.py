@@ -148,10 +148,10 @@ class MixerBuilder:
         transport: one of `TRANSPORTS`.
         is_default: whether the algorithm is the default because none was named. `default_method` then tells
             whether D-PSGD or the fallback takes its place.
+        chooses_compression: whether the user has named neither an algorithm nor a compression.
 
     Attributes:
         transport: what that has become, for the parameters that it has last been told.
-        chooses_compression: whether the user has named neither an algorithm nor a compression.
         has_background: whether the mixer can run averages in the background.
         automatic: what "auto" has become, or None where the user has named a graph.
 
@@ -170,9 +170,10 @@ class MixerBuilder:
         overlap: bool = False,
         transport: str = "auto",
         is_default: bool = False,
+        chooses_compression: bool = False,
     ) -> None:
         self.is_default = is_default
-        self.chooses_compression = False
+        self.chooses_compression = chooses_compression
         self._graph_method = DPSGD() if is_default else method
         self._ranks = ranks
         self._method = method

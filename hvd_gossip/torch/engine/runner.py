@@ -161,7 +161,7 @@ class OptimizerRunner(Runner):
     def _build_feedback(self) -> RankFeedback | None:
         if self._world.size == 1 or not needs_feedback_loop(self.algorithm):
             return None
-        controller, alternative = build_controllers(
+        controllers = build_controllers(
             self.algorithm,
             self.mixer,
             spans_nodes=self._world.spans_nodes,
@@ -169,14 +169,12 @@ class OptimizerRunner(Runner):
             is_automatic=bool(self._mixers and self._mixers.chooses_compression),
         )
         with self.resources.collect():
-            feedback = self._new_feedback(controller)
-        feedback.alternative = alternative
-        feedback.anchor.gaps = self.flat.gaps()
-        feedback.trained_ids = self.parameters.ids
+            feedback = self._new_feedback(*controllers)
+        feedback.follow(self.parameters)
         return feedback
 
-    def _new_feedback(self, controller: Controller | None) -> RankFeedback:
-        return RankFeedback(self._world, self._guard, self.algorithm, controller)
+    def _new_feedback(self, *controllers: Controller | None) -> RankFeedback:
+        return RankFeedback(self._world, self._guard, self.algorithm, *controllers)
 
     # The step
 
@@ -360,7 +358,7 @@ class OptimizerRunner(Runner):
                 self._mixers.transport.follow(self.buffers)
             self._bind()
         if self._rank_feedback:
-            self._rank_feedback.anchor.gaps = self.flat.gaps()
+            self._rank_feedback.follow(self.parameters)
         self._gradients.reset()
         self._replicas.restart()
         watched = tensors if self._world.size > 1 else []
@@ -380,22 +378,15 @@ class OptimizerRunner(Runner):
         """Continue with other parameters. The algorithm's state is reset, unless it can be carried over."""
         with torch.no_grad(), self.parameters.updating_converted():
             self.cancel_pending()
-            self._end_rounding()
+            if self._rank_feedback and self._rank_feedback.drop_anchor():
+                # A frozen parameter would keep what rounding has left of the replicas' differences.
+                with self.parameters.following_average(), self.flat as x:
+                    self.mixer.allreduce_mean(x)
         self._state.before_new_buffers(self.algorithm)
         old = self.flat
         self._flatten(self.parameters.find_trained())
         old.move_out()
         self._state.after_new_buffers(self.algorithm, old.buffers)
-
-    def _end_rounding(self) -> None:
-        """Remove what few-bit averages have left of the replicas' differences, which a frozen parameter would keep."""
-        if self._rank_feedback is None:
-            return
-        has_rounded = bool(self._rank_feedback.anchor.vectors)
-        self._rank_feedback.anchor.reset()
-        if has_rounded:
-            with self.parameters.following_average(), self.flat as x:
-                self.mixer.allreduce_mean(x)
 
     def declare_replaced(self, tensors: Sequence[Tensor]) -> None:
         """Let the parameters among these tensors count as replaced, whatever their values."""
@@ -406,7 +397,7 @@ class OptimizerRunner(Runner):
         if self.may_delay:
             self.pending.cancel()
         if self._rank_feedback:
-            self._rank_feedback.anchor.reset()
+            self._rank_feedback.drop_anchor()
         old = self.mixer.schedule
         self.mixer.set_schedule(schedule)
         self.follow_default()
@@ -499,7 +490,7 @@ class OptimizerRunner(Runner):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken. A rank may call this alone."""
-        if self.feedback and self.feedback.is_delayed:
+        if self.feedback and (self.feedback.is_delayed or self.feedback.has_delayed_squares):
             # The other ranks would not repeat this average. It is discarded once all of them have loaded a state.
             self.finish()
         elif self.waits_for_neighbors:

@@ -39,8 +39,8 @@ class ShardedFeedback(RankFeedback):
     A sum over the replica then gives each of its ranks the samples that an unsharded replica would have taken.
     """
 
-    def __init__(self, sharding: Sharding, guard: Guard, algorithm: Algorithm, controller: Controller | None) -> None:
-        super().__init__(sharding.peers, guard, algorithm, controller)
+    def __init__(self, sharding: Sharding, guard: Guard, algorithm: Algorithm, *controllers: Controller | None) -> None:
+        super().__init__(sharding.peers, guard, algorithm, *controllers)
         self._mesh = sharding.mesh
 
     def _take(
@@ -132,8 +132,8 @@ class ShardedRunner(OptimizerRunner):
     def _joining_ranks(self) -> World:
         return world.current()
 
-    def _new_feedback(self, controller: Controller | None) -> RankFeedback:
-        return ShardedFeedback(self.sharding, self._guard, self.algorithm, controller)
+    def _new_feedback(self, *controllers: Controller | None) -> RankFeedback:
+        return ShardedFeedback(self.sharding, self._guard, self.algorithm, *controllers)
 
     def _flatten(self, tensors: list[Tensor]) -> None:
         super()._flatten(tensors)

@@ -9,12 +9,11 @@ from functools import partial
 
 from torch import nn
 
+from hvd_gossip.graphs.analysis.step_time import FORWARD_PART
 from hvd_gossip.sim.compute_times import ComputeTimes
 
 __all__ = ["Pacer", "paced_times"]
 
-FORWARD_PART = 1 / 3
-"""The backward pass takes twice as long as the forward pass."""
 MIN_SLEEP_PART = 0.05
 """Sleeps below this part of a step are added to the next one, since every wake-up takes a core from the other ranks."""
 

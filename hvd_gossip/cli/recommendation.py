@@ -148,11 +148,11 @@ def assumptions(arguments: Any) -> str:
     """Return in words the machine and the model that steps are computed for, and what of it nobody has given."""
     compute, slowdown = arguments.compute, arguments.slowdown or 1
     parts = [
-        f"{1e3 * compute:.4g} ms of computation per step, of which overlap saves at most {100 * HIDDEN:.0f} %"
+        f"{1e3 * compute:.4g} ms of computation per step, of which overlap saves a fixed graph {100 * HIDDEN:.0f} %"
         if compute
         else "no computation at all" + " (assumed, which favors gossip; pass --compute or --runs)" * (compute is None),
         f"one straggler that is {slowdown:g} times slower" if slowdown > 1 else "no straggler",
-        "allreduce after the backward pass (DistributedDataParallel overlaps the two and can be faster)",
+        "allreduce after the backward pass, but that of DDP during it",
         describe_links(arguments.ranks_per_node or 1, arguments.link),
         f"{arguments.parameters or RESNET50_PARAMETERS:,.0f} parameters"
         + " (assumed: ResNet50)" * (arguments.parameters is None),

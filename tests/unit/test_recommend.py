@@ -187,6 +187,18 @@ def test_the_default_needs_no_options_on_any_link(capsys, bandwidth):
     assert ranked_methods(capsys, *f"-n 16 {JOB}{bandwidth}".split())[0]["options"] == ""
 
 
+@pytest.mark.parametrize("bandwidth", ["1.25e5", "1.25e6", "1.25e7"])
+def test_ddp_hides_its_allreduce_behind_the_backward_pass(capsys, bandwidth):
+    methods = {method["method"]: method for method in ranked_methods(capsys, *f"-n 16 {JOB}{bandwidth}".split())}
+    exchange = methods["allreduce"]["seconds_per_step"] - 0.4
+    assert methods["DDP"]["seconds_per_step"] == pytest.approx(0.4 + max(0, exchange - 0.4 * 2 / 3))
+
+
+def test_ddp_is_recommended_where_it_wins(capsys):
+    main(["recommend", "ring", "-n", "8", "--ranks_per_node", "8", "--compute", "0.01"])
+    assert "best: PyTorch's DistributedDataParallel\n" in capsys.readouterr().out
+
+
 def measured_jobs():
     with Path(__file__).with_name("slow_links.csv").open() as file:
         rows = list(csv.DictReader(line for line in file if not line.startswith("#")))

@@ -13,8 +13,10 @@ from hvd_gossip.graphs.analysis.cost import ring_allreduce_cost, schedule_cost, 
 from hvd_gossip.graphs.analysis.recommend import TIE, Training
 from hvd_gossip.graphs.registry import schedule
 
-__all__ = ["Method", "rank_methods"]
+__all__ = ["DDP", "Method", "rank_methods"]
 
+DDP = "DDP"
+"""The name of PyTorch's DistributedDataParallel, which no option of `hvd-gossip train` selects."""
 STEPS = {"default": 1.05, "AD-PSGD": 1.49}
 """The steps to full accuracy relative to allreduce, on the task of the study on which a method needs the most."""
 FEW_BITS = 4.5
@@ -53,8 +55,10 @@ class Method(NamedTuple):
 def rank_methods(training: Training) -> list[Method]:
     """Return the methods that are known to reach the accuracy of allreduce in a job like this one, best first."""
     default = default_method(training)
-    allreduce = Method("allreduce", "--algorithm allreduce", training.times.in_turn(mean_seconds(training)), 1.0)
-    methods = [default, allreduce, *specialized_methods(training)]
+    exchange = mean_seconds(training)
+    allreduce = Method("allreduce", "--algorithm allreduce", training.times.in_turn(exchange), 1.0)
+    ddp = Method(DDP, "", training.times.during_backward(exchange), 1.0)
+    methods = [default, allreduce, ddp, *specialized_methods(training)]
     return sorted(methods, key=lambda method: method.cost / (MARGIN if method is default else 1))
 
 
@@ -71,8 +75,7 @@ def default_method(training: Training) -> Method:
     if training.n <= training.machine.ranks_per_node:
         return Method("default", "", times.in_turn(mean_seconds(training)), STEPS["default"])
     exchange = mean_seconds(training, FEW_BITS / 8)
-    delayed = max(times.slowdown * times.compute, exchange)
-    seconds = DELAYED_PART * delayed + (1 - DELAYED_PART) * times.in_turn(exchange)
+    seconds = DELAYED_PART * times.delayed(exchange) + (1 - DELAYED_PART) * times.in_turn(exchange)
     return Method("default", "", seconds, STEPS["default"])
 
 

@@ -11,10 +11,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-__all__ = ["HIDDEN", "StepTimes", "overlap_overhead"]
+__all__ = ["FORWARD_PART", "HIDDEN", "StepTimes", "overlap_overhead"]
 
 HIDDEN = 0.1
 """The fraction of the shorter of exchange and computation that overlap saves. On CPUs, both compete for the cores."""
+FORWARD_PART = 1 / 3
+"""The backward pass takes twice as long as the forward pass."""
 FITTED_TO_LINK = 0.25
 """The time that `fit_to_link` adds to a step, as a fraction of the computation."""
 SELDOM, MAX_PERIOD = 0.1, 100
@@ -50,6 +52,15 @@ class StepTimes(NamedTuple):
         """Return a step whose exchange overlaps with the computation."""
         compute = self.slowdown * self.compute
         return float(max(compute, exchange) + overlap_overhead(compute, exchange))
+
+    def during_backward(self, exchange: float) -> float:
+        """Return a step whose exchange begins with the backward pass, as that of DistributedDataParallel does."""
+        compute = self.slowdown * self.compute
+        return max(compute, FORWARD_PART * compute + exchange)
+
+    def delayed(self, exchange: float) -> float:
+        """Return a step whose exchange hides behind the whole next step."""
+        return max(self.slowdown * self.compute, exchange)
 
     def fitted_to_link(self) -> float:
         """Return a step that sends as much as the link carries meanwhile."""

@@ -116,6 +116,8 @@ def algorithm(name: str | Algorithm) -> Algorithm:
         return name
     spec = choose_algorithm() if is_auto(name) else current_spec("algorithm", name)
     key, options = spec_string.parse(spec)
+    if is_auto(key):
+        raise ValueError(f"algorithm {spec!r}: auto takes no options. Replace it with {choose_algorithm()}.")
     spec_string.check_choice("algorithm", key, ALGORITHMS)
     gain = options.pop("gain", None) if "gain" not in inspect.signature(ALGORITHMS[key]).parameters else None
     built: Algorithm = spec_string.make("algorithm", spec, ALGORITHMS[key], key, options, also=("gain",))

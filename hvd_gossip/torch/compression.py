@@ -82,7 +82,10 @@ def sent_as(compression: Any) -> torch.dtype | None:
                 "compression=Compression.fp16, or algorithm='choco' with a compressor from hvd_gossip.compression."
             )
         return compression.dtype
-    raise ValueError(f"compression must be 'auto', Compression.none, fp16 or bf16, but got {compression!r}.")
+    raise ValueError(
+        f"compression must be 'auto', Compression.none, fp16 or bf16, but got {compression!r}. To choose a number of "
+        "bits, pass algorithm='adaptive_groups:bits=4' instead."
+    )
 
 
 def compress(compression: Any, tensor: Tensor) -> tuple[Tensor, Callable[[Tensor], Tensor]]:

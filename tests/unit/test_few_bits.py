@@ -177,6 +177,11 @@ def test_other_numbers_of_bits_are_refused(bits):
         algorithm(f"adaptive_groups:bits={bits}")
 
 
+def test_options_of_auto_are_refused_with_the_name_that_takes_them():
+    with pytest.raises(ValueError, match="auto takes no options. Replace it with adaptive_groups"):
+        algorithm("auto:bits=4")
+
+
 def test_bits_and_a_compression_exclude_each_other():
     with pytest.raises(ValueError, match="cannot be combined with the option bits"):
         trained(2, 0, algorithm="adaptive_groups:bits=4", compression=torch.bfloat16)

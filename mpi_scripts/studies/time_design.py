@@ -12,6 +12,7 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
+from itertools import islice
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -21,11 +22,12 @@ from results import TUNING_SEED, Results, number
 from small_acoustic import VOICE
 
 from hvd_gossip.bench.options import BenchConfig
-from hvd_gossip.bench.pacing import FORWARD_PART, paced_times
+from hvd_gossip.bench.pacing import paced_times
 from hvd_gossip.bench.workload import full_accuracy
 from hvd_gossip.dbench.experiment import to_arguments
 from hvd_gossip.dbench.tuning import local_search
-from hvd_gossip.graphs import schedule
+from hvd_gossip.graphs.analysis.step_time import FORWARD_PART
+from hvd_gossip.mixing.kernels.packed_blocks import BLOCK, block_bytes
 from hvd_gossip.models.tdnn import tdnn, tdnn_language_model
 from hvd_gossip.tasks import ACCURACY
 from hvd_gossip.tasks.text import PERPLEXITY
@@ -81,8 +83,8 @@ class Condition(NamedTuple):
     slow_rank: float = 1
 
 
-EQUAL, SLOW_LINK, STRAGGLER, FAST_LINK = "equal hosts", "slow links", "straggler", "fast links"
-CONDITIONS = {EQUAL: Condition(10), SLOW_LINK: Condition(1), STRAGGLER: Condition(10, 3), FAST_LINK: Condition(10_000)}
+EQUAL, SLOW_LINK, STRAGGLER = "equal hosts", "slow links", "straggler"
+CONDITIONS = {EQUAL: Condition(10), SLOW_LINK: Condition(1), STRAGGLER: Condition(10, 3)}
 
 Knobs = Mapping[str, Sequence[Any]]
 
@@ -103,25 +105,20 @@ class Entry(NamedTuple):
     level: int | None = -1
 
 
-ALLREDUCE, DEFAULT, OVERLAPPED, ALONE = "DDP", "default", "default, overlap, bf16", "no communication"
-ASYNCHRONOUS, CHOCO = "AD-PSGD", "CHOCO, 1 bit"
+ALLREDUCE, DEFAULT, ALONE = "DDP", "default", "no communication"
+ASYNCHRONOUS, DILOCO, DILOCO_INT4 = "AD-PSGD", "DiLoCo", "DiLoCo, 4 bits"
 METHODS = {
     ALLREDUCE: Entry("ddp:buckets=1", level=0),
     "DDP, PowerSGD": Entry("power_sgd:rank={setting}", (16, 8, 4, 2, 1)),
     "local SGD": Entry("local_sgd:period={setting}", (2, 4, 8, 16, 32), level=0),
-    "DiLoCo": Entry(
+    DILOCO: Entry(
         "diloco:period={setting},outer_lr={outer_lr},outer_momentum={momentum},compression=bf16",
         (2, 4, 8, 16, 32, 64),
         {"outer_lr": (0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8), "momentum": (0, 0.25, 0.5, 0.7, 0.9)},
         level=-2,
     ),
+    DILOCO_INT4: Entry("diloco:period={setting},compression=int4", (2, 4, 8, 16)),
     DEFAULT: Entry("gossip:algorithm=auto", level=None),
-    OVERLAPPED: Entry("gossip:overlap=true,compression=bf16", level=None),
-    CHOCO: Entry(
-        "gossip:graph={setting},algorithm=(choco:compressor=sign,gamma={gamma},gain=true)",
-        ("symmetric_exponential", "hypercube"),
-        knobs={"gamma": (0.35, 0.5, 0.7, 1.0)},
-    ),
     ASYNCHRONOUS: Entry("gossip:graph=random_matching,algorithm=(adpsgd:rate=2,gain=true),compression=bf16"),
     ALONE: Entry("gossip:algorithm=solo", level=-4),
 }
@@ -243,6 +240,11 @@ def tuned_settings(results: Results, task: str, name: str) -> Iterator[Run]:
     if entry.level is None:
         yield Run(task, name, entry.spec, reference(results, task).level)
         return
+    if name == DILOCO_INT4:
+        # Rounding hardly changes what a step learns, so each period keeps the values that were tuned with bf16.
+        for run in islice(tuned_settings(results, task, DILOCO), len(entry.settings)):
+            yield replace(run, name=name, spec=run.spec.replace("bf16", "int4"))
+        return
     ladders = list(entry.knobs.values())
     condition = STRAGGLER if name == ASYNCHRONOUS else None
     best: Any = (entry.level, *(len(ladder) // 2 for ladder in ladders))
@@ -348,7 +350,7 @@ def chosen(results: Results, task: str, name: str, condition: str) -> Run:
 
 def conditions_of(name: str) -> list[str]:
     """Return where a method is measured."""
-    only = {ALONE: [EQUAL], DEFAULT: [EQUAL, SLOW_LINK], ASYNCHRONOUS: [STRAGGLER], CHOCO: [SLOW_LINK]}
+    only = {ALONE: [EQUAL], DILOCO_INT4: [EQUAL, SLOW_LINK], ASYNCHRONOUS: [STRAGGLER]}
     return only.get(name, [EQUAL, SLOW_LINK, STRAGGLER])
 
 
@@ -377,9 +379,9 @@ def modeled_step(run: Run, condition: str, overhead: float = 0.0) -> float:
         factors = [int(rank) * sum(shape) if len(shape) == 2 else math.inf for shape in parameter_shapes(run.task)]
         sizes = [int(factor) if 2 * factor < size else size for factor, size in zip(factors, sizes, strict=True)]
     width = 2 if options.get("fp16") or options.get("compression") else 4
+    if options.get("compression") == "int4":
+        width = block_bytes(4) / BLOCK
     exchange = 2 * (HOSTS - 1) / HOSTS * width * sum(sizes) * 8 / (mbit * 1e6)
-    if "choco" in run.spec:
-        exchange = schedule(str(options["graph"]), HOSTS)(0).degree * sum(sizes) / (mbit * 1e6)
     period = int(options.get("period", 1))
     compute = slowest_seconds(period, slow_rank)
     overheads = overhead * {"power_sgd": 3, "diloco": 0, "gossip": 0}.get(kind, 1)

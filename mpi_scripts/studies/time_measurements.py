@@ -1,9 +1,9 @@
 """The runs on emulated hosts that the study of time to accuracy needs, and the times that follow from them.
 
-Complete runs of everything would take days. Our methods run in full with every seed. The other methods are timed for
-a few dozen steps, which gives their time for the schedule that the simulator has found. On equal hosts, the fastest
-rival then runs in full with one seed, which checks these projections. Like those of `time_design`, the functions raise
-`MissingRunsError`.
+Complete runs of everything would take days. All rivals are timed for a few dozen steps, which gives their time for the
+schedule that the simulator has found. Our methods run in full, and so does the fastest rival of the default. The page
+needs the first seed of our methods, and uses the other complete runs as far as they have been measured. Like those of
+`time_design`, the functions raise `MissingRunsError`.
 """
 
 from __future__ import annotations
@@ -20,13 +20,12 @@ from time_design import (
     ALLREDUCE,
     ALONE,
     ASYNCHRONOUS,
-    CHOCO,
     DEFAULT,
+    DILOCO,
+    DILOCO_INT4,
     EQUAL,
-    FAST_LINK,
     HIGHEST_RUNG,
     METHODS,
-    OVERLAPPED,
     SEEDS,
     SLOW_LINK,
     STRAGGLER,
@@ -41,14 +40,15 @@ from time_design import (
 
 from hvd_gossip.utils import spec_string
 
+HOROVOD = "Horovod, fp16"
 VARIANTS = {
-    "Horovod, fp16": ("horovod:fp16=true",),
+    HOROVOD: ("horovod:fp16=true",),
     ALLREDUCE: ("ddp:buckets=1", "ddp:buckets=2"),
     "DDP, fp16": ("ddp:fp16=true,buckets=1", "ddp:fp16=true,buckets=2"),
 }
 """The rivals that take the steps of allreduce, with the settings that change only the time of a step."""
-RIVALS = (*VARIANTS, "DDP, PowerSGD", "local SGD", "DiLoCo")
-OURS = {EQUAL: OVERLAPPED, SLOW_LINK: CHOCO, STRAGGLER: ASYNCHRONOUS}
+RIVALS = (*VARIANTS, "DDP, PowerSGD", "local SGD", DILOCO, DILOCO_INT4)
+OURS = {EQUAL: DEFAULT, SLOW_LINK: DEFAULT, STRAGGLER: ASYNCHRONOUS}
 """The method that runs in full with every seed."""
 CASES = [(task, condition) for condition in OURS for task in TASKS]
 FIRST_STEPS = 4
@@ -88,9 +88,10 @@ class Time(NamedTuple):
         return fmean(self.seconds)
 
 
-def fastest_rival(times: dict[str, Time]) -> Time:
-    """Return the shortest time among the rivals."""
-    return min((times[name] for name in RIVALS), key=lambda time: time.mean)
+def fastest_rival(times: dict[str, Time], without: str | None = None) -> Time:
+    """Return the shortest time among the rivals, or among all but one."""
+    rivals = [time for name, time in times.items() if name in RIVALS and name != without]
+    return min(rivals, key=lambda time: time.mean)
 
 
 class Study(NamedTuple):
@@ -104,10 +105,14 @@ class Study(NamedTuple):
         if missing := [run for run in runs if run.command not in self.measured.rows]:
             raise MissingRunsError(missing)
 
-    def complete(self, runs: Sequence[Run]) -> Time:
-        """Return the time of complete runs that differ in their seeds."""
-        self.require(runs)
-        return Time(runs[0], [number(self.measured.rows[run.command], "seconds") for run in runs], False)
+    def complete(self, run: Run) -> Time | None:
+        """Return the time of those seeds of a run that have been measured in full, or None."""
+        rows = [self.measured.rows[seed.command] for seed in self.measured_seeds(run)]
+        return Time(run, [number(row, "seconds") for row in rows], False) if rows else None
+
+    def measured_seeds(self, run: Run) -> list[Run]:
+        """Return the seeds of a run that have been measured in full."""
+        return [seed for seed in run.seeds() if seed.command in self.measured.rows]
 
     def projected(self, run: Run) -> Time:
         """Return the time that follows from the first steps of a run."""
@@ -126,6 +131,8 @@ class Study(NamedTuple):
         """Return the projected time of each rival with its best setting."""
         times = {}
         for name in RIVALS:
+            if condition not in conditions_of(name):
+                continue
             run = self.scheduled(task, name, condition)
             variants = [self.projected(replace(run, spec=spec)) for spec in VARIANTS.get(name, [run.spec])]
             times[name] = min(variants, key=lambda time: time.mean)
@@ -135,7 +142,11 @@ class Study(NamedTuple):
         """Return the time of our method. Its schedule grows if the measured seeds miss the target on average."""
         run = self.scheduled(task, OURS[condition], condition)
         while True:
-            time = self.complete(run.seeds())
+            time = self.complete(run)
+            if time is None:
+                raise MissingRunsError([run])
+            if len(time.seconds) < len(SEEDS):
+                return time
             short = rungs_short(self.simulated, run.seeds(), self.measured)
             if short <= 0:
                 return time
@@ -143,25 +154,16 @@ class Study(NamedTuple):
                 return time._replace(seconds=[math.inf])
             run = replace(run, rung=run.rung + math.ceil(short))
 
-    def fast_link_time(self, task: str) -> Time:
-        """Return the time of the overlapped default with the first seed, if links cost no time."""
-        return self.complete([replace(self.our_time(task, EQUAL).run, condition=FAST_LINK)])
-
     def times(self, task: str, condition: str) -> dict[str, Time]:
         """Return the time of every method in a condition. The control misses the target however long it trains."""
         times = self.rival_times(task, condition)
-        if condition == EQUAL:
-            fastest = fastest_rival(times).run
-            times[fastest.name] = self.complete([fastest])
+        times = {name: self.complete(time.run) or time for name, time in times.items()}
         for name in METHODS:
             if name in RIVALS or condition not in conditions_of(name):
                 continue
             run = self.scheduled(task, name, condition)
             if name == OURS[condition]:
                 times[name] = self.our_time(task, condition)
-            elif name == DEFAULT:
-                # Its steps get shorter as the learning rate decays, so the first ones would say little.
-                times[name] = self.complete([run])
             elif name == ALONE:
                 times[name] = Time(run, [math.inf], True)
             else:
@@ -169,15 +171,23 @@ class Study(NamedTuple):
         return times
 
     def missing(self) -> Iterator[Run]:
-        """Yield the runs that are needed next, those for the table of ratios first."""
+        """Yield the runs that the page needs next, those for the table of ratios first."""
         questions = [(method, case) for case in CASES for method in (self.rival_times, self.our_time)]
-        questions += [(self.fast_link_time, (task,)) for task in TASKS]
         questions += [(self.times, case) for case in CASES]
         for question, arguments in questions:
             try:
                 question(*arguments)
             except MissingRunsError as error:
                 yield from error.runs
+
+    def remaining(self) -> Iterator[Run]:
+        """Yield the missing runs, and then the complete runs that are left, seed by seed."""
+        yield from self.missing()
+        runs = [self.our_time(*case).run for case in CASES]
+        runs += [fastest_rival(self.times(*case)).run for case in CASES if OURS[case[1]] == DEFAULT]
+        for seed in SEEDS:
+            seeded = (replace(run, seed=seed) for run in runs)
+            yield from (run for run in seeded if run.command not in self.measured.rows)
 
 
 def read(folder: Path) -> Study:

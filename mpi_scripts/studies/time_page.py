@@ -12,24 +12,25 @@ from time_design import (
     ALONE,
     CONDITIONS,
     DEFAULT,
+    DILOCO_INT4,
     EQUAL,
     HOSTS,
     METHODS,
     METRICS,
+    SLOW_LINK,
     STEP_SECONDS,
     STEP_SPREAD,
     TASKS,
     MissingRunsError,
     Run,
     chosen,
-    conditions_of,
     modeled_step,
     parameter_shapes,
     score,
     targets,
     values,
 )
-from time_measurements import CASES, OURS, RIVALS, Study, Time, fastest_rival, read as read_study
+from time_measurements import CASES, HOROVOD, OURS, RIVALS, Study, Time, fastest_rival, read as read_study
 
 from hvd_gossip.utils import plotting, spec_string
 
@@ -62,19 +63,22 @@ def control_text(study: Study, task: str) -> str:
     return metric_text(task, values(study.simulated, chosen(study.simulated, task, ALONE, EQUAL).seeds()))
 
 
+def ratio_text(ours: Time, rival: Time) -> str:
+    """Return the ratio of the mean times, with the range over our seeds."""
+    spread = f"{min(ours.seconds) / rival.mean:.2f} to {max(ours.seconds) / rival.mean:.2f}"
+    return f"{ours.mean / rival.mean:.2f} ({spread if len(ours.seconds) > 1 else 'one seed'})"
+
+
 def ratios_table(study: Study) -> Table:
-    """Return our ratios to the fastest rival, with the range over seeds, and to the best limit of any rival."""
-    table = [["condition", "our method", "task", "fastest rival", "ratio (range)", "ratio to the limit"]]
-    cases = [(condition, DEFAULT) for condition in conditions_of(DEFAULT)] + list(OURS.items())
-    for condition, name in cases:
-        for task in TASKS:
-            times = study.times(task, condition)
-            ours = times[name]
-            rival = fastest_rival(times)
-            limit = min(physical_limit(times[other].run, condition) for other in RIVALS)
-            spread = f"{min(ours.seconds) / rival.mean:.2f} to {max(ours.seconds) / rival.mean:.2f}"
-            ratio = f"{ours.mean / rival.mean:.2f} ({spread if len(ours.seconds) > 1 else 'one seed'})"
-            table.append([condition, name, task, rival.run.name, ratio, f"{ours.mean / limit:.2f}"])
+    """Return our ratios to the fastest rival, to the fastest without 4-bit DiLoCo, and to the best limit of any."""
+    table = [["condition", "our method", "task", "fastest rival", "ratio (range)", "without 4 bits", "to the limit"]]
+    for task, condition in CASES:
+        times = study.times(task, condition)
+        ours = times[OURS[condition]]
+        rival = fastest_rival(times)
+        limit = min(physical_limit(times[name].run, condition) for name in RIVALS if name in times)
+        ratios = [f"{ours.mean / seconds:.2f}" for seconds in (fastest_rival(times, DILOCO_INT4).mean, limit)]
+        table.append([condition, ours.run.name, task, rival.run.name, ratio_text(ours, rival), *ratios])
     return table
 
 
@@ -100,27 +104,25 @@ def settings_text(time: Time) -> str:
     return f"{time.run.steps:,}{''.join(settings)}"
 
 
-def steps_table(study: Study) -> Table:
-    """Return the mean step of the overlapped default with the first seed, on the usual links and on fast ones."""
-    table = [["task", f"{CONDITIONS[EQUAL].mbit:g} Mbit/s", "10 Gbit/s", "ratio"]]
-    for task in TASKS:
-        slow = study.our_time(task, EQUAL)
-        seconds = slow.seconds[0], study.fast_link_time(task).mean
-        steps = [f"{1e3 * total / slow.run.steps:.0f} ms" for total in seconds]
-        table.append([task, *steps, f"{seconds[0] / seconds[1]:.2f}"])
-    return table
-
-
 def accuracy_table(study: Study) -> Table:
     """Return the targets, what our methods have reached on the emulated hosts, and what the control reaches."""
 
-    def measured(task: str, condition: str) -> str:
-        return metric_text(task, values(study.measured, study.our_time(task, condition).run.seeds()))
+    def row(name: str, condition: str) -> list[str]:
+        runs = {task: study.our_time(task, condition).run for task in TASKS}
+        # The target is a mean over all seeds.
+        is_measured = all(study.measured_seeds(run) == run.seeds() for run in runs.values())
+        results = study.measured if is_measured else study.simulated
+        if not is_measured:
+            runs = {task: chosen(study.simulated, task, name, condition) for task in TASKS}
+        cells = [metric_text(task, values(results, run.seeds())) for task, run in runs.items()]
+        return [name if is_measured else f"{name} (simulated)", *cells]
 
+    # What the default learns does not depend on the links.
+    conditions = {name: condition for condition, name in OURS.items()}
     return [
         ["", "speech (frame accuracy)", "text (perplexity)"],
         ["target", *(metric_text(task, targets(study.simulated, task)) for task in TASKS)],
-        *([name, *(measured(task, condition) for task in TASKS)] for condition, name in OURS.items()),
+        *(row(name, condition) for name, condition in conditions.items()),
         [f"{ALONE} (simulated)", *(control_text(study, task) for task in TASKS)],
     ]
 
@@ -131,7 +133,6 @@ def tables(folder: Path) -> dict[str, Table]:
     return {
         "ratios": ratios_table(study),
         "seconds": methods_table(study, seconds_text),
-        "steps": steps_table(study),
         "accuracy": accuracy_table(study),
         "settings": methods_table(study, settings_text),
     }
@@ -153,17 +154,41 @@ def draw_times(axis: Any, study: Study, task: str, condition: str) -> None:
             time = times[name]
             color = "0.6" if name in RIVALS else plotting.COLORS[0]
             axis.barh(place, time.mean / 60, height=0.7, color=color)
-            text = f"{'≈ ' * time.is_projected}{time.mean / 60:.1f}"
-            axis.text(time.mean / 60 + margin, place, text, **style)
+            axis.text(time.mean / 60 + margin, place, minutes_text(time), **style)
         else:
             axis.text(margin, place, "not run", color="0.45", **style)
     axis.axvline(fastest_rival(times).mean / 60, ymin=1.2 / len(NAMES), color="black", linestyle=":", linewidth=1)
     axis.set_xlim(0, 1.22 * longest)
 
 
-def pictures(folder: Path) -> dict[str, Any]:
+def headline_picture(study: Study) -> Any:
+    """Return the minutes of the default, of Horovod and of the fastest other rival, for the README."""
+    figure = plotting.blank_figure(8.4, 3.3)
+    rows = figure.subplots(len(TASKS), 2)
+    for axes, task in zip(rows, TASKS, strict=True):
+        for axis, condition in zip(axes, (EQUAL, SLOW_LINK), strict=True):
+            times = study.times(task, condition)
+            shown = [times[HOROVOD], fastest_rival(times, HOROVOD), times[DEFAULT]]
+            names = [shown[0].run.name, shown[1].run.name, "hvd_gossip"]
+            bars = axis.barh(names, [time.mean / 60 for time in shown], color=["0.6", "0.6", plotting.COLORS[0]])
+            axis.bar_label(bars, list(map(minutes_text, shown)), padding=3, fontsize=9)
+            axis.set_title(f"{task}, {CONDITIONS[condition].mbit:g} Mbit/s", fontsize=10)
+            axis.invert_yaxis()
+            axis.margins(x=0.3)
+            axis.set_xticks([])
+            axis.spines[["top", "right", "bottom"]].set_visible(False)
+    figure.suptitle("Minutes to full accuracy")
+    figure.supxlabel(f"{HOSTS} emulated hosts, about 60,000 parameters; ≈: projected from the first steps", size=9)
+    return figure
+
+
+def minutes_text(time: Time) -> str:
+    """Return the mean minutes, marked if they are projected."""
+    return f"{'≈ ' * time.is_projected}{time.mean / 60:.1f}"
+
+
+def full_picture(study: Study) -> Any:
     """Return the minutes of all methods, in a plot for each task and condition."""
-    study = read(folder)
     figure = plotting.blank_figure(10, 7.2)
     rows = figure.subplots(len(TASKS), len(OURS), sharey=True)
     for axes, task in zip(rows, TASKS, strict=True):
@@ -179,4 +204,10 @@ def pictures(folder: Path) -> dict[str, Any]:
     figure.supxlabel("minutes (blue: hvd_gossip; dotted: fastest rival; ≈: projected from the first steps)", size=10)
     pacing = f"steps paced to {1e3 * STEP_SECONDS:.0f} ms ± {100 * STEP_SPREAD:.0f} %"
     figure.suptitle(f"Time to full accuracy on {HOSTS} emulated hosts, {pacing}")
-    return {"time.png": figure}
+    return figure
+
+
+def pictures(folder: Path) -> dict[str, Any]:
+    """Return the pictures by the names of their files."""
+    study = read(folder)
+    return {"time.png": full_picture(study), "headline.png": headline_picture(study)}

@@ -84,7 +84,7 @@ def measure_on_ranks(study: Study) -> None:
     world = worlds.current()
 
     def next_run() -> Run | None:
-        return world.bcast(next(study.missing(), None) if world.rank == 0 else None)
+        return world.bcast(next(study.remaining(), None) if world.rank == 0 else None)
 
     run = first = next_run()
     while run and first and run.mbit == first.mbit:
@@ -108,7 +108,7 @@ def measure_on_ranks(study: Study) -> None:
 
 def fill_measured(folder: Path) -> None:
     """Start one job on emulated hosts after the other, until nothing is missing."""
-    while run := next(read(folder).missing(), None):
+    while run := next(read(folder).remaining(), None):
         hosts = [sys.executable, SLOW_HOSTS, f"--hosts={HOSTS}", f"--mbit={run.mbit:g}"]
         job = [*hosts, sys.executable, __file__, "measure", "--on_ranks", f"--out={folder}"]
         if status := subprocess.run(job, cwd=ROOT, check=False).returncode:

@@ -96,7 +96,7 @@ def build_simulator(workload: Workload, model: nn.Module, hosts: int, kind: str,
         compression=COMPRESSION_DTYPES.get(options.get("compression", "auto"), "auto") if kind == "gossip" else None,
         uneven=algorithm.startswith(("adpsgd", "a2cid2")),
     )
-    sim.span_nodes(bool(options.get("overlap")))
+    sim.span_nodes()
     return sim
 
 

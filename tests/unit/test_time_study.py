@@ -46,7 +46,7 @@ def test_recommend_assumes_the_steps_that_the_study_has_found(method, condition)
 def measure(folder, step_seconds, metric):
     """Return a study with planted measurements, in which the first step takes five seconds longer."""
     study = Study(SIMULATED, Results("time_measured", folder))
-    while run := next(study.missing(), None):
+    while run := next(study.remaining(), None):
         seconds = [5 + steps * step_seconds(run) for steps in run.schedules]
         study.measured.add(run.command, {"seconds": seconds, "metric": metric(run)})
     return study
@@ -65,7 +65,7 @@ def test_short_timings_project_to_the_time_of_a_complete_run(tmp_path):
     for name in RIVALS:
         step = 0.1 if name == "DDP, fp16" else 1.0
         assert times[name].mean == pytest.approx(5 + step * times[name].run.steps)
-    assert len(times[design.OVERLAPPED].seconds) == len(design.SEEDS)
+    assert len(times[design.DEFAULT].seconds) == len(times["DDP, fp16"].seconds) == len(design.SEEDS)
     for command in study.measured.rows:
         arguments = shlex.split(command)
         make_parser().parse_args(arguments[arguments.index("bench") :])

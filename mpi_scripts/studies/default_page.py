@@ -7,7 +7,7 @@ from typing import Any
 
 import kinds_page
 import numpy as np
-from designs import STUDIES, as_default, baselines
+from designs import FEW_BITS_TASKS, STUDIES, as_default, baselines, with_few_bits
 from layout import Table, accuracies, difference_text, interval_text, paired
 from results import Results, Row, number
 
@@ -24,6 +24,13 @@ def read(folder: Path, files: list[str]) -> Pairs:
         for title, found in baselines(results).items():
             pairs[title] = as_default(found.result).rows(results), found.result.rows(results)
     return pairs
+
+
+def read_few_bits(folder: Path) -> Pairs:
+    """Return the runs with few-bit averages."""
+    results = Results("fashion", folder)
+    best = {title: baselines(results)[title].result for title in FEW_BITS_TASKS}
+    return {title: (with_few_bits(run).rows(results), run.rows(results)) for title, run in best.items()}
 
 
 def column(rows: list[Row], name: str) -> list[float]:
@@ -67,6 +74,7 @@ def tables(folder: Path) -> dict[str, Table]:
     """Return the tables of the page by their names."""
     text, *others = STUDIES["default"][0]
     found = {"SGD": accuracy_table(read(folder, others)), "AdamW": loss_table(read(folder, [text]))}
+    found["few bits"] = accuracy_table(read_few_bits(folder))
     return found | kinds_page.tables(folder)
 
 

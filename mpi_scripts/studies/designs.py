@@ -42,6 +42,9 @@ GRAPHS = {
 """The last two are what `dpsgd` takes on several nodes, with one rank on each and with four."""
 DEFAULT, ADAPTIVE = "default", "--algorithm adaptive_groups"
 """The name and the options of the default, which is never tuned: it takes the best rate of allreduce."""
+FEW_BITS = "--algorithm adaptive_groups:bits=auto,delay=true"
+"""What the default does between nodes."""
+FEW_BITS_TASKS = [f"Fashion-MNIST, {n}" for n in (24, 96, 336, 1008)]
 LEARNERS = {
     "allreduce": "--algorithm allreduce",
     "ring": "--graph ring",
@@ -185,6 +188,12 @@ def as_default(allreduce: Run) -> Run:
     return replace(allreduce, name=allreduce.name.replace("allreduce", DEFAULT), options=options)
 
 
+def with_few_bits(allreduce: Run) -> Run:
+    """Return the default's run as between nodes, with the task, the scale and the rate of a run of allreduce."""
+    run = as_default(allreduce)
+    return replace(run, name=f"{run.name}, few bits", options=run.options.replace(ADAPTIVE, FEW_BITS))
+
+
 def short_trial(name: str) -> list[Run]:
     """Return a short run of a CNN with BatchNorm on 96 replicas for each rate, up to rates that are far too high."""
     return [Run(f"{name}, short CNN", f"{SHORT_CNN} {GRAPHS[name]}", 96, level) for level in SHORT_LEVELS]
@@ -305,10 +314,12 @@ def baselines(results: Results) -> dict[str, Search]:
 
 def default(results: Results) -> Iterator[Run]:
     """Yield allreduce at its best rate, and the default at the same one."""
-    for found in baselines(results).values():
+    for title, found in baselines(results).items():
         yield from found.runs()
         if found.best:
             yield from as_default(found.best).seeds()
+        if found.best and title in FEW_BITS_TASKS:
+            yield from with_few_bits(found.best).seeds()
 
 
 STUDIES = {

@@ -23,6 +23,8 @@ HEADER = [
     "few bits (%)",
     "bytes",
 ]
+CONSTANT_RATE_KINDS = ("words", "recommender", "classes", "cnn", "autoencoder")
+CONSTANT_RATE_REPLICAS = 16
 
 
 def column(results: Results, run: Run, name: str) -> np.ndarray:
@@ -30,15 +32,20 @@ def column(results: Results, run: Run, name: str) -> np.ndarray:
     return np.array([number(stored_row(results, replace(run, seed=seed)), name, np.inf) for seed in SEEDS])
 
 
+def excess_text(losses: np.ndarray, baseline: np.ndarray) -> str:
+    """Return the mean and the range of paired differences in percent."""
+    excess = 100 * (losses / baseline - 1)
+    mean, low, high = (signed(value, "+.1f") for value in (excess.mean(), excess.min(), excess.max()))
+    return f"{mean} ({low} to {high})"
+
+
 def comparison(results: Results, baseline: Run, algorithm: str) -> list[str]:
     """Return the mean and the range of an algorithm's paired differences in percent, and its part of the bytes."""
     run = replace(baseline, algorithm=algorithm)
     if not is_measured(results, run):
         return ["–", "–"]
-    excess = 100 * (column(results, run, "loss") / column(results, baseline, "loss") - 1)
-    mean, low, high = (signed(value, "+.1f") for value in (excess.mean(), excess.min(), excess.max()))
     traffic = column(results, run, "bytes").sum() / column(results, baseline, "bytes").sum()
-    return [f"{mean} ({low} to {high})", f"{traffic:.2f}"]
+    return [excess_text(column(results, run, "loss"), column(results, baseline, "loss")), f"{traffic:.2f}"]
 
 
 def table_row(results: Results, first: Run) -> list[str]:
@@ -65,7 +72,26 @@ def half_table(results: Results, half: str) -> Table:
     return [HEADER, *(table_row(results, run) for run in measured)]
 
 
+def constant_rate_table(results: Results) -> Table:
+    """Return how the mean model and the first replica compare with allreduce, with few bits and without a decay."""
+    table = [["model", "learning rate", "allreduce", "mean model (%)", "replica of rank 0 (%)"]]
+    for name in CONSTANT_RATE_KINDS:
+        first = first_run(name, CONSTANT_RATE_REPLICAS, has_constant_rate=True)
+        if first.command not in results.rows:
+            continue
+        baseline = search(first, partial(stored_row, results))
+        losses = column(results, baseline, "loss")
+        run = replace(baseline, algorithm=FEW_BITS)
+        cells = [excess_text(column(results, run, loss), losses) for loss in ("loss", "first_replica_loss")]
+        table.append([KINDS[name].title, f"{baseline.rate:g}", f"{losses.mean():#.3g}", *cells])
+    return table
+
+
 def tables(folder: Path) -> dict[str, Table]:
     """Return the tables by their names on the page."""
     results = Results(FILE, folder)
-    return {"tuning kinds": half_table(results, TUNING), "held-out kinds": half_table(results, HELD_OUT)}
+    return {
+        "tuning kinds": half_table(results, TUNING),
+        "held-out kinds": half_table(results, HELD_OUT),
+        "constant rate": constant_rate_table(results),
+    }

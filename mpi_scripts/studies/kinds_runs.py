@@ -40,14 +40,16 @@ class Run:
     rate: float
     seed: int
     algorithm: str = ALLREDUCE
+    has_constant_rate: bool = False
 
     @property
     def command(self) -> str:
         """The command that repeats this run, which is also its key in the CSV file."""
         algorithm = shlex.quote(self.algorithm)
+        constant = " --constant_rate" if self.has_constant_rate else ""
         return (
             f"python mpi_scripts/studies/kinds_study.py --kinds {self.kind} --replicas {self.replicas} "
-            f"--steps {self.steps} --rate {self.rate:g} --seeds {self.seed} --algorithms {algorithm}"
+            f"--steps {self.steps} --rate {self.rate:g} --seeds {self.seed} --algorithms {algorithm}{constant}"
         )
 
 
@@ -82,11 +84,13 @@ def data_of(kind: Kind) -> Data:
     return kind.data()
 
 
-def schedule(steps: int, step: int) -> float:
-    """Return the factor of the learning rate in a step: linear warm-up, then cosine decay."""
+def schedule(steps: int, step: int, is_constant: bool = False) -> float:
+    """Return the factor of the learning rate in a step: linear warm-up, then cosine decay or a constant."""
     warmup = math.ceil(WARMUP_PART * steps)
     if step < warmup:
         return (step + 1) / warmup
+    if is_constant:
+        return 1.0
     return (1 + math.cos(math.pi * (step - warmup) / max(1, steps - warmup))) / 2
 
 
@@ -121,7 +125,8 @@ def train(run: Run, *, may_merge: bool = True) -> dict[str, object]:
     has_batch_norm = any(isinstance(module, nn.BatchNorm2d) for module in model.modules())
     is_merged = may_merge and run.algorithm == ALLREDUCE and not has_batch_norm
     simulator = build_simulator(run, model, 1 if is_merged else run.replicas)
-    scheduler = torch.optim.lr_scheduler.LambdaLR(simulator.optimizer, partial(schedule, run.steps))
+    factor = partial(schedule, run.steps, is_constant=run.has_constant_rate)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(simulator.optimizer, factor)
     # The offset keeps the batches independent of the initial weights.
     generator = seeded(run.seed + 1000)
     start = time.process_time()
@@ -141,6 +146,7 @@ def train(run: Run, *, may_merge: bool = True) -> dict[str, object]:
         "steps": run.steps,
         "first_loss": losses[0],
         "loss": evaluate(kind, simulator.stack.averaged()),
+        "first_replica_loss": evaluate(kind, simulator.stack.replica(0)) if run.has_constant_rate else None,
         "bytes": allreduce_bytes(run, simulator) if is_merged else simulator.traffic.bytes,
         "cpu_seconds": round(time.process_time() - start, 1),
     }
@@ -184,10 +190,10 @@ def search(first: Run, row_of: Callable[[Run], Row]) -> Run:
         best = candidates[losses.index(min(losses))]
 
 
-def first_run(name: str, replicas: int, steps: int | None = None) -> Run:
+def first_run(name: str, replicas: int, steps: int | None = None, has_constant_rate: bool = False) -> Run:
     """Return the run of allreduce at which the search for a kind's learning rate begins."""
     kind = KINDS[name]
-    return Run(name, replicas, steps or kind.steps, kind.first_rate, TUNING_SEED)
+    return Run(name, replicas, steps or kind.steps, kind.first_rate, TUNING_SEED, ALLREDUCE, has_constant_rate)
 
 
 def stored_row(results: Results, run: Run) -> Row:

@@ -92,6 +92,7 @@ def parse(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--algorithms", nargs="*", default=[DEFAULT], help="spec strings (default: auto)")
     parser.add_argument("--rate", type=float, help="use this learning rate instead of allreduce's best")
     parser.add_argument("--steps", type=int, help="use a schedule of this length instead of the kind's own")
+    parser.add_argument("--constant_rate", action="store_true", help="keep the learning rate after the warm-up")
     parser.add_argument("--save", action="store_true", help="store the runs of the algorithms too, for the tables")
     parser.add_argument("--tables", action="store_true", help="only print the tables of the stored runs")
     parser.add_argument("--out", type=Path, default=PAGES, help="folder of the CSV file")
@@ -115,7 +116,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     results = Results(FILE, arguments.out)
     for name in chosen_kinds(arguments.kinds):
         for replicas in arguments.replicas or KINDS[name].replicas:
-            study(results, first_run(name, replicas, arguments.steps), arguments)
+            study(results, first_run(name, replicas, arguments.steps, arguments.constant_rate), arguments)
 
 
 if __name__ == "__main__":

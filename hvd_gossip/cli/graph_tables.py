@@ -182,7 +182,7 @@ def method_table(methods: list[Method]) -> Table:
         }
         for method in methods
     ]
-    return terminal_table(rows, "Steps and time to full accuracy, relative to allreduce", wrapped=["options"])
+    return terminal_table(rows, "Estimated steps and time to full accuracy, relative to allreduce", wrapped=["options"])
 
 
 def recommendation_table(result: Recommendation, n: int, epsilon: float, max_steps: float) -> Table:

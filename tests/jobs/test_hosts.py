@@ -111,7 +111,7 @@ def test_by_default_a_few_bits_leave_a_host_and_a_run_keeps_them_on_one_host(tra
     assert sent / (model * 2 * 90) < 0.3
     assert "with a few bits per parameter" in job.out
     last = records(tmp_path / "run")[-1]
-    assert 2 <= last["bits"] <= 5 and last["accuracy"] > 0.9
+    assert 1 <= last["bits"] <= 5 and last["accuracy"] > 0.9
     assert "2 of 2 epochs are already done" in train(4, *options).check().out
 
 

@@ -29,7 +29,8 @@ def read(folder: Path, files: list[str]) -> Pairs:
 def read_few_bits(folder: Path) -> Pairs:
     """Return the runs with few-bit averages."""
     results = Results("fashion", folder)
-    best = {title: baselines(results)[title].result for title in FEW_BITS_TASKS}
+    searches = baselines(results)
+    best = {title: searches[title].result for title in FEW_BITS_TASKS}
     return {title: (with_few_bits(run).rows(results), run.rows(results)) for title, run in best.items()}
 
 

@@ -26,7 +26,7 @@ from hvd_gossip.bench.pacing import paced_times
 from hvd_gossip.bench.workload import full_accuracy
 from hvd_gossip.dbench.experiment import to_arguments
 from hvd_gossip.dbench.tuning import local_search
-from hvd_gossip.graphs.analysis.step_time import FORWARD_PART
+from hvd_gossip.graphs.analysis.step_time import StepTimes
 from hvd_gossip.mixing.kernels.packed_blocks import BLOCK, block_bytes
 from hvd_gossip.models.tdnn import tdnn, tdnn_language_model
 from hvd_gossip.tasks import ACCURACY
@@ -383,8 +383,8 @@ def modeled_step(run: Run, condition: str, overhead: float = 0.0) -> float:
         width = block_bytes(4) / BLOCK
     exchange = 2 * (HOSTS - 1) / HOSTS * width * sum(sizes) * 8 / (mbit * 1e6)
     period = int(options.get("period", 1))
-    compute = slowest_seconds(period, slow_rank)
+    times = StepTimes(HOSTS, slowest_seconds(period, slow_rank))
     overheads = overhead * {"power_sgd": 3, "diloco": 0, "gossip": 0}.get(kind, 1)
     if kind in ("horovod", "ddp"):
-        return max(compute, FORWARD_PART * compute + exchange) + overheads
-    return compute + (exchange + overheads) / period
+        return times.during_backward(exchange) + overheads
+    return times.in_turn(exchange + overheads, period)

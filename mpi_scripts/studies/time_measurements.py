@@ -100,11 +100,6 @@ class Study(NamedTuple):
     simulated: Results
     measured: Results
 
-    def require(self, runs: Sequence[Run]) -> None:
-        """Check that these runs have been measured."""
-        if missing := [run for run in runs if run.command not in self.measured.rows]:
-            raise MissingRunsError(missing)
-
     def complete(self, run: Run) -> Time | None:
         """Return the time of those seeds of a run that have been measured in full, or None."""
         rows = [self.measured.rows[seed.command] for seed in self.measured_seeds(run)]
@@ -117,7 +112,8 @@ class Study(NamedTuple):
     def projected(self, run: Run) -> Time:
         """Return the time that follows from the first steps of a run."""
         timing = Timing(**vars(run))
-        self.require([timing])
+        if timing.command not in self.measured.rows:
+            raise MissingRunsError([timing])
         first, last = timing.schedules
         early, late = numbers(self.measured.rows[timing.command], "seconds")
         return Time(run, [early + (run.steps - first) * (late - early) / (last - first)], True)

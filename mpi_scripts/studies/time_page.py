@@ -108,14 +108,14 @@ def accuracy_table(study: Study) -> Table:
     """Return the targets, what our methods have reached on the emulated hosts, and what the control reaches."""
 
     def row(name: str, condition: str) -> list[str]:
-        runs = {task: study.our_time(task, condition).run for task in TASKS}
-        # The target is a mean over all seeds.
-        is_measured = all(study.measured_seeds(run) == run.seeds() for run in runs.values())
-        results = study.measured if is_measured else study.simulated
-        if not is_measured:
-            runs = {task: chosen(study.simulated, task, name, condition) for task in TASKS}
-        cells = [metric_text(task, values(results, run.seeds())) for task, run in runs.items()]
-        return [name if is_measured else f"{name} (simulated)", *cells]
+        results = study.measured
+        runs = [study.our_time(task, condition).run for task in TASKS]
+        if any(study.measured_seeds(run) != run.seeds() for run in runs):
+            # The target is a mean over all seeds, which only the simulator has so far.
+            results = study.simulated
+            runs = [chosen(results, task, name, condition) for task in TASKS]
+            name += " (simulated)"
+        return [name, *(metric_text(run.task, values(results, run.seeds())) for run in runs)]
 
     # What the default learns does not depend on the links.
     conditions = {name: condition for condition, name in OURS.items()}

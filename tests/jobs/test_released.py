@@ -72,9 +72,8 @@ def test_a_stored_run_of_the_default_goes_on_in_the_middle_of_its_epoch(train, t
         assert resumed[-1][entry] == pytest.approx(value, abs=0.01)
 
 
-@with_and_without_sharing
-def test_a_script_continues_its_stored_states_of_the_default(run, wrapper, tolerance):
-    folder = ROOT / "tests/released/stored_2d6ca6c"
+def check_stored_script(run, commit, wrapper, tolerance):
+    folder = ROOT / f"tests/released/stored_{commit}"
     expected = json.loads((folder / "expected.json").read_text())["script"]
     job = run(4, *wrapper, folder / "script.py", folder / "script").check()
     for found, then in zip(json.loads(job.out), expected, strict=True):
@@ -82,13 +81,13 @@ def test_a_script_continues_its_stored_states_of_the_default(run, wrapper, toler
         assert found["parameters"] == pytest.approx(then["parameters"], abs=tolerance)
 
 
+@with_and_without_sharing
+def test_a_script_continues_its_stored_states_of_the_default(run, wrapper, tolerance):
+    check_stored_script(run, "2d6ca6c", wrapper, tolerance)
+
+
 def test_a_script_continues_its_stored_few_bit_averages(run):
-    folder = ROOT / "tests/released/stored_ac6d12b"
-    expected = json.loads((folder / "expected.json").read_text())["script"]
-    job = run(4, folder / "script.py", folder / "script").check()
-    for found, then in zip(json.loads(job.out), expected, strict=True):
-        assert found["losses"] == pytest.approx(then["losses"], abs=1e-4)
-        assert found["parameters"] == pytest.approx(then["parameters"], abs=1e-4)
+    check_stored_script(run, "ac6d12b", [], 1e-4)
 
 
 @with_and_without_sharing

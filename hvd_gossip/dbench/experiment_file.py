@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import shlex
+import re
 import unicodedata
 from functools import lru_cache, partial
 from pathlib import Path
@@ -125,6 +126,10 @@ def check(experiment: Experiment) -> None:
 
 def check_launch(launch: str) -> None:
     """Check that a command to start a run can be filled in, and split into words as a shell does."""
+    # Text that is copied from a web page can contain no-break spaces, at which a shell does not split words.
+    unquoted = re.sub(r"(['\"]).*?\1", "", launch)
+    if space := re.search(r"[^\S \t\r\n]", unquoted):
+        raise ValueError(f"launch contains the special space U+{ord(space[0]):04X}. Replace it with an ordinary space.")
     try:
         fields = {name for _, name, _, _ in Formatter().parse(launch) if name is not None}
         shlex.split(launch)

@@ -187,6 +187,7 @@ BUDGET = {"equal_bytes": True, "options": {"epochs": 2}}
         ({"implementations": {"x": {"seed": 4}}}, "the experiment sets seed itself"),
         ({"options": {"lr": {"base": 0.1}}}, "the experiment sets lr.base itself"),
         ({"implementations": {"x": {"lr.base": 0.1}}}, "options of x and set learning_rates at the top level"),
+        ({"launch": "mpirun\u00a0-n {n} {options}"}, "special space U.00A0"),
         ({"launch": "mpirun -n 4 {options}"}, "must contain {n} and {options}"),
         ({"launch": "mpirun -n {n} {options} {queue}"}, "no other placeholder"),
         ({"launch": "mpirun -n {n} {options} {"}, "launch = .* cannot be parsed: Single"),

@@ -12,7 +12,7 @@ FRAME_LABELS = [2] * 9 + [0] * 20 + [1] * 19
 
 
 def skip_without_libraries():
-    for name in ("soundfile", "soxr", "kaldi_native_fbank", "praatio"):
+    for name in ("soundfile", "soxr", "kaldi_native_fbank"):
         pytest.importorskip(name)
 
 

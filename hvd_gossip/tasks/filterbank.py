@@ -20,6 +20,8 @@ FRAME_SHIFT = 0.01
 MEL_BINS = 40
 FULL_SCALE = 2**15
 """Kaldi computes its features from samples in the range of 16-bit integers."""
+UNKNOWN_LENGTH = 2**62
+"""libsndfile reports at least so many samples if the header does not give their number."""
 
 
 class AudioHeader(NamedTuple):
@@ -36,6 +38,11 @@ def read_header(path: Path) -> AudioHeader:
         ValueError: the file cannot be read, or soundfile is not installed.
     """
     with open_audio(path) as audio:
+        if audio.frames >= UNKNOWN_LENGTH:
+            raise ValueError(
+                f"{path} has no length in its header, as happens when an encoder writes to a pipe. Encode it again, "
+                "directly to a file."
+            )
         return AudioHeader(audio.samplerate, audio.frames / audio.samplerate)
 
 
@@ -95,6 +102,8 @@ def log_mel(samples: np.ndarray) -> np.ndarray:
     options.frame_opts.dither = 0.0
     options.mel_opts.num_bins = MEL_BINS
     fbank = library.OnlineFbank(options)
-    fbank.accept_waveform(SAMPLE_RATE, (FULL_SCALE * samples).tolist())
+    # A list takes eight times the memory of the samples, and a recording can last hours.
+    for start in range(0, len(samples), SAMPLE_RATE):
+        fbank.accept_waveform(SAMPLE_RATE, (FULL_SCALE * samples[start : start + SAMPLE_RATE]).tolist())
     fbank.input_finished()
     return np.array([fbank.get_frame(index) for index in range(fbank.num_frames_ready)], np.float32)

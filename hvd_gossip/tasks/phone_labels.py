@@ -5,14 +5,19 @@ from __future__ import annotations
 import math
 import re
 import unicodedata
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import suppress
+from itertools import islice, pairwise
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from hvd_gossip.tasks.filterbank import AudioHeader
-from hvd_gossip.tasks.libraries import require
 from hvd_gossip.tasks.text_encodings import examine
+from hvd_gossip.tasks.textgrid import find_phone_tier, read_tiers
+from hvd_gossip.utils.text_files import read_lines
 
-__all__ = ["LABEL_SUFFIXES", "TOLERANCE", "Segment", "read_segments"]
+__all__ = ["LABEL_SUFFIXES", "TOLERANCE", "Segment", "check_sample_rates", "is_transcript", "read_segments"]
 
 LABEL_SUFFIXES = (".textgrid", ".phn", ".lab")
 """In order of preference: beside a TextGrid, a .lab file is usually the transcript that the aligner was given."""
@@ -23,8 +28,13 @@ MAX_OVERLAP = 0.001
 """Seconds by which rounding may make neighboring segments overlap."""
 SILENCE = "sil"
 """The phone of a TextGrid interval without text."""
-PHONE_TIER = re.compile(r"(.* - )?phon(e|eme)?s?", re.IGNORECASE)
-"""The Montreal Forced Aligner may put the speaker in front, as in "anna - phones"."""
+SAMPLE_RATES = (8000, 11_025, 16_000, 20_000, 22_050, 24_000, 32_000, 44_100, 48_000, 96_000)
+TIME_UNITS = {1: "seconds", 100: "frames of 10 ms", 1000: "milliseconds", 10**6: "microseconds", 10**7: "100 ns"}
+"""Names of units, by the number of them in a second."""
+UNIT_TOLERANCE = 0.04
+"""Less than half the difference between the closest sample rates."""
+STATE = re.compile(r"(?P<phone>.*?)(?:(?:^|_)s(?:tate)?_?\d{1,2}|\[\d{1,2}\])")
+"""A state of a hidden Markov model, as in `s2`, `a_s2` or `a[2]`."""
 IN_CONTEXT = re.compile(r"[^-+]+-([^-+]+)\+.+")
 """A phone with its neighbors, as in the triphones of HTK and the full-context labels of HTS."""
 
@@ -42,57 +52,88 @@ class Segment(NamedTuple):
     place: str
 
 
-def read_segments(path: Path, audio: AudioHeader) -> list[Segment]:
+def read_segments(path: Path, audio: AudioHeader, tier: str | None = None) -> list[Segment]:
     """Read a label file, and check that it fits its recording.
 
     Args:
         path: a file with one of `LABEL_SUFFIXES`, in upper or lower case.
         audio: the header of the recording.
+        tier: the name of the tier to read from a TextGrid (default: the tier of phones).
 
     Returns:
         At least one segment, in the order of time. There may be gaps between segments.
 
     Raises:
-        ValueError: the file is damaged or does not fit the recording, or a TextGrid needs praatio.
+        ValueError: the file is damaged, holds no phones, or does not fit the recording.
     """
-    text = unicodedata.normalize("NFC", "".join(examine(path).pieces()))
     suffix = path.suffix.lower()
     if suffix == ".textgrid":
-        segments = parse_textgrid(path, text)
+        segments = read_textgrid(path, tier)
+        units_per_second = 1
     elif suffix == ".phn":
-        segments = in_seconds(parse_columns(path, numbered_lines(text)), audio.sample_rate)
+        segments = parse_columns(path, numbered_lines(path))
+        units_per_second = audio.sample_rate
     else:
-        segments = parse_lab(path, numbered_lines(text), audio.duration)
+        segments, units_per_second = parse_lab(path, numbered_lines(path), audio.duration)
+    segments = in_seconds(segments, units_per_second)
     check_order(path, segments)
-    check_length(path, segments, audio.duration)
+    check_length(path, segments, audio, units_per_second)
     return segments
 
 
-def numbered_lines(text: str) -> dict[int, str]:
+def is_transcript(path: Path) -> bool:
+    """Return whether a .lab file holds words without times, like the files that a forced aligner is given."""
+    # A file that cannot be read is reported when its labels are needed.
+    with suppress(ValueError):
+        if path.suffix.lower() == ".lab" and path.is_file():
+            lines = [line for _, line in islice(read_lines(path), 100) if line.strip()]
+            return bool(lines) and not any(line.strip() == "#" or begins_with_times(line) for line in lines)
+    return False
+
+
+def begins_with_times(line: str) -> bool:
+    """Return whether the first two words of a line are numbers, in any notation."""
+    return re.match(r"\s*[-+.]?\d[\d.,eE+-]*[\s,;]+[-+.]?\d", line) is not None
+
+
+def numbered_lines(path: Path) -> dict[int, str]:
     """Return the lines that are not blank, by their numbers."""
+    text = unicodedata.normalize("NFC", "".join(examine(path).pieces()))
     return {number: line.strip() for number, line in enumerate(text.split("\n"), start=1) if line.strip()}
 
 
-def parse_lab(path: Path, lines: dict[int, str], duration: float) -> list[Segment]:
-    """Parse a .lab file of Festival, whose header ends with a line `#`, or else of HTK."""
+def parse_lab(path: Path, lines: dict[int, str], duration: float) -> tuple[list[Segment], int]:
+    """Parse a .lab file of Festival or HTK, and return its segments and the number of time units per second."""
     header_end = next((number for number, line in lines.items() if line == "#"), None)
     if header_end is not None:
-        return parse_festival(path, {number: line for number, line in lines.items() if number > header_end})
-    segments = [without_context(segment) for segment in parse_columns(path, lines)]
+        return parse_festival(path, lines, header_end), 1
+    if lines and not any(map(begins_with_times, lines.values())):
+        raise ValueError(
+            f"{path} has no times, so it seems to be a transcript. Run a forced aligner, and pass the folder of its "
+            "output with --data.labels."
+        )
+    # A file that was cut out of a master label file ends with a period.
+    if lines and lines[max(lines)] == ".":
+        del lines[max(lines)]
+    segments = without_context(without_states(path, parse_columns(path, lines), list(lines.values())))
     # Many tools write HTK's columns in seconds. In HTK's own unit, such times would end within the first frame.
-    if all(segment.end <= 10 * duration for segment in segments):
-        return segments
-    return in_seconds(segments, HTK_UNITS_PER_SECOND)
+    is_in_seconds = all(segment.end <= 10 * duration for segment in segments)
+    return segments, 1 if is_in_seconds else HTK_UNITS_PER_SECOND
 
 
-def parse_festival(path: Path, lines: dict[int, str]) -> list[Segment]:
-    """Parse lines `END COLOR PHONE`. Each segment starts where the previous one ends."""
+def parse_festival(path: Path, lines: dict[int, str], header_end: int) -> list[Segment]:
+    """Parse the lines `END COLOR PHONE` after the header. Each segment starts where the previous one ends."""
+    separator = ";"
     segments = []
     start = 0.0
     for number, line in lines.items():
-        end, _, phone = parse_line(path, number, line, "END COLOR PHONE")
-        segments.append(Segment(start, end, phone, f"line {number}"))
-        start = end
+        if number > header_end:
+            end, _, fields = parse_line(path, number, line, "END COLOR PHONE")
+            phone = fields.partition(separator)[0] or fields
+            segments.append(Segment(start, end, phone, f"line {number}"))
+            start = end
+        elif declared := re.fullmatch(r"separator\s+(\S)", line):
+            separator = declared[1]
     return segments
 
 
@@ -121,10 +162,42 @@ def is_number(word: str) -> bool:
         return False
 
 
-def without_context(segment: Segment) -> Segment:
-    """Reduce a label such as `k-ae+t` to its central phone."""
-    found = IN_CONTEXT.fullmatch(segment.phone)
-    return segment._replace(phone=found[1]) if found else segment
+def without_states(path: Path, segments: list[Segment], lines: list[str]) -> list[Segment]:
+    """Label each segment of a state alignment with its phone, which HVite writes beside the first state."""
+    states = [found for segment in segments if (found := STATE.fullmatch(segment.phone))]
+    if len(states) < len(segments):
+        return segments
+    labeled = []
+    phone = None
+    for segment, state, line in zip(segments, states, lines, strict=True):
+        names = [word for word in line.split()[3:] if not is_number(word)]
+        phone = state["phone"] or next(iter(names), phone)
+        if phone is None:
+            raise ValueError(
+                f"{path}, {segment.place}: {segment.phone!r} is an HMM state without its phone. Write the alignment "
+                "with HVite -m."
+            )
+        labeled.append(segment._replace(phone=phone))
+    return labeled
+
+
+def without_context(segments: list[Segment]) -> list[Segment]:
+    """Reduce labels such as `k-ae+t`, `ae+t` and `k-ae` to their central phone.
+
+    A context on one side only counts if the neighboring label confirms it, because phones can contain these signs.
+    """
+    phones = [found[1] if (found := IN_CONTEXT.fullmatch(segment.phone)) else segment.phone for segment in segments]
+    # Contexts reach across the short pauses between words.
+    places = [place for place, phone in enumerate(phones) if phone != "sp"]
+    for place, following in pairwise(places):
+        phone, _, right = phones[place].partition("+")
+        if phone and right and right in re.split("[-+]", phones[following]):
+            phones[place] = phone
+        left, _, phone = phones[following].partition("-")
+        # TIMIT's phone ax-h can follow its phone ax.
+        if phone and left == phones[place] and phones[following] != "ax-h":
+            phones[following] = phone
+    return [segment._replace(phone=phone) for segment, phone in zip(segments, phones, strict=True)]
 
 
 def in_seconds(segments: list[Segment], units_per_second: int) -> list[Segment]:
@@ -135,38 +208,18 @@ def in_seconds(segments: list[Segment], units_per_second: int) -> list[Segment]:
     ]
 
 
-def parse_textgrid(path: Path, text: str) -> list[Segment]:
-    """Parse the phone tier of a TextGrid in Praat's long or short text format."""
-    parser = require("praatio.utilities.textgrid_io", "Reading TextGrid files")
-    try:
-        # praatio drops the last interval of the short format unless a line break follows it.
-        tiers = parser.parseTextgridStr(text.lstrip() + "\n", includeEmptyIntervals=True)["tiers"]
-    except Exception as error:  # praatio reports damage with whatever error its parser meets
-        raise ValueError(f"{path} is not a valid TextGrid. Save it from Praat as a text file.") from error
-    tier = find_phone_tier(path, tiers)
-    segments = []
-    for number, (start, end, phone) in enumerate(tier["entries"], start=1):
-        if not (is_number(start) and is_number(end)):
-            raise ValueError(f"{path}, interval {number}: expected two times, but got {start!r} and {end!r}.")
-        segments.append(Segment(float(start), float(end), phone or SILENCE, f"interval {number}"))
-    return segments
-
-
-def find_phone_tier(path: Path, tiers: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return the interval tier that is named after phones, or else the only one, unless it holds words."""
-    interval_tiers = [tier for tier in tiers if tier["class"] == "IntervalTier"]
-    named = [tier for tier in interval_tiers if PHONE_TIER.fullmatch(tier["name"].strip())]
-    if len(named) == 1:
-        return named[0]
-    names = [tier["name"] for tier in interval_tiers]
-    if len(names) == 1 and "word" not in names[0].lower():
-        return interval_tiers[0]
-    raise ValueError(f"{path} needs exactly one interval tier named 'phones', but its interval tiers are {names}.")
+def read_textgrid(path: Path, tier: str | None) -> list[Segment]:
+    """Read the segments of one tier of a TextGrid."""
+    intervals = find_phone_tier(path, read_tiers(path), tier).intervals
+    return [
+        Segment(start, end, text or SILENCE, f"interval {number}")
+        for number, (start, end, text) in enumerate(intervals, start=1)
+    ]
 
 
 def check_order(path: Path, segments: list[Segment]) -> None:
     """Check that time only moves forward."""
-    previous_end = 0.0
+    previous_end = -math.inf
     for start, end, phone, place in segments:
         if end < start:
             raise ValueError(f"{path}, {place}: {phone!r} ends at {end:g} s, before its start at {start:g} s.")
@@ -177,13 +230,52 @@ def check_order(path: Path, segments: list[Segment]) -> None:
         previous_end = end
 
 
-def check_length(path: Path, segments: list[Segment], duration: float) -> None:
+def check_length(path: Path, segments: list[Segment], audio: AudioHeader, units_per_second: int) -> None:
     """Check that the labels end in the second half of the recording. A wrong file or time unit rarely does."""
     if not segments:
-        raise ValueError(f"{path} contains no labels. Add them, or remove the file and its recording.")
+        raise ValueError(f"{path} contains no labels. Add them, or remove the file.")
     end = segments[-1].end
-    if not duration / 2 <= end <= duration + TOLERANCE:
-        raise ValueError(
-            f"{path} ends at {end:g} s, but its recording lasts {duration:g} s. Check that the files belong together "
-            "and are complete."
-        )
+    if audio.duration / 2 <= end <= audio.duration + TOLERANCE:
+        return
+    unit = fitting_unit(end * units_per_second, audio.duration)
+    is_phn = path.suffix.lower() == ".phn"
+    if is_phn and unit in SAMPLE_RATES:
+        advice = f"If the audio was resampled, restore its sample rate of {unit:,} Hz or rescale the labels."
+    elif unit is not None:
+        name = TIME_UNITS.get(unit, f"samples at {unit:,} Hz")
+        advice = f"Its time unit seems to be {name}. Convert the times to {'samples' if is_phn else 'seconds'}."
+    else:
+        advice = "Check that the files belong together and are complete."
+    raise ValueError(f"{path} ends at {end:g} s, but its recording lasts {audio.duration:g} s. {advice}")
+
+
+def fitting_unit(end: float, duration: float) -> int | None:
+    """Return the usual number of time units per second with which labels end where their recording does, if any."""
+    for unit in SAMPLE_RATES:
+        if math.isclose(end / unit, duration, rel_tol=UNIT_TOLERANCE):
+            return unit
+    # These units are far apart, so they can be recognized even if the end of the recording has no label.
+    return next((unit for unit in TIME_UNITS if 0.6 * duration < end / unit < 1.1 * duration), None)
+
+
+def check_sample_rates(ends: Mapping[Path, tuple[float, AudioHeader]]) -> None:
+    """Check that .phn files count samples at the rate of their audio, which no longer holds after resampling.
+
+    A single file may end early by chance, so most of the files with one sample rate must suggest the same other rate.
+
+    Args:
+        ends: for each .phn file, the end of its last label in seconds and the header of its recording.
+    """
+    rates = {
+        path: (audio.sample_rate, fitting_unit(end * audio.sample_rate, audio.duration))
+        for path, (end, audio) in ends.items()
+    }
+    totals = Counter(actual for actual, _ in rates.values())
+    pairs = Counter(rates.values())
+    for path, (actual, fitting) in rates.items():
+        is_other = fitting in SAMPLE_RATES and not math.isclose(fitting, actual, rel_tol=UNIT_TOLERANCE)
+        if is_other and pairs[actual, fitting] > 0.75 * totals[actual]:
+            raise ValueError(
+                f"{path} seems to count samples at {fitting:,} Hz, but its recording has a sample rate of {actual:,} "
+                "Hz. Use the original audio, or rescale the labels."
+            )

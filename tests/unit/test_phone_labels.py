@@ -18,15 +18,28 @@ FILES = {
     "long.TextGrid": textgrid(),
     "short.TextGrid": textgrid(short=True),
     "speaker.TextGrid": textgrid(["anna - words", "anna - phones"]),
-    "single.textgrid": textgrid(["MAU"]),
+    "single.textgrid": textgrid(["anna"]),
+    "maus.TextGrid": textgrid(["ORT-MAU", "KAN-MAU", "MAU"]),
+    "phonetic.TextGrid": textgrid(["syllables", "Phonetic_1"]),
+    "exponents.TextGrid": textgrid().replace("= 0.1", "= 1e-01").replace("= 0.3", "= +3E-1"),
+    "comments.TextGrid": textgrid(short=True).replace("0.3\n", '0.3 ! the 2nd "end"\n'),
+    "no_spaces.TextGrid": textgrid().replace(" = ", "="),
+    "one_line.TextGrid": textgrid(short=True).replace("\n", " "),
+    "keywords.TextGrid": textgrid().replace('"ai"', '"item [2]:\nxmin = 3 ! ""ai"""'),
+    "points.TextGrid": textgrid().replace("size = 2", "size = 3") + '\n"TextTier" "phones" 0 0.5 1 time = 0.2 "H*"',
+    "chronological.TextGrid": '"Praat chronological TextGrid text file" 0 0.5 2 "TextTier" "tones" 0 0.5\n'
+    '"IntervalTier" "phones" 0 0.5\n2 0 0.1 ""\n2 0.1 0.3 "a"\n1 0.2 "H*"\n2 0.3 0.5 "i"',
+    "fields.lab": festival().replace("sil", "sil; noisy"),
+    "separator.lab": festival().replace(";", "|").replace("sil", "sil|noisy"),
+    "period.lab": columns(10**7) + ".\n",
+    "word_internal.lab": "0 1000000 sil\n1000000 3000000 a+i\n3000000 5000000 a-i\n",
+    "left_context.lab": "0 1000000 sil\n1000000 3000000 sil-a\n3000000 5000000 a-i\n",
 }
 
 
-def read(path, text, encoding="utf-8", newline="\n"):
-    if path.suffix.lower() == ".textgrid":
-        pytest.importorskip("praatio")
+def read(path, text, encoding="utf-8", newline="\n", tier=None):
     path.write_text(text, encoding=encoding, newline=newline)
-    return tuple(segment[:3] for segment in read_segments(path, AudioHeader(8000, 0.5)))
+    return tuple(segment[:3] for segment in read_segments(path, AudioHeader(8000, 0.5), tier))
 
 
 @pytest.mark.parametrize("name", FILES)
@@ -41,25 +54,53 @@ def test_an_accented_phone_has_one_spelling(tmp_path, phone, encoding):
 
 
 def test_a_hyphen_alone_is_no_context(tmp_path):
-    assert read(tmp_path / "a.lab", "0 5000000 ax-h") == ((0, 0.5, "ax-h"),)
+    phones = ["ax", "ax-h", "t-s", "+NOISE+", "a+"]
+    text = "".join(f"{place / 10} {(place + 1) / 10} {phone}\n" for place, phone in enumerate(phones))
+    assert [phone for _, _, phone in read(tmp_path / "a.lab", text)] == phones
+
+
+@pytest.mark.parametrize(
+    "labels", [("s2 -7.5 a -9 EYE", "s3 -1", "s2 -3 a-i"), ("a[2]", "a[3]", "i[2]"), ("a_s2", "a_s3", "i_s2")]
+)
+def test_states_are_reduced_to_their_phones(tmp_path, labels):
+    text = "0 0.1 {}\n0.1 0.3 {}\n0.3 0.5 {}".format(*labels)
+    assert [phone for _, _, phone in read(tmp_path / "a.lab", text)] == ["a", "a", "i"]
+
+
+def test_a_tier_is_chosen_by_name_or_pattern(tmp_path):
+    text = textgrid(["words", "anna - phones", "Ben - phones"])
+    assert read(tmp_path / "a.TextGrid", text, tier="words") == ((0, 0.5, "ai"),)
+    assert read(tmp_path / "a.TextGrid", text, tier="ben*") == SEGMENTS
+    with pytest.raises(ValueError, match="--data.tier 'x' must match exactly one .* 'anna - phones'"):
+        read(tmp_path / "a.TextGrid", text, tier="x")
 
 
 @pytest.mark.parametrize(
     ("name", "text", "message"),
     [
         ("a.lab", "", " contains no labels"),
-        ("a.lab", "she had your suit", ", line 1: expected START END PHONE, but got 'she had your suit'"),
+        ("a.lab", "she had your suit", " has no times, so it seems to be a transcript"),
+        ("a.lab", "0 0.2 a\n0.5 i", ", line 2: expected START END PHONE, but got '0.5 i'"),
+        ("a.lab", "0 0.2 s2\n0.2 0.5 s3", ", line 1: 's2' is an HMM state"),
+        ("a.lab", "0 500 a", " ends at 5e-05 s, but its recording lasts 0.5 s. Its time unit seems to be milliseconds"),
         ("a.lab", "#\n0.2 125 a\n\n0,5 125 i", ", line 4: expected END COLOR PHONE"),
         ("a.lab", "#\nnan 125 a", ", line 2: expected END COLOR PHONE"),
         ("a.lab", "#\n0.4 125 a\n0.3 125 i", ", line 3: 'i' ends at 0.3 s, before its start at 0.4 s"),
         ("a.phn", "0 2400 a\n1600 4000 i", ", line 2: 'i' starts at 0.2 s, but must not start before 0.3 s"),
-        ("a.phn", "0 8000 a", " ends at 1 s, but its recording lasts 0.5 s"),
+        ("a.phn", "0 8000 a", " ends at 1 s, but its recording lasts 0.5 s. If the audio was resampled"),
         ("a.lab", "0 4000 a", " ends at 0.0004 s, but its recording lasts 0.5 s"),
         ("a.lab", "\0\1\2\3\4\5", ", line 1 is binary data"),
         ("a.TextGrid", "hello", " is not a valid TextGrid"),
-        ("a.TextGrid", textgrid(["words"]), " needs exactly one interval tier named 'phones'"),
+        ("a.TextGrid", textgrid(["words"]), ": the only tier, 'words', holds a transcript"),
+        ("a.TextGrid", textgrid(["anna"]).replace('"a"', '"a b"').replace('"i"', '"我们今天走路回家"'), ": the only"),
+        ("a.TextGrid", "ooBinaryFile\x08TextGrid\0\0", " is a binary TextGrid"),
+        ("a.TextGrid", textgrid()[:-11], " ends where text in quotation marks should follow"),
         ("a.TextGrid", textgrid(["a - phones", "b - phones"]), " needs exactly one interval tier named 'phones'"),
-        ("a.TextGrid", textgrid(short=True).replace("0.3", "0,3"), ", interval 2: expected two times"),
+        (
+            "a.TextGrid",
+            textgrid(short=True).replace("0.3", "0,3"),
+            ", line 25: expected a time such as 0.25, but got '0,3'",
+        ),
     ],
 )
 def test_a_mistake_is_named_in_one_line(tmp_path, name, text, message):

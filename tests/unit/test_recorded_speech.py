@@ -206,7 +206,7 @@ def test_a_folder_without_a_training_set_is_refused(folder, names, message):
         load_folder(write_corpus(folder, names))
 
 
-@pytest.mark.parametrize("module", ["soundfile", "soxr", "kaldi_native_fbank", "praatio.utilities.textgrid_io"])
+@pytest.mark.parametrize("module", ["soundfile", "soxr", "kaldi_native_fbank"])
 def test_a_missing_library_is_named(folder, monkeypatch, module):
     write_audio(write_corpus(folder, "a") / "b.wav", rate=8000)
     write_text(folder / "b.TextGrid", textgrid())

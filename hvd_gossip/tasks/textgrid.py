@@ -1,0 +1,216 @@
+"""Praat's TextGrid files, in the long, short and chronological text formats.
+
+Praat reads such a file as a sequence of numbers, quoted strings and flags, and skips all other words. This module does
+the same. The Python libraries for TextGrids expect one layout of lines instead, and reject or misread valid files.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+import math
+import re
+import unicodedata
+from pathlib import Path
+from typing import NamedTuple
+
+from hvd_gossip.tasks.text_encodings import NoTextError, examine
+from hvd_gossip.utils.text_files import open_bytes
+
+__all__ = ["Interval", "Tier", "find_phone_tier", "read_tiers"]
+
+WORD = re.compile(r'(?P<value>"(?:[^"]|"")*+"(?![^\s!])|\.?[-+\d<"][^\s!]*)|!.*|[^\s=]*=|\S+')
+"""A value, a comment, or a word such as `xmin` that only explains the next value."""
+CHRONOLOGICAL = "Praat chronological TextGrid text file"
+PHONE_TIERS = (
+    re.compile(r"(.* - )?phon(e|eme)?s?", re.IGNORECASE),
+    re.compile(r"(.*[\W_])?(phon(e|eme?|etic|ème|o)?s?|phn|segments?)([\W\d_].*)?|MAU", re.IGNORECASE),
+)
+"""In order of preference. The Montreal Forced Aligner writes "phones" or "anna - phones", and MAUS writes "MAU"."""
+TEXT_TIER = re.compile(r"word|sentence|utterance|syllable|ortho|^ORT\b", re.IGNORECASE)
+MAX_PHONE_LENGTH = 6
+"""Longer labels are usually words or sentences."""
+
+
+class Interval(NamedTuple):
+    """A labeled interval, with times in seconds."""
+
+    start: float
+    end: float
+    text: str
+
+
+class Tier(NamedTuple):
+    """A tier of a TextGrid. The points of a point tier are not kept."""
+
+    name: str
+    has_intervals: bool
+    intervals: list[Interval]
+
+
+class Values:
+    """The values of a TextGrid file, to be taken one after the other."""
+
+    def __init__(self, path: Path, text: str) -> None:
+        self._path = path
+        self._text = text
+        self._values = [word for word in WORD.finditer(text) if word["value"]]
+        self._taken = 0
+
+    def has_more(self) -> bool:
+        """Return whether a value is left."""
+        return self._taken < len(self._values)
+
+    def take(self, expected: str, pattern: str) -> str:
+        """Return the next value, which must match a pattern."""
+        if not self.has_more():
+            raise ValueError(f"{self._path} ends where {expected} should follow. Restore the complete file.")
+        self._taken += 1
+        value = self._values[self._taken - 1][0]
+        if not re.fullmatch(pattern, value, re.DOTALL):
+            raise self.error(expected)
+        return value
+
+    def error(self, expected: str) -> ValueError:
+        """Return the error for the value that was taken last."""
+        value = self._values[self._taken - 1]
+        line = 1 + self._text.count("\n", 0, value.start())
+        return ValueError(f"{self._path}, line {line}: expected {expected}, but got {value[0][:80]!r}.")
+
+    def string(self) -> str:
+        """Return the next string, in which two quotation marks stand for one."""
+        return self.take("text in quotation marks", '".*"')[1:-1].replace('""', '"').strip()
+
+    def count(self) -> int:
+        """Return the next whole number."""
+        return int(self.take("a whole number", r"\+?\d{1,9}"))
+
+    def time(self) -> float:
+        """Return the next time. Praat also accepts fractions and percentages."""
+        expected = "a time such as 0.25"
+        word = self.take(expected, ".*")
+        numerator, _, denominator = word.replace("%", "/100").partition("/")
+        try:
+            seconds = float(numerator) / float(denominator or 1)
+        except (ValueError, ZeroDivisionError):
+            raise self.error(expected) from None
+        if not math.isfinite(seconds):
+            raise self.error(expected)
+        return seconds
+
+    def skip_time_range(self) -> None:
+        """Skip the start and the end of a TextGrid or a tier."""
+        self.time()
+        self.time()
+
+
+def read_tiers(path: Path) -> list[Tier]:
+    """Return the interval tiers of a TextGrid.
+
+    Raises:
+        ValueError: the file is damaged, binary or not a TextGrid.
+    """
+    text = read_text(path)
+    values = Values(path, text)
+    if CHRONOLOGICAL in text[:100]:
+        tiers = parse_chronological(values)
+    elif "ooTextFile" in text[:100] and '"TextGrid' in text[:200]:
+        tiers = parse_by_tier(values)
+    else:
+        raise ValueError(f"{path} is not a valid TextGrid. Save it from Praat as a text file.")
+    return [tier for tier in tiers if tier.has_intervals]
+
+
+def read_text(path: Path) -> str:
+    """Return the text of a TextGrid file."""
+    try:
+        return unicodedata.normalize("NFC", "".join(examine(path).pieces()))
+    except NoTextError as error:
+        if path.is_file():
+            with open_bytes(path) as file:
+                if file.read(12) == b"ooBinaryFile":
+                    raise ValueError(f"{path} is a binary TextGrid. Save it from Praat as a text file.") from error
+        raise
+
+
+def parse_by_tier(values: Values) -> list[Tier]:
+    """Parse the long or the short format, which list one tier after the other."""
+    values.string()
+    values.string()
+    values.skip_time_range()
+    if values.take("<exists>", "<exists>|<absent>") == "<absent>":
+        return []
+    tiers = []
+    for _ in range(values.count()):
+        tier = parse_tier_header(values)
+        for _ in range(values.count()):
+            parse_entry(values, tier)
+        tiers.append(tier)
+    return tiers
+
+
+def parse_chronological(values: Values) -> list[Tier]:
+    """Parse the format that lists the entries of all tiers in the order of time."""
+    values.string()
+    values.skip_time_range()
+    tiers = [parse_tier_header(values) for _ in range(values.count())]
+    while values.has_more():
+        number = values.count()
+        if not 1 <= number <= len(tiers):
+            raise values.error(f"a tier number from 1 to {len(tiers)}")
+        parse_entry(values, tiers[number - 1])
+    return tiers
+
+
+def parse_tier_header(values: Values) -> Tier:
+    """Parse the class, the name and the time range of a tier."""
+    kind = values.take("the class of a tier", '"(IntervalTier|TextTier)"')
+    name = values.string()
+    values.skip_time_range()
+    return Tier(name, kind == '"IntervalTier"', [])
+
+
+def parse_entry(values: Values, tier: Tier) -> None:
+    """Parse an interval and add it to its tier, or skip a point."""
+    start = values.time()
+    end = values.time() if tier.has_intervals else start
+    text = values.string()
+    if tier.has_intervals:
+        tier.intervals.append(Interval(start, end, text))
+
+
+def find_phone_tier(path: Path, tiers: list[Tier], name: str | None) -> Tier:
+    """Return the tier with the given name. Without a name, return the tier of phones, or else the only tier.
+
+    Raises:
+        ValueError: no tier or several tiers fit, or the only tier holds a transcript.
+    """
+    names = [tier.name for tier in tiers]
+    if name is not None:
+        name = unicodedata.normalize("NFC", name)
+        found = [tier for tier in tiers if tier.name == name]
+        found = found or [tier for tier in tiers if fnmatch.fnmatchcase(tier.name.lower(), name.lower())]
+        if len(found) != 1:
+            raise ValueError(f"--data.tier {name!r} must match exactly one interval tier of {path}, which has {names}.")
+        return found[0]
+    for pattern in PHONE_TIERS:
+        found = [tier for tier in tiers if pattern.fullmatch(tier.name)]
+        # A name other than "phones" is only a hint: segments can also be sentences.
+        if len(found) == 1 and (pattern is PHONE_TIERS[0] or not is_transcript(found[0])):
+            return found[0]
+    if len(tiers) != 1:
+        raise ValueError(
+            f"{path} needs exactly one interval tier named 'phones', but has {names}. Choose one with --data.tier."
+        )
+    if is_transcript(tiers[0]):
+        raise ValueError(
+            f"{path}: the only tier, {names[0]!r}, holds a transcript instead of phones. Run a forced aligner and pass "
+            "its output with --data.labels, or use this tier anyway with --data.tier."
+        )
+    return tiers[0]
+
+
+def is_transcript(tier: Tier) -> bool:
+    """Return whether a tier holds words or sentences, judging by its name and by most of its labels."""
+    labels = [interval.text for interval in tier.intervals if interval.text not in ("", "sil", "sp")]
+    long_labels = [label for label in labels if " " in label or len(label) > MAX_PHONE_LENGTH]
+    return bool(TEXT_TIER.search(tier.name)) or 2 * len(long_labels) > len(labels)

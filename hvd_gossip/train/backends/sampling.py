@@ -5,6 +5,7 @@ from __future__ import annotations
 import multiprocessing
 from collections.abc import Callable, Iterator
 from functools import lru_cache
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -52,7 +53,7 @@ class DirichletSampler(Sampler[int]):
 
     def __iter__(self) -> Iterator[int]:
         generator = np.random.Generator(np.random.PCG64([self.seed, 1, self.rank, self.epoch]))
-        return iter(generator.permutation(self.indices).tolist())
+        return map(int, generator.permutation(self.indices))
 
     def __len__(self) -> int:
         return len(self.indices)
@@ -69,7 +70,7 @@ class PaddedSampler(DistributedSampler):
 
     def __iter__(self) -> Iterator[int]:
         order = shuffled(len(self.dataset), self.seed + self.epoch)  # type: ignore[arg-type]
-        return iter(order.take(np.arange(self.rank, self.total_size, self.num_replicas), mode="wrap").tolist())
+        return map(int, order.take(np.arange(self.rank, self.total_size, self.num_replicas), mode="wrap"))
 
 
 class ExactSampler(PaddedSampler):
@@ -82,7 +83,7 @@ class ExactSampler(PaddedSampler):
     """
 
     def __iter__(self) -> Iterator[int]:
-        return iter(list(super().__iter__())[: len(self)])
+        return islice(super().__iter__(), len(self))
 
     def __len__(self) -> int:
         return len(range(self.rank, len(self.dataset), self.num_replicas))  # type: ignore[arg-type]
@@ -94,15 +95,15 @@ def count_batches(samples: int, batch_size: int, minimum: int) -> int:
     return whole + (rest >= (minimum if whole else 1))
 
 
-def cut_batch(order: list[int], number: int, batch_size: int, minimum: int) -> list[int]:
+def cut_batch(order: np.ndarray, number: int, batch_size: int, minimum: int) -> list[int]:
     """Return one of the batches of `count_batches`; samples that are too few for any batch are repeated.
 
     Example:
-        >>> cut_batch([0, 1, 2, 3, 4], 1, 2, minimum=2), cut_batch([7], 0, 2, minimum=2)
+        >>> cut_batch(np.arange(5), 1, 2, minimum=2), cut_batch(np.array([7]), 0, 2, minimum=2)
         ([2, 3, 4], [7, 7])
     """
     is_last = number == count_batches(len(order), batch_size, minimum) - 1
-    batch = order[number * batch_size : None if is_last else (number + 1) * batch_size]
+    batch = order[number * batch_size : None if is_last else (number + 1) * batch_size].tolist()
     return batch * -(-minimum // len(batch))
 
 
@@ -133,7 +134,7 @@ class DynamicBatchSampler(Sampler[list[int]]):
         self.epoch = epoch
 
     def __iter__(self) -> Iterator[list[int]]:
-        order = np.random.Generator(np.random.PCG64([self._seed, 2, self.epoch])).permutation(self._samples).tolist()
+        order = np.random.Generator(np.random.PCG64([self._seed, 2, self.epoch])).permutation(self._samples)
         while (number := self._take(self.epoch)) < len(self):
             yield cut_batch(order, number, self._batch_size, self._minimum)
 
@@ -158,7 +159,8 @@ class ResumableBatchSampler(BatchSampler):
     start, minimum = 0, 1
 
     def __iter__(self) -> Iterator[list[int]]:
-        order = list(self.sampler)
+        # A list would take five times the memory, which matters with millions of samples.
+        order = np.fromiter(self.sampler, np.int64)
         return (cut_batch(order, number, self.batch_size, self.minimum) for number in range(self.start, len(self)))
 
     def __len__(self) -> int:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
 from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.tasks import user_task
 from hvd_gossip.tasks.acoustic import acoustic
-from hvd_gossip.tasks.base import ACCURACY, Metric, Recipe, Samples, Task
+from hvd_gossip.tasks.base import ACCURACY, DataSummary, Metric, Recipe, Samples, Task
 from hvd_gossip.tasks.characters import RECIPE as CHARACTERS_RECIPE, characters
 from hvd_gossip.tasks.cifar10 import cifar10
 from hvd_gossip.tasks.digits import digits
@@ -22,6 +24,7 @@ from hvd_gossip.utils import spec_string
 __all__ = [
     "ACCURACY",
     "TASKS",
+    "DataSummary",
     "Images",
     "Metric",
     "Recipe",
@@ -33,7 +36,7 @@ __all__ = [
     "load",
 ]
 
-TASKS: dict[str, Callable[[str | None], Task]] = {
+TASKS: dict[str, Callable[..., Task]] = {
     "acoustic": acoustic,
     "characters": characters,
     "cifar10": cifar10,
@@ -46,24 +49,56 @@ TASKS: dict[str, Callable[[str | None], Task]] = {
 """The tasks of this package by name; each is loaded from the folder of its data."""
 OPTIMIZERS = {"characters": CHARACTERS_RECIPE.optimizer}
 """The optimizers of their recipes, where these are not sgd; options are checked before any data is loaded."""
+FOLDER_OPTIONS = {"acoustic": ("labels", "tier", "test"), "characters": ("test",)}
+"""The arguments of `load` that say how to read a folder, for the tasks that take any."""
 
 
-def load(name: str, folder: str | None = None) -> Task:
+def load(
+    name: str,
+    folder: str | None = None,
+    *,
+    labels: str | None = None,
+    tier: str | None = None,
+    test: str | Sequence[str] | None = None,
+) -> Task:
     """Load a task and its data.
 
     Args:
         name: one of `TASKS`, or the path of a Python file whose function `task(folder)` returns a `Task`.
         folder: the folder with the task's data. Bundled tasks do not need one.
+        labels: for recordings, the folder with the label files, relative to `folder` or to the working directory.
+        tier: for recordings, the name of the TextGrid tier with the classes.
+        test: for `acoustic` and `characters`, the folders, speakers or files in `folder` that form the test set, as a
+            list or separated by commas. Names may contain wildcards.
 
     Raises:
-        ValueError: the name is unknown, or data is missing or damaged.
+        ValueError: the name is unknown, data is missing or damaged, or an option does not apply to the task.
 
     Example:
         >>> len(load("digits").test)
         360
     """
     check_name(name)
-    return user_task.load(name, folder) if is_user_task(name) else TASKS[name](folder)
+    given: dict[str, Any] = {"labels": labels, "tier": tier, "test": split_names(test)}
+    options = {option: value for option, value in given.items() if value}
+    check_folder_options(name, folder, options)
+    return user_task.load(name, folder) if is_user_task(name) else TASKS[name](folder, **options)
+
+
+def check_folder_options(name: str, folder: str | None, options: Iterable[str]) -> None:
+    """Check that a task takes these keyword arguments of `load`, without reading its data."""
+    for option in options:
+        if option not in FOLDER_OPTIONS.get(name, ()):
+            raise ValueError(f"--data.{option} does not apply to task {name!r}. Remove the option.")
+        if folder is None:
+            raise ValueError(f"--data.{option} requires --data.folder. Set the folder, or remove the option.")
+
+
+def split_names(names: str | Sequence[str] | None) -> list[str]:
+    """Return the names in a list or in a comma-separated string."""
+    if isinstance(names, str | os.PathLike):
+        return [name.strip() for name in str(names).split(",") if name.strip()]
+    return [str(name) for name in names or ()]
 
 
 def is_user_task(name: str) -> bool:

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+from collections.abc import Sequence
 
 import numpy as np
 import torch
-from torch import Tensor
 
 from hvd_gossip.tasks.base import Recipe, Task
 from hvd_gossip.tasks.folder import find_folder
 from hvd_gossip.tasks.hmm import bayes_accuracy, phone_model
-from hvd_gossip.tasks.kaldi import ALIGNMENTS, FEATURES, SPEAKERS, normalize_speakers, read_utterances
+from hvd_gossip.tasks.kaldi import has_kaldi_files, kaldi_speech
 from hvd_gossip.tasks.recorded_speech import recorded_speech
 from hvd_gossip.tasks.recordings import find_recordings
 from hvd_gossip.tasks.speech import WINDOW_LENGTH, Windows, cut_windows, speech_task
@@ -24,7 +23,9 @@ UTTERANCES, TEST_UTTERANCES = 4400, 400
 UTTERANCE_LENGTH = 10 * WINDOW_LENGTH
 
 
-def acoustic(folder: str | None = None) -> Task:
+def acoustic(
+    folder: str | None = None, *, labels: str | None = None, tier: str | None = None, test: Sequence[str] = ()
+) -> Task:
     """Load speech in windows of 21 frames, whose frames are classified.
 
     Without a folder, 40,000 + 4,000 windows are drawn from a hidden Markov model with five phones of three states.
@@ -34,6 +35,9 @@ def acoustic(folder: str | None = None) -> Task:
         folder: a folder of audio files with label files (.lab, .phn or .TextGrid), or a folder in Kaldi's format. The
             latter has `train` and `test`, each with features (feats.scp or feats.ark) and the class of each frame
             (ali.scp or ali.ark). Where both have utt2spk, features are normalized for each speaker.
+        labels: the folder with the label files (default: beside the audio files or in a parallel folder).
+        tier: the TextGrid tier with the classes (default: the tier of phones).
+        test: the folders, speakers or files that form the test set (default: chosen by folder name or by speaker).
 
     Raises:
         ValueError: a file is missing or damaged, files do not belong together, or a library is not installed.
@@ -45,15 +49,11 @@ def acoustic(folder: str | None = None) -> Task:
     if folder is None:
         return drawn_speech()
     path = find_folder("acoustic", folder, "WAV files and their labels, or Kaldi files in train and test")
-    if not has_kaldi_files(path) and (recordings := find_recordings(path)):
-        return recorded_speech(path, recordings)
-    return kaldi_speech(path)
-
-
-def has_kaldi_files(folder: Path) -> bool:
-    """Return whether a folder has Kaldi's features or alignments, which take precedence over audio files in it."""
-    names = [f"{table}.{suffix}" for table in (FEATURES, ALIGNMENTS) for suffix in ("scp", "ark")]
-    return any((folder / split / name).exists() for split in ("train", "test") for name in names)
+    if not has_kaldi_files(path) and (recordings := find_recordings(path, labels)):
+        return recorded_speech(path, recordings, labels, tier, test)
+    if labels or tier:
+        raise ValueError(f"--data.labels and --data.tier apply to recordings, but {path} has Kaldi files or no audio.")
+    return kaldi_speech(path, test)
 
 
 def drawn_speech() -> Task:
@@ -93,45 +93,3 @@ def best_accuracy() -> float:
     """
     _, test = draw_windows()
     return bayes_accuracy(SPEECH, test.inputs.numpy())
-
-
-def kaldi_speech(folder: Path) -> Task:
-    """Return the task of speech in Kaldi's files; arguments and errors as in `acoustic`."""
-    check_subfolders(folder)
-    (train, speakers), (test, _) = (read_windows(folder / name) for name in ("train", "test"))
-    if (features := test.inputs.shape[2]) != train.inputs.shape[2]:
-        raise ValueError(f"{folder / 'test'} has {features} features per frame, but train has {train.inputs.shape[2]}.")
-    return speech_task(
-        "acoustic",
-        train,
-        test,
-        "blstm",
-        "Kaldi's files; recipe: our reading of arXiv:2002.01119, learning rate our own",
-        labels=speakers,
-        groups=speakers,
-        recipe=Recipe(epochs=16, batch_size=128, lr=0.02, warmup_epochs=10.0),
-    )
-
-
-def check_subfolders(folder: Path) -> None:
-    """Check that training and test set exist, and that the speakers of both are known, or of none."""
-    train, test = folder / "train", folder / "test"
-    for path in (train, test):
-        if not path.is_dir():
-            raise ValueError(
-                f"{path} is missing. Task 'acoustic' expects feats.scp and ali.scp in it, or else a folder of WAV "
-                "files with label files."
-            )
-    if (train / SPEAKERS).exists() != (test / SPEAKERS).exists():
-        raise ValueError(f"{folder}: only one of train and test has {SPEAKERS}. Add it to both or to neither.")
-
-
-def read_windows(folder: Path) -> tuple[Windows, Tensor]:
-    """Read the windows of a training or test set, and the number of the speaker of each window."""
-    utterances = read_utterances(folder)
-    if (folder / SPEAKERS).exists():
-        utterances = normalize_speakers(utterances)
-    parts = [cut_windows(utterance.features, utterance.labels) for utterance in utterances]
-    windows = Windows(torch.cat([part.inputs for part in parts]), torch.cat([part.labels for part in parts]))
-    _, numbers = np.unique([utterance.speaker for utterance in utterances], return_inverse=True)
-    return windows, torch.from_numpy(numbers).repeat_interleave(torch.tensor([len(part) for part in parts]))

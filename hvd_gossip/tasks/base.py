@@ -13,6 +13,7 @@ from torch.nn import functional as F
 
 __all__ = [
     "ACCURACY",
+    "DataSummary",
     "LabeledSamples",
     "Metric",
     "Recipe",
@@ -21,6 +22,7 @@ __all__ = [
     "Task",
     "check_one_for_each",
     "correct",
+    "numbered_classes",
     "skew_labels",
 ]
 
@@ -146,6 +148,23 @@ ACCURACY = Metric("accuracy", correct, unit="%")
 
 
 @dataclass(frozen=True)
+class DataSummary:
+    """How a data folder was read. A run prints this summary and stores it as data.json.
+
+    Attributes:
+        classes: the name of each class, in the order of the model's outputs.
+        test: the folders, speakers or files that form the test set, relative to the data folder.
+        rule: how the test set was chosen, in words.
+        validation: the folders or files that form the validation set, if the data includes one.
+    """
+
+    classes: tuple[str, ...]
+    test: tuple[str, ...]
+    rule: str = "defined by the dataset"
+    validation: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
 class Task:
     """A learning problem: datasets, models, a loss, a metric and default hyperparameters.
 
@@ -170,6 +189,7 @@ class Task:
         validation: the validation set, if the data includes one. `data.validation` then uses it instead of holding out
             training samples.
         digest: a checksum of the data, which lets reports detect runs trained on different data, or None.
+        summary: the classes and the test set of data that was read from a folder, or None.
     """
 
     name: str
@@ -188,11 +208,17 @@ class Task:
     min_batch_size: int = 1
     validation: Samples | None = None
     digest: str | None = None
+    summary: DataSummary | None = None
 
     @property
     def model(self) -> str:
         """The name of the default model."""
         return next(iter(self.models))
+
+
+def numbered_classes(count: int) -> tuple[str, ...]:
+    """Return the names of classes that the data only numbers."""
+    return tuple(map(str, range(count)))
 
 
 def check_one_for_each(task: Task, name: str) -> None:

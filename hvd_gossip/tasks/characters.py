@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import platform
+from collections.abc import Sequence
 from functools import partial
 
 import numpy as np
@@ -10,8 +11,8 @@ import torch
 
 from hvd_gossip.models import LSTMLanguageModel, SmallGPT
 from hvd_gossip.models.tdnn import tdnn_language_model
-from hvd_gossip.tasks.base import Recipe, Task
-from hvd_gossip.tasks.corpus import read_corpus, read_verbatim
+from hvd_gossip.tasks.base import DataSummary, Recipe, Task
+from hvd_gossip.tasks.corpus import Corpus, read_corpus, read_verbatim
 from hvd_gossip.tasks.folder import find_folder
 from hvd_gossip.tasks.python_topics import read_topics
 from hvd_gossip.tasks.splits import TEST, TRAIN, VALIDATION
@@ -29,11 +30,12 @@ PIECE_LENGTH = 2**20
 RECIPE = Recipe(epochs=10, batch_size=8, lr=0.01, weight_decay=0.01, max_lr=0.01, optimizer="adamw")
 
 
-def characters(folder: str | None = None, *, verbatim: bool = False) -> Task:
+def characters(folder: str | None = None, *, test: Sequence[str] = (), verbatim: bool = False) -> Task:
     """Load a text as sequences of its bytes in UTF-8.
 
     Args:
         folder: with text or JSON files, also in folders inside of it; None for the topics of Python's `help()`.
+        test: the files, folders or patterns that form the test set (default: chosen by their names).
         verbatim: whether to read the folder as earlier releases did, so that their runs can be resumed.
 
     Raises:
@@ -42,13 +44,15 @@ def characters(folder: str | None = None, *, verbatim: bool = False) -> Task:
     Source: the Python documentation, docs.python.org; the recipe and the target are our own.
     """
     if folder is None:
-        texts = {TRAIN: bytearray(bundled_text())}
+        corpus = Corpus({TRAIN: bytearray(bundled_text())}, {})
     else:
-        read = read_verbatim if verbatim else read_corpus
-        texts = read(find_folder("characters", folder, "text files"))
-        check_lengths(folder, texts)
-    words = renumber(list(texts.values()))
-    sets = {split: sequences_of(text) for split, text in texts.items()}
+        path = find_folder("characters", folder, "text files")
+        corpus = read_verbatim(path) if verbatim else read_corpus(path, test)
+        check_lengths(folder, corpus.texts)
+    used_bytes = renumber(list(corpus.texts.values()))
+    words = len(used_bytes)
+    sets = {split: sequences_of(text) for split, text in corpus.texts.items()}
+    rule = "chosen with --data.test" if test else "chosen by name"
     places = torch.arange(len(sets[TRAIN]))
     labels = places * PARTS // len(places)
     passages = places // PASSAGE_LENGTH
@@ -59,6 +63,12 @@ def characters(folder: str | None = None, *, verbatim: bool = False) -> Task:
         sets[TRAIN] = Tokens(sets[TRAIN].words[~is_test])
         labels = labels[~is_test]
         passages = passages[~is_test]
+        rule = f"one in {stride} passages"
+    summary = None
+    if folder is not None:
+        classes = tuple(chr(byte) if byte < 128 else f"0x{byte:02x}" for byte in used_bytes)
+        tested = corpus.places.get(TEST, corpus.places[TRAIN])
+        summary = DataSummary(classes, tested, rule, corpus.places.get(VALIDATION, ()))
     return Task(
         "characters",
         sets[TRAIN],
@@ -77,6 +87,7 @@ def characters(folder: str | None = None, *, verbatim: bool = False) -> Task:
         recipe=RECIPE,
         validation=sets.get(VALIDATION),
         digest=checksum(*(sets[split] for split in sorted(sets))),
+        summary=summary,
     )
 
 
@@ -95,8 +106,8 @@ def check_lengths(folder: str, texts: dict[str, bytearray]) -> None:
             )
 
 
-def renumber(texts: list[bytearray]) -> int:
-    """Replace each byte, in place, by its number among the bytes that occur, and return how many occur.
+def renumber(texts: list[bytearray]) -> list[int]:
+    """Replace each byte, in place, by its number among the bytes that occur, and return the bytes that occur.
 
     Bytes that never occur would only make the model larger.
     """
@@ -108,7 +119,7 @@ def renumber(texts: list[bytearray]) -> int:
     numbers = (is_used.cumsum() - is_used).astype(np.uint8)
     for piece in pieces:
         piece[:] = numbers[piece]
-    return int(is_used.sum())
+    return np.flatnonzero(is_used).tolist()
 
 
 def sequences_of(text: bytearray) -> Tokens:

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.tasks.base import Recipe, Task
+from hvd_gossip.tasks.base import DataSummary, Recipe, Task, numbered_classes
 from hvd_gossip.tasks.folder import find_folder, find_place
 from hvd_gossip.tasks.images import image_task, normalize_pair
 from hvd_gossip.tasks.pickled_arrays import ArrayUnpickler, PickledArray, as_text
@@ -43,8 +43,18 @@ def cifar10(folder: str | None = None) -> Task:
     train, test = normalize_pair((np.concatenate(pixels), np.concatenate(labels)), read_batch(path / TEST_FILE))
     recipe = Recipe(epochs=160, batch_size=128, lr=0.1, weight_decay=1e-4, warmup_epochs=5.0)
     source = "arXiv:1512.03385"
+    summary = DataSummary(numbered_classes(10), (TEST_FILE,))
     return image_task(
-        "cifar10", train, test, 10, "resnet20", source, target=0.9125, augment=random_crop_and_flip, recipe=recipe
+        "cifar10",
+        train,
+        test,
+        10,
+        "resnet20",
+        source,
+        target=0.9125,
+        augment=random_crop_and_flip,
+        recipe=recipe,
+        summary=summary,
     )
 
 

@@ -4,33 +4,51 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from hvd_gossip.tasks.folder import is_litter, is_run_folder, warn_of, without_results
 from hvd_gossip.tasks.json_text import is_json, read_documents
-from hvd_gossip.tasks.splits import TEST, TRAIN, VALIDATION, name_splits
+from hvd_gossip.tasks.splits import TRAIN, assign_splits, outermost, warn_of_test_names
 from hvd_gossip.tasks.text_encodings import WINDOWS_NOTE, NoTextError, TextFile, examine
 from hvd_gossip.utils.text_files import is_compressed
 
-__all__ = ["read_corpus", "read_verbatim"]
+__all__ = ["Corpus", "read_corpus", "read_verbatim"]
 
 JOB_OUTPUT = re.compile(r"nohup\.out|slurm-[\d_]+\.out")
 """These grow in the current folder while a job runs."""
 
 
-def read_corpus(folder: Path) -> dict[str, bytearray]:
-    """Return the text of each split, with the files in the order of their paths. There is always a training set.
+class Corpus(NamedTuple):
+    """The text of a folder.
+
+    Attributes:
+        texts: the text of each split, with the files in the order of their paths. There is always a training set.
+        places: the files and folders that each split was read from.
+    """
+
+    texts: dict[str, bytearray]
+    places: dict[str, tuple[str, ...]]
+
+
+def read_corpus(folder: Path, test: Sequence[str] = ()) -> Corpus:
+    """Read the text of each split.
+
+    Args:
+        folder: the data folder.
+        test: the files, folders or patterns that the user chose as the test set.
 
     Raises:
-        ValueError: a file cannot be read, or no file holds text.
+        ValueError: a file cannot be read, no file holds text, or `test` does not fit the folder.
 
     Warns:
-        UserWarning: files are left out, or are read as Windows-1252.
+        UserWarning: files are left out, are read as Windows-1252, or look like test data but are used for training.
     """
     files, refused = find_text_files(folder)
-    splits = assign_splits(folder, list(files))
+    # A single split, such as a folder with test.txt alone, is an ordinary text.
+    splits = assign_splits(folder, list(files), test) or dict.fromkeys(files, TRAIN)
     texts = {split: bytearray() for split in (TRAIN, *splits.values())}
     for path, split in splits.items():
         try:
@@ -43,7 +61,8 @@ def read_corpus(folder: Path) -> dict[str, bytearray]:
             raise ValueError(reason)
         warnings.warn(f"skipping a file: {reason}", stacklevel=2)
     warn_of(folder, WINDOWS_NOTE, [path for path in splits if files[path].has_windows_bytes])
-    return texts
+    places = {split: outermost((path for path in splits if splits[path] == split), files) for split in texts}
+    return Corpus(texts, places)
 
 
 def find_text_files(folder: Path) -> tuple[dict[Path, TextFile], list[str]]:
@@ -63,35 +82,19 @@ def find_text_files(folder: Path) -> tuple[dict[Path, TextFile], list[str]]:
     return files, refused
 
 
-def assign_splits(folder: Path, paths: list[Path]) -> dict[Path, str]:
-    """Return the split of each file that is read; without a test set, the validation set takes its place."""
-    named = name_splits(paths)
-    present = set(named.values())
-    if not present & {VALIDATION, TEST} or not present & {TRAIN, None}:
-        # A single split, such as a folder with test.txt alone, is an ordinary text.
-        return dict.fromkeys(paths, TRAIN)
-    splits = {path: split for path, split in named.items() if split}
-    others = [path for path in paths if path not in splits]
-    if TRAIN in present:
-        warn_of(folder, "skipping files that are not named train, valid or test", others)
-    else:
-        warn_of(folder, "files named valid or test are not used for training", list(splits))
-        splits |= dict.fromkeys(others, TRAIN)
-    if TEST not in present:
-        return {path: TEST if split == VALIDATION else split for path, split in splits.items()}
-    return splits
-
-
-def read_verbatim(folder: Path) -> dict[str, bytearray]:
+def read_verbatim(folder: Path) -> Corpus:
     """Return all uncompressed Unicode files as one training text, JSON included, as earlier releases read a folder."""
     text = bytearray()
+    paths = []
     for path in data_files(folder):
         with suppress(NoTextError):
             if path.is_file() and not is_compressed(path):
                 file = examine(path)
                 if not file.has_windows_bytes and file.encoding not in ("utf-16-le", "utf-16-be"):
                     append_document(text, file.pieces())
-    return {TRAIN: text}
+                    paths.append(path.relative_to(folder))
+    warn_of_test_names(folder, paths)
+    return Corpus({TRAIN: text}, {TRAIN: outermost(paths, paths)})
 
 
 def append_file(text: bytearray, file: TextFile) -> None:

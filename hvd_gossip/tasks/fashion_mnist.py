@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
-from hvd_gossip.tasks.base import Task
+from hvd_gossip.tasks.base import DataSummary, Task, numbered_classes
 from hvd_gossip.tasks.folder import find_folder, find_place
 from hvd_gossip.tasks.images import image_task, labels_are_valid, normalize_pair
 
@@ -55,7 +55,8 @@ def fashion_mnist(folder: str | None = None) -> Task:
         (pixels[:, None] / np.float32(255), labels), (test_pixels[:, None] / np.float32(255), test_labels)
     )
     source = "arXiv:1708.07747; recipe and target: our own"
-    return image_task("fashion_mnist", train, test, 10, "cnn", source, target=0.91)
+    summary = DataSummary(numbered_classes(10), FILES[2:])
+    return image_task("fashion_mnist", train, test, 10, "cnn", source, target=0.91, summary=summary)
 
 
 def check_pair(path: Path, pixels: np.ndarray, labels: np.ndarray) -> None:

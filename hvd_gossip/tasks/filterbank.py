@@ -11,7 +11,7 @@ import numpy as np
 
 from hvd_gossip.tasks.libraries import require
 
-__all__ = ["FRAME_SHIFT", "AudioHeader", "frame_centers", "read_features", "read_header"]
+__all__ = ["FRAME_SHIFT", "MEL_BINS", "AudioHeader", "frame_centers", "read_features", "read_header"]
 
 SAMPLE_RATE = 16_000
 """All audio is resampled to this rate, so that a feature covers the same frequencies in every file."""

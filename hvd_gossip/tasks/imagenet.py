@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from hvd_gossip.tasks.base import Recipe, Task, take_rows
+from hvd_gossip.tasks.base import DataSummary, Recipe, Task, take_rows
 from hvd_gossip.tasks.folder import entries, files_below, find_folder, warn_of
 from hvd_gossip.tasks.image_files import check_header, image_suffixes, read_image
 from hvd_gossip.tasks.images import image_models
@@ -66,6 +66,7 @@ def imagenet(folder: str | None = None) -> Task:
         augment=random_resized_crop_and_flip,
         plain=dataclasses.replace(train, side=SIDE),
         recipe=Recipe(epochs=90, batch_size=32, lr=0.0125, weight_decay=1e-4, warmup_epochs=5.0),
+        summary=DataSummary(tuple(classes), ("val",)),
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 from collections.abc import Iterator
 from functools import partial
@@ -14,7 +15,7 @@ import numpy as np
 
 from hvd_gossip.utils.text_files import MAX_LINE, read_lines
 
-__all__ = ["read_archive", "read_rows"]
+__all__ = ["read_archive", "read_rows", "table_files"]
 
 LOCATION = re.compile(r"(?P<file>.+?)(?::(?P<offset>\d+))?(?:\[(?P<ranges>[\d:, ]*)\])?")
 MAX_NAME = 4096
@@ -47,6 +48,23 @@ def read_archive(folder: Path, name: str) -> Iterator[tuple[str, np.ndarray]]:
     if not archive.exists():
         raise ValueError(f"{index} is missing, and so is {archive.name}.")
     return read_binary(archive) if is_binary(archive) else read_text(archive)
+
+
+def table_files(folder: Path, name: str) -> list[Path]:
+    """Return the existing files that `read_archive` would read, as absolute paths."""
+    index = folder / f"{name}.scp"
+    if not index.exists():
+        paths = [folder / f"{name}.ark"]
+    else:
+        locations = (LOCATION.fullmatch(line.split(maxsplit=1)[-1]) for _, line in read_rows(index))
+        archives = {location["file"] for location in locations if location}
+        paths = [index, *(find_archive(folder, archive) for archive in sorted(archives))]
+    return [path.absolute() for path in paths if os.path.exists(path)]  # noqa: PTH110 (a damaged name may be too long)
+
+
+def find_archive(folder: Path, name: str) -> Path:
+    """Return the path of an archive that an index in this folder names."""
+    return Path(name) if os.path.exists(name) else folder / name  # noqa: PTH110
 
 
 def read_rows(path: Path) -> Iterator[tuple[int, str]]:
@@ -83,7 +101,7 @@ def read_index(path: Path) -> Iterator[tuple[str, np.ndarray]]:
 
 def read_at(folder: Path, name: str, offset: int) -> np.ndarray:
     """Read one array of an archive that an index in this folder names."""
-    archive = Path(name) if Path(name).exists() else folder / name
+    archive = find_archive(folder, name)
     if not archive.is_file():
         raise ValueError(f"the archive {name!r} was not found relative to the working directory or to {folder}")
     if offset >= archive.stat().st_size:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -13,26 +14,39 @@ from rich.console import Console
 from rich.progress import track
 from torch import Tensor
 
-from hvd_gossip.tasks.base import Recipe, Task
-from hvd_gossip.tasks.cache import Arrays, cached, file_stamps
-from hvd_gossip.tasks.filterbank import FRAME_SHIFT, frame_centers, read_features, read_header
+from hvd_gossip.tasks.base import DataSummary, Recipe, Task
+from hvd_gossip.tasks.cache import cached, file_stamps
+from hvd_gossip.tasks.filterbank import FRAME_SHIFT, MEL_BINS, frame_centers, read_features, read_header
 from hvd_gossip.tasks.folder import warn_of
-from hvd_gossip.tasks.kaldi import Utterance, normalize_speakers
-from hvd_gossip.tasks.phone_labels import TOLERANCE, Segment, read_segments
-from hvd_gossip.tasks.recordings import Recording, split_recordings
-from hvd_gossip.tasks.speech import PADDING, Windows, cut_windows, speech_task
-from hvd_gossip.tasks.splits import TEST, TRAIN, VALIDATION
+from hvd_gossip.tasks.mapped_arrays import ArrayStore
+from hvd_gossip.tasks.phone_labels import TOLERANCE, Segment, check_sample_rates, read_segments
+from hvd_gossip.tasks.recordings import Recording
+from hvd_gossip.tasks.speakers import find_speakers, split_recordings
+from hvd_gossip.tasks.speech import PADDING, speech_task
+from hvd_gossip.tasks.splits import TEST, TRAIN, VALIDATION, outermost
+from hvd_gossip.tasks.stored_speech import CACHE_FORMAT, Utterance, WindowWriter, stored_windows
 from hvd_gossip.utils.terminal import is_terminal
 
 __all__ = ["recorded_speech"]
 
-CACHE_FORMAT = 1
-"""Increase this whenever the same files would give other arrays, so that old cache entries are not used."""
 RECIPE = Recipe(epochs=10, batch_size=32, lr=0.1)
+FRAME_BYTES = 4 * MEL_BINS + 8
+"""The size of a frame's features and label on disk."""
+
+Splits = dict[str, list[Recording]]
 
 
-def recorded_speech(folder: Path, recordings: list[Recording]) -> Task:
+def recorded_speech(
+    folder: Path, recordings: list[Recording], labels: str | None, tier: str | None, test: Sequence[str]
+) -> Task:
     """Return the task for the recordings in a folder. Its classes are the phones in alphabetical order.
+
+    Args:
+        folder: the data folder.
+        recordings: its labeled recordings.
+        labels: the folder of labels that the user chose, if any.
+        tier: the TextGrid tier that the user chose, if any.
+        test: the test set that the user chose, if any.
 
     Raises:
         ValueError: a file is damaged, labels do not fit their recording, or a library is not installed.
@@ -40,40 +54,122 @@ def recorded_speech(folder: Path, recordings: list[Recording]) -> Task:
     Warns:
         UserWarning: recordings are partly unlabeled, or the training set lacks some phones.
     """
-    splits = split_recordings(folder, recordings)
+    if tier and not any(recording.labels.suffix.lower() == ".textgrid" for recording in recordings):
+        raise ValueError(f"--data.tier applies to TextGrid files, but the labels in {folder} are in another format.")
+    splits, rule = split_recordings(folder, recordings, test)
     key: list[object] = [CACHE_FORMAT]
     for name, members in splits.items():
-        files = [path for recording in members for path in (recording.audio, recording.labels)]
+        files = (path for recording in members for path in (recording.audio, recording.labels))
         key.append((name, file_stamps(folder, files)))
-    arrays = cached(folder, key, partial(compute_arrays, folder, splits))
-    warn_of(folder, "skipping unlabeled frames in recordings", arrays["partly_labeled"].tolist())
-    warn_of(folder, "phones that do not occur in the training set", arrays["untrained_phones"].tolist())
+    options = [repr((labels, tier, list(test)))] if labels or tier or test else []
+    entry = cached(folder, key, partial(store_splits, folder, splits, tier), options)
+    warn_of(folder, "skipping unlabeled frames in recordings", entry.values["partly_labeled"])
+    warn_of(folder, "phones that do not occur in the training set", entry.values["untrained_phones"])
 
-    windows = {
-        name: Windows(torch.from_numpy(arrays[f"{name}_inputs"]), torch.from_numpy(arrays[f"{name}_labels"]))
-        for name in splits
-    }
-    utterances = torch.from_numpy(arrays[f"{TRAIN}_utterances"])
-    names, speakers = np.unique([str(recording.speaker) for recording in splits[TRAIN]], return_inverse=True)
-    if len(names) > 1:
-        groups = torch.from_numpy(speakers)[utterances]
-        labels = groups
-    else:
-        groups = utterances
-        labels = main_phones(windows[TRAIN].labels)
+    def places_of(split: str) -> tuple[str, ...]:
+        return outermost((member.place for member in splits.get(split, ())), (other.place for other in recordings))
+
+    phones = tuple(entry.values["phones"])
     return speech_task(
         "acoustic",
-        windows[TRAIN],
-        windows[TEST],
+        stored_windows(entry, TRAIN),
+        stored_windows(entry, TEST),
         "blstm_small",
         "recordings with phone labels; recipe: our own",
-        classes=len(arrays["phones"]),
-        labels=labels,
-        groups=groups,
+        classes=len(phones),
+        labels=entry.arrays["skew"].tensor(),
+        groups=entry.arrays["groups"].tensor(),
         recipe=RECIPE,
-        validation=windows.get(VALIDATION),
-        digest=str(arrays["digest"]),
+        validation=stored_windows(entry, VALIDATION) if VALIDATION in splits else None,
+        digest=entry.values["digest"],
+        summary=DataSummary(phones, places_of(TEST), rule, places_of(VALIDATION)),
     )
+
+
+class Survey(NamedTuple):
+    """What the label files and the audio headers tell.
+
+    Attributes:
+        phones: the phones of each split.
+        seconds: the duration of all recordings.
+    """
+
+    phones: dict[str, set[str]]
+    seconds: float
+
+
+def survey(folder: Path, splits: Splits, tier: str | None) -> Survey:
+    """Check all label files, so that a mistake in them is reported before the slow part starts."""
+    phones: dict[str, set[str]] = {name: set() for name in splits}
+    seconds = 0.0
+    ends = {}
+    for name, members in splits.items():
+        for recording in members:
+            path = folder / recording.labels
+            header = read_header(folder / recording.audio)
+            segments = read_segments(path, header, tier)
+            phones[name].update(segment.phone for segment in segments)
+            seconds += header.duration
+            if path.suffix.lower() == ".phn":
+                ends[path] = (segments[-1].end, header)
+    check_sample_rates(ends)
+    return Survey(phones, seconds)
+
+
+def store_splits(folder: Path, splits: Splits, tier: str | None, store: ArrayStore) -> dict[str, Any]:
+    """Write the windows of each split, one recording at a time, and return what else the task needs to know."""
+    found = survey(folder, splits, tier)
+    store.check_space(round(found.seconds / FRAME_SHIFT) * FRAME_BYTES)
+    phones = sorted(set().union(*found.phones.values()))
+    classes = {phone: number for number, phone in enumerate(phones)}
+    writers = {name: WindowWriter(store, name) for name in splits}
+    partly_labeled = []
+    # The digest covers the audio files rather than the features, whose last bits vary by machine.
+    checksum = hashlib.sha256()
+    groups: dict[Path, int] = {}
+    ordered = [(split, member) for split in sorted(splits) for member in splits[split]]
+    for name, recording in with_progress(ordered):
+        utterance = read_utterance(folder, recording, tier, classes)
+        writers[name].add(utterance)
+        if has_gaps(utterance):
+            partly_labeled.append(str(recording.audio))
+        checksum.update(f"{name} {groups.setdefault(recording.group, len(groups))}".encode())
+        checksum.update((folder / recording.audio).read_bytes())
+        checksum.update(utterance.labels.astype("<i8").tobytes())
+    for writer in writers.values():
+        writer.normalize_speakers()
+    store_groups(store, writers[TRAIN], splits[TRAIN])
+    return {
+        "phones": phones,
+        "untrained_phones": [phone for phone in phones if phone not in found.phones[TRAIN]],
+        "partly_labeled": partly_labeled,
+        "digest": checksum.hexdigest()[:16],
+    }
+
+
+def read_utterance(folder: Path, recording: Recording, tier: str | None, classes: dict[str, int]) -> Utterance:
+    """Return the features of a recording and the class of each frame."""
+    path = folder / recording.labels
+    # The segments of a whole corpus would take gigabytes, so they are read a second time.
+    segments = read_segments(path, read_header(folder / recording.audio), tier)
+    features = read_features(folder / recording.audio)
+    labels = label_frames(segments, len(features), classes)
+    if (labels == PADDING).all():
+        raise ValueError(f"{path} labels no frame of its recording. Check its times.")
+    return Utterance(features, labels, str(recording.group))
+
+
+def store_groups(store: ArrayStore, writer: WindowWriter, recordings: list[Recording]) -> None:
+    """Write `Task.groups` and `Task.labels` for the training windows."""
+    speakers = find_speakers(recordings)
+    if len(speakers) > 1:
+        writer.store_ids("groups", [str(speakers[recording.group]) for recording in recordings])
+        writer.store_ids("skew", writer.speakers)
+        return
+    writer.store_ids("groups", range(len(recordings)))
+    skew = store.create("skew", "int64")
+    for labels in writer.labels():
+        skew.append(main_phones(torch.from_numpy(labels)).numpy())
 
 
 def main_phones(labels: Tensor) -> Tensor:
@@ -88,36 +184,7 @@ def main_phones(labels: Tensor) -> Tensor:
     return counts.argmax(dim=1)
 
 
-def compute_arrays(folder: Path, splits: dict[str, list[Recording]]) -> Arrays:
-    """Read all files, and return the windows of each split and what else the task needs to know about them."""
-    recordings = [recording for members in splits.values() for recording in members]
-    # Labels are read first, so that a mistake in them is reported before the slow part starts.
-    segments = {}
-    for recording in recordings:
-        segments[recording] = read_segments(folder / recording.labels, read_header(folder / recording.audio))
-    phones = sorted({segment.phone for found in segments.values() for segment in found})
-    classes = {phone: number for number, phone in enumerate(phones)}
-
-    utterances = []
-    for recording in with_progress(recordings):
-        features = read_features(folder / recording.audio)
-        labels = label_frames(segments[recording], len(features), classes)
-        if (labels == PADDING).all():
-            raise ValueError(f"{folder / recording.labels} labels no frame of its recording. Check its times.")
-        utterances.append(Utterance(features, labels, str(recording.speaker)))
-    normalized = dict(zip(recordings, normalize_speakers(utterances), strict=True))
-
-    arrays = {"phones": np.array(phones), "digest": np.array(checksum(folder, splits, normalized))}
-    for name, members in splits.items():
-        arrays.update(split_arrays(name, [normalized[recording] for recording in members]))
-    partly_labeled = [str(recording.audio) for recording in recordings if has_gaps(normalized[recording])]
-    arrays["partly_labeled"] = np.array(partly_labeled, str)
-    trained = {segment.phone for recording in splits[TRAIN] for segment in segments[recording]}
-    arrays["untrained_phones"] = np.array([phone for phone in phones if phone not in trained], str)
-    return arrays
-
-
-def with_progress(recordings: list[Recording]) -> Iterable[Recording]:
+def with_progress(recordings: list[tuple[str, Recording]]) -> Iterable[tuple[str, Recording]]:
     """Show a progress bar on a terminal, and a single line in a log file."""
     description = f"Computing features of {len(recordings):,} recordings"
     if is_terminal():
@@ -141,27 +208,3 @@ def label_frames(segments: list[Segment], frames: int, classes: dict[str, int]) 
 def has_gaps(utterance: Utterance) -> bool:
     """Return whether more frames are unlabeled than rounding by an aligner explains."""
     return int(np.count_nonzero(utterance.labels == PADDING)) > round(TOLERANCE / FRAME_SHIFT)
-
-
-def split_arrays(name: str, utterances: list[Utterance]) -> Arrays:
-    """Return the windows of a split, and the number of the utterance that each one comes from."""
-    parts = [cut_windows(utterance.features, utterance.labels) for utterance in utterances]
-    inputs = torch.cat([part.inputs for part in parts]).numpy()
-    labels = torch.cat([part.labels for part in parts]).numpy()
-    numbers = np.repeat(np.arange(len(parts)), [len(part) for part in parts])
-    # The loss of a batch without any labeled frame would be NaN.
-    kept = (labels != PADDING).any(axis=1)
-    return {f"{name}_inputs": inputs[kept], f"{name}_labels": labels[kept], f"{name}_utterances": numbers[kept]}
-
-
-def checksum(folder: Path, splits: dict[str, list[Recording]], utterances: dict[Recording, Utterance]) -> str:
-    """Return `Task.digest`. It covers the audio files rather than the features, whose last bits vary by machine."""
-    total = hashlib.sha256()
-    speakers: dict[Path, int] = {}
-    for name in sorted(splits):
-        for recording in splits[name]:
-            speaker = speakers.setdefault(recording.speaker, len(speakers))
-            total.update(f"{name} {speaker}".encode())
-            total.update((folder / recording.audio).read_bytes())
-            total.update(utterances[recording].labels.astype("<i8").tobytes())
-    return total.hexdigest()[:16]

@@ -1,27 +1,33 @@
-"""The recordings in a folder: their audio and label files, their speakers and their splits."""
+"""The recordings in a folder: each audio file, paired with its label file."""
 
 from __future__ import annotations
 
+import re
 import unicodedata
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
 from hvd_gossip.tasks.folder import files_below, warn_of
-from hvd_gossip.tasks.phone_labels import LABEL_SUFFIXES
-from hvd_gossip.tasks.splits import TEST, TRAIN, VALIDATION, name_splits
+from hvd_gossip.tasks.phone_labels import LABEL_SUFFIXES, is_transcript
 
-__all__ = ["Recording", "find_recordings", "split_recordings"]
+__all__ = ["Recording", "find_recordings"]
 
 AUDIO_SUFFIXES = (".wav", ".flac", ".sph")
 """In order of preference."""
+OTHER_AUDIO_SUFFIXES = (
+    ".ogg", ".oga", ".opus", ".mp3", ".m4a", ".aac", ".wma", ".webm", ".aif", ".aiff", ".au", ".caf", ".wv1", ".wv2",
+)  # fmt: skip
 FORMAT_FOLDERS = frozenset((
     "wav", "wavs", "flac", "sph", "audio", "lab", "labs", "label", "labels", "phn", "textgrid", "textgrids",
     "alignments",
 ))  # fmt: skip
 """Folders that separate audio from labels, and do not stand for a speaker."""
-TEST_STRIDE = 10
+
+Name = tuple[str, ...]
+Files = dict[Name, Path]
+"""Files by the result of `utterance_name`."""
 
 
 class Recording(NamedTuple):
@@ -29,53 +35,99 @@ class Recording(NamedTuple):
 
     Attributes:
         audio: the audio file, relative to the data folder.
-        labels: the label file, relative to the data folder.
-        speaker: the folder of both files, without parts such as wav and lab.
+        labels: the label file, relative to the data folder or absolute.
+        place: the relative path that shows speaker and split. It is `audio`, unless only the labels are in folders.
+        group: the folder of `place`, without parts such as wav and lab. It usually stands for a speaker.
     """
 
     audio: Path
     labels: Path
-    speaker: Path
+    place: Path
+    group: Path
 
 
-def find_recordings(folder: Path) -> list[Recording]:
+def find_recordings(folder: Path, label_folder: str | None = None) -> list[Recording]:
     """Pair each audio file in a folder or below it with the label file of the same name.
+
+    Args:
+        folder: the data folder.
+        label_folder: the folder with the labels, relative to the data folder or to the working directory. By default,
+            labels lie beside their recordings or in a parallel folder.
 
     Returns:
         The recordings in alphabetical order, or an empty list if there is no audio file.
 
     Raises:
-        ValueError: an audio file has no label file, or a folder cannot be read.
+        ValueError: no audio file has labels, it is unclear which labels to use, or a folder cannot be read.
 
     Warns:
         UserWarning: audio or label files are skipped.
     """
-    try:
-        found = list(speech_files(folder))
-    except OSError as error:
-        raise ValueError(f"{error.filename} cannot be read: {error.strerror}") from error
-    paths = without_voice_byproducts(folder, found)
+    paths = without_voice_byproducts(folder, speech_files(folder))
     audio = by_utterance(folder, paths, AUDIO_SUFFIXES)
+    check_audio_formats(folder, paths, audio)
     if not audio:
         return []
-    labels = by_utterance(folder, paths, LABEL_SUFFIXES)
-    if missing := [path for name, path in audio.items() if name not in labels]:
-        others = f" The same holds for {len(missing) - 1:,} more." if len(missing) > 1 else ""
+    if label_folder is None:
+        root = Path()
+        labels = by_utterance(folder, paths, LABEL_SUFFIXES)
+        pairs = pair_automatically(folder, audio, labels)
+    else:
+        root = find_label_folder(folder, label_folder)
+        labels = by_utterance(root, speech_files(root), LABEL_SUFFIXES)
+        labels = without_transcripts(root, labels) or labels
+        pairs = pair_parallel(root, audio, labels)
+    missing = [path for name, path in audio.items() if name not in pairs]
+    if not pairs:
         raise ValueError(
-            f"{folder / missing[0]} has no label file. Add {missing[0].stem}.lab, .phn or .TextGrid, or remove the "
-            f"recording.{others}"
+            f"{folder / missing[0]} has no label file, nor has any other recording. Add {missing[0].stem}.lab, .phn or "
+            ".TextGrid (MLF, CTM and .txt files are not read), or pass the folder of the labels with --data.labels."
         )
-    unused = [path for name, path in labels.items() if name not in audio]
-    warn_of(folder, "skipping label files without a WAV, FLAC or SPHERE file", unused)
-    return [Recording(audio[name], labels[name], Path(*name[:-1])) for name in sorted(audio)]
+    warn_of(folder, "skipping recordings without labels", missing)
+    used = set(pairs.values())
+    unused = [path for name, path in labels.items() if name not in used and name not in audio]
+    warn_of(folder / root, "skipping label files without a WAV, FLAC or SPHERE file", unused)
+
+    has_label_folders = len({name[:-1] for name in pairs}) == 1 and len({name[:-1] for name in used}) > 1
+    groups: dict[Name, Path] = {}
+    recordings = []
+    for name, label_name in sorted(pairs.items()):
+        place = labels[label_name] if has_label_folders else audio[name]
+        folders = (label_name if has_label_folders else name)[:-1]
+        group = groups.setdefault(folders, Path(*folders))
+        recordings.append(Recording(audio[name], root / labels[label_name], place, group))
+    return recordings
 
 
-def speech_files(folder: Path) -> Iterator[Path]:
-    """Yield the relative paths of all audio and label files."""
+def find_label_folder(folder: Path, name: str) -> Path:
+    """Return the absolute path of the folder that --data.labels names."""
+    path = Path(name).expanduser()
+    for candidate in (folder / path, path):
+        if candidate.is_dir():
+            return candidate.absolute()
+    raise ValueError(f"--data.labels {name} is not a folder in {folder} or in the working directory. Check the path.")
+
+
+def speech_files(folder: Path) -> list[Path]:
+    """Return the relative paths of all audio and label files."""
     depth = len(folder.parts)
-    for path in files_below(folder):
-        if path.suffix.lower() in (*AUDIO_SUFFIXES, *LABEL_SUFFIXES):
-            yield Path(*path.parts[depth:])
+    suffixes = {*AUDIO_SUFFIXES, *OTHER_AUDIO_SUFFIXES, *LABEL_SUFFIXES}
+    try:
+        return [Path(*path.parts[depth:]) for path in files_below(folder) if path.suffix.lower() in suffixes]
+    except OSError as error:
+        raise ValueError(f"{error.filename} cannot be read: {error.strerror}") from error
+
+
+def check_audio_formats(folder: Path, paths: list[Path], audio: Files) -> None:
+    """Report recordings that exist only in a format that is not read."""
+    others = [path for path in paths if path.suffix.lower() in OTHER_AUDIO_SUFFIXES]
+    if others and not audio:
+        raise ValueError(
+            f"{folder / others[0]} is in the format {others[0].suffix}, which is not supported. Convert the recordings "
+            "to WAV or FLAC."
+        )
+    unconverted = [path for path in others if utterance_name(path) not in audio]
+    warn_of(folder, "skipping audio files in formats other than WAV, FLAC and SPHERE", unconverted)
 
 
 def without_voice_byproducts(folder: Path, paths: list[Path]) -> list[Path]:
@@ -91,19 +143,20 @@ def without_voice_byproducts(folder: Path, paths: list[Path]) -> list[Path]:
     return [path for path in paths if path.parent not in skipped]
 
 
-def by_utterance(folder: Path, paths: list[Path], suffixes: tuple[str, ...]) -> dict[tuple[str, ...], Path]:
+def by_utterance(folder: Path, paths: list[Path], suffixes: tuple[str, ...]) -> Files:
     """Return the file with the most preferred suffix for each utterance."""
-    chosen: dict[tuple[str, ...], Path] = {}
+    chosen: Files = {}
     skipped = []
     for suffix in suffixes:
         for path in paths:
             if path.suffix.lower() == suffix and chosen.setdefault(utterance_name(path), path) != path:
                 skipped.append(path)
-    warn_of(folder, "skipping files of utterances that already have a file of this kind", skipped)
+    advice = " (--data.labels chooses a folder)" if suffixes == LABEL_SUFFIXES else ""
+    warn_of(folder, f"skipping files of utterances that already have a file of this kind{advice}", skipped)
     return chosen
 
 
-def utterance_name(path: Path) -> tuple[str, ...]:
+def utterance_name(path: Path) -> Name:
     """Return the folders and the stem that the audio file and the label file of an utterance have in common.
 
     Example:
@@ -119,49 +172,84 @@ def utterance_name(path: Path) -> tuple[str, ...]:
     return tuple(unicodedata.normalize("NFC", part) for part in (*folders, stem))
 
 
-def split_recordings(folder: Path, recordings: list[Recording]) -> dict[str, list[Recording]]:
-    """Return the training set, the test set and, if there is a folder for it, the validation set.
+def without_transcripts(folder: Path, labels: Files) -> Files:
+    """Return the label files that have times."""
+    return {name: path for name, path in labels.items() if not is_transcript(folder / path)}
 
-    Folders such as train and test decide. Without them, every tenth speaker is used for testing, or every tenth
-    utterance if there is only one speaker.
+
+def pair_automatically(folder: Path, audio: Files, labels: Files) -> dict[Name, Name]:
+    """Return the name of the labels of each recording that has some, either beside it or in a parallel folder."""
+    # If there are only transcripts, reading the first one explains what is missing.
+    labels = without_transcripts(folder, labels) or labels
+    beside = {name: name for name in audio if name in labels}
+    if 2 * len(beside) >= len(audio):
+        return beside
+    # Labels in a folder with recordings belong to that folder, even if their own recording is gone.
+    audio_folders = {name[:-1] for name in audio}
+    elsewhere = {name: path for name, path in labels.items() if name[:-1] not in audio_folders}
+    parallel = pair_parallel(folder, audio, elsewhere) if len(elsewhere) > len(beside) else {}
+    if beside and len(parallel) > len(beside):
+        raise ambiguity(folder, labels[next(iter(beside))], labels[next(iter(parallel.values()))])
+    return beside or parallel
+
+
+def pair_parallel(folder: Path, audio: Files, labels: Files) -> dict[Name, Name]:
+    """Pair files whose paths are equal, apart from the folders that occur only with audio or only with labels.
 
     Raises:
-        ValueError: there is only one recording, or there are folders for testing and validation only.
-
-    Warns:
-        UserWarning: recordings outside the folders of the splits are skipped.
+        ValueError: several label files fit one recording, or several recordings fit one label file.
     """
-    split_of = name_splits(sorted({recording.speaker for recording in recordings}))
-    found: dict[str | None, list[Recording]] = defaultdict(list)
-    for recording in recordings:
-        found[split_of[recording.speaker]].append(recording)
-    if len(found) == 1:
-        return split_off_test(folder, recordings)
-    others = found.pop(None, [])
-    splits = {str(name): members for name, members in found.items()}
-    if TRAIN not in splits:
-        if not others:
-            raise ValueError(f"{folder} has folders for testing and validation only. Add a folder named train.")
-        splits[TRAIN] = others
-    elif len(splits) == 1:
-        return split_off_test(folder, recordings)
-    else:
-        warn_of(folder, "skipping recordings outside the folders of the splits", [other.audio for other in others])
-    if TEST not in splits:
-        splits[TEST] = splits.pop(VALIDATION)
-    return splits
+    shared = folder_names(audio) & folder_names(labels)
+    recordings = by_shared_parts(audio, shared)
+    candidates = {key: names for key, names in by_shared_parts(labels, shared).items() if key in recordings}
+
+    def own_folders(name: Name) -> Name:
+        return tuple(part for part in name[:-1] if comparable(part) not in shared)
+
+    trees = {own_folders(name) for names in candidates.values() for name in names}
+    pairs = {}
+    for key, names in candidates.items():
+        # A further folder inside a tree of labels is a speaker without audio, whose file names may match by chance.
+        fitting = [name for name in names if not is_nested(own_folders(name), trees)]
+        if len(fitting) > 1:
+            raise ambiguity(folder, labels[fitting[0]], labels[fitting[1]])
+        if fitting and len(recordings[key]) > 1:
+            first, second = (audio[name] for name in recordings[key][:2])
+            raise ValueError(
+                f"{folder / labels[fitting[0]]} could belong to {first} or {second}. Set --data.folder to one folder "
+                "of recordings, and --data.labels to a folder with the same subfolders."
+            )
+        if fitting:
+            pairs[recordings[key][0]] = fitting[0]
+    return pairs
 
 
-def split_off_test(folder: Path, recordings: list[Recording]) -> dict[str, list[Recording]]:
-    """Use every tenth speaker or utterance for testing, or the last one if there are fewer than ten."""
-    if len(recordings) < 2:
-        raise ValueError(f"{folder} has only one recording, but training and testing need at least one each.")
-    groups = [recording.speaker for recording in recordings]
-    if len(set(groups)) == 1:
-        groups = [recording.audio for recording in recordings]
-    distinct = list(dict.fromkeys(groups))
-    tested = set(distinct[TEST_STRIDE - 1 :: TEST_STRIDE] or distinct[-1:])
-    splits: dict[str, list[Recording]] = {TRAIN: [], TEST: []}
-    for recording, group in zip(recordings, groups, strict=True):
-        splits[TEST if group in tested else TRAIN].append(recording)
-    return splits
+def ambiguity(folder: Path, first: Path, second: Path) -> ValueError:
+    """Return the error for two label files of which either could be meant."""
+    return ValueError(f"{folder} has labels in several places, such as {first} and {second}. Set --data.labels.")
+
+
+def is_nested(tree: Name, trees: set[Name]) -> bool:
+    """Return whether a folder lies inside another one of the trees."""
+    return any(tree[:length] in trees for length in range(len(tree)))
+
+
+def comparable(part: str) -> str:
+    """Return the name of a folder without words for formats, so that train_wav and train_labels are equal."""
+    return "_".join(word for word in re.split(r"[-_ .]", part.lower()) if word not in FORMAT_FOLDERS)
+
+
+def folder_names(names: Iterable[Name]) -> set[str]:
+    """Return the comparable names of all folders on the paths."""
+    return {comparable(part) for name in names for part in name[:-1]} - {""}
+
+
+def by_shared_parts(names: Iterable[Name], shared: set[str]) -> dict[Name, list[Name]]:
+    """Group utterances by their stem and by the folders whose names are shared."""
+    found = defaultdict(list)
+    for name in names:
+        # Roots such as corpus and corpus_alignments/corpus differ only by a repetition.
+        folders = dict.fromkeys(part for part in map(comparable, name[:-1]) if part in shared)
+        key = (*folders, name[-1])
+        found[key].append(name)
+    return found

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -21,6 +21,8 @@ WINDOW_LENGTH = 21
 """Frames that a model sees at once."""
 PADDING = -100
 """The label of frames that fill the last window of an utterance; loss and metric leave them out."""
+CHUNK_WINDOWS = 1024
+"""Windows whose labels are counted at once; a whole set may not fit in memory."""
 
 
 @dataclass(frozen=True)
@@ -79,13 +81,20 @@ def frame_accuracy(labels: Tensor) -> Metric:
     Args:
         labels: of the test set, as in `Windows`.
     """
-    frames = int((labels != PADDING).sum()) / len(labels)
-    return Metric("accuracy", partial(correct_frames, frames=frames), unit="%", adapt=frame_accuracy_of)
+    return accuracy_for(labels.split(CHUNK_WINDOWS), len(labels))
 
 
 def frame_accuracy_of(samples: Samples) -> Metric:
     """Return `frame_accuracy` for other windows than those of the test set."""
-    return frame_accuracy(samples.__getitems__(list(range(len(samples))))[1])
+    indices = range(len(samples))
+    chunks = (list(indices[start : start + CHUNK_WINDOWS]) for start in indices[::CHUNK_WINDOWS])
+    return accuracy_for((samples.__getitems__(chunk)[1] for chunk in chunks), len(samples))
+
+
+def accuracy_for(chunks: Iterable[Tensor], windows: int) -> Metric:
+    """Return `frame_accuracy` for labels that come in chunks."""
+    frames = sum(int((labels != PADDING).sum()) for labels in chunks) / windows
+    return Metric("accuracy", partial(correct_frames, frames=frames), unit="%", adapt=frame_accuracy_of)
 
 
 def speech_task(

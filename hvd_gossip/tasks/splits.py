@@ -1,20 +1,41 @@
-"""Which files of a folder are the training, validation and test set, by their names and those of their folders."""
+"""Which files of a folder are the training, validation and test set, by their names or by the user's choice."""
 
 from __future__ import annotations
 
+import os
 import re
+import unicodedata
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple
 
-__all__ = ["TEST", "TRAIN", "VALIDATION", "name_splits"]
+from hvd_gossip.tasks.folder import warn_of
+
+__all__ = [
+    "TEST",
+    "TRAIN",
+    "VALIDATION",
+    "assign_splits",
+    "name_splits",
+    "outermost",
+    "relative_parts",
+    "warn_of_test_names",
+]
 
 TRAIN = "train"
 VALIDATION = "validation"
 TEST = "test"
 CLEAR_WORDS = {"train": TRAIN, "valid": VALIDATION, "validation": VALIDATION, "val": VALIDATION, "test": TEST}
 WORDS = {**CLEAR_WORDS, "training": TRAIN, "dev": VALIDATION, "eval": VALIDATION, "testing": TEST}
+LOOSE_WORDS = {
+    **WORDS,
+    **dict.fromkeys(("trainset", "trn"), TRAIN),
+    **dict.fromkeys(("devel", "development", "devset", "devtest", "valset", "validset"), VALIDATION),
+    **dict.fromkeys(("eval", "evaluation", "evalset", "heldout", "holdout", "testset", "coretest", "tst"), TEST),
+}
+"""The words that count if `WORDS` do not give both a training set and a test set."""
 NEUTRAL_WORDS = frozenset((
     "txt", "text", "md", "json", "jsonl", "ndjson", "tokens", "raw", "gz", "bz", "xz", "lzma",
     "of", "part", "shard", "set", "split", "data",
@@ -34,24 +55,97 @@ class Name(NamedTuple):
         split: the split that the word stands for.
         rest: the other words, such as ("wiki",) for wiki.train.tokens.
         is_clear: whether the name means the split even without a counterpart.
+        depth: the number of parts of the path, up to and including this name.
     """
 
     split: str
     rest: tuple[str, ...]
     is_clear: bool
+    depth: int
 
 
-def name_splits(paths: Sequence[Path]) -> dict[Path, str | None]:
+def assign_splits(
+    folder: Path, paths: Sequence[Path], test: Sequence[str], by_folder: bool = False
+) -> dict[Path, str] | None:
+    """Return the split of each file that is used, or None if the caller has to split off a test set.
+
+    Args:
+        folder: the data folder.
+        paths: its files, relative to it.
+        test: the files, folders or patterns that the user chose as the test set. Without any, names decide.
+        by_folder: whether only the names of folders define splits.
+
+    Raises:
+        ValueError: `test` matches no file, or no file is left for training.
+
+    Warns:
+        UserWarning: files are skipped, or files that look like test data are used for training.
+    """
+    places = {path: path.parent if by_folder else path for path in paths}
+    split_of = name_splits(list(dict.fromkeys(places.values())), has_test=bool(test))
+    named = {path: split_of[place] for path, place in places.items()}
+    if test:
+        chosen = select(folder, paths, test)
+        other_tests = {path for path in paths if named[path] == TEST and path not in chosen}
+        warn_of(folder, "skipping test data that --data.test does not include", outermost(other_tests, paths))
+        named = {path: TEST if path in chosen else named[path] for path in paths if path not in other_tests}
+    present = set(named.values())
+    if not present & {TRAIN, None} and test:
+        raise ValueError(f"--data.test {','.join(test)} leaves no training data in {folder}. Choose a smaller part.")
+    if by_folder and present == {VALIDATION, TEST}:
+        raise ValueError(f"{folder} has folders for testing and validation only. Add a folder named train.")
+    others = [path for path in named if named[path] is None]
+    if not present & {VALIDATION, TEST} or not present & {TRAIN, None}:
+        if not warn_of_test_names(folder, paths) and TRAIN in present:
+            what = "also training on data not named train (if it is test data, set --data.test)"
+            warn_of(folder, what, outermost(others, paths))
+        return None
+    if TRAIN in present:
+        warn_of_skipped(folder, others, paths)
+    else:
+        if not by_folder and not test:
+            warn_of(folder, "files named valid or test are not used for training", [p for p in named if named[p]])
+        named |= dict.fromkeys(others, TRAIN)
+    warn_of_test_names(folder, [path for path in named if named[path] == TRAIN])
+    splits = {path: split for path, split in named.items() if split}
+    if TEST not in present:
+        return {path: TEST if split == VALIDATION else split for path, split in splits.items()}
+    return splits
+
+
+def name_splits(paths: Sequence[Path], has_test: bool = False) -> dict[Path, str | None]:
     """Return the split of each relative path, or None. The outermost folder or file that names a split decides.
 
-    A name with further words counts only beside its counterpart, as wiki.test.raw does beside wiki.train.raw.
+    A name with further words counts beside its counterpart, as wiki.test.raw does beside wiki.train.raw. If that gives
+    no training set or no test set, all such names count, provided that they cover most paths or one of them is `train`.
+
+    Args:
+        paths: files or folders.
+        has_test: whether the user has chosen the test set, so that no name needs to stand for it.
 
     Example:
         >>> names = ["train/a.txt", "test.txt.gz", "the_last_train.txt"]
         >>> list(name_splits([Path(name) for name in names]).values())
         ['train', 'test', None]
+        >>> list(name_splits([Path("train-clean-100"), Path("test-other")]).values())
+        ['train', 'test']
     """
-    names = {path: list(names_in(path)) for path in paths}
+    # A folder that holds everything, such as training_data, does not tell its contents apart.
+    start = shared_depth(paths)
+    strict = splits_with_counterparts({path: list(names_in(path, start, WORDS)) for path in paths})
+    if {TRAIN, TEST} <= set(strict.values()) and not has_test:
+        return strict
+    names = {path: name for path in paths if (name := next(names_in(path, start), None))}
+    splits = {name.split for name in names.values()}
+    has_plain_train = any(name.split == TRAIN and not name.rest for name in names.values())
+    is_divided = TRAIN in splits and (len(splits) > 1 or has_test)
+    if is_divided and (has_plain_train or 2 * len(names) > len(paths)):
+        return {path: names[path].split if path in names else None for path in paths}
+    return strict
+
+
+def splits_with_counterparts(names: Mapping[Path, list[Name]]) -> dict[Path, str | None]:
+    """Return the split of each path, using only names that are clear or have a counterpart with the same words."""
     counterparts = defaultdict(set)
     for found in names.values():
         for name in found:
@@ -64,13 +158,102 @@ def name_splits(paths: Sequence[Path]) -> dict[Path, str | None]:
     return {path: next((name.split for name in found if counts(name)), None) for path, found in names.items()}
 
 
-def names_in(path: Path) -> Iterator[Name]:
-    """Yield the parts of a path that contain the word for exactly one split, from the outside inwards."""
-    for part in path.parts:
-        if Path(part).suffix.lower() in PROGRAM_SUFFIXES:
-            continue
-        words = re.findall(r"[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", part).lower())
-        named = [word for word in words if word in WORDS]
-        if len({WORDS[word] for word in named}) == 1:
-            rest = tuple(word for word in words if word not in WORDS and word not in NEUTRAL_WORDS)
-            yield Name(WORDS[named[0]], rest, is_clear=not rest and named[0] in CLEAR_WORDS)
+def names_in(path: Path, start: int = 0, table: Mapping[str, str] = LOOSE_WORDS) -> Iterator[Name]:
+    """Yield the parts of a path that name a split, from the outside inwards, skipping the first `start` parts."""
+    for depth, part in enumerate(path.parts[start:], start + 1):
+        text = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", part).lower()
+        words = re.findall(r"[^\W\d_]+", re.sub(r"(?<=h[eo]ld)[-_ ](?=out)", "", text))
+        named = [word for word in words if word in table]
+        splits = {table[word] for word in named}
+        # Kaldi's recipes have validation sets such as test_dev93.
+        if splits == {TEST, VALIDATION} and table is LOOSE_WORDS:
+            splits = {VALIDATION}
+        if len(splits) == 1 and Path(part).suffix.lower() not in PROGRAM_SUFFIXES:
+            rest = tuple(word for word in words if word not in table and word not in NEUTRAL_WORDS)
+            yield Name(splits.pop(), rest, not rest and named[0] in CLEAR_WORDS, depth)
+
+
+def shared_depth(paths: Sequence[Path]) -> int:
+    """Return the number of leading parts that all paths have in common."""
+    return len(os.path.commonprefix([path.parts for path in paths]))
+
+
+def warn_of_skipped(folder: Path, skipped: Sequence[Path], paths: Sequence[Path]) -> None:
+    """Warn of the files that belong to no split, such as README, or train-other beside train-clean and test-clean."""
+    start = shared_depth(paths)
+    named = {path for path in skipped if any(names_in(path, start))}
+    what = "skipping further splits (to use all training data, choose the test set with --data.test)"
+    warn_of(folder, what, outermost(named, paths))
+    unnamed = [path for path in skipped if path not in named]
+    warn_of(folder, "skipping files that are not named train, valid or test", unnamed)
+
+
+def warn_of_test_names(folder: Path, trained: Sequence[Path]) -> bool:
+    """Warn if training files or their folders are named like test data, and return whether any are."""
+    start = shared_depth(trained)
+    doubtful = set()
+    for path in trained:
+        # Inside a folder named train, a title such as acid_test.txt is no reason for doubt.
+        in_train = any(name.split == TRAIN and not name.rest for name in names_in(path.parent))
+        for name in names_in(path, start):
+            if name.split != TRAIN and not (in_train and name.rest):
+                doubtful.add(Path(*path.parts[: name.depth]))
+                break
+    warn_of(folder, "training on data that is named like test data (to hold it out, set --data.test)", sorted(doubtful))
+    return bool(doubtful)
+
+
+def select(folder: Path, paths: Sequence[Path], patterns: Sequence[str]) -> set[Path]:
+    """Return the files that match a pattern or lie in a folder that does.
+
+    A pattern is tried as a path in the data folder first, and then as the end of such a path, like a speaker's name.
+    """
+    places = {place for path in paths for place in (path, *path.parents[:-1])}
+    matched: set[Path] = set()
+    for pattern in patterns:
+        parts = relative_parts(folder, pattern)
+        found = [place for place in places if ends_with(place, parts)]
+        if not found:
+            examples = ", ".join(sorted({path.parts[0] for path in paths})[:5])
+            raise ValueError(
+                f"--data.test {pattern} matches no data in {folder}. Name a folder or file in it, such as {examples}."
+            )
+        matched.update([place for place in found if len(place.parts) == len(parts)] or found)
+    return {path for path in paths if path in matched or not matched.isdisjoint(path.parents)}
+
+
+def relative_parts(folder: Path, pattern: str) -> tuple[str, ...]:
+    """Return the parts of a pattern, without the data folder if it begins with the path to that folder."""
+    path = Path(pattern).expanduser()
+    if not os.path.lexists(folder.absolute() / path) or path.is_absolute():
+        inner = Path(os.path.relpath(path, folder))
+        if inner.parts[:1] != (os.pardir,):
+            return inner.parts
+    return path.parts
+
+
+def ends_with(place: Path, patterns: Sequence[str]) -> bool:
+    """Return whether the last parts of a path match the patterns, literally or as wildcards."""
+    if not 0 < len(patterns) <= len(place.parts):
+        return False
+    for part, pattern in zip(reversed(place.parts), reversed(patterns), strict=False):
+        # macOS may store the accents in a name as separate characters.
+        name = unicodedata.normalize("NFC", part)
+        wanted = unicodedata.normalize("NFC", pattern)
+        if name != wanted and not fnmatchcase(name, wanted):
+            return False
+    return True
+
+
+def outermost(members: Iterable[Path], paths: Iterable[Path]) -> tuple[str, ...]:
+    """Return the fewest folders and files that contain all members and none of the other paths.
+
+    Example:
+        >>> paths = [Path(name) for name in ("a/1", "a/2", "b/1", "b/2")]
+        >>> outermost(paths[:3], paths)
+        ('a', 'b/1')
+    """
+    inside = set(members)
+    mixed = {Path(), *(parent for path in paths if path not in inside for parent in path.parents)}
+    found = {next((parent for parent in reversed(path.parents) if parent not in mixed), path) for path in inside}
+    return tuple(map(str, sorted(found)))

@@ -18,7 +18,7 @@ from hvd_gossip.utils.text_files import open_bytes
 
 __all__ = ["Interval", "Tier", "find_phone_tier", "read_tiers"]
 
-WORD = re.compile(r'(?P<value>"(?:[^"]|"")*+"(?![^\s!])|\.?[-+\d<"][^\s!]*)|!.*|[^\s=]*=|\S+')
+WORD = re.compile(r'(?P<value>"[^"]*(?:""[^"]*)*"(?![^\s!])|\.?[-+\d<"][^\s!]*)|!.*|[^\s=]*=|\S+')
 """A value, a comment, or a word such as `xmin` that only explains the next value."""
 CHRONOLOGICAL = "Praat chronological TextGrid text file"
 PHONE_TIERS = (

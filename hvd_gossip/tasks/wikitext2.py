@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import chain
 from pathlib import Path
 
-from hvd_gossip.tasks.base import Recipe, Task
+from hvd_gossip.tasks.base import DataSummary, Recipe, Task
 from hvd_gossip.tasks.folder import find_folder, find_place, warn_of
 from hvd_gossip.tasks.text import END, Tokens, encode, language_task, split_sequences, vocabulary
 from hvd_gossip.tasks.text_encodings import WINDOWS_NOTE, TextFile, examine
@@ -57,6 +57,7 @@ def wikitext2(folder: str | None = None) -> Task:
         dropout=0.5,
         target=100.9,
         recipe=Recipe(epochs=40, batch_size=20, lr=0.5, weight_decay=0.0),
+        summary=DataSummary(tuple(numbers), (test.path.name,)),
     )
 
 

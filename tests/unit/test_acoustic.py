@@ -11,12 +11,22 @@ import pytest
 import torch
 from torch import nn
 
-from hvd_gossip.tasks import Task, load
+from hvd_gossip.tasks import Task, kaldi, load
 from hvd_gossip.tasks.acoustic import SPEECH, best_accuracy
 from hvd_gossip.tasks.hmm import HiddenMarkovModel, bayes_accuracy, phone_model, posteriors, stationary_distribution
-from hvd_gossip.tasks.kaldi import Utterance, normalize_speakers, read_utterances
 from hvd_gossip.tasks.kaldi_tables import read_archive
+from hvd_gossip.tasks.mapped_arrays import ArrayStore
 from hvd_gossip.tasks.speech import PADDING, cross_entropy, cut_windows, frame_accuracy
+from hvd_gossip.tasks.stored_speech import Utterance, WindowWriter
+
+
+def read_utterances(folder):
+    return list(kaldi.read_utterances(folder, ArrayStore()))
+
+
+@pytest.fixture(autouse=True)
+def _own_cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / ".cache"))
 
 
 def tiny_model(seed: int) -> HiddenMarkovModel:
@@ -181,10 +191,18 @@ def test_features_are_normalized_for_each_speaker() -> None:
     for array in features.values():
         array[:, 3] = 0.1
     speakers = ["ann", "bob", "ann", "eve", "bob", "ann"]
-    utterances = [Utterance(features[name], labels[name], speakers[i]) for i, name in enumerate(features)]
-    normalized = normalize_speakers(utterances)
-    for speaker in set(speakers):
-        frames = np.concatenate([u.features for u in normalized if u.speaker == speaker]).astype(np.float64)
+    store = ArrayStore()
+    writer = WindowWriter(store, "train")
+    for name, speaker in zip(features, speakers, strict=True):
+        writer.add(Utterance(features[name], labels[name], speaker))
+    writer.normalize_speakers()
+    writer.store_ids("speakers", speakers)
+    inputs, targets, ids = (
+        store.arrays[name].tensor().numpy() for name in ("train_inputs", "train_labels", "speakers")
+    )
+    assert not inputs[targets == PADDING].any()
+    for speaker in range(3):
+        frames = inputs[(ids == speaker)[:, None] & (targets != PADDING)].astype(np.float64)
         np.testing.assert_allclose(frames.mean(axis=0), 0, atol=1e-6)
         np.testing.assert_allclose(frames.std(axis=0), [1, 1, 1, 0], atol=1e-6)
 
@@ -222,6 +240,26 @@ def test_a_missing_file_is_named(folder: Path, name: str) -> None:
         load("acoustic", str(folder))
 
 
+def test_another_kaldi_folder_can_be_the_test_set(folder):
+    expected = load("acoustic", str(folder)).digest
+    write(folder / "eval92", *made_up(1))
+    write(folder / "test", *made_up(2))
+    task = load("acoustic", str(folder), test="eval92")
+    assert (task.digest, task.summary.test) == (expected, ("eval92",))
+    assert load("acoustic", str(folder)).digest != expected
+    with pytest.raises(ValueError, match="one folder other than train"):
+        load("acoustic", str(folder), test="train")
+
+
+def test_cached_kaldi_files_repeat_their_warnings(folder):
+    features, labels = made_up(0)
+    del labels["utt1"]
+    write(folder / "train", features, labels)
+    for _ in range(2):
+        with pytest.warns(UserWarning, match="without an alignment: 1"):
+            load("acoustic", str(folder))
+
+
 def test_a_missing_subfolder_is_named(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="train is missing. Task 'acoustic' expects"):
         load("acoustic", str(tmp_path))
@@ -240,7 +278,7 @@ def test_files_that_do_not_belong_together_are_refused(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="utterance utt3 has the label -"):
         read_utterances(tmp_path)
     write(tmp_path, features, features)
-    with pytest.raises(ValueError, match="needs a matrix and a vector of integers"):
+    with pytest.raises(ValueError, match="needs a vector of integers"):
         read_utterances(tmp_path)
 
 

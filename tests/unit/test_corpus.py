@@ -16,7 +16,6 @@ from hvd_gossip.tasks.corpus import read_corpus
 from hvd_gossip.tasks.splits import name_splits
 from hvd_gossip.train import setup
 from hvd_gossip.train.options import DataConfig, TrainConfig
-from hvd_gossip.train.records import run_folder
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 
@@ -42,7 +41,7 @@ def write(folder: Path, files: dict[str, str | bytes]) -> Path:
 @pytest.mark.parametrize(("name", "text"), [("a.txt", TEXT), ("a.jsonl", LINES)], ids=["text", "lines"])
 def test_compression_encoding_and_line_endings_change_nothing(tmp_path, name, text, encoding, suffix, pack):
     write(tmp_path, {name + suffix: pack(text.replace("\n", "\r\n").encode(encoding))})
-    assert read_corpus(tmp_path) == CLEAN
+    assert read_corpus(tmp_path).texts == CLEAN
 
 
 @pytest.mark.parametrize(
@@ -50,7 +49,7 @@ def test_compression_encoding_and_line_endings_change_nothing(tmp_path, name, te
 )
 def test_windows_1252_is_read_with_a_note(tmp_path, content):
     with pytest.warns(UserWarning, match=r"read as Windows-1252: 1 \('a.txt'\)"):
-        assert read_corpus(write(tmp_path, {"a.txt": content})) == CLEAN
+        assert read_corpus(write(tmp_path, {"a.txt": content})).texts == CLEAN
 
 
 @pytest.mark.parametrize("indent", [None, 2])
@@ -59,13 +58,13 @@ def test_windows_1252_is_read_with_a_note(tmp_path, content):
     [RECORDS, DOCUMENTS, {"data": RECORDS}, {"text": DOCUMENTS}, {"text": dict(enumerate(DOCUMENTS))}, {"text": TEXT}],
 )
 def test_json_gives_its_field_text(tmp_path, value, indent):
-    assert read_corpus(write(tmp_path, {"a.json": json.dumps(value, indent=indent)})) == CLEAN
+    assert read_corpus(write(tmp_path, {"a.json": json.dumps(value, indent=indent)})).texts == CLEAN
 
 
 def test_metadata_and_records_without_text_are_left_out_with_a_warning(tmp_path):
     write(tmp_path, {"a.json": LINES + '\n\n{"text": null}', "info.json": '{"license": "MIT"}'})
     with pytest.warns(UserWarning) as caught:
-        assert read_corpus(tmp_path) == CLEAN
+        assert read_corpus(tmp_path).texts == CLEAN
     assert "1 of 301 records" in str(caught[0].message)
     assert "fields found: 'license'" in str(caught[1].message)
 
@@ -96,11 +95,13 @@ def test_bad_input_is_named(tmp_path, files, message):
         ("data/training.txt", "data/dev.txt", "data/testing.txt"),
         ("wiki.train.raw", "wiki.valid.raw", "wiki.test.raw"),
         ("train-00000-of-00002.txt", "validation-00000-of-00001.txt", "test_1.txt"),
+        ("train.txt", "dev_other.txt", "test_clean.txt"),
+        ("training_data/train.txt", "training_data/devel.txt", "training_data/held-out.txt"),
     ],
 )
 def test_files_named_as_splits_are_those_splits(tmp_path, names):
     write(tmp_path, dict(zip(names, ("a", "b", "c"), strict=True)))
-    assert read_corpus(tmp_path) == {"train": b"a\n", "validation": b"b\n", "test": b"c\n"}
+    assert read_corpus(tmp_path).texts == {"train": b"a\n", "validation": b"b\n", "test": b"c\n"}
 
 
 def test_programs_and_titles_are_no_splits():
@@ -119,12 +120,18 @@ def test_the_validation_files_serve_validation_or_else_testing(tmp_path):
     assert len(task.train) == len(validated.train) == (len(CLEAN["train"]) - 1) // 32
 
 
+def test_the_test_files_can_be_chosen(tmp_path):
+    write(tmp_path, {"a.txt": TEXT, "b[1].txt": "b" * 64, "more/c.txt": "c" * 32})
+    task = load("characters", str(tmp_path), test="b[1].txt, more")
+    assert (len(task.test), task.summary.test) == (3, ("b[1].txt", "more"))
+
+
 def test_results_are_never_data(tmp_path):
     write_run(tmp_path / "runs/one")
     write_run(write_experiment(tmp_path / "study") / "Ada-n4-s1")
     report = {f"report/{name}": "1" for name in ("summary.csv", "significance.csv", "runs.csv", "report.html")}
     starting = {"runs/two/.lock": "", "runs/two/config.yaml": "n: 2", "study/Ada-n4-s1.log": "epoch 1"}
-    assert read_corpus(write(tmp_path, {"a.txt": TEXT, **report, **starting})) == CLEAN
+    assert read_corpus(write(tmp_path, {"a.txt": TEXT, **report, **starting})).texts == CLEAN
 
 
 def test_a_run_of_an_earlier_release_keeps_its_text(tmp_path):
@@ -132,16 +139,8 @@ def test_a_run_of_an_earlier_release_keeps_its_text(tmp_path):
     joined = write(tmp_path / "joined", {"all.txt": f"{LINES}\n{TEXT}"})
     run = write_run(tmp_path / "run", task="characters")
     config = TrainConfig(task="characters", run=str(run), data=DataConfig(folder=str(folder)))
-    assert setup.load_task(config, 4).digest == characters(str(joined)).digest
-
-
-def test_resuming_with_other_text_of_the_same_length_warns(tmp_path):
-    first, second = (characters(str(write(tmp_path / "data", {"a": text}))) for text in (TEXT, TEXT.replace("5", "6")))
-    model = first.models["gpt"]()
-    for _ in range(2):
-        run_folder.save_about(tmp_path, first, model, 2, True)
-    with pytest.warns(UserWarning, match="the data has changed"):
-        run_folder.save_about(tmp_path, second, model, 2, True)
+    with pytest.warns(UserWarning, match=r"named like test data.*'test.jsonl'"):
+        assert setup.load_task(config, 4).digest == characters(str(joined)).digest
 
 
 def test_json_lines_are_not_held_in_memory(tmp_path):

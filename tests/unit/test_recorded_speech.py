@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import pickle
 import shutil
 import sys
+import tracemalloc
+from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
 
 import numpy as np
@@ -25,7 +28,6 @@ from speech_files import (
 from hvd_gossip.tasks import hold_out, load
 from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.tasks.filterbank import read_features
-from hvd_gossip.tasks.recordings import find_recordings, split_recordings
 from hvd_gossip.tasks.speech import PADDING
 
 FESTVOX_RU = Path("/usr/share/festival/voices/russian/msu_ru_nsh_clunits")
@@ -44,8 +46,8 @@ def folder(tmp_path):
     return tmp_path / "data"
 
 
-def load_folder(folder):
-    return load("acoustic", str(folder))
+def load_folder(folder, **options):
+    return load("acoustic", str(folder), **options)
 
 
 @pytest.mark.parametrize(
@@ -89,26 +91,6 @@ def test_channels_are_averaged(folder):
     write_audio(folder / "mono.wav", subtype="FLOAT")
     write_audio(folder / "stereo.wav", samples=np.outer(sound(), [0, 2]), subtype="FLOAT")
     assert np.array_equal(read_features(folder / "stereo.wav"), read_features(folder / "mono.wav"))
-
-
-@pytest.mark.parametrize(
-    ("names", "expected"),
-    [
-        ([f"{i:02}" for i in range(21)], {"test": ["09", "19"]}),
-        (["test", "train", "z"], {"test": ["z"]}),
-        (["a/1", "a/2", "b/1", "c/1", "c/2"], {"test": ["c/1", "c/2"]}),
-        (["train/1", "train/2"], {"test": ["train/2"]}),
-        (["TEST/DR1/MDAB0/1", "TRAIN/DR1/FCJF0/1", "TRAIN/DR2/FAEM0/1"], {"test": ["TEST/DR1/MDAB0/1"]}),
-        (["dev/1", "train/1"], {"test": ["dev/1"]}),
-        (["dev/1", "test/1", "train/1"], {"test": ["test/1"], "validation": ["dev/1"]}),
-        (["test/1", "z/1"], {"test": ["test/1"]}),
-    ],
-)
-def test_folders_speakers_or_utterances_decide_the_split(folder, names, expected):
-    splits = split_recordings(folder, find_recordings(write_corpus(folder, names)))
-    found = {name: [str(member.audio.with_suffix("")) for member in members] for name, members in splits.items()}
-    held_out = [name for members in expected.values() for name in members]
-    assert found == {**expected, "train": [name for name in names if name not in held_out]}
 
 
 def test_a_validation_folder_is_the_validation_set(folder):
@@ -171,7 +153,7 @@ def test_skipped_files_are_named(folder, name, message):
 
 
 def test_recordings_outside_the_splits_are_named(folder):
-    with pytest.warns(UserWarning, match=r"outside the folders of the splits: 1 \('doc/a.wav'\)"):
+    with pytest.warns(UserWarning, match=r"not named train, valid or test: 1 \('doc/a.wav'\)"):
         assert len(load_folder(write_corpus(folder, ["doc/a", "test/a", "train/a"])).train) == 3
 
 
@@ -187,7 +169,6 @@ def test_a_textgrid_is_preferred_to_the_transcript_beside_it(folder):
 @pytest.mark.parametrize(
     ("damage", "message"),
     [
-        (lambda path: path.with_suffix(".lab").unlink(), r"a\.wav has no label file\. Add a\.lab, \.phn or"),
         (lambda path: path.write_text("no audio"), r"a\.wav cannot be read as audio"),
         (lambda path: path.write_bytes(path.read_bytes()[:8044]), r"a\.lab ends at 0.5 s, but its .* lasts 0.25 s"),
         (lambda path: write_audio(path, samples=sound() * np.nan, subtype="FLOAT"), r"a\.wav .* not finite"),
@@ -249,6 +230,66 @@ def test_a_change_is_noticed_even_with_the_same_size_and_date(folder, name):
 def test_a_copy_has_the_same_digest(folder, tmp_path):
     copy = shutil.copytree(write_corpus(folder, "ab"), tmp_path / "copy")
     assert load_folder(copy).digest == load_folder(folder).digest
+
+
+def test_labels_and_tier_can_be_chosen_and_are_cached_apart(folder, tmp_path):
+    for name in "ab":
+        write_text(tmp_path / f"outside/{name}.TextGrid", textgrid())
+    write_corpus(folder, "ab")
+    phones = load_folder(folder, labels="../outside")
+    words = load_folder(folder, labels=str(tmp_path / "outside"), tier="words")
+    assert (phones.summary.classes, words.summary.classes) == (("a", "i", "sil"), ("ai",))
+    assert words.digest != phones.digest == load_folder(folder).digest != load_folder(folder, test="a.wav").digest
+    with pytest.raises(ValueError, match="--data.tier applies to TextGrid files"):
+        load_folder(folder, tier="words")
+
+
+def test_the_digest_is_that_of_released_runs(folder):
+    for name in ("a/1", "a/2", "b/1"):
+        write_audio(folder / f"{name}.wav", samples=(np.arange(8000) % 50).astype(np.int16))
+        write_text(folder / f"{name}.lab", festival())
+    assert load_folder(folder).digest == "64e5460fb96de33b"
+
+
+def test_validation_holds_out_all_chapters_of_a_speaker(folder):
+    task = load_folder(write_corpus(folder, ["1/5/1-5-0", "1/6/1-6-0", "2/7/2-7-0", "3/8/3-8-0"]))
+    assert task.groups.tolist() == [0] * 6 + [1] * 3
+
+
+@pytest.mark.parametrize(("rate", "label_rate"), [(22_050, 16_000), (8000, 16_000), (48_000, 44_100), (48_000, 16_000)])
+def test_resampled_audio_is_recognized(folder, rate, label_rate):
+    for name in "ab":
+        write_audio(folder / f"{name}.wav", rate)
+        write_text(folder / f"{name}.phn", columns(label_rate))
+    with pytest.raises(ValueError, match=f"{label_rate:,} Hz"):
+        load_folder(folder)
+
+
+def test_a_flac_file_without_a_length_is_named(folder):
+    path = write_corpus(folder, "a") / "b.flac"
+    write_audio(path)
+    write_text(folder / "b.lab", festival())
+    data = path.read_bytes()
+    path.write_bytes(data[:22] + bytes(20) + data[42:])
+    with pytest.raises(ValueError, match=r"b\.flac has no length in its header"):
+        load_folder(folder)
+
+
+def test_features_are_neither_held_in_memory_nor_copied_to_workers(folder):
+    write_audio(folder / ".long.wav", samples=np.tile(sound(), 4))
+    for number in range(40):
+        write_text(folder / f"{number}.lab", "#\n2 125 a\n")
+        (folder / f"{number}.wav").symlink_to(".long.wav")
+    read_features(folder / "0.wav")
+    tracemalloc.start()
+    try:
+        train = load_folder(folder).train
+        assert tracemalloc.get_traced_memory()[1] < train.inputs.numpy().nbytes
+    finally:
+        tracemalloc.stop()
+    for dumps in (ForkingPickler.dumps, pickle.dumps):
+        assert torch.equal(pickle.loads(dumps(train)).inputs, train.inputs)
+    assert not train.inputs.is_shared()
 
 
 @pytest.mark.slow

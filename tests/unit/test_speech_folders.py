@@ -1,0 +1,153 @@
+"""The names in a folder of recordings decide which labels belong to which audio file, and what the test set is."""
+
+from __future__ import annotations
+
+import pytest
+from speech_files import write_text
+
+from hvd_gossip.tasks.recordings import find_recordings
+from hvd_gossip.tasks.speakers import split_recordings
+from hvd_gossip.tasks.splits import outermost
+
+
+def write(folder, names):
+    """Write files that hold a label with times, except for the transcripts in a folder named corpus."""
+    for name in names:
+        write_text(folder / name, "some words" if name.startswith("corpus") else "0 1 a")
+    return folder
+
+
+def pairs(folder, labels=None):
+    return {
+        str(found.audio): str((folder / found.labels).relative_to(folder)) for found in find_recordings(folder, labels)
+    }
+
+
+def held_out(folder, names, test=()):
+    """Return the folders and files of the test and validation sets."""
+    write(folder, [f"{name}.{suffix}" for name in names.split() for suffix in ("wav", "lab")])
+    recordings = find_recordings(folder)
+    members = split_recordings(folder, recordings, test).members
+    places = [recording.place for recording in recordings]
+    found = (outermost((member.place for member in members.get(split, ())), places) for split in ("test", "validation"))
+    return " | ".join(" ".join(names) for names in found if names)
+
+
+@pytest.mark.parametrize(
+    ("audio", "labels"),
+    [
+        ("LibriSpeech/{speaker}/u", "librispeech_alignments/{speaker}/u"),
+        ("{speaker}/u", "out/mfa/{speaker}/u"),
+        ("{speaker}/sound/u", "{speaker}/phones/u"),
+        ("{speaker}_wav/u", "{speaker}_labels/u"),
+        ("wav48/{speaker}/{speaker}1", "grids/{speaker}1"),
+        ("clips/{speaker}1", "grids/{speaker}/{speaker}1"),
+        ("vctk/{speaker}/u", "aligned/vctk/{speaker}/u"),
+    ],
+)
+def test_a_parallel_folder_of_labels_is_found(tmp_path, audio, labels):
+    expected = {f"{audio}.wav".format(speaker=name): f"{labels}.phn".format(speaker=name) for name in ("anna", "ben")}
+    assert pairs(write(tmp_path, [*expected, *expected.values()])) == expected
+    assert len({recording.group for recording in find_recordings(tmp_path)}) == 2
+
+
+def test_transcripts_are_no_labels_and_recordings_without_labels_are_counted(tmp_path):
+    write(tmp_path, ["corpus/a.wav", "corpus/a.lab", "corpus/b.wav", "corpus/b.lab", "aligned/a.TextGrid"])
+    with pytest.warns(UserWarning, match=r"skipping recordings without labels: 1 \('corpus/b.wav'\)"):
+        assert pairs(tmp_path) == {"corpus/a.wav": "aligned/a.TextGrid"}
+
+
+@pytest.mark.parametrize(("audio", "labels"), [("wav", "lab"), ("clips", "grids")])
+def test_a_recording_never_gets_the_labels_of_another_speaker(tmp_path, audio, labels):
+    write(tmp_path, [f"{audio}/{name}/u.wav" for name in "abc"] + [f"{labels}/{name}/u.phn" for name in "ad"])
+    with pytest.warns(UserWarning, match="without labels: 2|label files without a WAV"):
+        assert pairs(tmp_path) == {f"{audio}/a/u.wav": f"{labels}/a/u.phn"}
+
+
+def test_two_folders_of_labels_need_the_option(tmp_path):
+    write(tmp_path, ["clips/a.wav", "manual/a.phn", "mfa/a.phn"])
+    with pytest.raises(ValueError, match="manual/a.phn and mfa/a.phn. Set --data.labels"):
+        pairs(tmp_path)
+    assert pairs(tmp_path, "mfa") == {"clips/a.wav": "mfa/a.phn"}
+    with pytest.raises(ValueError, match="--data.labels auto is not a folder"):
+        pairs(tmp_path, "auto")
+
+
+@pytest.mark.parametrize(
+    ("names", "message"),
+    [
+        (["a.wav", "a.txt"], r"a\.wav has no label file, .* --data\.labels"),
+        (["a.ogg", "a.lab"], r"a\.ogg is in the format \.ogg"),
+        (["anna/u.wav", "ben/u.wav", "grids/u.phn"], "could belong to anna/u.wav or ben/u.wav"),
+    ],
+)
+def test_a_folder_without_pairs_is_explained(tmp_path, names, message):
+    with pytest.raises(ValueError, match=message):
+        pairs(write(tmp_path, names))
+
+
+@pytest.mark.parametrize(
+    ("names", "expected"),
+    [
+        (" ".join(f"{i:02}" for i in range(21)), "09.wav 19.wav"),
+        ("a/1 a/2 b/1 c/1 c/2", "c"),
+        ("train/1 train/2", "train/2.wav"),
+        ("TEST/DR1/MDAB0/1 TRAIN/DR1/FCJF0/1 TRAIN/DR2/FAEM0/1", "TEST"),
+        ("dev/1 train/1", "dev"),
+        ("dev/1 test/1 train/1", "test | dev"),
+        ("dev/1 eval/1 train/1", "eval | dev"),
+        ("test/1 z/1", "test"),
+        ("test-other/1 train-clean-100/1 train-clean-360/1", "test-other"),
+        ("core_test/1 train/1", "core_test"),
+        ("test_dev93/1 test_eval92/1 train_si284/1", "test_eval92 | test_dev93"),
+        ("HeldOut/1 Training/1", "HeldOut"),
+        ("training_data/test/1 training_data/train/1", "training_data/test"),
+        ("all/1/5/1-5-0 all/2/6/2-6-0 all/2/7/2-7-0", "all/2"),
+        ("anna/session1/u ben/session1/u ben/session2/u", "ben"),
+        ("day1/anna/u day1/ben/u day2/ben/u", "day1/ben day2"),
+    ],
+)
+def test_folders_speakers_or_utterances_decide_the_split(tmp_path, names, expected):
+    assert held_out(tmp_path, names) == expected
+
+
+@pytest.mark.parametrize(
+    ("names", "doubt"),
+    [
+        ("anna/1 core_test/1 zoe/1", "core_test"),
+        ("test_1 train_1 train_2", "test_1.wav"),
+        ("train/1 train/test/1 test/1", "train/test"),
+        ("other/1 train/1", "other"),
+        ("test-clean/1 train-clean/1 train-other/1", "train-other"),
+        ("anna/happy/1 ben/angry/1 ben/sad/1", "ben"),
+    ],
+)
+def test_a_doubtful_split_names_the_option(tmp_path, names, doubt):
+    with pytest.warns(UserWarning, match=rf"--data\.test.*'{doubt}'"):
+        held_out(tmp_path, names)
+
+
+@pytest.mark.parametrize(
+    ("names", "test", "expected"),
+    [
+        ("other/1 train/1", ["other"], "other"),
+        ("dev/1 other/1 train-a/1 train-b/1", ["other"], "other | dev"),
+        ("x/anna/1 x/ben/1 y/anna/1 y/eve/1", ["anna"], "x/anna y/anna"),
+        ("1/2/u 2/3/u", ["2"], "2"),
+        ("p1_a p1_b p2_a p3_a", ["p1_*", "p2_a.wav"], "p1_a.wav p1_b.wav p2_a.wav"),
+        ("a/1 b/1", ["{folder}/a/"], "a"),
+    ],
+)
+def test_the_test_set_can_be_chosen(tmp_path, names, test, expected):
+    assert held_out(tmp_path, names, [name.format(folder=tmp_path) for name in test]) == expected
+
+
+def test_other_test_folders_are_not_trained_on(tmp_path):
+    with pytest.warns(UserWarning, match=r"skipping test data .* \('test-clean'\)"):
+        assert held_out(tmp_path, "test-clean/1 test-other/1 train/1", ["test-other"]) == "test-other"
+
+
+@pytest.mark.parametrize(("test", "message"), [("eve", "matches no data .* such as a, b"), ("*", "leaves no training")])
+def test_a_wrong_test_set_is_refused(tmp_path, test, message):
+    with pytest.raises(ValueError, match=message):
+        held_out(tmp_path, "a/1 b/1", [test])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import dataclasses
 from functools import lru_cache
+from typing import Any
 
 import torch
 
@@ -21,7 +22,12 @@ __all__ = ["epochs_of_equal_bytes", "epochs_of_equal_steps", "epochs_of_equal_ti
 MAX_EPOCH_FACTOR = 100
 """An implementation that costs very little trains for at most this many times the epochs of the reference."""
 
-load_task = lru_cache(maxsize=1)(tasks.load)
+load_once = lru_cache(maxsize=1)(tasks.load)
+
+
+def load_task(config: TrainConfig) -> Task:
+    """Return the task of a run, which is loaded again only if the previous call asked for other data."""
+    return load_once(config.task, config.data.folder, **configuration.folder_options(vars(config.data)))
 
 
 def resolved(config: TrainConfig, n: int) -> tuple[TrainConfig, Task]:
@@ -30,7 +36,7 @@ def resolved(config: TrainConfig, n: int) -> tuple[TrainConfig, Task]:
     Raises:
         ValueError: data is missing.
     """
-    task = setup.select_samples(load_task(config.task, config.data.folder), config)
+    task = setup.select_samples(load_task(config), config)
     return configuration.resolve(config, task, n), task
 
 
@@ -90,7 +96,8 @@ class Spending:
         self._config, self._quantity, self._method = resolved(config, n)[0], quantity, setup.method_of(config)
         lengths = shard_lengths(config, n)
         self._steps = -(-sum(lengths) // len(lengths)) if self._method.asynchronous else max(lengths)
-        self._parameters = count_parameters(config.task, config.data.folder, self._config.model)
+        options = configuration.folder_options(vars(config.data))
+        self._parameters = count_parameters(config.task, config.data.folder, self._config.model, **options)
         self.epochs = self._config.epochs or 1
 
     def within(self, epochs: int) -> float:
@@ -116,7 +123,7 @@ def shard_lengths(config: TrainConfig, n: int) -> list[int]:
 
 
 @lru_cache(maxsize=16)
-def count_parameters(name: str, folder: str | None, model: str | None) -> int:
+def count_parameters(name: str, folder: str | None, model: str | None, **options: Any) -> int:
     """Return the number of parameters that are trained in a model of a task."""
-    built = model_of(TrainConfig(task=name, model=model), load_task(name, folder), torch.device("cpu"))
+    built = model_of(TrainConfig(task=name, model=model), load_once(name, folder, **options), torch.device("cpu"))
     return sum(parameter.numel() for parameter in built.parameters() if parameter.requires_grad)

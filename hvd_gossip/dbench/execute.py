@@ -20,6 +20,7 @@ from hvd_gossip.dbench.launch import (
     simulation_arguments,
 )
 from hvd_gossip.dbench.runs import data_differences, has_diverged, is_finished, read_all
+from hvd_gossip.train.config import folder_options
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.utils.cores import usable_cores
 from hvd_gossip.utils.terminal import duration
@@ -61,8 +62,7 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
     folder = Path(experiment.folder).expanduser()
     if is_simulated(experiment):
         prepare_simulations()
-    for config in {config.task: config for config in (spec.config() for spec in run_specs(experiment))}.values():
-        tasks.load(config.task, config.data.folder)
+    check_data(experiment)
     with lock(experiment, folder), exit_on_signals():
         failed: list[RunSpec] = []
         # Results of runs that try rates call for further ones: beyond the edge of the grid, and then for all seeds.
@@ -79,6 +79,17 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
         for note in data_notes(folder):
             progress(f"warning: {note}")
     return failed
+
+
+def check_data(experiment: Experiment) -> None:
+    """Load each dataset of an experiment once, so that a mistake is reported before the first run starts."""
+    loaded = []
+    for spec in run_specs(experiment):
+        config = spec.config()
+        options = folder_options(vars(config.data))
+        if (config.task, config.data.folder, options) not in loaded:
+            tasks.load(config.task, config.data.folder, **options)
+            loaded.append((config.task, config.data.folder, options))
 
 
 def data_notes(folder: Path) -> list[str]:

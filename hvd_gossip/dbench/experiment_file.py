@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-import shlex
 import re
+import shlex
 import unicodedata
 from functools import lru_cache, partial
 from pathlib import Path

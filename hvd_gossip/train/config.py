@@ -8,6 +8,7 @@ import math
 import re
 import warnings
 from collections import defaultdict
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from hvd_gossip.graphs.analysis.machine import Machine, parse_links
 from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.models import MODELS
 from hvd_gossip.sim.compute_times import ComputeTimes
-from hvd_gossip.tasks import Task
+from hvd_gossip.tasks import Task, check_folder_options
 from hvd_gossip.train.interruptions import parse_interval
 from hvd_gossip.train.optimizers import check_optimizer
 from hvd_gossip.train.options import TrainConfig
@@ -38,6 +39,7 @@ __all__ = [
     "default_run",
     "differences",
     "flat",
+    "folder_options",
     "graph_size",
     "identity",
     "is_evaluated",
@@ -86,6 +88,7 @@ def check_values(config: TrainConfig, n: int) -> None:
         ValueError: an unknown name, or a value that is impossible.
     """
     tasks.check_name(config.task)
+    check_folder_options(config.task, config.data.folder, folder_options(vars(config.data)))
     if config.model is not None and not tasks.is_user_task(config.task):
         spec_string.check_choice("model", config.model, MODELS)
     spec_string.check_choice("allreduce_backend", config.allreduce_backend, ALLREDUCE_BACKENDS)
@@ -178,6 +181,12 @@ def remaining_failures(failures: dict[int, list[int]], taken: int) -> dict[int, 
 def as_list(specs: str | list[str]) -> list[str]:
     """Return the spec strings of an option that takes one, or a list of them."""
     return [specs] if isinstance(specs, str) else specs
+
+
+def folder_options(data: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `data` options that are keyword arguments of `tasks.load`, as hashable values."""
+    options = {name: data[name] for name in ("labels", "tier", "test") if data.get(name)}
+    return {name: tuple(value) if isinstance(value, list) else value for name, value in options.items()}
 
 
 def clock_model(config: TrainConfig, n: int) -> tuple[ComputeTimes, Machine]:

@@ -32,6 +32,14 @@ class DataConfig:
     """Number of data loader workers per replica. With 0, data is loaded in the training process."""
     fraction: OpenUnitInterval | None = None
     """Fraction of the training set to use, below 1. The subset is the same for every seed (default: all)."""
+    labels: str | None = None
+    """Folder with the label files of recordings, relative to data.folder or to the working directory (default: beside
+    the audio files, or in the one folder that mirrors them)."""
+    tier: str | None = None
+    """Name of the TextGrid tier that holds the classes of recordings (default: the tier of phones)."""
+    test: list[str] | str | None = None
+    """Folders, speakers or files in data.folder that form the test set of acoustic or characters, as a list or
+    separated by commas. Names may contain wildcards (default: chosen by names such as test, or else split off)."""
 
 
 @dataclass

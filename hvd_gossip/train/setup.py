@@ -98,7 +98,7 @@ def load_task(config: TrainConfig, n: int) -> Task:
     folder = config.data.folder
     if config.task == "characters" and folder and run_folder.predates_text_formats(first_part(config, n)):
         return characters(folder, verbatim=True)
-    task = tasks.load(config.task, folder)
+    task = tasks.load(config.task, folder, **configuration.folder_options(vars(config.data)))
     if task.validation is not None and config.data.validation is None:
         warnings.warn(f"the validation set of task {task.name!r} is used only with --data.validation", stacklevel=2)
     return task

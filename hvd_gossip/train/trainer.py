@@ -26,6 +26,7 @@ from hvd_gossip.train.divergence import DivergenceCheck
 from hvd_gossip.train.interruptions import DIVERGED_STATUS, EXIT_STATUS, Interruptions, Request, parse_interval
 from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.records.checkpoint import Checkpoints, Position, Stage, complete_checkpoints
+from hvd_gossip.train.records.data_record import describe_data, record_data, warn_of_other_origin
 from hvd_gossip.train.records.entries import EpochState, cost_entries, empty_entries, probe_entries
 from hvd_gossip.train.records.log import Recorder, copy_records, read
 from hvd_gossip.train.records.run_folder import CONFIG, read_config, save_about
@@ -314,6 +315,11 @@ class Trainer:
         self._recorder.say(f"training on {self.backend.device_text}")
         if feedback := self.backend.stepper.feedback:
             self._recorder.say(describe_method(self._algorithm, self.backend.optimizer, feedback))
+        record_data(self.folder, self.task)
+        if self.task.summary is not None:
+            # These lines are no progress display: the logs of an experiment's runs need them too.
+            for line in describe_data(self.task.summary, self.config.data.validation is not None):
+                print(f"{self.folder}: {line}", flush=True)
         save_about(self.folder, self.task, self.backend.model, self.config.n or 1, self.backend.is_simulated)
 
     def _resume(self) -> None:
@@ -331,6 +337,7 @@ class Trainer:
             run = Path(self.config.init_from).expanduser()
             state.begin_epoch(min(self.epochs, from_first(self.group, lambda: initial_model.newest(run)[0].epoch)))
             if self.group.rank == 0:
+                warn_of_other_origin(run, self.task)
                 copy_records(run, self.folder, state.epoch)
             end = "" if state.epoch < self.epochs else "; no epochs remain"
             self._recorder.say(f"continuing after {state.epoch} epochs of {run}{end}")

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from hvd_gossip import tasks
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.sim import Stack
+from hvd_gossip.train.config import folder_options
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import log, run_folder
 from hvd_gossip.train.records.checkpoint import Position, complete_checkpoints, read_files
@@ -119,8 +120,8 @@ def build_other(model: nn.Module, saved: Mapping[str, Any], config: TrainConfig)
     name, kind = saved.get("task", config.task), saved.get("model", config.model)
     if (name, kind) == (config.task, config.model) or name not in tasks.TASKS:
         return model
-    folder = saved.get("data", {}).get("folder")
-    return copy.deepcopy(tasks.load(name, folder).models[kind]())
+    data = saved.get("data", {})
+    return copy.deepcopy(tasks.load(name, data.get("folder"), **folder_options(data)).models[kind]())
 
 
 def mean_tensors(model: nn.Module, place: Path) -> tuple[dict[str, Tensor], OptimizerState]:

@@ -13,7 +13,6 @@ import itertools
 import json
 import os
 import platform
-import warnings
 from datetime import date
 from pathlib import Path
 from typing import IO, Any
@@ -188,7 +187,6 @@ def choose_part(config: TrainConfig, n: int) -> TrainConfig:
 def save_about(folder: Path, task: Task, model: nn.Module, replicas: int, is_simulated: bool) -> None:
     """Write about.json, unless a run that is resumed has done so."""
     if (folder / ABOUT).exists():
-        warn_of_other_data(folder, task)
         return
     versions = {
         "python": platform.python_version(),
@@ -215,15 +213,6 @@ def save_about(folder: Path, task: Task, model: nn.Module, replicas: int, is_sim
         "started": date.today().isoformat(),
     }
     write(folder / ABOUT, (json.dumps(values, indent=1) + "\n").encode())
-
-
-def warn_of_other_data(folder: Path, task: Task) -> None:
-    """Warn if a run is resumed with as many samples as before, but other ones; checkpoints refuse another number."""
-    if task.digest is None:
-        return
-    stored = read_about(folder)["task"]
-    if stored.get("samples") == len(task.train) and stored.get("digest") not in (None, task.digest):
-        warnings.warn(f"{folder}: the data has changed since the run began", stacklevel=2)
 
 
 def installed_version(package: str) -> str | None:

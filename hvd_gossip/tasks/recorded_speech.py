@@ -24,7 +24,7 @@ from hvd_gossip.tasks.recordings import Recording
 from hvd_gossip.tasks.speakers import find_speakers, split_recordings
 from hvd_gossip.tasks.speech import PADDING, speech_task
 from hvd_gossip.tasks.splits import TEST, TRAIN, VALIDATION, outermost
-from hvd_gossip.tasks.stored_speech import CACHE_FORMAT, Utterance, WindowWriter, stored_windows
+from hvd_gossip.tasks.stored_speech import CACHE_FORMAT, Moments, Utterance, WindowWriter, stored_windows
 from hvd_gossip.utils.terminal import is_terminal
 
 __all__ = ["recorded_speech"]
@@ -122,7 +122,9 @@ def store_splits(folder: Path, splits: Splits, tier: str | None, store: ArraySto
     store.check_space(round(found.seconds / FRAME_SHIFT) * FRAME_BYTES)
     phones = sorted(set().union(*found.phones.values()))
     classes = {phone: number for number, phone in enumerate(phones)}
-    writers = {name: WindowWriter(store, name) for name in splits}
+    # A speaker whose recordings are in several splits is normalized alike in all of them.
+    moments: dict[str, Moments] = {}
+    writers = {name: WindowWriter(store, name, moments) for name in splits}
     partly_labeled = []
     # The digest covers the audio files rather than the features, whose last bits vary by machine.
     checksum = hashlib.sha256()

@@ -86,7 +86,8 @@ def find_recordings(folder: Path, label_folder: str | None = None) -> list[Recor
     warn_of(folder, "skipping recordings without labels", missing)
     used = set(pairs.values())
     unused = [path for name, path in labels.items() if name not in used and name not in audio]
-    warn_of(folder / root, "skipping label files without a WAV, FLAC or SPHERE file", unused)
+    advice = "" if label_folder else " (--data.labels chooses a folder)"
+    warn_of(folder / root, f"skipping label files without a WAV, FLAC or SPHERE file{advice}", unused)
 
     has_label_folders = len({name[:-1] for name in pairs}) == 1 and len({name[:-1] for name in used}) > 1
     groups: dict[Name, Path] = {}

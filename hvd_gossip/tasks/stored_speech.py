@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, NamedTuple
@@ -13,7 +12,7 @@ from hvd_gossip.tasks.cache import Entry
 from hvd_gossip.tasks.mapped_arrays import ArrayFile, ArrayStore
 from hvd_gossip.tasks.speech import PADDING, WINDOW_LENGTH, Windows, cut_windows
 
-__all__ = ["CACHE_FORMAT", "Utterance", "WindowWriter", "stored_windows"]
+__all__ = ["CACHE_FORMAT", "Moments", "Utterance", "WindowWriter", "stored_windows"]
 
 CACHE_FORMAT = 2
 """Increase this whenever the same files would give other arrays, so that old cache entries are not used."""
@@ -77,18 +76,19 @@ class WindowWriter:
     Args:
         store: where the arrays are created.
         split: the name under which `stored_windows` finds them.
+        moments: the statistics of each speaker, if they are shared with the writers of other splits.
 
     Attributes:
         speakers: the speaker of each utterance that was added.
         features: the number of features per frame.
     """
 
-    def __init__(self, store: ArrayStore, split: str) -> None:
+    def __init__(self, store: ArrayStore, split: str, moments: dict[str, Moments] | None = None) -> None:
         self._store = store
         self._split = split
         self._labels = store.create(f"{split}_labels", "int64", (WINDOW_LENGTH,))
         self._spans: list[Span] = []
-        self._moments: dict[str, Moments] = defaultdict(Moments)
+        self._moments = {} if moments is None else moments
         self.speakers: list[str] = []
         self.features = 0
 
@@ -107,7 +107,7 @@ class WindowWriter:
         self._spans.append(Span(len(self._labels), count, count * WINDOW_LENGTH - zeros))
         self._inputs.append(windows.inputs.numpy()[kept])
         self._labels.append(labels[kept])
-        self._moments[utterance.speaker].add(features)
+        self._moments.setdefault(utterance.speaker, Moments()).add(features)
         self.speakers.append(utterance.speaker)
 
     def normalize_speakers(self) -> None:

@@ -117,6 +117,14 @@ def test_several_speakers_are_grouped_skewed_and_normalized_by_speaker(folder):
         torch.testing.assert_close(frames.std(dim=0, correction=0), torch.ones(40))
 
 
+def test_one_speaker_is_normalized_alike_in_both_sets(folder):
+    write_audio(write_corpus(folder, "ab") / "b.wav", samples=sound() / 10)
+    task = load_folder(folder)
+    train, test = (part.inputs[part.labels != PADDING].mean() for part in (task.train, task.test))
+    assert train > 0.1
+    torch.testing.assert_close(train, -test)
+
+
 def test_unlabeled_frames_are_excluded_with_a_warning_on_every_load(folder):
     write_corpus(folder, "ab")
     write_text(folder / "a.lab", columns(10**7, [(0, 0.05, "sil"), (0.05, 0.1, "a"), (0.45, 0.5, "i")]))
@@ -148,7 +156,7 @@ def test_skipped_files_are_named(folder, name, message):
     write_audio(folder / "train/wav/a.wav")
     write_text(folder / "train/lab/a.lab", festival())
     write_audio(folder / name, format="WAV")
-    with pytest.warns(UserWarning, match=f"{message}: 1 .'train/"):
+    with pytest.warns(UserWarning, match=f"{message}.*: 1 .'train/"):
         assert len(load_folder(folder).train) == 3
 
 

@@ -134,6 +134,21 @@ def initialized(here):
     hvd.init()
 
 
+@pytest.fixture(scope="module")
+def process_group():
+    """End torch.distributed after the tests of a module that have started it."""
+    import torch.distributed as dist
+    from torch.distributed.tensor import debug
+
+    was_running = dist.is_initialized()
+    yield
+    if dist.is_initialized() and not was_running:
+        dist.barrier()
+        dist.destroy_process_group()
+        # DTensor would give the results of later tests an equal mesh from its cache, whose groups are gone.
+        getattr(debug, "_clear_sharding_prop_cache", lambda: None)()
+
+
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     """Rank 0's temporary folder, the same on every rank."""

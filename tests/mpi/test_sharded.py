@@ -3,6 +3,7 @@
 import copy
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -17,7 +18,7 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.sim import Simulator
 
-pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
+pytestmark = [pytest.mark.filterwarnings("ignore:torch.distributed is"), pytest.mark.usefixtures("process_group")]
 
 OPTIMIZERS = {
     "sgd": partial(torch.optim.SGD, lr=0.05),
@@ -25,15 +26,6 @@ OPTIMIZERS = {
     "adamw": partial(torch.optim.AdamW, lr=0.01),
 }
 ROWS = 4
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _process_group():
-    was_running = dist.is_initialized()
-    yield
-    if dist.is_initialized() and not was_running:
-        dist.barrier()
-        dist.destroy_process_group()
 
 
 @pytest.fixture
@@ -303,6 +295,17 @@ def test_the_broadcasts_send_the_replica_of_the_root(here, mesh):
     assert torch.equal(whole(optimizer.state[model[2].weight]["exp_avg"]), moments)
     train(here, model, optimizer, range(2, 4))
     assert optimizer.gossip.step_count == 4
+
+
+@pytest.mark.ranks(2, reason="one receiver is enough for 2 GiB")
+def test_a_state_above_2_gib_is_broadcast(here, initialized):
+    model = sharded(hvd.init_device_mesh(1, "cpu"))
+    optimizer = OPTIMIZERS["sgd"](model.parameters())
+    # Unlike a tensor, an array is pickled without a copy, which keeps the memory of this test low.
+    optimizer.param_groups[0]["large"] = np.zeros(2**31 + 8 if here.rank == 0 else 1, np.uint8)
+    optimizer.param_groups[0]["large"][-1] = 7 - here.rank
+    hvd.broadcast_optimizer_state(optimizer)
+    assert optimizer.param_groups[0]["large"][2**31 + 7] == 7
 
 
 RESUMED = [METHODS[0], METHODS[3], METHODS[7], METHODS[14]]

@@ -155,8 +155,8 @@ class CollectiveChecks:
         return self.attempt(lambda: self._arrive().gather(value, root=root))
 
     def bcast(self, value: Any, root: int = 0) -> Any:
-        """Return the value of rank `root` on every rank."""
-        return self.attempt(lambda: self._arrive().bcast(value, root=root))
+        """Return the value of rank `root` on every rank. It may be larger than MPI's limit of 2 GiB per call."""
+        return self.attempt(lambda: MPI.with_large_objects(self._arrive()).bcast(value, root=root))
 
     def raise_collectively(self, error: str | None, kind: type[Exception] = ValueError) -> None:
         """Raise on every rank alike when any rank has an error to report.

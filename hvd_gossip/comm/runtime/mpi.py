@@ -71,6 +71,13 @@ def load() -> Any:
     return _module
 
 
+def with_large_objects(comm: Any) -> Any:
+    """Return the same communicator with methods for objects whose pickles have any size."""
+    from mpi4py.util import pkl5
+
+    return pkl5.Intracomm(comm)
+
+
 def _start() -> Any:
     """Start MPI as `mpi4py.rc` says, unless it runs, and return `mpi4py.MPI`."""
     global _ends_here, _ends_by_mpi4py

@@ -86,6 +86,28 @@ def test_a_resumed_script_is_equal_bit_for_bit(stop):
         assert torch.equal(script.train(range(stop, 60)), expected)
 
 
+@pytest.mark.usefixtures("always")
+@pytest.mark.parametrize("evaluates", [False, True])
+def test_a_script_that_clamps_after_each_step_resumes_bit_for_bit(evaluates):
+    def train(script, steps):
+        for step in steps:
+            script.train([step])
+            for parameter in script.model.parameters():
+                parameter.data.clamp_(-0.3, 0.3)
+        return flat(script.model)
+
+    first = overlapped()
+    train(first, range(7))
+    saved = first.save()
+    if evaluates:
+        with hvd.averaged(first.model):
+            first.loss(0)
+    expected = train(first, range(7, 12))
+    for script in (overlapped(), first):
+        script.load(saved)
+        assert torch.equal(train(script, range(7, 12)), expected)
+
+
 def test_a_job_without_delays_applies_the_average_that_a_state_still_owes(always, monkeypatch):
     first = overlapped("sgd")
     first.train(range(8))

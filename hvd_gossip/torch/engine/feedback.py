@@ -23,6 +23,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.background_means import Guard, RankMeans
 from hvd_gossip.comm.transport.votes import Votes
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
+from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.torch.engine.missing_gradients import MissingGradients
 from hvd_gossip.torch.engine.non_finite import gradients_of, loss_scale
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
@@ -67,6 +68,7 @@ class RankFeedback(Feedback):
         self._world = world
         super().__init__(world.size, self._connect(guard), algorithm, controller, alternative)
         self._loaded: Mapping[str, Any] | None = None
+        self._source: Buffers = ()
         self._detector = ClippingDetector()
         self._norm_before: Tensor | None = None
         self._norms: Tensor | None = None
@@ -125,11 +127,17 @@ class RankFeedback(Feedback):
         steps, digests, are_own = zip(*self._votes.ranks.allgather(own), strict=True)
         if len(set(digests)) > 1 or not all(are_own):
             # The sums that were under way need the part of each rank, and so does the anchor.
-            state = self._votes.ranks.bcast(
-                {**state, "pending": [], "squares": None, "anchor": None}, root=steps.index(max(steps))
-            )
+            common = {**state, "pending": [], "squares": None, "anchor": None, "source": None}
+            state = self._votes.ranks.bcast(common, root=steps.index(max(steps)))
         self._restore(state)
+        self._source = (state.get("source") if self.is_delayed else None) or ()
         return True
+
+    def take_source(self) -> Buffers:
+        """Return the values from which the delayed average of the loaded state had started, if it had."""
+        source = self._source
+        self._source = ()
+        return source
 
     def _restore(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
@@ -145,7 +153,7 @@ class RankFeedback(Feedback):
         """Continue where `state_dict` was taken, or anew after an empty state; a rank may call it alone."""
         # The optimizer's counts of its steps have changed, even if this state is left unused.
         self._updates = {}
-        state = {"rank": self._world.rank, "detector": {}, **(state or self.initial_state())}
+        state = {"rank": self._world.rank, "detector": {}, "source": None, **(state or self.initial_state())}
         if self.is_asynchronous:
             self._restore({**state, "partial": None})
         else:

@@ -21,12 +21,12 @@ from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.streaming import StreamingMixer
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.compat.attributes import keep_old_start
-from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer
+from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer, copies
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.packed_means import PackedDifferences
 from hvd_gossip.mixing.work import Work
 from hvd_gossip.torch.engine.overlap import STEPS_BEFORE_WARNING, ParameterGuard, warn_of_blocking
-from hvd_gossip.torch.engine.writes import EarlyAverage, WatchedPartialAverage
+from hvd_gossip.torch.engine.writes import EarlyAverage, WatchedPartialAverage, repeat_average
 from hvd_gossip.utils.torch_internals import outside_transforms
 
 __all__ = ["PendingWork", "finish_averages"]
@@ -52,6 +52,8 @@ class PendingWork(DelegatingMixer):
     Attributes:
         guard: protects the parameters during a deferred average. Without one, no average is deferred.
         may_defer: False if the parameters have to be final at the end of this step.
+        lost_source: the values from which an early average of the parameters had started, before it was discarded or
+            the job was restarted. The next `mix` repeats that average, so that later writes still count as later.
     """
 
     _mixer: RankMixer
@@ -77,6 +79,7 @@ class PendingWork(DelegatingMixer):
         self._late: list[tuple[Average, Work]] = []
         self._partial: WatchedPartialAverage | None = None
         self._bound: FlatParameters | None = None
+        self.lost_source: Buffers = ()
         self._round = (0, 0)
 
     def bind(self, parameters: FlatParameters) -> None:
@@ -165,6 +168,7 @@ class PendingWork(DelegatingMixer):
     def cancel(self) -> None:
         """Discard the early averages and complete all others, because the parameters are about to change."""
         self.finish_deferred()
+        self.lost_source = ()
         early = self._early
         self._early = []
         # All of them are awaited even if one fails, since the thread may still be writing.
@@ -235,6 +239,11 @@ class PendingWork(DelegatingMixer):
         """Whether the averages of the next step have been started."""
         return bool(self._early)
 
+    def copy_source(self) -> Buffers:
+        """Return the values from which the next step's average of the parameters has started, if it has."""
+        sources = [early.work.source for average, early in self._early if self._is_bound(average.buffers)]
+        return copies(sources[0] if sources else self.lost_source)
+
     def start_early(self, averages: Sequence[Average]) -> None:
         """Start averages that the next step will ask for by `mix` or `allreduce_mean`."""
         self._blocking_mixes = 0
@@ -249,6 +258,10 @@ class PendingWork(DelegatingMixer):
 
     def mix(self, buffers: Buffers) -> None:
         if self._take_early(buffers, is_global=False):
+            return
+        if self.lost_source and self._is_bound(buffers):
+            repeat_average(self._mixer, buffers, self.lost_source, self._slots)
+            self.lost_source = ()
             return
         self._mixer.mix(buffers)
         # A few-bit average begins with blocking ones, and needs no guard for the rest.

@@ -188,6 +188,7 @@ class OptimizerRunner(Runner):
             if self.feedback and self.feedback.agree() and self.algorithm.chooses_groups:
                 # A loaded state has taken effect, so a delayed average is no longer the right one.
                 self.pending.cancel()
+                self.pending.lost_source = self.feedback.take_source()
             if self.names_method:
                 self._name_method()
             self.parameters.trained.begin_step(self.optimizer)
@@ -390,7 +391,10 @@ class OptimizerRunner(Runner):
 
     def declare_replaced(self, tensors: Sequence[Tensor]) -> None:
         """Let the parameters among these tensors count as replaced, whatever their values."""
-        self._state.writes.declare(self.flat.slots_of(tensors))
+        slots = self.flat.slots_of(tensors)
+        self._state.writes.declare(slots)
+        if slots:
+            self.pending.lost_source = ()
 
     def set_schedule(self, schedule: Schedule) -> None:
         """Follow another schedule from the next step on, on all ranks alike."""
@@ -463,8 +467,13 @@ class OptimizerRunner(Runner):
     def cancel_pending(self) -> None:
         """Complete what past steps have started, and discard what was started for the next one."""
         self.finish()
+        source = self._copy_delayed_source()
         with self.parameters.following_average():
             self.pending.cancel()
+        self.pending.lost_source = source
+
+    def _copy_delayed_source(self) -> Buffers:
+        return self.pending.copy_source() if self.feedback and self.feedback.is_delayed else ()
 
     # Checkpoints
 
@@ -486,6 +495,11 @@ class OptimizerRunner(Runner):
             state |= self._mixers.automatic.state_dict()
         if self._rank_feedback:
             state["feedback"] = self._rank_feedback.state_dict()
+            if is_of_mean:
+                state["feedback"]["source"] = None
+            elif source := self._copy_delayed_source():
+                # A loaded state that has yet to take effect keeps its own.
+                state["feedback"].setdefault("source", source)
         return state | self.parameters.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

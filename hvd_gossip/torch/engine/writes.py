@@ -12,14 +12,14 @@ from hvd_gossip.algorithms.base import Algorithm, State
 from hvd_gossip.comm.mixers.streaming import PartialAverage
 from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.comm.transport.votes import Votes
-from hvd_gossip.mixing.base import Buffers, assign
+from hvd_gossip.mixing.base import Buffers, Mixer, assign, copies
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.layout import Slot
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.work import Work
 from hvd_gossip.mixing.writes import Write, WriteDetector
 
-__all__ = ["EarlyAverage", "StateWrites", "WatchedPartialAverage"]
+__all__ = ["EarlyAverage", "StateWrites", "WatchedPartialAverage", "repeat_average"]
 
 
 class StateWrites:
@@ -137,6 +137,22 @@ class EarlyAverage:
             if write:
                 write.apply(result)
             assign(x, result)
+
+
+def repeat_average(mixer: Mixer, x: Buffers, source: Buffers, slots: Sequence[Slot]) -> None:
+    """Give x the result of an `EarlyAverage` that has started from `source`, by a blocking average."""
+    write = None
+    # A checkpoint may have been saved for other parameters, or loaded on another device.
+    if [(kept.shape, kept.dtype) for kept in source] == [(buffer.shape, buffer.dtype) for buffer in x]:
+        source = [kept.to(buffer.device) for kept, buffer in zip(source, x, strict=True)]
+        detector = WriteDetector(slots=slots)
+        detector.watch(source)
+        write = detector.find(copies(x))
+    if write:
+        assign(x, source)
+    mixer.mix(x)
+    if write:
+        write.apply(x)
 
 
 class WatchedPartialAverage:

@@ -545,8 +545,10 @@ class Feedback:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken; unless they are asynchronous, all ranks call it in the same step."""
         self.state = FeedbackState(**copy.deepcopy(state["loop"]))
-        self.gains = Gains(**copy.deepcopy(state["gains"]))
-        self.clipping = Clipping(**state["clipping"])
+        # The gain grows with the number of replicas, and a new running mean is right from its first measurement.
+        has_same_size = state["size"] == self.size
+        self.gains = Gains(**copy.deepcopy(state["gains"])) if has_same_size else Gains()
+        self.clipping = Clipping(**state["clipping"]) if has_same_size else Clipping()
         if self._preferred:
             continues = self._preferred.continues(state["controller"])
             self.controller = self._preferred if continues else self._alternative or self._preferred
@@ -554,13 +556,13 @@ class Feedback:
         if partial := state["partial"]:
             self._started = partial["number"]
             self._measurement = partial["measurement"] and Measurement(**partial["measurement"])
-            self._samples = dict(partial["samples"])
+            self._samples = dict(partial.get("samples", {}))
         if self.is_asynchronous:
             return
         self._updates = {}
-        self._second_moments.load_state_dict(state.get("squares") if state["size"] == self.size else None)
-        self.anchor.load_state_dict(state.get("anchor") if state["size"] == self.size and self.bits else None)
+        self._second_moments.load_state_dict(state.get("squares") if has_same_size else None)
+        self.anchor.load_state_dict(state.get("anchor") if has_same_size and self.bits else None)
         self._pending.clear()
-        for saved in state["pending"] if state["size"] == self.size else ():
+        for saved in state["pending"] if has_same_size else ():
             measurement = Measurement(**{name: value for name, value in saved.items() if name != "values"})
             self._pending.append((measurement, self.means.start(saved["values"].cpu().numpy().copy)))

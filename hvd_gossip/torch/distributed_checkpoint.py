@@ -14,7 +14,9 @@ import torch
 from hvd_gossip.utils.torch_internals import is_called_by_checkpoint, is_flattening_optimizer_state
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["OptionWithState", "attach_state", "detach_state"]
+__all__ = ["LACKS_STATE", "OptionWithState", "attach_state", "detach_state"]
+
+LACKS_STATE = "This checkpoint lacks the state of the gossip algorithm and its step count, so both are reset."
 
 
 class OptionWithState(float):
@@ -54,5 +56,5 @@ def detach_state(state_dict: Mapping[str, Any]) -> dict[str, Any]:
                 group[name] = float(value)
                 restored.setdefault("hvd_gossip", value.state)
     if "hvd_gossip" not in restored and is_called_by_checkpoint():
-        warn_user("This checkpoint lacks the state of the gossip algorithm and its step count, so both are reset.")
+        warn_user(LACKS_STATE)
     return restored

@@ -22,6 +22,7 @@ from hvd_gossip.torch.engine.feedback import Closure
 from hvd_gossip.torch.engine.registry import are_parameters_averaged, set_graph
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
+from hvd_gossip.torch.optimizer_templates import prepare_template
 from hvd_gossip.utils.torch_internals import (
     disable_dynamo,
     is_creating_optimizer_state,
@@ -239,6 +240,7 @@ class GossipOptimizer(torch.optim.Optimizer):
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the wrapped optimizer, with an extra key "hvd_gossip" that plain optimizers ignore."""
         self.gossip.finish()
+        prepare_template(self)
         state_dict = {**super().state_dict(), "hvd_gossip": self.gossip.state_dict(are_parameters_averaged())}
         attach_state(state_dict)
         return state_dict

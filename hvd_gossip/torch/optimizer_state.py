@@ -9,9 +9,12 @@ import torch
 from hvd_gossip.comm.collectives.process_set import global_process_set, place_of
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.torch.collective_ops.objects import broadcast_to
+from hvd_gossip.torch.engine.loaded_state import without_own_state
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
+from hvd_gossip.torch.optimizer_templates import prepare_template
 from hvd_gossip.torch.sharded.mesh import find_sharding
 from hvd_gossip.torch.sharded.states import broadcast_sharded_state
+from hvd_gossip.utils.torch_internals import call_before_state_dict
 
 __all__ = ["broadcast_optimizer_state"]
 
@@ -56,11 +59,7 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
     if is_root:
         state_dict = optimizer.state_dict()
         if runner is not None and not runner.algorithm.capabilities.shares_state:
-            for name in ("algorithm", "writes", "rank", "parameters_changed"):
-                state_dict["hvd_gossip"].pop(name, None)
-            if feedback := state_dict["hvd_gossip"].get("feedback"):
-                # It is as large as the model, and of no use to other ranks.
-                feedback["anchor"] = None
+            state_dict["hvd_gossip"] = without_own_state(state_dict["hvd_gossip"])
     if sharding:
         state_dict = broadcast_sharded_state(sharding, optimizer, state_dict, root_rank)
     else:
@@ -72,6 +71,7 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
         runner.load_algorithm_state(state_dict["hvd_gossip"])
     if not optimizer.state:
         add_gradients(optimizer)
+        call_before_state_dict(optimizer, prepare_template)
 
 
 def shape(optimizer: Any) -> tuple[str, list[int]]:

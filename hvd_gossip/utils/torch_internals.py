@@ -7,6 +7,7 @@ which must not import PyTorch.
 from __future__ import annotations
 
 import functools
+import importlib
 import inspect
 import sys
 import threading
@@ -15,7 +16,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -29,15 +30,18 @@ from torch.utils.hooks import RemovableHandle
 __all__ = [
     "STORAGE_LOADER",
     "BatchNorm",
+    "CheckpointLoad",
     "Dropout",
     "TorchDispatchMode",
     "backward_loss",
     "call_after_backward",
     "call_before_clipping",
+    "call_before_state_dict",
     "calling_scaler",
     "count_tensors",
     "create_gloo_on_loopback",
     "create_nccl",
+    "create_optimizer_state",
     "current_scale",
     "disable_dynamo",
     "end_batch",
@@ -68,6 +72,7 @@ __all__ = [
     "tree_leaves",
     "tree_map",
     "version_of",
+    "wrap_checkpoint_loads",
 ]
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -218,6 +223,13 @@ def register_first_post_hook(optimizer: torch.optim.Optimizer, hook: Callable[..
     return handle
 
 
+def call_before_state_dict(optimizer: torch.optim.Optimizer, hook: Callable[[Any], None]) -> None:
+    """Register a pre-hook of `state_dict`, unless the optimizer has it already or supports no hooks."""
+    hooks = getattr(optimizer, "_optimizer_state_dict_pre_hooks", None)
+    if hooks is not None and hook not in hooks.values():
+        optimizer.register_state_dict_pre_hook(hook)
+
+
 def mark_step_as_wrapped(step: Function) -> Function:
     """Keep schedulers and `Optimizer` itself from wrapping a `step` method."""
     vars(step).update(_wrapped_by_lr_sched=True, hooked=True)
@@ -315,6 +327,50 @@ def is_flattening_optimizer_state() -> bool:
     """Return whether the calling function was given `flatten_optimizer_state_dict=True`."""
     frame = checkpoint_frame()
     return frame is not None and getattr(frame.f_locals.get("info"), "flatten_optimizer_state_dict", False)
+
+
+def create_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
+    """Take that step with a learning rate of 0, if the optimizer has neither a state nor gradients."""
+    sys.modules[CHECKPOINT_MODULE]._init_optim_state(optimizer)
+
+
+class CheckpointLoad(NamedTuple):
+    """A call of `dcp.load`.
+
+    Attributes:
+        state_dict: what it fills in, with the state dicts of stateful objects in their place.
+        reader: its storage reader.
+        is_collective: whether all ranks make the call together.
+        allows_missing: whether the checkpoint may lack entries.
+    """
+
+    state_dict: dict[str, Any]
+    reader: Any
+    is_collective: bool
+    allows_missing: bool
+
+
+@functools.cache
+def wrap_checkpoint_loads(context: Callable[[CheckpointLoad], AbstractContextManager[None]]) -> None:
+    """From now on, let `dcp.load` read inside a context, which may change its state dict before and afterwards."""
+    module: Any = importlib.import_module("torch.distributed.checkpoint.state_dict_loader")
+    load = module._load_state_dict
+
+    @functools.wraps(load)
+    def wrapped(*arguments: Any, **options: Any) -> None:
+        given = inspect.signature(load).bind(*arguments, **options).arguments
+        is_collective = not given.get("no_dist") and is_default_group(given.get("process_group"))
+        allows_missing = getattr(given.get("planner"), "allow_partial_load", False)
+        with context(CheckpointLoad(given["state_dict"], given["storage_reader"], is_collective, allows_missing)):
+            load(*arguments, **options)
+
+    # `load` looks this name up in each call, after it has asked stateful objects for their state dicts.
+    module._load_state_dict = wrapped
+
+
+def is_default_group(group: Any) -> bool:
+    """Return whether torch.distributed is running, and a process group or None stands for all of its ranks."""
+    return dist.is_initialized() and dist.get_world_size(group) == dist.get_world_size()
 
 
 # Process groups that torch.distributed does not know of

@@ -1,16 +1,19 @@
 """PyTorch's private interfaces still do what we rely on. After an upgrade, a failure here names the cause."""
 
 import ast
+import importlib
 import io
 import pickle
 import re
 import warnings
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -288,6 +291,35 @@ def test_calls_by_distributed_checkpoint(flattens):
     assert seen == {"step": (True, True), "state_dict": (True, False), "flattens": flattens}
     optimizer.step()
     assert seen["step"] == (False, False)
+
+
+def test_call_before_state_dict_and_create_optimizer_state():
+    optimizer = torch.optim.Adam(torch.nn.Linear(1, 1).parameters())
+    calls = []
+    for _ in range(2):
+        internals.call_before_state_dict(optimizer, calls.append)
+    importlib.import_module(internals.CHECKPOINT_MODULE)
+    internals.create_optimizer_state(optimizer)
+    assert len(optimizer.state_dict()["state"]) == 2
+    assert calls == [optimizer]
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_wrap_checkpoint_loads(tmp_path, monkeypatch):
+    @contextmanager
+    def renaming(load):
+        assert (load.is_collective, load.allows_missing) == (False, True)
+        assert list(load.reader.read_metadata().planner_data.values()) == [("old",)]
+        load.state_dict["old"] = load.state_dict["new"]
+        yield
+
+    # This lets the end of the test remove the wrapper.
+    monkeypatch.setattr(dcp.state_dict_loader, "_load_state_dict", dcp.state_dict_loader._load_state_dict)
+    internals.wrap_checkpoint_loads(renaming)
+    dcp.save({"old": torch.ones(1)}, checkpoint_id=tmp_path, no_dist=True)
+    state = {"new": torch.zeros(1)}
+    dcp.load(state, checkpoint_id=tmp_path, no_dist=True, planner=dcp.DefaultLoadPlanner(allow_partial_load=True))
+    assert state["new"].item() == 1
 
 
 def test_private_process_group():

@@ -13,7 +13,10 @@ from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.mixing.base import Buffers, copies
 from hvd_gossip.mixing.layout import Slot
 
-__all__ = ["Loaded", "Places", "carry_over", "common_step_count", "move_values", "places_of"]
+__all__ = ["Loaded", "Places", "carry_over", "common_step_count", "move_values", "places_of", "without_own_state"]
+
+OWN_STATE = ("algorithm", "writes", "places", "rank", "parameters_changed")
+"""The entries of a runner's state that belong to the parameters of one rank."""
 
 Places = Mapping[int, Sequence[Any]]
 """By the position of a parameter in its optimizer, the fields of its slot as plain values that can be saved."""
@@ -51,6 +54,14 @@ def common_step_count(ranks: Sequence[Loaded], algorithm: Algorithm) -> int:
                 "rank, or call hvd.broadcast_optimizer_state(optimizer) after loading."
             )
     return last
+
+
+def without_own_state(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the part of a runner's state that is valid on any rank, and for any shard."""
+    common = {key: value for key, value in state.items() if key not in OWN_STATE}
+    if "feedback" in common:
+        common["feedback"] = {**common["feedback"], "anchor": None, "source": None}
+    return common
 
 
 def places_of(positions: Sequence[int], slots: Sequence[Slot]) -> Places:

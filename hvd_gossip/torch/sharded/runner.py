@@ -19,6 +19,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.background_means import Guard
 from hvd_gossip.mixing.flat_buffers import FlatGradients
 from hvd_gossip.torch.engine.feedback import RankFeedback
+from hvd_gossip.torch.engine.loaded_state import without_own_state
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.sharded.local_view import LocalView, Shard, local_view
@@ -27,9 +28,6 @@ from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["ShardedRunner"]
-
-SHARD_STATE = ("algorithm", "writes", "places", "rank", "parameters_changed")
-"""The entries of a runner's state that belong to one shard."""
 
 
 class ShardedFeedback(RankFeedback):
@@ -154,20 +152,19 @@ class ShardedRunner(OptimizerRunner):
         super()._exchange_gradients(overflow)
 
     @property
-    def _shard(self) -> list[int]:
+    def shard(self) -> list[int]:
+        """The number of this rank's shard, and the number of shards."""
         return [self.sharding.mesh.get_local_rank(), self.sharding.mesh.size()]
 
     def state_dict(self, is_of_mean: bool = False) -> dict[str, Any]:
-        return {**super().state_dict(is_of_mean), "shard": self._shard}
+        return {**super().state_dict(is_of_mean), "shard": self.shard}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        is_of_other_shard = list(state["shard"]) != self._shard if "shard" in state else bool(state.get("algorithm"))
+        is_of_other_shard = list(state["shard"]) != self.shard if "shard" in state else bool(state.get("algorithm"))
         if is_of_other_shard:
             warn_user(
                 "The optimizer's state was saved for another shard, so the algorithm's part of it is reset. To keep "
                 "the state of each replica, save and load checkpoints through hvd.ReplicaState."
             )
-            state = {key: value for key, value in state.items() if key not in SHARD_STATE}
-            if "feedback" in state:
-                state["feedback"] = {**state["feedback"], "anchor": None}
+            state = without_own_state(state)
         super().load_state_dict(state)

@@ -9,19 +9,26 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.comm.runtime import world
+from hvd_gossip.mixing.dtypes import is_inexact
+from hvd_gossip.torch.distributed_checkpoint import OptionWithState
+from hvd_gossip.torch.engine.loaded_state import without_own_state
+from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.sharded.mesh import Sharding, find_sharding, is_sharded, local, reshard
-from hvd_gossip.utils.torch_internals import tree_map
+from hvd_gossip.torch.sharded.resuming import loading_replicas, merged
+from hvd_gossip.utils.torch_internals import tree_map, wrap_checkpoint_loads
+from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["ReplicaState", "broadcast_sharded_state"]
+__all__ = ["ReplicaState", "adapt_to_layout", "broadcast_sharded_state"]
 
 
 class ReplicaState:
     """The state of this rank's replica, for `save` and `load` of `torch.distributed.checkpoint`.
 
     That library assumes that all replicas are equal, and keeps only one value for each key. This class gives each
-    replica keys of its own, so that training resumes exactly. The model may be sharded or not, but the job must have
-    the same ranks and sharding as the one that saved the checkpoint.
+    replica keys of its own, so that training resumes exactly. The model may be sharded or not. If the job has another
+    number of replicas or shards than the one that saved the checkpoint, all replicas start from the mean of the saved
+    models and optimizer states.
 
     Args:
         model: The model.
@@ -40,7 +47,6 @@ class ReplicaState:
         sharding = find_sharding(ranks, model.parameters())
         replica = sharding.replicas[ranks.rank] if sharding else ranks.rank
         count = sharding.peers.size if sharding else ranks.size
-        # With the totals in the keys, a job of another size fails to load instead of dropping replicas.
         self._replica_key = f"replica_{replica}_of_{count}"
         self._rank_key = f"rank_{ranks.rank}_of_{ranks.size}"
 
@@ -48,6 +54,7 @@ class ReplicaState:
         """Return the sharded tensors under a key of the replica, and everything else under a key of the rank."""
         from torch.distributed.checkpoint.state_dict import get_model_state_dict, get_optimizer_state_dict
 
+        wrap_checkpoint_loads(loading_replicas)
         reshard(self._model)
         state: dict[str, Any] = {"model": get_model_state_dict(self._model)}
         for index, optimizer in enumerate(self._optimizers):
@@ -58,26 +65,61 @@ class ReplicaState:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load what `state_dict` has returned."""
-        from torch.distributed.checkpoint.state_dict import set_model_state_dict, set_optimizer_state_dict
+        from torch.distributed.checkpoint.state_dict import set_model_state_dict
 
         state = merged(state_dict[self._replica_key], state_dict[self._rank_key])
         set_model_state_dict(self._model, state["model"])
         for index, optimizer in enumerate(self._optimizers):
-            set_optimizer_state_dict(self._model, optimizer, state[f"optimizer_{index}"])
+            self._load_optimizer(optimizer, state[f"optimizer_{index}"], state.get("is_mean", False))
+
+    def _load_optimizer(self, optimizer: torch.optim.Optimizer, saved: dict[str, Any], is_mean: bool) -> None:
+        from torch.distributed.checkpoint.state_dict import set_optimizer_state_dict
+
+        runner = getattr(optimizer, "gossip", None) if is_mean else None
+        options = [value for group in saved["param_groups"] for value in group.values()]
+        for option in options:
+            if runner and isinstance(option, OptionWithState):
+                option.state = adapt_to_layout(option.state, runner)
+        # PyTorch expects a state for each parameter that requires a gradient, and drops the states of all others.
+        names = [name for group in saved["param_groups"] for name in group["params"]]
+        state = {name: {} for name in names} | saved["state"]
+        frozen = [p for p in parameters_of(optimizer) if not p.requires_grad and is_inexact(p)]
+        set_requires_grad(frozen, True)
+        try:
+            set_optimizer_state_dict(self._model, optimizer, {**saved, "state": state})
+        finally:
+            set_requires_grad(frozen, False)
+        for parameter in parameters_of(optimizer):
+            if getattr(optimizer, "state", {}).get(parameter) == {}:
+                del optimizer.state[parameter]
+        if runner:
+            runner.continue_from_mean()
+
+
+def set_requires_grad(parameters: Iterable[Tensor], requires_grad: bool) -> None:
+    for parameter in parameters:
+        parameter.requires_grad = requires_grad
+
+
+def adapt_to_layout(state: dict[str, Any], runner: OptimizerRunner) -> dict[str, Any]:
+    """Return what a runner can use of the first replica's state, from a job with other replicas or shards."""
+    is_same_shard = state.get("shard") == getattr(runner, "shard", None)
+    if is_same_shard and runner.algorithm.capabilities.shares_state:
+        return state
+    if state.get("algorithm") and world.current().rank == 0:
+        warn_user(
+            f"The state of algorithm {state.get('method')!r} is reset, because it was saved with another number of "
+            f"{'replicas' if is_same_shard else 'shards'}. The model and the optimizer's own state are restored."
+        )
+    state = without_own_state(state)
+    state.pop("shard", None)
+    return state
 
 
 def select(tree: dict[str, Any], is_wanted: Callable[[Any], bool]) -> dict[str, Any]:
     """Return nested dictionaries with only some of their values."""
     entries = ((key, value) for key, value in tree.items() if isinstance(value, dict) or is_wanted(value))
     return {key: select(value, is_wanted) if isinstance(value, dict) else value for key, value in entries}
-
-
-def merged(first: dict[str, Any], second: dict[str, Any]) -> dict[str, Any]:
-    """Return nested dictionaries with the values of both."""
-    result = {**first, **second}
-    for key in first.keys() & second.keys():
-        result[key] = merged(first[key], second[key])
-    return result
 
 
 class Piece(NamedTuple):

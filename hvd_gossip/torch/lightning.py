@@ -25,6 +25,7 @@ from hvd_gossip.torch.averaging import temporary_mean
 from hvd_gossip.torch.engine.registry import cancel_exchanges, kept_weights_of, parameters_restored
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
+from hvd_gossip.torch.sharded.whole_states import gather_checkpoint, mesh_of, shard_model_state, shard_optimizer_state
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.torch_internals import has_unscaled, set_handles_scaling
 
@@ -259,9 +260,24 @@ class GossipStrategy(ParallelStrategy):
         assert self.lightning_module is not None
         hvd.merge(self.lightning_module)
 
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        """Write a checkpoint on rank 0. It holds whole tensors even if the model is sharded."""
+        assert self.lightning_module is not None
+        if mesh := mesh_of(self.lightning_module):
+            checkpoint = gather_checkpoint(checkpoint, mesh)
+        super().save_checkpoint(checkpoint, filepath, storage_options)
+
+    def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
+        """Load the model; each rank of a sharded one keeps its own shards."""
+        assert self.lightning_module is not None
+        state = shard_model_state(self.lightning_module, checkpoint["state_dict"])
+        super().load_model_state_dict({**checkpoint, "state_dict": state}, strict)
+
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
-        """Load the optimizers' states; a checkpoint has those of rank 0, and the mean of all replicas."""
-        super().load_optimizer_state_dict(checkpoint)
+        """Load the optimizers' states; a checkpoint has those of the first replica, and the mean of all models."""
+        states = zip(self.optimizers, checkpoint["optimizer_states"], strict=False)
+        own = [shard_optimizer_state(optimizer, state) for optimizer, state in states]
+        super().load_optimizer_state_dict({**checkpoint, "optimizer_states": own})
         for optimizer in self.optimizers:
             if isinstance(optimizer, hvd.GossipOptimizer):
                 optimizer.gossip.continue_from_mean()

@@ -5,8 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 from code_blocks import needs, run_example
+from torch.distributed.fsdp import fully_shard
 
 from hvd_gossip import torch as hvd
+
+from .test_sharded import network, values, whole
 
 pytestmark = needs("lightning")
 
@@ -227,3 +230,56 @@ def test_streams_may_have_different_lengths(here, algorithm):
     lengths = [3 + 4 * rank for rank in range(here.size)]
     total = sum(length * (1 + rank - (here.size - 1) / 2) for rank, length in enumerate(lengths))
     assert model.weight.item() == pytest.approx(-0.02 * total / here.size)
+
+
+@pytest.mark.filterwarnings("ignore:The state of algorithm 'diloco' is reset", "ignore:.*weights_only")
+@pytest.mark.ranks(2, 4, reason="a replica has two shards")
+@pytest.mark.usefixtures("process_group")
+def test_a_sharded_model_is_saved_whole_and_resumes_in_any_layout(here, folder):
+    import lightning
+
+    from hvd_gossip.torch.lightning import GossipStrategy
+
+    class Module(lightning.LightningModule):
+        def __init__(self, shards, seed):
+            super().__init__()
+            self.net, self.shards = network(seed), shards
+
+        def configure_model(self):
+            if self.shards:
+                fully_shard(self.net, mesh=hvd.init_device_mesh(self.shards, "cpu")["shard"])
+
+        def training_step(self, batch, index):
+            return self.net(batch).square().mean()
+
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.parameters(), lr=0.01)
+
+        def on_train_start(self):
+            self.first = self.snapshot()
+
+        def snapshot(self):
+            state = self.trainer.optimizers[0].state
+            moments = [whole(state[p]["exp_avg"]).clone() for p in self.parameters() if p in state]
+            return values(self), moments, self.trainer.optimizers[0].state_dict()["hvd_gossip"]["algorithm"]
+
+    def fit(module, epochs, path=None):
+        trainer = lightning.Trainer(
+            strategy=GossipStrategy(algorithm="diloco:period=2,gain=false"), max_epochs=epochs, logger=False,
+            enable_progress_bar=False, enable_checkpointing=False, enable_model_summary=False,
+        )  # fmt: skip
+        data = torch.randn(12 * here.size, 6, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+        trainer.fit(module, torch.utils.data.DataLoader(data, batch_size=4), ckpt_path=path)
+        return trainer
+
+    model = Module(2, seed=0)
+    fit(model, 1).save_checkpoint(folder / "sharded.ckpt")
+    parameters, moments, outer = model.snapshot()
+    plain = Module(0, seed=1)
+    plain.load_state_dict(torch.load(folder / "sharded.ckpt", weights_only=True)["state_dict"])
+    assert torch.equal(values(plain), parameters)
+    for shards in (2, 1, 0):
+        resumed = Module(shards, seed=1)
+        assert fit(resumed, 2, folder / "sharded.ckpt").global_step == 6
+        expected = (parameters, here.bcast(moments), outer if shards == 2 else None)
+        torch.testing.assert_close(resumed.first, expected, rtol=0, atol=0)

@@ -14,6 +14,7 @@ from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.train.backends.evaluation import means
 from hvd_gossip.train.backends.shards import Shards
+from hvd_gossip.train.backends.step_losses import StepLosses
 from hvd_gossip.train.backends.task_model import build_model, fit_batches
 from hvd_gossip.train.config import parse_failures
 from hvd_gossip.train.interruptions import Request
@@ -81,7 +82,7 @@ class Backend(ABC):
         self._task, self._shards = self._setup.task, Shards(self._setup, device, self.replicas, self._own, take)
         self.steps_per_epoch = self._epoch_steps = self._count_steps()
         self._epoch = 0
-        self._losses: list[Tensor] = []
+        self._losses = StepLosses()
         self._failures = parse_failures(setup.config.failures, setup.config.n or self.replicas)
         self._died: list[dict[str, Any]] = []
         self._replacements: list[dict[str, Any]] = []
@@ -153,7 +154,7 @@ class Backend(ABC):
         self._epoch = epoch
         self._shards.start(epoch, step)
         if not step:
-            self._losses = []
+            self._losses = StepLosses()
 
     @property
     def position(self) -> int:
@@ -203,9 +204,9 @@ class Backend(ABC):
 
     def state_dict(self) -> dict[str, Any]:
         """Return what was recorded of this epoch; a subclass adds its replicas."""
-        return {"losses": self._losses, "norms": self.norms.state_dict()}
+        return {"losses": self._losses.as_list(), "norms": self.norms.state_dict()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Continue bit for bit where `state_dict` was taken."""
-        self._losses = [loss.to(self._device) for loss in state_dict["losses"]]
+        self._losses = StepLosses(loss.to(self._device) for loss in state_dict["losses"])
         self.norms.load_state_dict(state_dict["norms"])

@@ -186,11 +186,11 @@ class MPIBackend(Backend):
 
     def newest_losses(self) -> list[float]:
         """Return this replica's loss in the last step that had a batch."""
-        return [float(loss) for loss in self._losses[-1:]]
+        return [float(loss) for loss in self._losses.tensor()[-1:]]
 
     def losses(self) -> list[Tensor]:
         """Return this replica's losses in the steps of the epoch."""
-        return [torch.stack(self._losses) if self._losses else torch.empty(0)]
+        return [self._losses.tensor()]
 
     def _consensus_distance(self) -> float:
         """Return the distance of the replicas from their mean."""

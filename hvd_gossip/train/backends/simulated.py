@@ -27,6 +27,7 @@ from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.backends.clocks import attach_clock
 from hvd_gossip.train.backends.evaluation import averaged_model, evaluate_stack, totals
 from hvd_gossip.train.backends.shards import Batch
+from hvd_gossip.train.backends.step_losses import StepLosses
 from hvd_gossip.train.backends.task_model import choose_chunk
 from hvd_gossip.train.config import remaining_failures
 from hvd_gossip.train.norms import NormRecorder, as_dense
@@ -110,7 +111,7 @@ class SimulatedBackend(Backend):
             self.sim.mixer = mixer
         self._shards.lose(dead, self._shards.taken)
         self._epoch_steps = max(self._shards.lengths)
-        self._losses = [losses[rows] for losses in self._losses]
+        self._losses = StepLosses(losses[rows] for losses in self._losses.tensor())
         self.norms.keep(rows)
         self._died.append({"ranks": [self._numbers[row] for row in dead], "left": len(rows), "seconds": 0.0})
         self._keep(rows)
@@ -151,12 +152,12 @@ class SimulatedBackend(Backend):
 
     def newest_losses(self) -> list[float]:
         """Return the losses of the last step, of the replicas that had a batch."""
-        pairs = zip(self._losses[-1].tolist(), self._shards.lengths, strict=True) if self._losses else ()
+        pairs = zip(self._losses.tensor()[-1].tolist(), self._shards.lengths, strict=True) if self._losses else ()
         return [loss for loss, length in pairs if len(self._losses) <= length]
 
     def losses(self) -> list[Tensor]:
         """Return each replica's losses in the steps of the epoch that had a batch for it."""
-        losses = torch.stack(self._losses)
+        losses = self._losses.tensor()
         return [losses[:length, i] for i, length in enumerate(self._shards.lengths)]
 
     def _consensus_distance(self) -> float:

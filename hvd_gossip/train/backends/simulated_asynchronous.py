@@ -5,7 +5,6 @@ from __future__ import annotations
 from itertools import cycle
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from hvd_gossip.tasks import Task
@@ -13,6 +12,7 @@ from hvd_gossip.train.backends.clocks import event_simulator
 from hvd_gossip.train.backends.sampling import Batches, count_batches
 from hvd_gossip.train.backends.shards import Batch
 from hvd_gossip.train.backends.simulated import SimulatedBackend, clock_entries
+from hvd_gossip.train.backends.step_losses import StepLosses
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils.torch_internals import mark_step_as_called
 
@@ -75,7 +75,7 @@ class AsynchronousSimulation(SimulatedBackend):
         self._events = event_simulator(self.sim, setup.config, self._take_batch)
         # The scheduler would warn if others take the first steps, and not the replica whose optimizer it knows.
         mark_step_as_called(self.optimizer)
-        self._epoch_losses: list[list[Tensor]] = []
+        self._epoch_losses: list[StepLosses] = []
 
     def _count_steps(self) -> int:
         batches = self._count_shared_batches() if self._is_dynamic else sum(self._shards.lengths)
@@ -94,7 +94,7 @@ class AsynchronousSimulation(SimulatedBackend):
         self._steps_left = self.steps_per_epoch - step
         self.sim.epoch = epoch
         if not step:
-            self._epoch_losses = [[] for _ in range(self.replicas)]
+            self._epoch_losses = [StepLosses() for _ in range(self.replicas)]
 
     def load_batches(self) -> bool:
         """Return whether the epoch has a step left; each replica takes a batch when it begins to compute."""
@@ -110,11 +110,11 @@ class AsynchronousSimulation(SimulatedBackend):
 
     def newest_losses(self) -> list[float]:
         """Return the newest loss of each replica that has finished a step of the epoch."""
-        return [float(losses[-1]) for losses in self._epoch_losses if losses]
+        return [float(losses.tensor()[-1]) for losses in self._epoch_losses if losses]
 
     def losses(self) -> list[Tensor]:
         """Return each replica's losses in the steps of the epoch that it has finished."""
-        return [torch.stack(losses) if losses else torch.empty(0) for losses in self._epoch_losses]
+        return [losses.tensor() for losses in self._epoch_losses]
 
     def details(self) -> dict[str, Any]:
         return clock_entries(self._events.seconds, self._events.pace)
@@ -125,7 +125,7 @@ class AsynchronousSimulation(SimulatedBackend):
             "events": self._events.state_dict(),
             "augmentation": self._shards.random_states(),
             "passes": [(passes.epoch, passes.position) for passes in self._passes],
-            "losses": self._epoch_losses,
+            "losses": [losses.as_list() for losses in self._epoch_losses],
             "norms": self.norms.state_dict(),
         }
 
@@ -135,5 +135,5 @@ class AsynchronousSimulation(SimulatedBackend):
         self._shards.set_random_states(state_dict["augmentation"])
         for passes, (epoch, position) in zip(self._passes, state_dict["passes"], strict=True):
             passes.set(epoch, position)
-        self._epoch_losses = [list(losses) for losses in state_dict["losses"]]
+        self._epoch_losses = [StepLosses(losses) for losses in state_dict["losses"]]
         self.norms.load_state_dict(state_dict["norms"])

@@ -51,6 +51,7 @@ def test_options_that_a_file_lacks_have_the_values_of_that_time():
     then = yaml.safe_load((RELEASED / "stored_502d5da/dpsgd/config.yaml").read_text())
     then |= {"fit_recipe": False, "fit_to_link": False, "transport": "auto", "evaluate": "all"}
     then["keep_checkpoints"], then["data"]["fraction"], then["clock"]["parameters"] = 2, None, None
+    then["data"] |= {"labels": None, "tier": None, "test": None}
     assert run_folder.read_config(RELEASED / "stored_502d5da/dpsgd/config.yaml") == then
     given = {"compression": "bf16", "run": "dpsgd", "device": "cpu", "progress": "none"}
     assert run_folder.read_config(RELEASED / "stored_0c97a42/dpsgd/config.yaml") == then | given

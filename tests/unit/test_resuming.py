@@ -4,6 +4,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from speech_files import skip_without_libraries, textgrid, write_audio, write_text
 
 from hvd_gossip.cli.main import main
 from hvd_gossip.dbench.experiment import to_arguments
@@ -34,6 +35,10 @@ CASES = {
     },
     "asynchronous": {"algorithm": "adpsgd", "graph": "ring", "data.sharding": "dynamic", "lr.progress": "global"},
     "workers": {"data.workers": 1, "n": 1},
+    "recordings": {
+        "task": "acoustic", "model": "tdnn", "n": 2, "data.batch_size": 1, "data.folder": "speech",
+        "data.labels": "grids", "data.tier": "mine", "data.test": ["1.wav"],
+    },
 }  # fmt: skip
 
 
@@ -63,6 +68,12 @@ def test_every_option_is_off_its_default_in_some_case():
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_a_run_is_stopped_and_resumed_from_its_own_config(monkeypatch, case):
+    if case == "recordings":
+        skip_without_libraries()
+        monkeypatch.setenv("XDG_CACHE_HOME", str(Path("cache").absolute()))
+        for name in "123":
+            write_audio(Path(f"speech/{name}.wav"))
+            write_text(Path(f"grids/{name}.TextGrid"), textgrid(["phones", "mine"]))
     simulate(run="start", epochs=1, model="same")
     simulate(**CASES[case], run="whole")
     request = Trainer._request_after_step

@@ -14,14 +14,14 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from hvd_gossip.torch.distributed_checkpoint import LACKS_STATE
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
-from hvd_gossip.torch.saved_checkpoint import Path, SavedCheckpoint, find_dicts, open_checkpoint
-from hvd_gossip.torch.sharded.mesh import is_sharded, local
+from hvd_gossip.torch.saved_checkpoint import Path, SavedCheckpoint, create_in_main_memory, find_dicts, open_checkpoint
+from hvd_gossip.torch.sharded.mesh import local
+from hvd_gossip.torch.sharded.resuming import create_state_tensor
 from hvd_gossip.utils.torch_internals import (
     CheckpointLoad,
     create_optimizer_state,
@@ -30,7 +30,7 @@ from hvd_gossip.utils.torch_internals import (
 )
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["create_in_main_memory", "create_state_tensor", "prepare_template"]
+__all__ = ["prepare_template"]
 
 _optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 """The optimizers whose state dicts may be used as templates."""
@@ -118,17 +118,3 @@ def restore_integer_keys(tree: Any) -> Any:
 def create_for_position(parameters: list[Tensor], path: Path, saved: Tensor) -> Tensor:
     position = int(path[0])
     return create_state_tensor(parameters[position] if position < len(parameters) else None, saved)
-
-
-def create_state_tensor(parameter: Tensor | None, saved: Tensor) -> Tensor:
-    """Return a target for a saved tensor in the state of a parameter, sharded as PyTorch's optimizers would do it."""
-    if parameter is None or not is_sharded(parameter) or saved.dim() == 0:
-        return create_in_main_memory((), saved)
-    if saved.shape == parameter.shape:
-        return torch.zeros_like(parameter.detach(), dtype=saved.dtype)
-    return parameter.detach().new_zeros(saved.shape, dtype=saved.dtype)
-
-
-def create_in_main_memory(path: Path, saved: Tensor) -> Tensor:
-    """Return a target for a saved tensor. Optimizers move their state to the right device when they load it."""
-    return torch.zeros_like(saved, device="cpu")

@@ -12,7 +12,15 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor
 
-__all__ = ["Path", "SavedCheckpoint", "find_dicts", "get_entry", "open_checkpoint", "set_entry"]
+__all__ = [
+    "Path",
+    "SavedCheckpoint",
+    "create_in_main_memory",
+    "find_dicts",
+    "get_entry",
+    "open_checkpoint",
+    "set_entry",
+]
 
 Path: TypeAlias = tuple[Any, ...]
 """The keys and list indices that lead to an entry of a nested state dict."""
@@ -79,6 +87,11 @@ def open_checkpoint(reader: Any) -> SavedCheckpoint | None:
         return SavedCheckpoint(reader, reader.read_metadata())
     except Exception:
         return None
+
+
+def create_in_main_memory(path: Path, saved: Tensor) -> Tensor:
+    """Return a target for a saved tensor. Optimizers move their state to the right device when they load it."""
+    return torch.zeros_like(saved, device="cpu")
 
 
 def find_dicts(tree: Any, path: Path = ()) -> Iterator[tuple[Path, dict[Any, Any]]]:

@@ -21,14 +21,21 @@ from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.mixing.dtypes import is_inexact
-from hvd_gossip.torch.optimizer_templates import create_in_main_memory, create_state_tensor
-from hvd_gossip.torch.saved_checkpoint import Path, SavedCheckpoint, find_dicts, get_entry, open_checkpoint, set_entry
+from hvd_gossip.torch.saved_checkpoint import (
+    Path,
+    SavedCheckpoint,
+    create_in_main_memory,
+    find_dicts,
+    get_entry,
+    open_checkpoint,
+    set_entry,
+)
 from hvd_gossip.torch.sharded.mesh import find_sharding, is_sharded, local
 from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.torch_internals import CheckpointLoad
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["loading_replicas", "merged"]
+__all__ = ["create_state_tensor", "loading_replicas", "merged"]
 
 logger = get_logger(__name__)
 
@@ -284,6 +291,15 @@ class SavedReplicas:
         else:
             add(holders)
         values.copy_(total.div_(len(holders)))
+
+
+def create_state_tensor(parameter: Tensor | None, saved: Tensor) -> Tensor:
+    """Return a target for a saved tensor in the state of a parameter, sharded as PyTorch's optimizers would do it."""
+    if parameter is None or not is_sharded(parameter) or saved.dim() == 0:
+        return create_in_main_memory((), saved)
+    if saved.shape == parameter.shape:
+        return torch.zeros_like(parameter.detach(), dtype=saved.dtype)
+    return parameter.detach().new_zeros(saved.shape, dtype=saved.dtype)
 
 
 def merged(first: dict[str, Any], second: dict[str, Any]) -> dict[str, Any]:

@@ -113,7 +113,11 @@ CLIQUES = "before the scatter,during the graph,before the gather,after the gathe
 BACKGROUND = "before the background average,during the background average"
 DELAYED = {"algorithm": "adaptive_groups:delay=true", "overlap": True}
 FEW_BITS = "before the packed sum,before the anchor restarts,before the anchor moves,during the graph"
+MEAN = "before the mean of all,during the mean of all"
+LARGE_JOB = {"level": 9, "max_clique": 2, "width": 100_000}
+"""All ranks form one group, and are too many for a clique."""
 DEFAULT_PATHS = {
+    "mean of a large job": (MEAN, LARGE_JOB),
     "delayed few bits": (f"{FEW_BITS},{BACKGROUND}", {"algorithm": "adaptive_groups:delay=true,bits=2", "width": 200}),
     "votes": (VOTES, {}),
     "statistics": (STATISTICS, {}),
@@ -122,6 +126,7 @@ DEFAULT_PATHS = {
     "delayed messages of cliques": (CLIQUES, {**DELAYED, "level": 1}),
 }
 OTHER_DEFAULT_PATHS = {
+    "delayed mean of a large job": (MEAN, DELAYED | LARGE_JOB),
     "few bits": (FEW_BITS, {"algorithm": "adaptive_groups:bits=2", "width": 200}),
     "shared memory": (SHARED, {}),
     "messages of cliques": (CLIQUES, {"level": 1}),

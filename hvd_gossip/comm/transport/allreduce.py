@@ -115,7 +115,7 @@ def reduced(
 def sum_values(world: World, values: Tensor, operation: str, sums: Sums | None, divisor: int) -> None:
     """Replace values by `sum_i x_i / divisor`, by the world's own `Sums` unless others are given."""
     purpose = f"begin {operation} of {values.numel()} numbers over all ranks"
-    if world.may_lose_ranks:
+    if world.may_lose_ranks and sums is None:
         if operation == STEP and world.recovery:
             # A rank that has joined learns of a step from ranks that wait for it, which a blocking call cannot tell it.
             world.wait(start_barrier(world.comm).Test, purpose)
@@ -157,6 +157,7 @@ class Sums:
     def __init__(self, world: World, name: str) -> None:
         self._world = weakref.proxy(world)
         self._ranks = CollectiveChecks(world.duplicate(), world.name and f"{world.name} {name}")
+        self._ranks.needs_all = world.needs_all
         size = base.chunk_bytes(world) if world.latency else base.CHUNK_BYTES
         is_tcp = size <= base.EAGER_BYTES
         self._ring = Ring(self._ranks.comm, range(world.size), size, world.latency) if is_tcp else None
@@ -176,10 +177,11 @@ class Sums:
         """Replace values by `sum_i x_i / divisor`; Ctrl-C leaves them as they were, or with the whole result.
 
         A rank that waits for long says so, and reacts to Ctrl-C. It can do neither inside a blocking call of MPI, so it
-        enters one only when all ranks have promised to.
+        enters one only when all ranks have promised to. It never does if ranks may die, since a recovery does not
+        revoke this communicator.
         """
         ranks = self._ranks
-        if values.nbytes <= MAX_NONBLOCKING_BYTES:
+        if values.nbytes <= MAX_NONBLOCKING_BYTES or self._world.may_lose_ranks:
             self._add_up_few(values, purpose, divisor)
             return
         ranks.wait(start_barrier(ranks.comm).Test, purpose)

@@ -55,8 +55,7 @@ class Routes:
         self._cliques = CliqueTransport(graphs, new_backend(average.is_direct), average.compression)
         # Over MPI, groups always stage the vectors of a device in main memory.
         self.groups = GroupTransport(graphs, new_backend, average.compression)
-        # Where ranks go on without others, an allreduce would block the communicator of the whole job.
-        needs_mean = graphs.world.size > derived.MAX_CLIQUE and not graphs.world.may_lose_ranks
+        needs_mean = graphs.world.size > derived.MAX_CLIQUE
         # NCCL's own allreduce knows the links between GPUs.
         self._prefers_mean = group is not None and not group.blocks_host and not self._is_compressed
         needs_mean |= self._prefers_mean

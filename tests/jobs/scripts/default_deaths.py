@@ -20,9 +20,10 @@ from hvd_gossip.comm.mixers.background import BackgroundAverage
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import failures, world
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
-from hvd_gossip.comm.transport import background_means, chunks, dist_graph, group_average, votes
+from hvd_gossip.comm.transport import allreduce, background_means, chunks, dist_graph, group_average, votes
 from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
+from hvd_gossip.graphs.topologies import derived
 from hvd_gossip.mixing.kernels.clique_average import CliqueAverage
 from hvd_gossip.mixing.packed_means import PackedDifferences
 from hvd_gossip.torch.engine.feedback import RankFeedback, shared_part
@@ -43,6 +44,8 @@ POINTS = {
     "after the gather": (CliqueAverage, "apply"),
     "before the packed sum": (PackedDifferences, "sum"),
     "before the anchor moves": (anchor, "apply_differences"),
+    "before the mean of all": (allreduce, "start_allreduce"),
+    "during the mean of all": (allreduce, "divide"),
     "before posting": (SharedBuffers, "post_and_start"),
     "after reading": (SharedBuffers, "complete"),
     "before the background average": (NeighborMixer, "start"),
@@ -114,6 +117,7 @@ folder, points, options = sys.argv[1], sys.argv[2].split(","), json.loads(sys.ar
 loop.MAX_GAP = 1
 # In small groups, most ranks do not need the one that dies in the same step.
 level = options.pop("level", 0)
+derived.MAX_CLIQUE = options.pop("max_clique", derived.MAX_CLIQUE)
 Controller.level = property(lambda self: level)
 if "delay=true" in options.get("algorithm", ""):
     Controller._max_run = property(lambda self: UNLIMITED_RUN * bool(self.state.round))

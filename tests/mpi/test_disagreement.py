@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 
 import pytest
 import torch
@@ -158,7 +159,7 @@ def test_a_rank_that_does_not_come_is_named(here, monkeypatch, caplog):
     find_missing = stall.StallReporter.missing
 
     def missing_once_all_have_announced(*arguments):
-        while len(ranks := find_missing(*arguments)) > 1:
+        while len(ranks := find_missing(*arguments)) != 1 or ranks[0] != here.size - 1:
             time.sleep(0.01)
         return ranks
 
@@ -198,6 +199,14 @@ def test_who_waits_too_is_not_named(here):
         assert waiting_for.describe(None) == expected
     assert waiting_for.describe(3) == "rank 3 to come"
     here.comm.Barrier()
+
+
+@pytest.mark.ranks(4, reason="two groups of two ranks show it")
+def test_a_report_about_a_group_names_ranks_of_the_whole_job(here):
+    peers = here.split(here.rank % 2)
+    for ranks in ([1 - peers.rank], None):
+        waiting_for = peers.stall_reporter.context("test", lambda: 1, partial(Waiting, ranks, "to come"))
+        assert waiting_for.describe(None) == f"rank {here.rank ^ 2} to come"
 
 
 def test_checks_of_different_kinds_name_each_other(here):

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections import Counter
 
 import pytest
 
-from hvd_gossip.comm.runtime.stall_inspector import Statement, explain, find_deadlock
+from hvd_gossip.comm.runtime.deadlocks import Statement, dependencies, explain, find_deadlock
 
 RANKS = 5
 Program = list[tuple[str, list[int]]]
@@ -24,7 +25,7 @@ def run(programs: list[Program], generator: random.Random, can_stop: bool) -> tu
 
     Ranks that wait or have ended make statements now and then, which nobody takes back.
     """
-    begun = [Counter[str]() for _ in range(RANKS)]
+    begun = [Counter(allreduce=0) for _ in range(RANKS)]
     places, statements = [0] * RANKS, dict[int, Statement]()
 
     def waits(rank: int) -> bool:
@@ -33,7 +34,7 @@ def run(programs: list[Program], generator: random.Random, can_stop: bool) -> tu
 
     def state(rank: int) -> None:
         name, ranks = programs[rank][places[rank]] if places[rank] < len(programs[rank]) else (None, [])
-        statements[rank] = Statement(1, dict(begun[rank]), name, ranks, f"in {name}")
+        statements[rank] = Statement(1, dict(begun[rank]), name, None if name == "allreduce" else ranks, f"in {name}")
 
     def can_move(rank: int) -> bool:
         return places[rank] < len(programs[rank]) and not (rank in inside and waits(rank))
@@ -92,7 +93,23 @@ def test_ranks_that_stop_for_good_are_found(seed: int, change: str) -> None:
 
 
 def test_a_rank_that_has_joined_takes_part_and_waits_for_all() -> None:
-    joined = Statement(1, {"round": 5}, "round", [0, 1, 2], "to join", has_joined=True)
+    joined = Statement(1, {"round": 5}, "round", None, "to join", has_joined=True)
     trains = Statement(1, {"round": 4, "mix": 3}, "mix", [0], "in mix")
     assert find_deadlock({0: joined, 1: trains}) is None
     assert find_deadlock({0: joined, 1: trains, 2: Statement(1, {"round": 4})}) == (0, 2)
+
+
+@pytest.mark.parametrize("wait", ["for all", "for all, each at another step", "in a chain"])
+def test_the_work_is_linear_in_the_number_of_ranks(wait, monkeypatch):
+    n = 10_000
+    counts = [5] * n if wait == "for all" else range(1, n + 1)
+    statements = {
+        rank: Statement(1, {"step": counts[rank]}, "step", [rank - 1] if wait == "in a chain" else None)
+        for rank in range(1, n)
+    }
+    comparisons, compare = itertools.count(), Statement.is_missing_in
+    monkeypatch.setattr(Statement, "is_missing_in", lambda *pair: (next(comparisons), compare(*pair))[1])
+    assert find_deadlock(statements) is None
+    assert sum(map(len, dependencies(statements).values())) <= 3 * n
+    assert find_deadlock({0: Statement(1, {"step": 0}), **statements}) == (1, 0)
+    assert next(comparisons) <= 8 * n

@@ -13,6 +13,7 @@ from hvd_gossip.comm.collectives.coordinator import Coordinator, InterruptibleCh
 from hvd_gossip.comm.collectives.joined_steps import prepare_requests, take_missing_steps
 from hvd_gossip.comm.collectives.operation import CollectiveError
 from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.runtime.collective_checks import digest
 from hvd_gossip.comm.runtime.communicators import Communicators, finish_sweeps
 from hvd_gossip.comm.runtime.job import check_communicator, create_group
 from hvd_gossip.comm.runtime.progress_thread import is_allowed
@@ -261,7 +262,7 @@ def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
     _ids += 1
     added.process_set_id = _ids
     if comm:
-        coordinator = Coordinator(InterruptibleChecks(comm, f"process set {added.ranks}"), is_allowed())
+        coordinator = Coordinator(InterruptibleChecks(comm, f"process set {digest(added.ranks)}"), is_allowed())
         _sets[_ids] = Added(added, coordinator, Communicators(comm))
     else:
         _sets[_ids] = Added(added)

@@ -522,10 +522,13 @@ class NeighborMixer(RankMixer):
 
     def _describe_wait(self) -> Waiting:
         assert self._topology is not None
-        row = self._row
-        ranks = sorted({*row.sources.tolist(), *row.destinations.tolist()})
-        if self._vectors.current is self._vectors.routes.groups:
+        ranks: Sequence[int] | None
+        if self._topology.is_allreduce:
+            ranks = None
+        elif self._vectors.current is self._vectors.routes.groups:
             ranks = self._vectors.routes.groups.peers
+        else:
+            ranks = sorted({*self._row.sources.tolist(), *self._row.destinations.tolist()})
         graph = f"{self._topology.name!r} of groups" if self._groups else repr(self._topology.name)
         return Waiting(ranks, f"in round {self._round} of graph {graph} (optimizer.step)")
 

@@ -58,9 +58,8 @@ class CollectiveChecks:
         self.size: int = comm.Get_size()
         self.stall_reporter = StallReporter(comm, self.name)
         self._calls, self._purpose = 0, ""
-        others = [rank for rank in range(self.size) if rank != self.rank]
         self._waiting_for = self.stall_reporter.context(
-            "check", lambda: self._calls, lambda: Waiting(others, f"to {self._purpose}")
+            "check", lambda: self._calls, lambda: Waiting(None, f"to {self._purpose}")
         )
         self._maxima: tuple[np.ndarray, Request] | None = None
 

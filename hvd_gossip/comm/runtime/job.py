@@ -32,6 +32,7 @@ __all__ = [
     "replacement",
     "share",
     "start_missing",
+    "translate",
 ]
 
 logger = get_logger(__name__)
@@ -131,6 +132,16 @@ def join(others: Intercomm, number: int) -> None:
     numbers = np.zeros(others.Get_remote_size(), np.int64)
     others.Alltoall(numbers, np.zeros_like(numbers))
     _comm = cast("Intracomm", others.Merge().Split(0, number))
+
+
+def translate(source: Intracomm, ranks: Sequence[int], target: Intracomm | None = None) -> list[int]:
+    """Return the numbers that ranks of one communicator have in another one, by default in the whole job."""
+    groups = source.Get_group(), (comm() if target is None else target).Get_group()
+    try:
+        return list(groups[0].Translate_ranks(list(ranks), groups[1]))
+    finally:
+        for group in groups:
+            group.Free()
 
 
 def check_communicator(comm: Any) -> None:

@@ -9,11 +9,12 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
-from hvd_gossip.comm.runtime import communicators, job, process, shutdown
+from hvd_gossip.comm.runtime import communicators, job, process, shutdown, tree
 from hvd_gossip.compat.spellings import read_variable
 from hvd_gossip.utils.logs import get_logger, with_prefix
 from hvd_gossip.utils.profiling import is_profiling, profiled
@@ -22,10 +23,12 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 __all__ = [
+    "SKIPPING",
     "Monitor",
     "StallContext",
     "StallReporter",
     "Waiting",
+    "advice_for",
     "describe",
     "limited",
     "monitor",
@@ -50,6 +53,16 @@ WATCH_SECONDS = 0.02
 """Seconds from one call of `Monitor.duties` to the next."""
 INSPECT_SECONDS, INSPECT_INTERVAL = 2.0, 0.25
 """Seconds of a wait after which it is inspected for the first time, and from then on."""
+RELAY_PART = 0.75
+"""After this part of the time to a report, ranks pass on who is missing."""
+MAX_RELAYS = 4
+"""The most messages to one neighbor with which a rank does so in one wait."""
+SHOWN_RANKS = 8
+"""The most ranks that a message names."""
+SKIPPING = (
+    " To skip a batch on some ranks only, call optimizer.synchronize() and optimizer.zero_grad(), and then still call "
+    "optimizer.step()."
+)
 
 
 class Monitor:
@@ -58,12 +71,14 @@ class Monitor:
     Attributes:
         duties: called now and then in a wait for all ranks; one may find that a rank has died, and raise an error.
         inspect: called in a long wait, to find out whether it can ever end; see `stall_inspector`.
+        withdraw: takes back what `inspect` has said about an operation of a reporter.
         reporters: those that have a name.
     """
 
     def __init__(self) -> None:
         self.duties: list[Callable[[], None]] = []
         self.inspect: Callable[[StallContext, int | None, bool], None] | None = None
+        self.withdraw: Callable[[StallReporter], None] = lambda reporter: None
         self.reporters: list[StallReporter] = []
 
 
@@ -153,6 +168,7 @@ def _poll(done: Callable[[], bool], rank: int | None, needs_all: bool, nap: floa
     waiting_for = _thread.contexts[-1]
     limit, waited = min(STALL_CHECK_TIME_SECONDS, STALL_SHUTDOWN_TIME_SECONDS), 0.0
     half, next_look, next_inspection = limit / 2, WATCH_SECONDS, INSPECT_SECONDS
+    next_relay = RELAY_PART * limit
     while not done():
         # A long wait is looked at rarely: the core belongs to whoever computes.
         time.sleep(nap or min(max(MIN_NAP_SECONDS, waited / 8), MAX_NAP_SECONDS))
@@ -168,6 +184,9 @@ def _poll(done: Callable[[], bool], rank: int | None, needs_all: bool, nap: floa
         if waited > half:
             half = math.inf
             waiting_for.announce()
+        if waited > next_relay and waiting_for.operation:
+            next_relay = waited + WATCH_SECONDS
+            waiting_for.operation.relay()
         if waited > limit:
             report(waited, waiting_for.describe(rank))
             limit = STALL_SHUTDOWN_TIME_SECONDS if limit < STALL_SHUTDOWN_TIME_SECONDS else math.inf
@@ -192,6 +211,7 @@ def report(waited: float, missing: str) -> None:
     text = (
         f"rank {job.comm().Get_rank()} has waited {waited:.0f} s for {missing}. Check that all ranks take the same "
         "number of steps and train the same parameters, and that none has exited without calling hvd.join()."
+        f"{advice_for(missing)}"
     )
     if waited <= STALL_SHUTDOWN_TIME_SECONDS:
         logger.warning(text, extra=with_prefix(""))
@@ -202,15 +222,20 @@ def report(waited: float, missing: str) -> None:
     shutdown.abort(1)
 
 
+def advice_for(operations: str) -> str:
+    """Return a sentence to append to a report about these operations, or nothing."""
+    return SKIPPING if "optimizer.step" in operations else ""
+
+
 class Waiting(NamedTuple):
     """An operation that a rank waits in.
 
     Attributes:
-        ranks: those that take part besides this one.
+        ranks: those that take part besides this one, or None for all ranks.
         where: the operation in words, which follow the names of the missing ranks.
     """
 
-    ranks: Sequence[int]
+    ranks: Sequence[int] | None
     where: str
 
 
@@ -229,11 +254,18 @@ class ReportedOperation(NamedTuple):
     begun: Callable[[], int]
     waiting: Callable[[], Waiting]
 
+    def relay(self) -> None:
+        """Pass on who is missing, in an operation of all ranks."""
+        if self.waiting().ranks is None:
+            self.reporter.relay(self.name, self.begun())
+
 
 class StallReporter:
     """Finds out which ranks are missing: those that wait announce it to each other before they report.
 
-    Whoever has not announced by the time of the report is late, dead, or somewhere else.
+    Whoever has not announced by the time of the report is late, dead, or somewhere else. In an operation of all ranks,
+    a rank announces itself only to its neighbors in a tree, and later tells them which ranks have stayed silent. A
+    missing rank cuts the tree, so each report names the missing ranks at the border of its own part.
 
     Args:
         comm: the ranks.
@@ -246,7 +278,11 @@ class StallReporter:
 
     def __init__(self, comm: Intracomm, name: str | None = None) -> None:
         self.comm, self.name = comm, name
-        self._numbers: dict[tuple[int, str], int] = {}
+        self._neighbors = tree.neighbors_of(comm.Get_rank(), comm.Get_size())
+        self._heard: dict[tuple[int, str], tuple[int, list[int]]] = {}
+        self._relayed: tuple[str, int] | None = None
+        self._told: dict[int, list[int]] = {}
+        self._relays = Counter[int]()
         self.counts: dict[str, Callable[[], int]] = {}
         if name is not None:
             monitor.reporters.append(self)
@@ -263,10 +299,12 @@ class StallReporter:
         def describe(rank: int | None) -> str:
             ranks, where = waiting()
             missing = self.missing(operation, count(), ranks) if rank is None else [rank]
-            return f"{missing_ranks(missing, ranks)} {where}"
+            return f"{self._name_ranks(missing, ranks)} {where}"
 
         def announce() -> None:
-            communicators.send_notice(self.comm, waiting().ranks, "waiting", (operation, count()))
+            ranks = waiting().ranks
+            receivers = self._neighbors if ranks is None else ranks
+            communicators.send_notice(self.comm, receivers, "waiting", (operation, count(), []))
 
         self.counts[operation] = count
         return StallContext(describe, announce, ReportedOperation(self, operation, count, waiting))
@@ -275,24 +313,54 @@ class StallReporter:
         """Return how often this rank has begun each operation, by the names of reporter and operation."""
         return {f"{self.name} {operation}": count() for operation, count in self.counts.items()}
 
-    def missing(self, operation: str, number: int, ranks: Iterable[int]) -> list[int]:
+    def missing(self, operation: str, number: int, ranks: Sequence[int] | None) -> list[int]:
         """Return the ranks that have not announced to wait in this operation, or in a later one of its kind."""
-        # Announcements are read only now: nobody pays for them while all ranks are on time.
-        for sender, (name, latest) in communicators.receive_notices(self.comm, "waiting"):
-            key = (sender, name)
-            self._numbers[key] = max(latest, self._numbers.get(key, latest))
-        return [rank for rank in ranks if self._numbers.get((rank, operation), -1) < number]
+        if ranks is None:
+            return self.relay(operation, number)
+        self._read_announcements()
+        return [rank for rank in ranks if self._heard.get((rank, operation), (-1,))[0] < number]
+
+    def relay(self, operation: str, number: int) -> list[int]:
+        """Tell each neighbor in the tree who is missing in the other directions, and return all that are known."""
+        self._read_announcements()
+        if self._relayed != (operation, number):
+            self._relayed = operation, number
+            self._told.clear()
+            self._relays.clear()
+        beyond = {}
+        for neighbor in self._neighbors:
+            latest, missing = self._heard.get((neighbor, operation), (-1, []))
+            if latest < number:
+                missing = [neighbor]
+            beyond[neighbor] = missing if latest <= number else []
+        for neighbor in self._neighbors:
+            others = sorted(rank for side, ranks in beyond.items() if side != neighbor for rank in ranks)[:SHOWN_RANKS]
+            is_news = others != self._told.get(neighbor, []) and beyond[neighbor] != [neighbor]
+            if is_news and self._relays[neighbor] < MAX_RELAYS:
+                self._told[neighbor] = others
+                self._relays[neighbor] += 1
+                communicators.send_notice(self.comm, [neighbor], "waiting", (operation, number, others))
+        return sorted(rank for ranks in beyond.values() for rank in ranks)[:SHOWN_RANKS]
+
+    def _read_announcements(self) -> None:
+        # They are read only in long waits: nobody pays for them while all ranks are on time.
+        for sender, (name, number, missing) in communicators.receive_notices(self.comm, "waiting"):
+            if number >= self._heard.get((sender, name), (-1,))[0]:
+                self._heard[sender, name] = number, missing
+
+    def _name_ranks(self, missing: Sequence[int], ranks: Sequence[int] | None) -> str:
+        """Return the missing ranks in words, by their numbers in the whole job."""
+        if not missing and ranks is None:
+            return "another rank"
+        # Where all have announced, one of them waits for a rank further away.
+        shown = job.translate(self.comm, missing or ranks or ())
+        if len(shown) == 1:
+            return f"rank {shown[0]}"
+        return f"ranks {rank_list(shown)}" if missing else f"one of ranks {rank_list(shown)}, which are also waiting,"
 
 
-def missing_ranks(missing: Sequence[int], ranks: Sequence[int]) -> str:
-    """Return the missing ranks in words; where all have announced, one of them waits for a rank further away."""
-    shown = missing or ranks
-    if len(shown) == 1:
-        return f"rank {shown[0]}"
-    return f"ranks {rank_list(shown)}" if missing else f"one of ranks {rank_list(shown)}, which are also waiting,"
-
-
-def rank_list(ranks: Sequence[int]) -> str:
-    """Return at most eight ranks by number, and how many more there are."""
-    shown = ", ".join(map(str, ranks[:8]))
-    return shown if len(ranks) <= 8 else f"{shown} and {len(ranks) - 8} more"
+def rank_list(ranks: Sequence[int], total: int = 0) -> str:
+    """Return the first ranks by number, and how many more there are in the list, or in a larger total."""
+    shown = ranks[:SHOWN_RANKS]
+    more = max(total, len(ranks)) - len(shown)
+    return ", ".join(map(str, shown)) + (f" and {more} more" if more else "")

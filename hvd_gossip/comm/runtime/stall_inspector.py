@@ -3,28 +3,23 @@
 A rank that waits for long tells two ranks, the inspectors, what it waits for, and how often it has begun each
 operation so far. A rank that has ended does the same. Nobody sends anything while all ranks are on time. A rank that
 computes says nothing, and is waited for.
-
-What a rank has said stays true until its wait is over, so that old messages do no harm: if a wait cannot end before
-another one ends, and that one not before the first, neither ever does.
-
-Source: Chandy, Misra and Haas, Distributed Deadlock Detection (1983), doi:10.1145/357360.357365 (the model in which a
-process waits for all of several others).
 """
 
 from __future__ import annotations
 
 import math
+import threading
 import time
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, ClassVar
 
-from hvd_gossip.comm.runtime import mpi as MPI, progress_thread, shutdown, stall
-from hvd_gossip.comm.runtime.stall import StallContext
+from hvd_gossip.comm.runtime import job, mpi as MPI, progress_thread, shutdown, stall
+from hvd_gossip.comm.runtime.deadlocks import Statement, explain, find_deadlock
+from hvd_gossip.comm.runtime.stall import StallContext, StallReporter
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
 
-__all__ = ["StallInspector", "Statement", "explain", "find_deadlock"]
+__all__ = ["StallInspector"]
 
 TAG = 32_766
 """Of the messages to inspectors; nothing else on the communicator has it."""
@@ -32,79 +27,6 @@ DELAYS = 0.5, 3.0
 """Seconds from the discovery of such a wait to the end of the job, in which more ranks may say what they wait for.
 
 The second inspector leaves the first one more time. It is needed where the first one computes, and sees nothing."""
-MAX_TEXT = 300
-"""Characters of an operation in a message."""
-
-
-class Statement(NamedTuple):
-    """What a rank says of itself when it does nothing until a wait is over, or has ended.
-
-    Attributes:
-        world: the number of the world in which this is so.
-        begun: how often it has begun each operation, by name.
-        operation: the name of the one that it waits in; None if it has ended.
-        ranks: those that have to begin this operation as often as this rank.
-        where: the operation in words, which follow the name of a missing rank.
-        has_joined: whether it takes part in the operations of others meanwhile.
-    """
-
-    world: int
-    begun: Mapping[str, int]
-    operation: str | None = None
-    ranks: Sequence[int] = ()
-    where: str = ""
-    has_joined: bool = False
-
-    def will_begin(self, other: Statement) -> bool:
-        """Return whether the rank has begun the operation that another one waits in, or may do so meanwhile."""
-        name = other.operation or ""
-        return self.has_joined or self.begun.get(name, 0) >= other.begun[name]
-
-
-def find_deadlock(statements: Mapping[int, Statement]) -> tuple[int, int] | None:
-    """Return a rank whose wait can never end, and one that it waits for, or None.
-
-    Example:
-        >>> waits = Statement(1, {"allreduce": 3}, "allreduce", [0, 1])
-        >>> find_deadlock({0: waits, 1: Statement(1, {"allreduce": 2})})
-        (0, 1)
-        >>> find_deadlock({0: waits, 1: Statement(1, {"allreduce": 3})})
-    """
-    stuck = dict(statements)
-
-    def missing(rank: int) -> list[int]:
-        return [other for other in stuck[rank].ranks if other in stuck and not stuck[other].will_begin(stuck[rank])]
-
-    # Whoever misses none of those that are stuck can go on, and then others that miss only them.
-    while free := [rank for rank, statement in stuck.items() if statement.operation and not missing(rank)]:
-        for rank in free:
-            del stuck[rank]
-    pairs = {(rank, other) for rank, statement in stuck.items() if statement.operation for other in missing(rank)}
-    # Two ranks that miss each other have another order of operations. Next to that, a rank that has ended is a cause.
-    return min(pairs, key=lambda pair: (pair[::-1] not in pairs, bool(stuck[pair[1]].operation), pair), default=None)
-
-
-def explain(statements: Mapping[int, Statement], rank: int, missing: int) -> str:
-    """Return a line about a wait that cannot end."""
-    first, second = statements[rank], statements[missing]
-    if second.operation is None:
-        return (
-            f"Rank {missing} has exited, but rank {rank} is waiting for rank {missing} {shorten(first.where)}; the job "
-            "ends. All ranks must call each operation the same number of times. A rank that runs out of data must "
-            "call hvd.join()."
-        )
-    others = [other for other in second.ranks if other != missing]
-    awaited = rank if rank in others else others[0]
-    return (
-        f"Deadlock between different operations: rank {rank} is waiting for rank {missing} {shorten(first.where)}, and "
-        f"rank {missing} is waiting for rank {awaited} {shorten(second.where)}; the job ends. All ranks must call the "
-        "same operations in the same order."
-    )
-
-
-def shorten(text: str) -> str:
-    """Return a text with at most `MAX_TEXT` characters."""
-    return text if len(text) <= MAX_TEXT else f"{text[:MAX_TEXT]}…"
 
 
 class StallInspector:
@@ -124,8 +46,12 @@ class StallInspector:
         self._inspectors = dict.fromkeys([0, comm.Get_size() - 1])
         self._statements: dict[int, Statement] = {}
         self._last: object = None
+        self._deadlock: tuple[int, int] | None = None
+        self._is_judged = True
         self._found = math.inf
         self._has_ended = False
+        # A thread speaks for the main thread while that is inside torch.distributed.
+        self._lock = threading.Lock()
 
     def inspect(self, waiting_for: StallContext, rank: int | None = None, has_joined: bool = False) -> None:
         """Look whether waits can end, after this rank has said what it waits for.
@@ -138,11 +64,22 @@ class StallInspector:
         operation = waiting_for.operation
         if operation and operation.reporter.name and progress_thread.is_at_rest():
             ranks, where = operation.waiting()
-            numbers = self._translate(operation.reporter.comm, ranks if rank is None else [rank])
+            if rank is not None:
+                ranks = [rank]
+            numbers = ranks and job.translate(operation.reporter.comm, ranks, self._comm)
             name = f"{operation.reporter.name} {operation.name}"
-            if MPI.UNDEFINED not in numbers:
-                self._state(Statement(self._world, self._begun(), name, numbers, where, has_joined))
+            begun = self._begun()
+            if name in begun and MPI.UNDEFINED not in (numbers or ()):
+                self._state(Statement(self._world, begun, name, numbers, where, has_joined))
         self._look()
+
+    def withdraw(self, reporter: StallReporter) -> None:
+        """Tell the inspectors that a wait is over, if its counts do not show that."""
+        with self._lock:
+            last = self._statements.get(self._rank)
+            if last and last.operation in reporter.begun():
+                self._send(last._replace(ranks=()))
+                self._last = None
 
     def inspect_end(self, tells: bool = True) -> None:
         """Look whether others wait for this rank, which has ended.
@@ -161,36 +98,43 @@ class StallInspector:
     def _begun(self) -> dict[str, int]:
         return {name: count for reporter in self._reporters for name, count in reporter.begun().items()}
 
-    def _translate(self, comm: Intracomm, ranks: Sequence[int]) -> Sequence[int]:
-        """Return the numbers that ranks of another communicator have here."""
-        groups = comm.Get_group(), self._comm.Get_group()
-        try:
-            return list(groups[0].Translate_ranks(list(ranks), groups[1]))
-        finally:
-            for group in groups:
-                group.Free()
-
     def _state(self, statement: Statement) -> None:
         """Tell the inspectors, unless they know already."""
         key = statement.operation, statement.begun.get(statement.operation or ""), statement.ranks
-        # An inspector that computes reads nothing: no more than one message of each rank waits for it.
-        if key == self._last or (statement.operation and not MPI.Request.Testall(self._sent)):
-            return
-        self._last, self._statements[self._rank] = key, statement
+        with self._lock:
+            # An inspector that computes reads nothing: no more than one wait of each rank is on its way to it.
+            if key == self._last or (statement.operation and not MPI.Request.Testall(self._sent)):
+                return
+            self._last = key
+            self._send(statement)
+
+    def _send(self, statement: Statement) -> None:
+        self._statements[self._rank] = statement
+        self._is_judged = False
         others = [rank for rank in self._inspectors if rank != self._rank]
         self._sent[:] = [request for request in self._sent if not request.Test()]
         self._sent.extend(self._comm.issend(statement, rank, TAG) for rank in others)
 
-    def _look(self) -> None:
-        """Read what others have said, and end the job if a wait cannot end."""
-        if self._rank not in self._inspectors:
-            return
+    def _read_statements(self) -> tuple[int, int] | None:
+        """Return the deadlock that the statements show, or None."""
         status = MPI.Status()
         while (message := self._comm.improbe(tag=TAG, status=status)) is not None:
             statement = message.recv()
             if statement.world == self._world:
                 self._statements[status.Get_source()] = statement
-        if (found := find_deadlock(self._statements)) is None:
+                self._is_judged = False
+        if not self._is_judged:
+            self._deadlock = find_deadlock(self._statements)
+            self._is_judged = True
+        return self._deadlock
+
+    def _look(self) -> None:
+        """Read what others have said, and end the job if a wait cannot end."""
+        if self._rank not in self._inspectors:
+            return
+        with self._lock:
+            found = self._read_statements()
+        if found is None:
             self._found = math.inf
             return
         now = time.monotonic()

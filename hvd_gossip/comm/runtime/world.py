@@ -134,9 +134,9 @@ class World(CollectiveChecks):
         return operation() if self.recovery is None else self.recovery.attempt(operation)
 
     def unique_name(self, kind: str) -> str:
-        """Return a new name for something that all ranks build in the same order, unique in this world."""
+        """Return a new name for something that all ranks build in the same order, unique in this job."""
         self._names += 1
-        return f"{kind} {self._names}"
+        return f"{kind} {self._names} of {self.name}"
 
     def register_cleanup(self, free: Callable[[], None]) -> None:
         """Let `free` call this function, the last one registered first."""
@@ -153,13 +153,14 @@ class World(CollectiveChecks):
         self.register_cleanup(partial(retire, comm))
         return comm
 
-    def split(self, color: int, key: int | None = None) -> World:
+    def split(self, color: int, key: int | None = None, is_inspected: bool = False) -> World:
         """Return the ranks with the same color, ordered by key or rank, on a communicator that ends with this one.
 
         It does not recover. Where the job goes on when ranks die, its operations fail when one of its own has died.
+        With `is_inspected`, a deadlock in its operations ends the job.
         """
         comm = cast("Intracomm", self.comm.Split(color, self.rank if key is None else key))
-        part = World(comm)
+        part = World(comm, name=self.unique_name(f"part {color}") if is_inspected and self.name else None)
         part.may_lose_ranks, part.needs_all = self.may_lose_ranks, False
         comm.Free()
         self.register_cleanup(part.close)
@@ -308,6 +309,7 @@ def inspect_stalls(ranks: World) -> None:
     _worlds = ranks.comm.allreduce(_worlds, op=MPI.MAX) + 1
     inspector = StallInspector(exit_comm, _worlds)
     ranks.monitor.inspect, shutdown.inspect_end = inspector.inspect, inspector.inspect_end
+    ranks.monitor.withdraw = inspector.withdraw
 
 
 def start_on(ranks: Sequence[int], on_failure: str = "abort") -> World:

@@ -68,7 +68,7 @@ class Votes:
         limit = 1 if says_yes else MAX_OPEN
         with self._lock:
             self._open.append((start_allreduce(self.ranks.comm, minima, MPI.MIN), minima))
-            self.ranks.wait(lambda: self._count_open(limit) < limit, "report whether its parameters were replaced")
+            self.ranks.wait(lambda: self._count_open(limit) < limit, "begin a step (optimizer.step)")
         self._raise_disagreement()
         return says_yes and bool(minima[0])
 

@@ -10,7 +10,7 @@ import torch
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.collectives import process_set
 from hvd_gossip.comm.collectives.coordinator import Coordinator
-from hvd_gossip.comm.collectives.joined_steps import StepRequests
+from hvd_gossip.comm.collectives.step_requests import StepRequests
 
 GRAPHS = ["ring", "complete", "one_peer_exponential"]
 

@@ -79,7 +79,7 @@ def test_join_leaves_gradients_of_an_incomplete_step_as_they_are(here, way):
 @pytest.mark.parametrize("way", ["dpsgd", PLAIN_DILOCO])
 def test_a_rank_that_has_joined_takes_the_steps_of_two_optimizers_in_their_order(here, way, monkeypatch):
     """The others notice late that it has joined, and the second optimizer takes a step first."""
-    monkeypatch.setattr("hvd_gossip.comm.collectives.joined_steps.LOOK_SECONDS", 1000)
+    monkeypatch.setattr("hvd_gossip.comm.collectives.step_requests.LOOK_SECONDS", 1000)
     models = [line(), line()]
     optimizers = [distribute(torch.optim.SGD(model.parameters(), 1.0), way) for model in models]
     order = [0, 1, *[1, 1, 0] * 7]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import queue
 import random
 import threading
 from collections.abc import Callable, Iterator
@@ -18,9 +19,9 @@ from hvd_gossip.comm.collectives.operation import CollectiveError, HorovodIntern
 class Threads:
     """What a coordinator needs of MPI, for one of several ranks that are threads."""
 
-    def __init__(self, rank: int, board: list[Any], barrier: threading.Barrier) -> None:
+    def __init__(self, rank: int, board: list[Any], barrier: threading.Barrier, mail: list[Any]) -> None:
         self.rank, self.size, self.comm = rank, barrier.parties, self
-        self._board, self._barrier = board, barrier
+        self._board, self._barrier, self._mail = board, barrier, mail
 
     def allgather(self, value: Any) -> list[Any]:
         self._board[self.rank] = value
@@ -28,6 +29,21 @@ class Threads:
         values = list(self._board)
         self._barrier.wait(20)
         return values
+
+    def Get_rank(self):
+        return self.rank
+
+    def Get_size(self):
+        return self.size
+
+    def send(self, value, destination, tag):
+        self._mail[self.rank].put(value)
+
+    def recv(self, source, tag):
+        return self._mail[source].get(timeout=20)
+
+    def bcast(self, value):
+        return self.allgather(value)[0]
 
     def allreduce_sum(self, numbers: list[int], purpose: str) -> list[int]:
         return [sum(column) % 2**64 for column in zip(*self.allgather(numbers), strict=True)]
@@ -58,7 +74,8 @@ def on_ranks(request: pytest.FixtureRequest) -> Iterator[Callable[..., list[Any]
     def run(size: int, function: Callable[[Rank], Any]) -> list[Any]:
         barrier, board = threading.Barrier(size), [None] * size
         barriers.append(barrier)
-        ranks = [Rank(Threads(rank, board, barrier), request.param) for rank in range(size)]
+        mail = [queue.SimpleQueue() for _ in range(size)]
+        ranks = [Rank(Threads(rank, board, barrier, mail), request.param) for rank in range(size)]
         with ThreadPoolExecutor(size) as pool:
             return [future.result(30) for future in [pool.submit(function, rank) for rank in ranks]]
 

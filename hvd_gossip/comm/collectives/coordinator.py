@@ -2,9 +2,9 @@
 
 Ranks that have operations to do meet in rounds; a rank without any does not take part, and the others wait for it,
 since nothing could be done without it. In a round the ranks first compare a digest of their oldest operation. If it is
-the same everywhere, they do it at once. Otherwise they exchange lists of all they have submitted, and do what is on
-every list. A rank that waits for its own operation leads it through the rounds; operations of which nobody waits are
-led by a thread.
+the same everywhere, they do it at once. Otherwise rank 0 collects lists of all they have submitted, and they do what
+is on every list. A rank that waits for its own operation leads it through the rounds; operations of which nobody waits
+are led by a thread.
 """
 
 from __future__ import annotations
@@ -16,17 +16,9 @@ from contextlib import suppress
 from typing import Any
 
 from hvd_gossip.comm.collectives import timeline
-from hvd_gossip.comm.collectives.matching import (
-    Match,
-    Submitted,
-    describe_request,
-    different,
-    last_joined,
-    match,
-    missing_ranks,
-)
+from hvd_gossip.comm.collectives.matching import Match, Submitted, describe_request, plan_round
 from hvd_gossip.comm.collectives.operation import CollectiveError, HorovodInternalError, Operation, Plan
-from hvd_gossip.comm.runtime import stall
+from hvd_gossip.comm.runtime import job, stall, tree
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error, digest
 from hvd_gossip.comm.runtime.progress_thread import ProgressThread, delegated, is_at_rest, note_caller
 from hvd_gossip.comm.runtime.stall import StallContext, rank_list
@@ -87,7 +79,7 @@ class Coordinator:
         self._pending: dict[str, Operation] = {}
         self._unnamed = self._rounds_joined = self._steps = 0
         self._leading = threading.Lock()
-        self._last_seen: list[Submitted] = []
+        self._missing: dict[str, tuple[list[int], int]] = {}
         self._awaited: Operation | None = None
         self._awaited_since = 0.0
 
@@ -234,8 +226,8 @@ class Coordinator:
 
     def _describe_missing(self, operation: Operation) -> str:
         name = next((name for name, other in self._pending.items() if other is operation), "")
-        missing = missing_ranks(name, self._last_seen)
-        ranks = f"rank{'s' * (len(missing) != 1)} {rank_list(missing) or 'of the job'}"
+        first, count = self._missing.get(name, ([], 0))
+        ranks = f"rank{'s' * (count != 1)} {rank_list(job.translate(self._ranks.comm, first), count) or 'of the job'}"
         return f"{ranks} to begin {describe_request(name, operation.request)}"
 
     def _meet(self) -> bool:
@@ -260,11 +252,12 @@ class Coordinator:
             return [self._do(Match(name))]
         if joined and self._thread is None:
             self._finish_steps()
-        ranks = self._last_seen = self._ranks.comm.allgather(self._submitted())
-        results = [self._do(found) for found in match(ranks) or different(ranks)]
-        if (last := last_joined(ranks)) is not None:
-            self._unnamed = max(rank.unnamed for rank in ranks)
-            results.append((JOIN, last, None))
+        planned = tree.decide(self._ranks.comm, self._submitted(), plan_round)
+        self._missing = planned.missing
+        results = [self._do(found) for found in planned.matches]
+        if planned.last_joined is not None:
+            self._unnamed = planned.unnamed
+            results.append((JOIN, planned.last_joined, None))
         return results
 
     def _submitted(self) -> Submitted:

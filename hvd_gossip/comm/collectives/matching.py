@@ -15,7 +15,7 @@ import numpy as np
 from hvd_gossip.comm.collectives.operation import Request
 from hvd_gossip.comm.runtime import collective_checks, mpi as MPI, stall
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error, digest, merge_errors
-from hvd_gossip.comm.runtime.stall import INSPECT_SECONDS, rank_list
+from hvd_gossip.comm.runtime.stall import INSPECT_SECONDS, SHOWN_RANKS, rank_list
 from hvd_gossip.comm.transport.dist_graph import edge_balance, raise_edge
 from hvd_gossip.graphs import Row
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Match",
+    "Round",
     "Submitted",
     "check_operation",
     "compare_next",
@@ -32,7 +33,7 @@ __all__ = [
     "different",
     "last_joined",
     "match",
-    "missing_ranks",
+    "plan_round",
 ]
 
 HEADER_TAG, TEXT_TAG = 2, 3
@@ -71,6 +72,31 @@ class Match(NamedTuple):
     name: str
     error: str | None = None
     substitute: Callable[[Any], Any] | None = None
+
+
+class Round(NamedTuple):
+    """What all ranks learn in a round of the coordinator. Its size does not grow with their number.
+
+    Attributes:
+        matches: the operations that take place.
+        last_joined: the rank that has joined last, or None as long as one has not joined.
+        unnamed: the most operations without a name that any rank has submitted.
+        missing: for each operation, the first ranks that have not submitted it, and the number of all these.
+    """
+
+    matches: list[Match]
+    last_joined: int | None
+    unnamed: int
+    missing: dict[str, tuple[list[int], int]]
+
+
+def plan_round(ranks: Sequence[Submitted]) -> Round:
+    """Return what happens in a round."""
+    missing = {}
+    for name in {name for rank in ranks for name in rank.requests}:
+        if absent := missing_ranks(name, ranks):
+            missing[name] = absent[:SHOWN_RANKS], len(absent)
+    return Round(match(ranks) or different(ranks), last_joined(ranks), max(rank.unnamed for rank in ranks), missing)
 
 
 def match(ranks: Sequence[Submitted]) -> list[Match]:

@@ -5,13 +5,14 @@ that has joined therefore cannot wait inside an operation, where it would be of 
 the others tell it what they have begun. It takes their steps without gradients, and enters a round of the coordinator
 only when another rank is in one, or when all ranks have joined.
 
-Ranks learn of a join only while they wait, so that steps make no extra calls of MPI until a rank has joined. A
-recovery discards all notices, because their sender may have died, and the ranks that are left send theirs again.
+Notices travel only between neighbors in a tree, and ranks that have joined pass on what they hear. A recovery discards
+all notices, because their sender may have died, and the ranks that are left send theirs again.
 """
 
 from __future__ import annotations
 
 import threading
+import time
 import weakref
 from collections import deque
 from collections.abc import Iterator
@@ -20,6 +21,8 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from hvd_gossip.comm.collectives.coordinator import Coordinator
+from hvd_gossip.comm.collectives.step_requests import LOOK_SECONDS, REMEMBERED_STEPS
+from hvd_gossip.comm.runtime import tree
 from hvd_gossip.comm.runtime.communicators import receive_notices, send_notice
 from hvd_gossip.comm.runtime.failures import failures_ignored
 from hvd_gossip.comm.runtime.stall import StallContext
@@ -28,9 +31,9 @@ from hvd_gossip.comm.runtime.world import World
 __all__ = ["before_step", "current", "prepare", "register", "step"]
 
 JOINED = "joined"
+SIDE_JOINED = "side joined"
+"""Says that all ranks on the sender's side of the tree have joined."""
 PROGRESS = "progress"
-REMEMBERED_STEPS = 256
-"""The number of steps whose order is kept. A rank that is further ahead has not needed the others in earlier ones."""
 TO_JOIN = StallContext(lambda rank: "the other ranks to take a step or to join")
 
 
@@ -68,13 +71,17 @@ class SurvivingJoin:
         self._counts: dict[int, int] = {}
         self._steps: deque[tuple[int, int]] = deque(maxlen=REMEMBERED_STEPS)
         self._current_step: tuple[int, int] | None = None
+        self._next_look = 0.0
         # A thread that waits for a background average looks for notices too.
         self._lock = threading.RLock()
         self._forget_notices()
 
     def _forget_notices(self) -> None:
         self._comm = self._ranks.comm
+        self._neighbors = tree.neighbors_of(self._ranks.rank, self._ranks.size)
         self._joined: set[tuple[int, int]] = set()
+        self._joined_sides: set[tuple[int, int]] = set()
+        self._told_side: set[int] = set()
         self._told: dict[int, Progress] = {}
         self._has_announced = False
         self._requested_steps: deque[tuple[int, int]] = deque()
@@ -111,7 +118,8 @@ class SurvivingJoin:
         """Let ranks that have joined take the step that this rank takes inside."""
         number = self._numbers[runner]
         with self.before_step(runner):
-            if self._joined:
+            if self._joined or time.monotonic() > self._next_look:
+                self._next_look = time.monotonic() + LOOK_SECONDS
                 self.look()
             yield
             with self._lock:
@@ -123,27 +131,33 @@ class SurvivingJoin:
         # The exchange that follows reports a failure.
         with self._lock, failures_ignored():
             self._read_notices()
-            joined = self._joined_ranks()
-            if not joined:
-                return
-            progress = self._progress()
-            uninformed = [rank for rank in joined if self._told.get(rank) != progress]
-            send_notice(self._comm, uninformed, PROGRESS, progress)
-            self._told.update(dict.fromkeys(uninformed, progress))
+            self._tell_progress()
+
+    def _tell_progress(self) -> None:
+        joined = self._of_this_phase(self._joined)
+        if not joined:
+            return
+        progress = self._progress()
+        uninformed = [rank for rank in joined if self._told.get(rank) != progress]
+        send_notice(self._comm, uninformed, PROGRESS, progress)
+        self._told.update(dict.fromkeys(uninformed, progress))
 
     def _progress(self) -> Progress:
-        current = self._current_step
-        steps = [*self._steps, current] if current else list(self._steps)
-        return Progress(steps, self._ranks.calls)
+        """Return what this rank has begun, or has heard that others have."""
+        current = [self._current_step] if self._current_step else []
+        requested = [step for step in self._requested_steps if not self._has_taken(*step)]
+        steps = list(dict.fromkeys([*self._steps, *current, *requested]))
+        return Progress(steps[-REMEMBERED_STEPS:], max(self._ranks.calls, self._requested_calls))
 
-    def _joined_ranks(self) -> list[int]:
-        return [rank for phase, rank in self._joined if phase == self._phase]
+    def _of_this_phase(self, notices: set[tuple[int, int]]) -> list[int]:
+        return [rank for phase, rank in notices if phase == self._phase]
 
     def _read_notices(self) -> None:
         self._follow_recovery()
-        for rank, (phase, progress) in receive_notices(self._comm, JOINED):
-            self._joined.add((phase, rank))
-            self._note(progress)
+        for kind, senders in ((JOINED, self._joined), (SIDE_JOINED, self._joined_sides)):
+            for rank, (phase, progress) in receive_notices(self._comm, kind):
+                senders.add((phase, rank))
+                self._note(progress)
         for _, progress in receive_notices(self._comm, PROGRESS):
             self._note(progress)
 
@@ -175,13 +189,17 @@ class SurvivingJoin:
         """Announce the join unless the other ranks know of it, and return whether there is anything to do."""
         with self._lock:
             self._read_notices()
-            others = [rank for rank in range(self._ranks.size) if rank != self._ranks.rank]
             if not self._has_announced:
-                send_notice(self._comm, others, JOINED, (self._phase, self._progress()))
+                send_notice(self._comm, self._neighbors, JOINED, (self._phase, self._progress()))
                 self._has_announced = True
+            self._tell_progress()
+            sides = self._of_this_phase(self._joined_sides)
+            if ready := set(tree.ready_neighbors(self._neighbors, sides)) - self._told_side:
+                send_notice(self._comm, sorted(ready), SIDE_JOINED, (self._phase, self._progress()))
+                self._told_side |= ready
             while self._requested_steps and self._has_taken(*self._requested_steps[0]):
                 self._requested_steps.popleft()
-            have_all_joined = len(self._joined_ranks()) == len(others)
+            have_all_joined = len(sides) == len(self._neighbors)
             # Once all steps are taken, an operation that this rank has not begun is no part of a step.
             return bool(self._requested_steps) or have_all_joined or self._requested_calls > self._ranks.calls
 
@@ -204,8 +222,10 @@ class SurvivingJoin:
             self._has_announced = False
             self._steps.clear()
             self._told.clear()
+            self._told_side.clear()
             # A fast rank may have joined again already.
             self._joined = {(phase, rank) for phase, rank in self._joined if phase >= self._phase}
+            self._joined_sides = {(phase, rank) for phase, rank in self._joined_sides if phase >= self._phase}
 
 
 _current: SurvivingJoin | None = None

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.comm.runtime import mpi as MPI, tree
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.communicators import NOTICE_TAG
 from hvd_gossip.comm.runtime.failures import RankFailedError, agree, failed_ranks, is_failure_on, shrink
@@ -161,9 +161,11 @@ class Recovery:
         def wait() -> None:
             # A barrier of a rank that has failed would be taken for one that the others have in their program.
             comm, nothing = self._world.comm, bytearray()
-            others = [0] if self._world.rank else range(1, self._world.size)
-            for call in (comm.Isend, comm.Irecv) if self._world.rank else (comm.Irecv, comm.Isend):
-                complete([call(nothing, rank, EXIT_TAG) for rank in others])
+            parents = tree.parents_of(self._world.rank)
+            children = tree.children_of(self._world.rank, self._world.size)
+            for sources, destinations in ((children, parents), (parents, children)):
+                complete([comm.Irecv(nothing, rank, EXIT_TAG) for rank in sources])
+                complete([comm.Isend(nothing, rank, EXIT_TAG) for rank in destinations])
 
         self.attempt(wait)
 

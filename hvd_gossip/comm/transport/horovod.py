@@ -6,13 +6,14 @@ import importlib.util
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.comm.runtime import mpi as MPI, stall
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
 
@@ -96,8 +97,14 @@ class HorovodMean:
         sent = buffer.to(dtype)
         handle = self._horovod.allreduce_async_(sent, op=self._horovod.Average, name=f"{self._name}.{index}")
         # Horovod's own wait spins in the same way, but never reacts to Ctrl-C.
+        next_look = time.monotonic() + stall.WATCH_SECONDS
         while not self._horovod.poll(handle):
             os.sched_yield()
+            if time.monotonic() > next_look:
+                next_look += stall.WATCH_SECONDS
+                # A rank that has joined may need this one to learn of the steps of a gossiping optimizer.
+                for duty in stall.monitor.duties:
+                    duty()
         self._horovod.synchronize(handle)
         if sent is not buffer:
             buffer.copy_(sent)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
+import torch
 from harness import SCRIPTS, finish, start
 
 
@@ -41,3 +44,11 @@ def test_children_of_a_rank_are_no_ranks_whoever_starts_mpi(run, python, tmp_pat
 def test_a_folder_for_temporary_files_that_takes_none_is_passed_over(run):
     program = "import os, hvd_gossip.torch as hvd; hvd.init(); print(os.environ['TMPDIR'])"
     assert run(0, "-c", program, TMPDIR="/proc").check().out == "/proc\n"
+
+
+@pytest.mark.skipif(torch.__version__ < "2.8", reason="Gloo connects all pairs of ranks at once before PyTorch 2.8")
+def test_a_device_mesh_opens_no_connection_to_every_rank(run):
+    (first, _), *others = json.loads(run(6, SCRIPTS / "counts_sockets.py").check().out)
+    # One connection to the store on rank 0, and a listening socket for each of three groups.
+    assert others == [[4, 2.0]] * 5
+    assert first <= 4 + 1 + 6

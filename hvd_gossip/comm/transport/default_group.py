@@ -5,16 +5,19 @@ from __future__ import annotations
 import fcntl
 import os
 import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import torch.distributed as dist
 
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
 
-__all__ = ["start_default_group"]
+__all__ = ["connecting_on_demand", "start_default_group"]
 
 SIOCGIFADDR = 0x8915
 """Linux's request for the address of a network interface."""
+LAZY_GLOO = "TORCH_GLOO_LAZY_INIT"
 
 
 def start_default_group(world: World, backend: str) -> None:
@@ -44,6 +47,22 @@ def start_default_group(world: World, backend: str) -> None:
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
     store = store or dist.TCPStore(host, port, is_master=False)
     dist.init_process_group(backend, store=store, rank=world.rank, world_size=world.size)
+
+
+@contextmanager
+def connecting_on_demand() -> Iterator[None]:
+    """Let the Gloo groups that are created inside connect two ranks only when they first exchange something.
+
+    Otherwise each rank opens a socket to every other one. PyTorch before 2.8 ignores the variable.
+    """
+    is_set = LAZY_GLOO in os.environ
+    os.environ.setdefault(LAZY_GLOO, "1")
+    try:
+        yield
+    finally:
+        # The transport "gloo" needs its connections at once, because its store is shared only while it starts.
+        if not is_set:
+            del os.environ[LAZY_GLOO]
 
 
 def own_address() -> str:

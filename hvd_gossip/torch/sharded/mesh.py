@@ -15,10 +15,10 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.comm.runtime import world
-from hvd_gossip.comm.runtime.collective_checks import collective_error
+from hvd_gossip.comm.runtime.collective_checks import collective_error, digest
 from hvd_gossip.comm.runtime.group_size import ranks_of_node
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.default_group import start_default_group
+from hvd_gossip.comm.transport.default_group import connecting_on_demand, start_default_group
 from hvd_gossip.utils.option_checks import check_integer
 from hvd_gossip.utils.torch_internals import is_fsdp1_parameter, local_tensor
 
@@ -75,9 +75,10 @@ def init_device_mesh(shard_size: int | None = None, device_type: str | None = No
     size = shard_size or ranks_of_node(ranks, "shard_size")
     if device_type == "cuda":
         torch.cuda.set_device(ranks.local_rank % torch.cuda.device_count())
-    start_default_group(ranks, "cpu:gloo,cuda:nccl" if device_type == "cuda" else "gloo")
     shape = (ranks.size // size, size)
-    return torch.distributed.init_device_mesh(device_type, shape, mesh_dim_names=("replicate", "shard"))
+    with connecting_on_demand():
+        start_default_group(ranks, "cpu:gloo,cuda:nccl" if device_type == "cuda" else "gloo")
+        return torch.distributed.init_device_mesh(device_type, shape, mesh_dim_names=("replicate", "shard"))
 
 
 def is_sharded(value: Any) -> bool:
@@ -112,11 +113,13 @@ def find_sharding(ranks: World, tensors: Iterable[Tensor]) -> Sharding | None:
     """
     tensors = list(tensors)
     mesh = ranks.run_collectively(lambda: common_mesh(tensors, ranks.size))
-    places = ranks.allgather(None if mesh is None else (tuple(mesh.mesh.tolist()), mesh.get_local_rank()))
+    # A digest stands for the ranks of a replica, since there may be thousands.
+    own = None if mesh is None else ((digest(mesh.mesh.tolist()), mesh.size()), mesh.get_local_rank())
+    places = ranks.allgather(own)
     if not any(places):
         return None
     members = Counter(place and place[0] for place in places)
-    if None in members or any(count != len(replica) for replica, count in members.items()):
+    if None in members or any(count != size for (_, size), count in members.items()):
         raise collective_error("The replicas are sharded differently: not every rank is in the mesh of one replica.")
     ranks.check_same("the number of shards of a replica", mesh.size())
     ranks.check_same("the sharding of the parameters", list(map(describe_sharding, tensors)))
@@ -124,7 +127,7 @@ def find_sharding(ranks: World, tensors: Iterable[Tensor]) -> Sharding | None:
     replicas = [numbers[replica] for replica, _ in places]
     known = _peers.setdefault(ranks, {})
     if tuple(places) not in known:
-        known[tuple(places)] = ranks.split(mesh.get_local_rank(), key=replicas[ranks.rank])
+        known[tuple(places)] = ranks.split(mesh.get_local_rank(), key=replicas[ranks.rank], is_inspected=True)
     return Sharding(mesh, known[tuple(places)], replicas)
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from itertools import chain
 
 import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms.kept_weights import STARTING_POINT
+from hvd_gossip.comm.collectives.joined_steps import taking_skipped_steps
 from hvd_gossip.comm.collectives.matching import check_operation
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import World
@@ -124,7 +126,9 @@ def check_averageable(model: nn.Module, operation: str) -> None:
         return f"{operation} of a model with {len(tensors)} tensors: {', '.join(tensors)}"
 
     ranks = world.current()
-    check_operation(ranks, prepare, kind=operation, explain=lambda: describe_different_buffer(ranks, model, operation))
+    explain = partial(describe_different_buffer, ranks, model, operation)
+    with taking_skipped_steps():
+        check_operation(ranks, prepare, kind=operation, explain=explain)
     cancel_exchanges()
 
 
@@ -238,7 +242,7 @@ def consensus_distance(model: nn.Module) -> float:
     """
     ranks = world.current()
     check_averageable(model, "hvd.consensus_distance")
-    square = torch.zeros((), dtype=torch.float64)
+    square = torch.zeros((), dtype=torch.float64, device="cpu")
     shards = list(filter(is_sharded, model.parameters()))
     sharding = find_sharding(ranks, shards) if shards else None
     for parameter in model.parameters():

@@ -13,7 +13,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from types import FrameType
 from typing import Any, NamedTuple, TypeVar
@@ -34,10 +34,12 @@ __all__ = [
     "Dropout",
     "TorchDispatchMode",
     "backward_loss",
+    "blocking_call",
     "call_after_backward",
     "call_before_clipping",
     "call_before_state_dict",
     "calling_scaler",
+    "count_collectives",
     "count_tensors",
     "create_gloo_on_loopback",
     "create_nccl",
@@ -55,6 +57,7 @@ __all__ = [
     "is_fsdp1_parameter",
     "is_in_backward",
     "is_in_transform",
+    "is_saving_collectively",
     "local_tensor",
     "make_subclass",
     "mark_as_constant",
@@ -291,7 +294,7 @@ def set_found_overflow(scaler: torch.amp.GradScaler, optimizer: torch.optim.Opti
     """Replace what a scaler has found in the gradients of an optimizer, from which `update` takes the next scale."""
     findings: dict[Any, Tensor] = scaler._found_inf_per_device(optimizer)
     findings.clear()
-    findings[torch.device("cpu")] = torch.tensor(float(overflow))
+    findings[torch.device("cpu")] = torch.tensor(float(overflow), device="cpu")
 
 
 # torch.distributed.checkpoint, which can only be recognized in the call stack
@@ -368,9 +371,42 @@ def wrap_checkpoint_loads(context: Callable[[CheckpointLoad], AbstractContextMan
     module._load_state_dict = wrapped
 
 
+def is_saving_collectively() -> bool:
+    """Return whether the caller is `dcp.save` or `dcp.async_save`, in a call that all ranks make together."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        is_saver = frame.f_globals.get("__name__") == "torch.distributed.checkpoint.state_dict_saver"
+        if is_saver and frame.f_code.co_name in ("save", "async_save"):
+            return not frame.f_locals.get("no_dist") and is_default_group(frame.f_locals.get("process_group"))
+    return False
+
+
 def is_default_group(group: Any) -> bool:
     """Return whether torch.distributed is running, and a process group or None stands for all of its ranks."""
     return dist.is_initialized() and dist.get_world_size(group) == dist.get_world_size()
+
+
+# Collectives of torch.distributed
+
+
+def count_collectives() -> dict[str, int]:
+    """Return how many operations this rank has begun in each of its process groups, by the name of the group."""
+    counts: dict[str, int] = {}
+    for group in list(dist.distributed_c10d._world.pg_map):
+        # Backends of other libraries may not count.
+        with suppress(RuntimeError):
+            backends: Any = [group._get_backend(device) for device in group._device_types]
+            counts[group.group_name] = sum(backend._get_sequence_number_for_group() for backend in backends)
+    return counts
+
+
+def blocking_call(frame: FrameType) -> tuple[str, str] | None:
+    """Return the names of the collective that runs in a frame and of its group, or None if it is another function."""
+    name = frame.f_code.co_name
+    if frame.f_globals.get("__name__") != "torch.distributed.distributed_c10d" or name.endswith(("send", "recv")):
+        return None
+    variables = frame.f_locals
+    group = variables.get("group") or dist.group.WORLD
+    return (name, group.group_name) if "work" in variables and group is not None else None
 
 
 # Process groups that torch.distributed does not know of

@@ -18,6 +18,7 @@ WHERE = {
     "gloo": "in round 3 of graph 'ring' (optimizer.step)",
     "average": "to begin optimizer.step, an average of",
     "join": "to join",
+    "barrier": "in torch.distributed.barrier",
 }
 
 
@@ -53,12 +54,13 @@ def test_a_rank_that_ends_while_others_need_it_ends_the_job(run, n, operation, r
 @pytest.mark.parametrize(
     ("n", "pair"),
     [
-        (2, ("allreduce", "distance")),
+        (2, ("barrier", "step")),
         (2, ("step", "neighbors")),
         (2, ("average", "allreduce")),
         (4, ("broadcast", "step")),
         (4, ("neighbors", "distance")),
         (4, ("distance", "pair")),
+        (2, ("allreduce", "distance")),
     ],
 )
 def test_ranks_in_different_operations_end_the_job(run, n, pair):
@@ -74,6 +76,7 @@ def test_ranks_in_different_operations_end_the_job(run, n, pair):
         rf"and rank \1 is waiting for rank 0 {re.escape(second)}.*; the job"
     )
     assert re.search(pattern, lines[0]), lines[0]
+    assert ("still call optimizer.step()" in lines[0]) == ("step" in pair or "average" in pair)
 
 
 @pytest.mark.sampled(2, shift=1)

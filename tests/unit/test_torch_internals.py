@@ -5,6 +5,7 @@ import importlib
 import io
 import pickle
 import re
+import sys
 import warnings
 from contextlib import contextmanager
 from datetime import timedelta
@@ -322,6 +323,37 @@ def test_wrap_checkpoint_loads(tmp_path, monkeypatch):
     assert state["new"].item() == 1
 
 
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+@pytest.mark.parametrize("no_dist", [False, True])
+def test_is_saving_collectively(mesh, tmp_path, no_dist):
+    class Entry(nn.Module):
+        def state_dict(self):
+            found.append(internals.is_saving_collectively())
+            return {"value": 1}
+
+    found = []
+    dcp.save({"entry": Entry()}, checkpoint_id=tmp_path, no_dist=no_dist)
+    Entry().state_dict()
+    assert found == [not no_dist, False]
+
+
+def test_count_collectives_and_blocking_call(mesh):
+    def note(frame, event, argument):
+        if event == "return" and (call := internals.blocking_call(frame)):
+            calls.append(call)
+
+    calls = []
+    name = dist.group.WORLD.group_name
+    before = internals.count_collectives()[name]
+    sys.setprofile(note)
+    try:
+        dist.all_reduce(torch.ones(1))
+    finally:
+        sys.setprofile(None)
+    assert calls == [("all_reduce", name)]
+    assert internals.count_collectives()[name] > before
+
+
 def test_private_process_group():
     store = dist.HashStore()
     group = dist.ProcessGroup(store, 0, 1)
@@ -364,7 +396,7 @@ def test_no_other_file_uses_a_private_name_of_pytorch():
     root = Path(hvd_gossip.__file__).parent
     files = set(root.rglob("*.py")) - {root / "utils/torch_internals.py", root / "utils/profiling.py"}
     ours = set(re.findall(r"(?:self\.|def )(_\w+)", "".join(path.read_text() for path in files)))
-    standard = {"_asdict", "_exit", "_fields", "_getframe", "_replace", "_run_exitfuncs"}
+    standard = {"_asdict", "_current_frames", "_exit", "_fields", "_getframe", "_replace", "_run_exitfuncs"}
     # PyTorch documents its foreach functions, in spite of their names.
     is_private = re.compile(r"_(?!_|foreach_)").match
     used = {(path.name, name) for path in files for name in private_names(path) if is_private(name)}

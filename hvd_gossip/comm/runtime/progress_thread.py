@@ -17,6 +17,7 @@ from hvd_gossip.comm.runtime import mpi as MPI
 __all__ = [
     "BufferProgress",
     "ProgressThread",
+    "StandIn",
     "are_others_resting",
     "check_allowed",
     "delegated",
@@ -31,6 +32,10 @@ _threads: WeakSet[ProgressThread] = WeakSet()
 _delegations = 0
 _main = threading.main_thread().ident
 _has_other_callers = False
+
+
+class StandIn(threading.Thread):
+    """A thread that speaks for the main thread while that is blocked in another library."""
 
 
 def is_allowed() -> bool:
@@ -77,7 +82,8 @@ def note_caller() -> None:
 def is_at_rest() -> bool:
     """Return whether this process does nothing with other ranks until the calling thread goes on."""
     current = threading.current_thread()
-    if _has_other_callers or (current is not threading.main_thread() and not _delegations):
+    speaks_for_main = current is threading.main_thread() or isinstance(current, StandIn) or _delegations
+    if _has_other_callers or not speaks_for_main:
         return False
     return are_others_resting()
 

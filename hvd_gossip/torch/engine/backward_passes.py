@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
+from hvd_gossip.comm.runtime.stall import SKIPPING
 from hvd_gossip.utils.torch_internals import call_after_backward, is_in_backward, version_of
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -44,13 +45,19 @@ class BackwardPasses:
         stage: of the gradients; each backward pass makes them this rank's own again.
         skips_synchronize: whether the script is inside `skip_synchronize`.
         is_strict: whether too many passes and lost gradients are refused.
+        allows_discarding: whether gradients may be lost although `is_strict` is set.
         after_pass: called at the end of each backward pass.
+        is_unused: whether no step has followed the last backward pass.
+        skipped: the number of earlier gradients that no step has followed.
     """
 
     def __init__(self, allowed: int) -> None:
         self.allowed = allowed
         self.after_pass: Callable[[], None] = lambda: None
         self.stage, self.skips_synchronize, self.is_strict = Stage.OWN, False, True
+        self.allows_discarding = False
+        self.is_unused = False
+        self.skipped = 0
         self._counts: Counter[int] = Counter()
         self._in_this_pass: dict[int, Tensor] = {}
         self._samples: list[tuple[Tensor, int, int]] = []
@@ -85,9 +92,11 @@ class BackwardPasses:
         if self.is_strict and self._counts.get(key, 0) >= self.allowed:
             raise AssertionError(
                 f"gradients were computed more than backward_passes_per_step = {self.allowed} times before step(). To "
-                "accumulate gradients, pass the number of backward passes to DistributedOptimizer."
+                f"accumulate gradients, pass the number of backward passes to DistributedOptimizer.{SKIPPING}"
             )
         if is_first:
+            self.skipped += self.is_unused and not self._counts
+            self.is_unused = True
             self.stage = Stage.OWN
             # Compiled autograd calls nobody at the end of a pass.
             if torch.compiler.is_compiling() or not is_in_backward():
@@ -108,6 +117,11 @@ class BackwardPasses:
     def have_begun(self) -> bool:
         """Whether the script has run a backward pass for the next step."""
         return bool(self._counts)
+
+    @property
+    def is_skipping(self) -> bool:
+        """Whether the script may go on without a step for its last gradient."""
+        return self.is_unused and (self.allows_discarding or not self._counts)
 
     @property
     def are_complete(self) -> bool:
@@ -133,11 +147,11 @@ class BackwardPasses:
         Raises:
             AssertionError: there are some that neither `step` nor `synchronize` has used.
         """
-        if self._counts and self.is_strict:
+        if self._counts and self.is_strict and not self.allows_discarding:
             raise AssertionError(
                 "optimizer.zero_grad() was called after loss.backward() but before optimizer.step() or "
                 "optimizer.synchronize(): call one of them first; if the loss is for another optimizer, as in a GAN, "
-                "call loss.backward(inputs=list_of_its_parameters)"
+                f"call loss.backward(inputs=list_of_its_parameters).{SKIPPING}"
             )
         self.reset()
         if self.stage is not Stage.OWN:
@@ -171,6 +185,7 @@ class BackwardPasses:
             yield
         finally:
             self.is_strict = was_strict
+            self.is_unused = False
             self.reset(Stage.OWN)
 
 

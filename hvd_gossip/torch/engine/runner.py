@@ -34,6 +34,7 @@ from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.comm.transport.background_means import Guard
+from hvd_gossip.comm.transport.blocking_calls import watch_blocking_calls
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint
 from hvd_gossip.mixing.base import Buffers, Mixer
@@ -144,6 +145,7 @@ class OptimizerRunner(Runner):
         self._flatten(self.parameters.trained.initial(optimizer))
         self._needs_meeting = self._needs_all_ranks()
         self._number = register_steps(self, self._joining_ranks) if self._needs_meeting else None
+        watch_blocking_calls(self._joining_ranks)
         # This is kept while D-PSGD or the fallback has replaced the default.
         self._rank_feedback = self._build_feedback()
         self.feedback = self._rank_feedback
@@ -305,6 +307,19 @@ class OptimizerRunner(Runner):
         for parameter, gradient in zip(parameters, gradients, strict=True):
             parameter.grad = gradient
 
+    @property
+    def skipped_steps(self) -> int:
+        """The number of gradients that no step has followed. Other ranks may have taken these steps."""
+        # A step that begins in the forward pass is announced even if all ranks then skip it.
+        if self._overlap and self.algorithm.capabilities.overlaps_backward:
+            return 0
+        return self.backward_passes.skipped + self.backward_passes.is_skipping
+
+    @skipped_steps.setter
+    def skipped_steps(self, count: int) -> None:
+        self.backward_passes.skipped = count
+        self.backward_passes.is_unused = False
+
     # Gradients
 
     def _prepare_gradients(self, scaler: ScalerState) -> bool:
@@ -341,6 +356,8 @@ class OptimizerRunner(Runner):
                 with torch.no_grad():
                     self.begin_step()
                     self._exchange_gradients()
+                # All ranks have the same gradient now, and so skip the same steps.
+                self.backward_passes.is_unused = False
             self.backward_passes.reset(Stage.SYNCHRONIZED)
 
     def synchronize_once(self) -> None:
@@ -510,6 +527,7 @@ class OptimizerRunner(Runner):
         elif self.waits_for_neighbors:
             self.cancel_pending()
         self.backward_passes.reset(Stage.OWN)
+        self.skipped_steps = 0
         self.load_algorithm_state(state)
         if self._mixers and self._mixers.automatic:
             self._mixers.automatic.load_state_dict(state)

@@ -115,6 +115,8 @@ class ShardedRunner(OptimizerRunner):
         self._plain_gradients: FlatGradients | None = None
         names = {id(self._view.shard_of(p)): names[id(p)] for p in parameters_of(optimizer)}
         super().__init__(view, algorithm, mixer, resources, names, *arguments)
+        # FSDP scripts skip a step by not calling it. With allreduce, all ranks have to see the same gradient first.
+        self.backward_passes.allows_discarding = not algorithm.centralized
         self.names_method &= sharding.mesh.get_local_rank() == 0
 
     @property

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from hvd_gossip.comm.collectives.joined_steps import taking_skipped_steps
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.torch.distributed_checkpoint import OptionWithState
@@ -16,7 +17,7 @@ from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.sharded.mesh import Sharding, find_sharding, is_sharded, local, reshard
 from hvd_gossip.torch.sharded.resuming import loading_replicas, merged
-from hvd_gossip.utils.torch_internals import tree_map, wrap_checkpoint_loads
+from hvd_gossip.utils.torch_internals import is_saving_collectively, tree_map, wrap_checkpoint_loads
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["ReplicaState", "adapt_to_layout", "broadcast_sharded_state"]
@@ -55,6 +56,10 @@ class ReplicaState:
         from torch.distributed.checkpoint.state_dict import get_model_state_dict, get_optimizer_state_dict
 
         wrap_checkpoint_loads(loading_replicas)
+        # Otherwise a rank may call this alone.
+        if is_saving_collectively():
+            with taking_skipped_steps():
+                world.current().barrier("save a checkpoint")
         reshard(self._model)
         state: dict[str, Any] = {"model": get_model_state_dict(self._model)}
         for index, optimizer in enumerate(self._optimizers):

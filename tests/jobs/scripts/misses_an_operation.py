@@ -35,7 +35,10 @@ calls = {
     "pair": lambda: hvd.pair_gossip(x, hvd.rank() ^ 1),
     "distance": lambda: hvd.consensus_distance(model),
     "join": hvd.join,
+    "barrier": torch.distributed.barrier,
 }
+if "barrier" in names:
+    hvd.init_device_mesh(1, "cpu")
 used = {name: options[name] for name in names if name in options}
 for options in used.values():
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), **options)

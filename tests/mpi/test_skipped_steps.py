@@ -1,0 +1,71 @@
+"""A script may skip `step` on some ranks only, as FSDP scripts do when the norm of the gradient is not finite."""
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from linear_scripts import distribute, line
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+
+from hvd_gossip import torch as hvd
+
+from .test_sharded import OPTIMIZERS, batches, network, values
+
+pytestmark = pytest.mark.usefixtures("initialized", "process_group")
+FEW_BITS = "adaptive_groups:bits=auto,delay=true"
+
+
+def attempt(model, optimizer, skips):
+    optimizer.zero_grad()
+    model(torch.ones(4, dtype=torch.float64)).sum().backward()
+    optimizer.synchronize()
+    if not skips:
+        optimizer.step()
+
+
+@pytest.mark.parametrize("way", ["auto", FEW_BITS, "dpsgd", "local_sgd:period=4"])
+@pytest.mark.parametrize("skipped", [{0: [0]}, {1: [5]}, {0: [1, 2], 1: [3], 2: [4], 3: [4, 5]}], ids=str)
+def test_ranks_take_the_steps_that_they_have_skipped_before_they_meet(here, way, skipped):
+    model = line()
+    optimizer = distribute(torch.optim.SGD(model.parameters(), 1.0), way)
+    counts = [6 - len(skipped.get(rank, ())) for rank in range(here.size)]
+    for meeting in (1, 2):
+        for batch in range(6):
+            attempt(model, optimizer, batch in skipped.get(here.rank, ()))
+        hvd.merge(model)
+        assert optimizer.gossip.step_count == meeting * max(counts)
+        expected = -meeting * sum(counts) / here.size
+        assert model.weight.mean().item() == pytest.approx(expected, abs=0.1 if way == FEW_BITS else 1e-9)
+
+
+def test_a_rank_that_tries_another_batch_instead_takes_no_extra_step(here):
+    model = line()
+    optimizer = distribute(torch.optim.SGD(model.parameters(), 1.0), "auto")
+    for step in range(6):
+        if here.rank == step % 2:
+            attempt(model, optimizer, skips=True)
+        attempt(model, optimizer, skips=False)
+        with hvd.averaged(model):
+            assert model.weight.mean().item() == pytest.approx(-1 - step)
+    assert optimizer.gossip.step_count == 6
+
+
+@pytest.mark.ranks(4, reason="this needs two replicas of two shards")
+@pytest.mark.parametrize(("bad_step", "synchronizes"), [(2, True), (5, False)])
+def test_an_fsdp_loop_survives_a_nan_and_saves_its_checkpoint(here, folder, bad_step, synchronizes):
+    model = fully_shard(network(), mesh=hvd.init_device_mesh(2, "cpu")["shard"])
+    optimizer = hvd.DistributedOptimizer(OPTIMIZERS["adamw"](model.parameters()))
+    state = hvd.ReplicaState(model, optimizer)
+    for step in range(6):
+        x, y = (part[here.rank] for part in batches(step, here.size))
+        if (step, here.rank) == (bad_step, 3):
+            x[0, 0] = torch.nan
+        optimizer.zero_grad()
+        nn.functional.mse_loss(model(x), y).backward()
+        if synchronizes:
+            optimizer.synchronize()
+        if nn.utils.clip_grad_norm_(model.parameters(), 1.0).full_tensor().isfinite():
+            optimizer.step()
+    dcp.save({"state": state}, checkpoint_id=folder)
+    assert optimizer.gossip.step_count == 6
+    assert values(model).isfinite().all()

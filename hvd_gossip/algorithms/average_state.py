@@ -117,6 +117,6 @@ class StateAveragingMixer(DelegatingMixer):
     def _common_state(self) -> Buffers:
         """Return the optimizer's state tensors if all replicas hold the same ones, else nothing."""
         state = self._local.state_tensors()
-        key = torch.full(self._x[0].shape[:-1], float(state.key), dtype=torch.float64)
+        key = torch.full(self._x[0].shape[:-1], float(state.key), dtype=torch.float64, device="cpu")
         is_same = key == mean_scalar(self._mixer, key)
         return state.buffers if mean_scalar(self._mixer, is_same.double()) == 1 else ()

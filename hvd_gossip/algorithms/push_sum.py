@@ -109,7 +109,9 @@ class PushSum(Algorithm):
     def _push_stale(self, z: Buffers, weight: Tensor, mixer: Mixer, state: State) -> State:
         """Compute `z <- P_ii z + (what was pushed in the last step)`, and w alike."""
         share = require_neighborhood(mixer).self_weight()
-        kept = [b * to_device(torch.as_tensor(share, dtype=b.dtype), b.device) for b in (*z, weight)]
+        if not isinstance(share, Tensor):
+            share = torch.tensor(share, dtype=torch.float64, device="cpu")
+        kept = [b * to_device(share.to(b.dtype), b.device) for b in (*z, weight)]
         pushed = [-own for own in kept]
         average_later(mixer, Average(z), partial(add, pushed[:-1]))
         average_later(mixer, Average([weight]), partial(add, pushed[-1:]))

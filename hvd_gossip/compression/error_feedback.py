@@ -81,7 +81,7 @@ class ErrorFeedback:
     def _residual_for(self, x: Tensor) -> Tensor:
         """Return the residual, zeros before the first vector, after checking that x fits it."""
         dtype = accumulation_dtype(x.dtype)
-        residual = torch.zeros(len(x), dtype=dtype) if self.residual is None else self.residual
+        residual = torch.zeros(len(x), dtype=dtype, device="cpu") if self.residual is None else self.residual
         if (len(residual), residual.dtype) != (len(x), dtype):
             raise ValueError(
                 f"expected {len(residual)} entries to match the residual in {residual.dtype}, but got {len(x)} "

@@ -63,7 +63,9 @@ class LowRank(Compressor):
         q = torch.from_numpy(generator("low_rank", seed).standard_normal((columns, rank)))
         largest = float(torch.stack(torch.aminmax(x)).abs().max())
         if not math.isfinite(largest):
-            return as_bytes(torch.full(((rows + columns) * rank,), math.nan, dtype=accumulation_dtype(x.dtype)))
+            return as_bytes(
+                torch.full(((rows + columns) * rank,), math.nan, dtype=accumulation_dtype(x.dtype), device="cpu")
+            )
         matrix = pad(x, rows * columns).view(rows, columns)
         # Only the directions of the columns of M Q_0 matter. Without this division, their squares would overflow or
         # vanish near the ends of the dtype's range. Normal draws are below 16, so the quotients stay finite.

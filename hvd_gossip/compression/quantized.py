@@ -19,7 +19,7 @@ from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
 
 __all__ = ["Rounding", "Sign"]
 
-BITS = (torch.arange(256)[:, None] >> torch.arange(8)) % 2 == 1
+BITS = (torch.arange(256, device="cpu")[:, None] >> torch.arange(8, device="cpu")) % 2 == 1
 """The bits of each byte, lowest first: bool `[256, 8]`."""
 
 
@@ -83,7 +83,7 @@ class Sign(Compressor):
 
     def _encode(self, x: Tensor, seed: int) -> Tensor:
         payload, dtype = empty_bytes(self._nbytes(len(x), x.dtype)), accumulation_dtype(x.dtype)
-        payload[: dtype.itemsize] = as_bytes(torch.tensor([mean_magnitude(x)], dtype=dtype))
+        payload[: dtype.itemsize] = as_bytes(torch.tensor([mean_magnitude(x)], dtype=dtype, device="cpu"))
         payload[dtype.itemsize :] = torch.from_numpy(np.packbits((x >= 0).numpy(), bitorder="little"))
         return payload
 

@@ -230,7 +230,8 @@ class FlatGradients:
                 self._put(self._views[i], gradient)
             # A replica that skips a parameter steps with the others' mean gradient, unless none has one.
             flags = [(g is not None, g is not None and g.is_sparse) for g in gradients]
-            buffer[length:] = accelerator.to_device(torch.tensor(flags, dtype=buffer.dtype).flatten(), buffer.device)
+            values = torch.tensor(flags, dtype=buffer.dtype, device="cpu")
+            buffer[length:] = accelerator.to_device(values.flatten(), buffer.device)
             self._own_flags.append(flags)
         return self.buffers
 

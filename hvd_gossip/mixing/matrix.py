@@ -262,7 +262,7 @@ def weights_matrix(topology: Topology, device: torch.device, dtype: torch.dtype)
     """Return W by rows: as torch's matrix, or as scipy's for a CPU without MKL."""
     matrix = topology.matrix()
     if device.type == "cpu" and not torch.backends.mkl.is_available():
-        return matrix.astype(torch.empty(0, dtype=dtype.to_real()).numpy().dtype)
+        return matrix.astype(torch.empty(0, dtype=dtype.to_real(), device="cpu").numpy().dtype)
     return coordinate_matrix(topology).to(device, dtype) if device.type != "cpu" else csr_matrix(matrix).to(dtype)
 
 
@@ -272,7 +272,7 @@ def csr_matrix(matrix: sp.csr_array) -> Tensor:
     with warnings.catch_warnings():
         # torch warns once that this layout may still change.
         warnings.simplefilter("ignore", UserWarning)
-        return torch.sparse_csr_tensor(starts, columns, weights, matrix.shape)
+        return torch.sparse_csr_tensor(starts, columns, weights, matrix.shape, device="cpu")
 
 
 def coordinate_matrix(topology: Topology) -> Tensor:
@@ -281,7 +281,7 @@ def coordinate_matrix(topology: Topology) -> Tensor:
     indices = torch.from_numpy(np.stack(matrix.coords).astype(np.int64))
     weights = torch.from_numpy(matrix.data)
     # The columns of a row need not be sorted, as those of a transposed matrix are not.
-    return torch.sparse_coo_tensor(indices, weights, matrix.shape, check_invariants=True).coalesce()
+    return torch.sparse_coo_tensor(indices, weights, matrix.shape, check_invariants=True, device="cpu").coalesce()
 
 
 class GroupedMixer(Mixer):

@@ -72,7 +72,7 @@ def as_rows(members: list[int]) -> Rows:
     """Return ascending indices as a slice where they follow each other, else as a tensor."""
     if members[-1] - members[0] + 1 == len(members):
         return slice(members[0], members[-1] + 1)
-    return torch.tensor(members)
+    return torch.tensor(members, device="cpu")
 
 
 def stack_batches(batches: Sequence[Batch | None]) -> Batch:

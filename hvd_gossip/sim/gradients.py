@@ -57,7 +57,7 @@ class Gradients:
     def _allocate(self) -> None:
         self.values = self.stack.allocate()
         self.views = self.stack.views(self.values)
-        self.present = torch.zeros(self.stack.n, len(self.views), dtype=torch.bool)
+        self.present = torch.zeros(self.stack.n, len(self.views), dtype=torch.bool, device="cpu")
 
     def keep(self, rows: Sequence[int]) -> None:
         """Go on with some of the replicas, which `stack` holds already."""

@@ -65,7 +65,7 @@ class Stack:
         self.n = len(rows)
         self.buffers = [buffer[rows] for buffer in self.buffers]
         self.parameters = dict(zip(self.parameters, self.views(self.buffers), strict=True))
-        self.module_buffers = self.module_buffers_of(torch.tensor(rows))
+        self.module_buffers = self.module_buffers_of(torch.tensor(rows, device="cpu"))
 
     def allocate(self) -> list[Tensor]:
         """Return zero-filled buffers with the same layout as the parameter buffers."""

@@ -138,7 +138,7 @@ class GossipOptimizer(torch.optim.Optimizer):
         # A rank that has joined steps without an optional closure, and would not take part in the mean of the loss.
         if loss is None or not self.gossip.shares_gradients or not needs_closure(self):
             return loss
-        mean = torch.as_tensor(loss).detach().clone()
+        mean = torch.as_tensor(loss, device=getattr(loss, "device", "cpu")).detach().clone()
         self.gossip.mixer.allreduce_mean([mean.view(-1)])
         return mean * self.gossip.mixer.size if is_own and self.op is Sum else mean
 

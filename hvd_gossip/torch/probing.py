@@ -76,7 +76,8 @@ def mean_gradient(model: nn.Module, loss: Loss | None) -> Tensor:
     with torch.no_grad():
         pairs = zip(parameters, gradients, strict=True)
         vectors = [as_vector(p if g is None else g) * (g is not None) for p, g in pairs]
-        return allreduce.mean_(world.current(), torch.cat([torch.zeros(0, dtype=torch.float64), *vectors]))
+        empty = torch.zeros(0, dtype=torch.float64, device="cpu")
+        return allreduce.mean_(world.current(), torch.cat([empty, *vectors]))
 
 
 def as_vector(value: Tensor) -> Tensor:

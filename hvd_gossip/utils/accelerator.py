@@ -128,7 +128,7 @@ def handed_over(function: Callable[..., T], tensors: Sequence[Tensor]) -> Callab
 
 def host_memory(like: Tensor) -> Tensor:
     """Return a vector in main memory for the values of a tensor; page-locked for a GPU, which then copies directly."""
-    return torch.empty(like.numel(), dtype=like.dtype, pin_memory=like.is_cuda)
+    return torch.empty(like.numel(), dtype=like.dtype, pin_memory=like.is_cuda, device="cpu")
 
 
 def to_device(tensor: Tensor, device: torch.device) -> Tensor:

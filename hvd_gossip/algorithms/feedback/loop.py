@@ -536,7 +536,10 @@ class Feedback:
             "gains": asdict(self.gains),
             "clipping": asdict(self.clipping),
             "controller": self.controller.state_dict() if self.controller else None,
-            "pending": [{**taken._asdict(), "values": torch.tensor(mean.contribution())} for taken, mean in pending],
+            "pending": [
+                {**taken._asdict(), "values": torch.tensor(mean.contribution(), device="cpu")}
+                for taken, mean in pending
+            ],
             "squares": self._second_moments.state_dict(),
             "anchor": self.anchor.state_dict(),
             "partial": {"number": self._started, "measurement": measurement, "samples": dict(self._samples)},

@@ -69,7 +69,7 @@ def allreduce(comm: Intracomm, tensor: Tensor, reduction: Reduction) -> Tensor:
 def allreduce_zeros(kinds: Sequence[tuple[torch.Size, torch.dtype]], reduction: Reduction, comm: Intracomm) -> None:
     """Take part in `allreduce` with zeros, for a rank that has no tensors of these shapes and dtypes."""
     for shape, dtype in kinds:
-        allreduce(comm, torch.zeros(shape, dtype=dtype), reduction)
+        allreduce(comm, torch.zeros(shape, dtype=dtype, device="cpu"), reduction)
 
 
 def reducescatter(comm: Intracomm, tensor: Tensor, reduction: Reduction) -> Tensor:
@@ -226,6 +226,6 @@ def broadcast_buffer(comm: Intracomm, data: bytes, root: int) -> bytes:
     """Return the bytes of a rank; the others need not know how many they are."""
     length = comm.bcast(len(data), root=root)
     values = torch.frombuffer(bytearray(data), dtype=torch.uint8) if comm.Get_rank() == root else None
-    values = torch.empty(length, dtype=torch.uint8) if values is None else values
+    values = torch.empty(length, dtype=torch.uint8, device="cpu") if values is None else values
     broadcast_bytes(comm, mpi_buffer(values), root)
     return values.numpy().tobytes()

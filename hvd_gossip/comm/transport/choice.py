@@ -150,7 +150,9 @@ class TransportChoice:
             return reason
         try:
             if self._world.size > 1:
-                self.group = TorchGroup(self._world, backend, buffers[0] if backend == "nccl" else torch.empty(0))
+                self.group = TorchGroup(
+                    self._world, backend, buffers[0] if backend == "nccl" else torch.empty(0, device="cpu")
+                )
         except RuntimeError as error:
             if not getattr(error, "is_collective", False):
                 raise

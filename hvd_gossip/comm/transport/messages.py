@@ -215,7 +215,7 @@ class CompressedAverage:
     def receive(self, graph: Neighbors, row: Row, payload: Tensor) -> list[Tensor]:
         """Return the payload of every in-neighbor."""
         chunks = split(payload, self.chunk_bytes)
-        payloads = list(torch.empty(len(row.sources), len(payload), dtype=torch.uint8))
+        payloads = list(torch.empty(len(row.sources), len(payload), dtype=torch.uint8, device="cpu"))
         for index, received in enumerate(self._backend.stream(graph, chunks, torch.uint8)):
             for whole, part in zip(payloads, received, strict=True):
                 whole[index * self.chunk_bytes :][: len(part)] = part

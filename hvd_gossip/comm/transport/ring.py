@@ -58,7 +58,7 @@ class Ring:
     def padded(self, values: Tensor, dtype: torch.dtype) -> Tensor:
         """Return a copy of a real vector in the shape of `slices`, filled up with zeros."""
         count = self._count(len(values), dtype)
-        slices = torch.empty(self._size, count, -(-len(values) // (self._size * count)), dtype=dtype)
+        slices = torch.empty(self._size, count, -(-len(values) // (self._size * count)), dtype=dtype, device="cpu")
         slices.view(-1)[: len(values)], slices.view(-1)[len(values) :] = values, 0
         return slices
 

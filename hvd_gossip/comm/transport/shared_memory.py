@@ -59,7 +59,9 @@ class Segment:
 
 def view(memory: mmap.mmap, dtype: torch.dtype, length: int, offset: int) -> Tensor:
     """Return a vector in mapped memory."""
-    return torch.frombuffer(memory, dtype=dtype, count=length, offset=offset) if length else torch.empty(0, dtype=dtype)
+    if not length:
+        return torch.empty(0, dtype=dtype, device="cpu")
+    return torch.frombuffer(memory, dtype=dtype, count=length, offset=offset)
 
 
 def paged_bytes(dtype: torch.dtype, length: int) -> int:

@@ -68,7 +68,8 @@ class _Allgather(torch.autograd.Function):
 def own_rows(gathered: Sequence[Tensor], shapes: Sequence[torch.Size], process_set: ProcessSet) -> list[Tensor]:
     """Return this rank's rows of what has been gathered, in the shapes that it has sent."""
     lengths = [shape[0] if shape else 1 for shape in shapes]
-    all_lengths = run(process_set, GROUPED, None, lambda: plan_allgather(GROUPED, [torch.tensor([lengths])]))[0]
+    own_lengths = torch.tensor([lengths], device="cpu")
+    all_lengths = run(process_set, GROUPED, None, lambda: plan_allgather(GROUPED, [own_lengths]))[0]
     starts = all_lengths[: process_set.rank()].sum(0).tolist()
     parts = zip(gathered, starts, lengths, shapes, strict=True)
     return [rows.narrow(0, start, length).reshape(shape) for rows, start, length, shape in parts]
@@ -165,6 +166,6 @@ def sparse_allreduce_async(
     def wait() -> Tensor:
         indices, values = synchronize(handle)
         values = values if divisor == 1 else values / divisor
-        return torch.sparse_coo_tensor(indices.t(), values, tensor.shape, check_invariants=False)
+        return torch.sparse_coo_tensor(indices.t(), values, tensor.shape, check_invariants=False, device=values.device)
 
     return wait

@@ -89,7 +89,7 @@ def allgather_object(obj: Any, name: str | None = None, process_set: ProcessSet 
 
     def prepare() -> Plan:
         data = torch.frombuffer(bytearray(dump(obj)), dtype=torch.uint8)
-        return plan_allgather("allgather_object", [data, torch.tensor([len(data)])])
+        return plan_allgather("allgather_object", [data, torch.tensor([len(data)], device="cpu")])
 
     gathered: Tensor
     gathered, lengths = run(process_set, "allgather_object", name, prepare)

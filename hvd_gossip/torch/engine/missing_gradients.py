@@ -72,4 +72,4 @@ def sparse_zeros(parameter: Tensor) -> Tensor:
     """Return the sparse gradient of an embedding of which no row was used."""
     indices = parameter.new_empty(1, 0, dtype=torch.int64)
     values = parameter.new_empty(0, *parameter.shape[1:])
-    return torch.sparse_coo_tensor(indices, values, parameter.shape, check_invariants=False)
+    return torch.sparse_coo_tensor(indices, values, parameter.shape, check_invariants=False, device=values.device)

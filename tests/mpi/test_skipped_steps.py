@@ -66,6 +66,7 @@ def test_an_fsdp_loop_survives_a_nan_and_saves_its_checkpoint(here, folder, bad_
             optimizer.synchronize()
         if nn.utils.clip_grad_norm_(model.parameters(), 1.0).full_tensor().isfinite():
             optimizer.step()
-    dcp.save({"state": state}, checkpoint_id=folder)
+    # Scripts create this object at their start, or for each checkpoint.
+    dcp.save({"state": state if synchronizes else hvd.ReplicaState(model, optimizer)}, checkpoint_id=folder)
     assert optimizer.gossip.step_count == 6
     assert values(model).isfinite().all()

@@ -31,6 +31,8 @@ class ReplicaState:
     number of replicas or shards than the one that saved the checkpoint, all replicas start from the mean of the saved
     models and optimizer states.
 
+    All ranks create this object together.
+
     Args:
         model: The model.
         optimizers: Its optimizer, or several of them.
@@ -45,7 +47,8 @@ class ReplicaState:
         self._optimizers = [optimizers] if isinstance(optimizers, torch.optim.Optimizer) else list(optimizers)
         ranks = world.current()
         reshard(model)
-        sharding = find_sharding(ranks, model.parameters())
+        with taking_skipped_steps():
+            sharding = find_sharding(ranks, model.parameters())
         replica = sharding.replicas[ranks.rank] if sharding else ranks.rank
         count = sharding.peers.size if sharding else ranks.size
         self._replica_key = f"replica_{replica}_of_{count}"

@@ -35,7 +35,7 @@ LOOSE_WORDS = {
     **dict.fromkeys(("devel", "development", "devset", "devtest", "valset", "validset"), VALIDATION),
     **dict.fromkeys(("eval", "evaluation", "evalset", "heldout", "holdout", "testset", "coretest", "tst"), TEST),
 }
-"""The words that count if `WORDS` do not give both a training set and a test set."""
+"""The words that count if `WORDS` do not give both a training set and another split."""
 NEUTRAL_WORDS = frozenset((
     "txt", "text", "md", "json", "jsonl", "ndjson", "tokens", "raw", "gz", "bz", "xz", "lzma",
     "of", "part", "shard", "set", "split", "data",
@@ -117,7 +117,7 @@ def name_splits(paths: Sequence[Path], has_test: bool = False) -> dict[Path, str
     """Return the split of each relative path, or None. The outermost folder or file that names a split decides.
 
     A name with further words counts beside its counterpart, as wiki.test.raw does beside wiki.train.raw. If that gives
-    no training set or no test set, all such names count, provided that they cover most paths or one of them is `train`.
+    no training set or nothing else, all such names count, provided that they cover most paths or one of them is `train`.
 
     Args:
         paths: files or folders.
@@ -133,7 +133,8 @@ def name_splits(paths: Sequence[Path], has_test: bool = False) -> dict[Path, str
     # A folder that holds everything, such as training_data, does not tell its contents apart.
     start = shared_depth(paths)
     strict = splits_with_counterparts({path: list(names_in(path, start, WORDS)) for path in paths})
-    if {TRAIN, TEST} <= set(strict.values()) and not has_test:
+    # Other names are then skipped with a warning. Stored runs rely on this choice, which trains on no test data.
+    if TRAIN in strict.values() and {TEST, VALIDATION} & set(strict.values()) and not has_test:
         return strict
     names = {path: name for path in paths if (name := next(names_in(path, start), None))}
     splits = {name.split for name in names.values()}

@@ -95,7 +95,7 @@ def test_a_folder_without_pairs_is_explained(tmp_path, names, message):
         ("TEST/DR1/MDAB0/1 TRAIN/DR1/FCJF0/1 TRAIN/DR2/FAEM0/1", "TEST"),
         ("dev/1 train/1", "dev"),
         ("dev/1 test/1 train/1", "test | dev"),
-        ("dev/1 eval/1 train/1", "eval | dev"),
+        ("dev/1 eval/1 train/1", "dev eval"),
         ("test/1 z/1", "test"),
         ("test-other/1 train-clean-100/1 train-clean-360/1", "test-other"),
         ("core_test/1 train/1", "core_test"),

@@ -90,6 +90,34 @@ def split_constants(ranks: World, tensors: Mapping[str, Tensor]) -> tuple[list[T
 
 
 @torch.no_grad()
+def replace_corrupt_buffers(ranks: World, model: nn.Module) -> None:
+    """Give ranks on which a buffer is not finite the mean of the other ranks, so that it does not spoil the average.
+
+    A bad batch corrupts BatchNorm's statistics in the forward pass, even if the script then skips its gradient.
+    """
+    tensors = named_averageable(model).items()
+    buffers = {name: unexpanded(t) for name, t in tensors if not (isinstance(t, nn.Parameter) or is_sharded(t))}
+    if not buffers:
+        return
+    are_corrupt = [not bool(buffer.isfinite().all()) for buffer in buffers.values()]
+    counts = ranks.allreduce_sum(are_corrupt, "compare its buffers")
+    replaced = []
+    for (name, buffer), is_corrupt, count in zip(buffers.items(), are_corrupt, counts, strict=True):
+        if 0 < count < ranks.size:
+            own = torch.zeros_like(buffer) if is_corrupt else buffer / (ranks.size - count)
+            mean = allreduce.sum_(ranks, own)
+            if is_corrupt:
+                buffer.copy_(mean)
+                replaced.append(name)
+    if replaced:
+        warn_user(
+            f"rank {ranks.rank}: the buffer {replaced[0]!r} is not finite, so the average leaves it out. Check this "
+            "rank's data.",
+            RuntimeWarning,
+        )
+
+
+@torch.no_grad()
 def take_means(ranks: World, parts: Parts, kept: Mapping[tuple[int, str, int], Tensor]) -> None:
     """Replace a model's tensors by their means, and likewise the weights that its optimizers keep.
 
@@ -198,6 +226,7 @@ def temporary_mean(
     own = [tensor.clone() for tensor in changed]
     checksums: list[int] = []
     try:
+        replace_corrupt_buffers(ranks, model)
         take_means(ranks, parts, kept)
         with parameters_restored():
             batch_norm.recalibrate(model, batches)
@@ -288,6 +317,7 @@ def merge(model: nn.Module, batches: Iterable[Tensor] | None = None) -> nn.Modul
     """
     ranks = world.current()
     check_averageable(model, "hvd.merge")
+    replace_corrupt_buffers(ranks, model)
     parts, _ = split_model(ranks, model)
     with ExitStack() as stack:
         for peers, tensors in parts.items():

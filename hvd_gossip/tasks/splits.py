@@ -117,7 +117,7 @@ def name_splits(paths: Sequence[Path], has_test: bool = False) -> dict[Path, str
     """Return the split of each relative path, or None. The outermost folder or file that names a split decides.
 
     A name with further words counts beside its counterpart, as wiki.test.raw does beside wiki.train.raw. If that gives
-    no training set or nothing else, all such names count, provided that they cover most paths or one of them is `train`.
+    no training set or nothing else, all such names count, provided that they cover most paths or one is `train`.
 
     Args:
         paths: files or folders.
@@ -215,7 +215,8 @@ def select(folder: Path, paths: Sequence[Path], patterns: Sequence[str]) -> set[
         parts = relative_parts(folder, pattern)
         found = [place for place in places if ends_with(place, parts)]
         if not found:
-            examples = ", ".join(sorted({path.parts[0] for path in paths})[:5])
+            depth = shared_depth(paths) + 1
+            examples = ", ".join(sorted({str(Path(*path.parts[:depth])) for path in paths})[:5])
             raise ValueError(
                 f"--data.test {pattern} matches no data in {folder}. Name a folder or file in it, such as {examples}."
             )

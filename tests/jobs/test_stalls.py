@@ -76,7 +76,7 @@ def test_ranks_in_different_operations_end_the_job(run, n, pair):
         rf"and rank \1 is waiting for rank 0 {re.escape(second)}.*; the job"
     )
     assert re.search(pattern, lines[0]), lines[0]
-    assert ("still call optimizer.step()" in lines[0]) == ("step" in pair or "average" in pair)
+    assert "still call optimizer.step()" in lines[0]
 
 
 @pytest.mark.sampled(2, shift=1)

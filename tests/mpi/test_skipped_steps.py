@@ -25,7 +25,7 @@ def attempt(model, optimizer, skips):
 
 @pytest.mark.parametrize("way", ["auto", FEW_BITS, "dpsgd", "local_sgd:period=4"])
 @pytest.mark.parametrize("skipped", [{0: [0]}, {1: [5]}, {0: [1, 2], 1: [3], 2: [4], 3: [4, 5]}], ids=str)
-def test_ranks_take_the_steps_that_they_have_skipped_before_they_meet(here, way, skipped):
+def test_ranks_take_the_steps_that_they_have_skipped_before_they_meet(here, recwarn, way, skipped):
     model = line()
     optimizer = distribute(torch.optim.SGD(model.parameters(), 1.0), way)
     counts = [6 - len(skipped.get(rank, ())) for rank in range(here.size)]
@@ -36,6 +36,7 @@ def test_ranks_take_the_steps_that_they_have_skipped_before_they_meet(here, way,
         assert optimizer.gossip.step_count == meeting * max(counts)
         expected = -meeting * sum(counts) / here.size
         assert model.weight.mean().item() == pytest.approx(expected, abs=0.1 if way == FEW_BITS else 1e-9)
+    assert any("has skipped" in str(warning.message) for warning in recwarn) == (counts[here.rank] < max(counts))
 
 
 def test_a_rank_that_tries_another_batch_instead_takes_no_extra_step(here):
@@ -50,6 +51,18 @@ def test_a_rank_that_tries_another_batch_instead_takes_no_extra_step(here):
     assert optimizer.gossip.step_count == 6
 
 
+@pytest.mark.ranks(2, 4, reason="one rank has to stay healthy")
+def test_statistics_that_a_bad_batch_has_corrupted_are_left_out_of_the_average(here, recwarn):
+    model = nn.BatchNorm1d(1, momentum=1.0)
+    model(torch.full((2, 1), float(here.rank) if here.rank else torch.nan))
+    with hvd.averaged(model):
+        assert model.running_mean.item() == pytest.approx(here.size / 2)
+    assert model.running_mean.isnan().item() == (here.rank == 0)
+    assert hvd.merge(model).running_mean.item() == pytest.approx(here.size / 2)
+    assert any("'running_mean' is not finite" in str(warning.message) for warning in recwarn) == (here.rank == 0)
+
+
+@pytest.mark.filterwarnings("ignore:rank . has skipped")
 @pytest.mark.ranks(4, reason="this needs two replicas of two shards")
 @pytest.mark.parametrize(("bad_step", "synchronizes"), [(2, True), (5, False)])
 def test_an_fsdp_loop_survives_a_nan_and_saves_its_checkpoint(here, folder, bad_step, synchronizes):

@@ -25,9 +25,10 @@ from hvd_gossip.comm.collectives.coordinator import Coordinator
 from hvd_gossip.comm.collectives.step_requests import StepRequests, steps_in_order
 from hvd_gossip.comm.runtime import stall, world
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
-from hvd_gossip.comm.runtime.stall import StallContext
+from hvd_gossip.comm.runtime.stall import SKIPPING, StallContext
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod
+from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [
     "Steps",
@@ -102,7 +103,8 @@ def taking_skipped_steps() -> Iterator[None]:
     if requests is None:
         yield
         return
-    requests.forget_untaken({number: steps.step_count for number, steps in living_optimizers().items()})
+    counts = step_counts()
+    requests.forget_untaken(counts)
     if has_skipped_steps():
         requests.announce_join()
         TO_MEET.wait(lambda: requests.serve_until_final(take_skipped_steps) or not has_skipped_steps())
@@ -114,11 +116,21 @@ def taking_skipped_steps() -> Iterator[None]:
         requests.leave_meeting()
         raise
     requests.end_phase(forgets_steps=False)
+    if any(count > counts[number] for number, count in step_counts().items()):
+        warn_user(
+            f"rank {world.current().rank} has skipped optimizer.step() while other ranks have not, and has now taken "
+            "those steps without gradients. A learning rate scheduler that was skipped too is still behind." + SKIPPING,
+            RuntimeWarning,
+        )
 
 
 def living_optimizers() -> dict[int, Steps]:
     found = [steps() for steps in _optimizers] if _world is world.current() else []
     return {number: steps for number, steps in enumerate(found) if steps}
+
+
+def step_counts() -> dict[int, int]:
+    return {number: steps.step_count for number, steps in living_optimizers().items()}
 
 
 def has_skipped_steps() -> bool:

@@ -15,7 +15,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from hvd_gossip.comm.runtime.stall import advice_for
+from hvd_gossip.comm.runtime.stall import SKIPPING
 
 __all__ = ["Statement", "explain", "find_deadlock"]
 
@@ -149,18 +149,17 @@ def explain(statements: Mapping[int, Statement], rank: int, missing: int) -> str
     """Return a line about a wait that cannot end."""
     first = statements[rank]
     second = statements[missing]
-    advice = advice_for(first.where + second.where)
     if second.operation is None:
         return (
             f"Rank {missing} has exited, but rank {rank} is waiting for rank {missing} {shorten(first.where)}; the job "
             "ends. All ranks must call each operation the same number of times. A rank that runs out of data must "
-            f"call hvd.join().{advice}"
+            f"call hvd.join().{SKIPPING}"
         )
     awaited = next(other for other in (rank, *find_stuck(statements)) if waits_for(statements, missing, other))
     return (
         f"Deadlock between different operations: rank {rank} is waiting for rank {missing} {shorten(first.where)}, and "
         f"rank {missing} is waiting for rank {awaited} {shorten(second.where)}; the job ends. All ranks must call the "
-        f"same operations in the same order.{advice}"
+        f"same operations in the same order.{SKIPPING}"
     )
 
 

@@ -28,7 +28,6 @@ __all__ = [
     "StallContext",
     "StallReporter",
     "Waiting",
-    "advice_for",
     "describe",
     "limited",
     "monitor",
@@ -61,7 +60,7 @@ SHOWN_RANKS = 8
 """The most ranks that a message names."""
 SKIPPING = (
     " To skip a batch on some ranks only, call optimizer.synchronize() and optimizer.zero_grad(), and then still call "
-    "optimizer.step()."
+    "optimizer.step() and run the rest of the loop."
 )
 
 
@@ -211,8 +210,8 @@ def report(waited: float, missing: str) -> None:
     text = (
         f"rank {job.comm().Get_rank()} has waited {waited:.0f} s for {missing}. Check that all ranks take the same "
         "number of steps and train the same parameters, and that none has exited without calling hvd.join()."
-        f"{advice_for(missing)}"
     )
+    text += SKIPPING
     if waited <= STALL_SHUTDOWN_TIME_SECONDS:
         logger.warning(text, extra=with_prefix(""))
         return
@@ -220,11 +219,6 @@ def report(waited: float, missing: str) -> None:
     # Other ranks wait too, and get a moment for their own reports.
     time.sleep(1.0)
     shutdown.abort(1)
-
-
-def advice_for(operations: str) -> str:
-    """Return a sentence to append to a report about these operations, or nothing."""
-    return SKIPPING if "optimizer.step" in operations else ""
 
 
 class Waiting(NamedTuple):

@@ -42,21 +42,30 @@ class Supervisor:
     def __init__(self) -> None:
         self.signal: int | None = None
         self._process: subprocess.Popen[bytes] | None = None
+        self._early_signals: list[int] = []
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
             signal.signal(number, self._hand_on)
 
     def _hand_on(self, number: int, frame: FrameType | None) -> None:
         self.signal = number
         # A terminal sends an interrupt to the launcher too.
-        if self._process and number != signal.SIGINT:
+        if number == signal.SIGINT:
+            return
+        if self._process:
             self._process.send_signal(number)
+        else:
+            self._early_signals.append(number)
 
     def run(self, words: Sequence[str]) -> int:
         """Run a command, unless a signal has come before, and return its exit status as a shell does."""
+        self._process = None
         if self.signal:
             return EXIT_STATUS
         with writable_temporary_folder():
             self._process = subprocess.Popen(words)
+        # The command already runs before `Popen` returns.
+        for number in self._early_signals:
+            self._process.send_signal(number)
         status = self._process.wait()
         return status if status >= 0 else 128 - status
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import signal
 import subprocess
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from hypothesis import given, settings, strategies as st
 from hvd_gossip.cli import main as cli, remote
 from hvd_gossip.cli.commands import COMMANDS, SINGLE_PROCESS_COMMANDS
 from hvd_gossip.cli.launch import KEEP_REPLACEMENTS, LAUNCHERS, RANK_COMMANDS, Ranks, command_line, start
+from hvd_gossip.cli.restarts import Supervisor
 from hvd_gossip.comm.runtime.launcher import FORWARDED, RANK, SIZE
 from hvd_gossip.utils.compiled import load_library
 
@@ -233,6 +235,18 @@ def test_ranks_start_again_unless_the_user_or_a_signal_ended_them(
     environment = {**os.environ, "PATH": f"{tmp_path}{os.pathsep}{os.environ['PATH']}"}
     done = subprocess.run(words, env=environment, capture_output=True, text=True, timeout=60, check=False)
     assert (done.stdout.count("go"), done.returncode) == (starts, status), done.stderr
+
+
+def test_a_signal_that_arrives_while_the_command_starts_reaches_it(monkeypatch):
+    def start(words, popen=subprocess.Popen):
+        process = popen(words)
+        supervisor._hand_on(signal.SIGTERM, None)
+        return process
+
+    monkeypatch.setattr(signal, "signal", lambda number, handler: None)
+    monkeypatch.setattr(subprocess, "Popen", start)
+    supervisor = Supervisor()
+    assert supervisor.run(["sleep", "5"]) == 128 + signal.SIGTERM
 
 
 @pytest.mark.parametrize(

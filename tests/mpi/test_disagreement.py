@@ -197,7 +197,7 @@ def test_who_waits_too_is_not_named(here):
         time.sleep(0.01)
     if here.size > 1 and not last(here):
         assert waiting_for.describe(None) == expected
-    assert waiting_for.describe(0) == "rank 0 to come"
+    assert waiting_for.describe(3) == "rank 3 to come"
     here.comm.Barrier()
 
 

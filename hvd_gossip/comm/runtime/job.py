@@ -135,10 +135,16 @@ def join(others: Intercomm, number: int) -> None:
 
 
 def translate(source: Intracomm, ranks: Sequence[int], target: Intracomm | None = None) -> list[int]:
-    """Return the numbers that ranks of one communicator have in another one, by default in the whole job."""
+    """Return the numbers that ranks of one communicator have in another one, by default in the whole job.
+
+    The result is `MPI.UNDEFINED` for a rank that is not in both.
+    """
     groups = source.Get_group(), (comm() if target is None else target).Get_group()
     try:
-        return list(groups[0].Translate_ranks(list(ranks), groups[1]))
+        # Open MPI crashes on a rank that does not exist.
+        known = [rank for rank in ranks if rank < groups[0].Get_size()]
+        numbers = dict(zip(known, groups[0].Translate_ranks(known, groups[1]), strict=True))
+        return [numbers.get(rank, MPI.UNDEFINED) for rank in ranks]
     finally:
         for group in groups:
             group.Free()

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
-from hvd_gossip.comm.runtime import communicators, job, process, shutdown, tree
+from hvd_gossip.comm.runtime import communicators, job, mpi as MPI, process, shutdown, tree
 from hvd_gossip.compat.spellings import read_variable
 from hvd_gossip.utils.logs import get_logger, with_prefix
 from hvd_gossip.utils.profiling import is_profiling, profiled
@@ -347,7 +347,10 @@ class StallReporter:
         if not missing and ranks is None:
             return "another rank"
         # Where all have announced, one of them waits for a rank further away.
-        shown = job.translate(self.comm, missing or ranks or ())
+        own = missing or ranks or ()
+        # A dead rank that has been replaced is no longer part of the job.
+        pairs = zip(own, job.translate(self.comm, own), strict=True)
+        shown = [rank if number == MPI.UNDEFINED else number for rank, number in pairs]
         if len(shown) == 1:
             return f"rank {shown[0]}"
         return f"ranks {rank_list(shown)}" if missing else f"one of ranks {rank_list(shown)}, which are also waiting,"

@@ -83,6 +83,7 @@ def test_image_classification(example):
     assert torch.load("runs/image_classification.pt", weights_only=True)
 
 
+@pytest.mark.exhaustive
 def test_language_model(example):
     bits = numbers(example("language_model"), "# bits for each byte")
     assert bits[-1] < min(bits[0], bits_without_context())
@@ -109,6 +110,7 @@ def test_sharded_language_model(example):
         assert 0 < (new - old).abs().max() < 0.01
 
 
+@pytest.mark.exhaustive
 def test_gan(example):
     text = example("gan")
     generated, random = (numbers(text, pattern)[0] for pattern in ("image: #", "pixels: #"))
@@ -116,10 +118,12 @@ def test_gan(example):
     assert numbers(text, "show # different digits")[0] > 2
 
 
+@pytest.mark.exhaustive
 def test_lightning_trainer(example):
     assert numbers(example("lightning_trainer", "lightning"), "averaged model: #%")[0] > 85
 
 
+@pytest.mark.exhaustive
 def test_transformers_trainer(example):
     text = example("transformers_trainer", "transformers", "accelerate")
     assert numbers(text, "# bits for each byte")[0] < bits_without_context()

@@ -71,6 +71,7 @@ def test_the_files_of_a_job_that_was_killed_are_gone(run):
         time.sleep(0.01)
 
 
+@pytest.mark.exhaustive
 def test_bench_measures_what_was_asked_for(cli, tmp_path):
     json_file, plot = tmp_path / "times.json", tmp_path / "times.png"
     job = cli(

@@ -159,6 +159,7 @@ def test_a_run_goes_on_without_a_host_that_has_died(python, tmp_path):
     assert len(replicas) == 5 and replicas[0] == 4 and replicas[-1] == 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not Path(FASHION).exists(), reason="Debian's package dataset-fashion-mnist is not installed")
 def test_the_default_learns_fashion_mnist_on_four_hosts_after_a_rank_is_killed(python, tmp_path):
     train = [*python, shutil.which("hvd-gossip"), "train", "--task", "fashion_mnist", "--data.folder", FASHION]

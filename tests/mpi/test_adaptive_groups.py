@@ -112,6 +112,7 @@ def test_16_bits_give_nearly_the_same_model(shared, monkeypatch):
     torch.testing.assert_close(rounded, exact, rtol=0, atol=0.05)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("method", ["auto", TIGHT, "gradient_tracking:gain=true"])
 @pytest.mark.parametrize("stop", [0, 1, 15])
 def test_a_resumed_script_is_equal_bit_for_bit(method, stop):

@@ -75,6 +75,7 @@ def test_averages_are_delayed_by_default_only_between_nodes_with_few_bits_or_ove
     assert ("one step late" in caplog.text) == (script.gossip.may_delay and hvd.rank() == 0)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("stop", [1, 15, 22, 23, 50])
 def test_a_resumed_script_is_equal_bit_for_bit(stop):
     first = overlapped()

@@ -126,6 +126,7 @@ def test_an_epsilon_above_the_gradients_makes_adam_linear_and_the_gain_one():
     assert sim.feedback.gain < 1.01
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("method", ["auto", "adaptive_groups:tolerance=1,max_period=4", "local_sgd:gain=true"])
 @pytest.mark.parametrize("stop", [0, 1, 17, 261])
 def test_a_resumed_simulation_is_equal_bit_for_bit(method, stop):

@@ -89,14 +89,19 @@ def split_constants(ranks: World, tensors: Mapping[str, Tensor]) -> tuple[list[T
     return different, constants
 
 
+def may_hold_statistics(tensor: Tensor) -> bool:
+    """Return whether a tensor is an ordinary buffer. PyTorch has no `isfinite` for sparse and some 8-bit ones."""
+    is_plain = tensor.layout == torch.strided and tensor.itemsize > 1 and not is_sharded(tensor)
+    return is_plain and not isinstance(tensor, nn.Parameter)
+
+
 @torch.no_grad()
 def replace_corrupt_buffers(ranks: World, model: nn.Module) -> None:
     """Give ranks on which a buffer is not finite the mean of the other ranks, so that it does not spoil the average.
 
     A bad batch corrupts BatchNorm's statistics in the forward pass, even if the script then skips its gradient.
     """
-    tensors = named_averageable(model).items()
-    buffers = {name: unexpanded(t) for name, t in tensors if not (isinstance(t, nn.Parameter) or is_sharded(t))}
+    buffers = {name: unexpanded(t) for name, t in named_averageable(model).items() if may_hold_statistics(t)}
     if not buffers:
         return
     are_corrupt = [not bool(buffer.isfinite().all()) for buffer in buffers.values()]

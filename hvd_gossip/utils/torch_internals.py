@@ -59,6 +59,7 @@ __all__ = [
     "is_in_transform",
     "is_saving_collectively",
     "local_tensor",
+    "main_frame",
     "make_subclass",
     "mark_as_constant",
     "mark_step_as_called",
@@ -172,10 +173,15 @@ def is_in_backward() -> bool:
     return torch._C._current_graph_task_id() >= 0
 
 
+def main_frame() -> FrameType | None:
+    """Return the frame that the main thread is running."""
+    return sys._current_frames().get(threading.main_thread().ident or 0)
+
+
 def backward_loss() -> Tensor | None:
     """Within a backward pass, return the scalar whose `backward` the script has called, or None if there is none."""
     # On a GPU, hooks run in a thread of the autograd engine, while the script's thread waits.
-    for newest in (inspect.currentframe(), sys._current_frames().get(threading.main_thread().ident or 0)):
+    for newest in (inspect.currentframe(), main_frame()):
         frames = [frame for frame, _ in traceback.walk_stack(newest) if frame.f_code is BACKWARD] if newest else []
         if frames:
             # Reentrant checkpoints start passes of their own within the script's.

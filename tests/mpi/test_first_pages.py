@@ -7,7 +7,6 @@ import textwrap
 
 import pytest
 import torch
-import torch.distributed as dist
 from code_blocks import DOCS, examples, run_code, run_example
 
 from hvd_gossip import torch as hvd
@@ -59,16 +58,7 @@ def test_a_script_of_distributed_data_parallel_after_its_changes():
     check_checkpoint(variables, "model.pt")
 
 
-@pytest.fixture
-def _process_group():
-    was_running = dist.is_initialized()
-    yield
-    if dist.is_initialized() and not was_running:
-        dist.barrier()
-        dist.destroy_process_group()
-
-
-@pytest.mark.usefixtures("_process_group")
+@pytest.mark.usefixtures("process_group")
 @pytest.mark.filterwarnings("ignore:torch.distributed is", "ignore:Detected an existing checkpoint")
 def test_the_sharded_script_trains_resumes_and_exports(here, folder):
     if here.size > 1 and here.size % 2:

@@ -203,6 +203,10 @@ def test_is_in_backward_and_call_after_backward(is_reentrant):
     assert (seen, internals.is_in_backward()) == ([True, True], False)
 
 
+def test_main_frame():
+    assert internals.main_frame().f_back.f_code.co_name == "test_main_frame"
+
+
 def test_backward_loss():
     weight = nn.Parameter(torch.ones(2))
     seen = []
@@ -396,7 +400,7 @@ def test_no_other_file_uses_a_private_name_of_pytorch():
     root = Path(hvd_gossip.__file__).parent
     files = set(root.rglob("*.py")) - {root / "utils/torch_internals.py", root / "utils/profiling.py"}
     ours = set(re.findall(r"(?:self\.|def )(_\w+)", "".join(path.read_text() for path in files)))
-    standard = {"_asdict", "_current_frames", "_exit", "_fields", "_getframe", "_replace", "_run_exitfuncs"}
+    standard = {"_asdict", "_exit", "_fields", "_getframe", "_replace", "_run_exitfuncs"}
     # PyTorch documents its foreach functions, in spite of their names.
     is_private = re.compile(r"_(?!_|foreach_)").match
     used = {(path.name, name) for path in files for name in private_names(path) if is_private(name)}

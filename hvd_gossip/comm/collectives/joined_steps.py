@@ -124,17 +124,17 @@ def taking_skipped_steps() -> Iterator[None]:
         )
 
 
-def living_optimizers() -> dict[int, Steps]:
-    found = [steps() for steps in _optimizers] if _world is world.current() else []
-    return {number: steps for number, steps in enumerate(found) if steps}
+def find_optimizers() -> list[Steps | None]:
+    """Return the optimizers of the current world by their numbers, with None for those that are gone."""
+    return [steps() for steps in _optimizers] if _world is world.current() else []
 
 
 def step_counts() -> dict[int, int]:
-    return {number: steps.step_count for number, steps in living_optimizers().items()}
+    return {number: steps.step_count for number, steps in enumerate(find_optimizers()) if steps}
 
 
 def has_skipped_steps() -> bool:
-    return any(steps.skipped_steps for steps in living_optimizers().values())
+    return any(steps.skipped_steps for steps in find_optimizers() if steps)
 
 
 def take_skipped_steps() -> None:
@@ -177,7 +177,7 @@ def take_missing_steps() -> None:
     """Take as many steps as any rank has begun; all ranks call this, none of them within a step."""
     if _requests is None:
         return
-    found = [steps() for steps in _optimizers] if _world is world.current() else []
+    found = find_optimizers()
     # The garbage collector may have found an optimizer on some ranks only.
     facts = [number for steps in found for number in (steps is None, steps.step_count if steps else 0)]
     largest = _requests.largest([*facts, *_requests.order_marks()], take_requested_steps)

@@ -97,10 +97,7 @@ class World(CollectiveChecks):
         self.local_rank: int = self.node.Get_rank()
         self.local_size: int = self.node.Get_size()
         # Without a message: after a death, nobody could revoke one on a communicator that not all ranks have got.
-        near, everybody = self.node.Get_group(), self.comm.Get_group()
-        first = min(near.Translate_ranks(range(self.local_size), everybody))
-        near.Free()
-        everybody.Free()
+        first = min(job.translate(self.node, range(self.local_size), self.comm))
         local_ranks, local_sizes, self.node_of = zip(
             *self.comm.allgather((self.local_rank, self.local_size, first)), strict=True
         )

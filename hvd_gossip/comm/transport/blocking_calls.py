@@ -7,7 +7,6 @@ therefore looks at the main thread a few times per second, and speaks for it.
 from __future__ import annotations
 
 import atexit
-import sys
 import threading
 import time
 from contextlib import suppress
@@ -20,7 +19,7 @@ from hvd_gossip.comm.runtime.progress_thread import StandIn
 from hvd_gossip.comm.runtime.shutdown import RankEndsError, check_wait
 from hvd_gossip.comm.runtime.stall import ReportedOperation, StallContext, StallReporter, Waiting
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.utils.torch_internals import blocking_call, count_collectives
+from hvd_gossip.utils.torch_internals import blocking_call, count_collectives, main_frame
 
 __all__ = ["watch_blocking_calls"]
 
@@ -88,10 +87,6 @@ class GroupReporter(StallReporter):
         operation = ReportedOperation(self, group, lambda: count_collectives()[group], lambda: waiting)
         self._monitor.inspect(StallContext(lambda rank: waiting.where, operation=operation), None, False)
         return True
-
-
-def main_frame() -> FrameType | None:
-    return sys._current_frames().get(threading.main_thread().ident or 0)
 
 
 def place_of(frame: FrameType | None) -> tuple[int, int] | None:

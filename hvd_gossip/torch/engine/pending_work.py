@@ -242,7 +242,8 @@ class PendingWork(DelegatingMixer):
     def copy_source(self) -> Buffers:
         """Return the values from which the next step's average of the parameters has started, if it has."""
         sources = [early.work.source for average, early in self._early if self._is_bound(average.buffers)]
-        return copies(sources[0] if sources else self.lost_source)
+        # Nothing writes to `lost_source`, which is a copy already.
+        return copies(sources[0]) if sources else self.lost_source
 
     def start_early(self, averages: Sequence[Average]) -> None:
         """Start averages that the next step will ask for by `mix` or `allreduce_mean`."""

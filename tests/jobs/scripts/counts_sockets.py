@@ -17,6 +17,8 @@ before = count_sockets()
 mesh = hvd.init_device_mesh(shard_size=2, device_type="cpu")
 hvd.barrier()
 opened = count_sockets() - before
+# The allreduce opens a connection, which a rank that is still counting would include.
+hvd.barrier()
 total = torch.ones(1)
 torch.distributed.all_reduce(total, group=mesh["shard"].get_group())
 torch.distributed.barrier()

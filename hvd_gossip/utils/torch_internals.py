@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import importlib
 import inspect
+import json
 import sys
 import threading
 import traceback
@@ -75,6 +76,7 @@ __all__ = [
     "start_batch",
     "tree_leaves",
     "tree_map",
+    "unfinished_collective",
     "version_of",
     "wrap_checkpoint_loads",
 ]
@@ -413,6 +415,24 @@ def blocking_call(frame: FrameType) -> tuple[str, str] | None:
     variables = frame.f_locals
     group = variables.get("group") or dist.group.WORLD
     return (name, group.group_name) if "work" in variables and group is not None else None
+
+
+def unfinished_collective() -> tuple[str, str] | None:
+    """Return the names of the oldest collective that the main thread has left unfinished and of its group, or None.
+
+    This reads PyTorch's flight recorder, so it finds nothing if that is missing or turned off.
+    """
+    # Gloo and NCCL have separate recorders.
+    names = "_dump_fr_trace_json", "_dump_nccl_trace_json"
+    dumps = [getattr(torch._C._distributed_c10d, name, None) for name in names]
+    entries = [entry for dump in dumps if dump for entry in json.loads(dump()).get("entries", ())]
+    groups = count_collectives()
+    main = str(threading.main_thread().ident)
+    for entry in sorted(entries, key=lambda entry: entry["time_created_ns"]):
+        group, _ = entry["process_group"]
+        if entry.get("thread_id") == main and group in groups and not (entry["retired"] or entry["is_p2p"]):
+            return entry["profiling_name"].partition(":")[2], group
+    return None
 
 
 # Process groups that torch.distributed does not know of

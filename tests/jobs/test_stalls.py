@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
+import torch
 from harness import SCRIPTS
 
 WHERE = {
@@ -77,6 +78,20 @@ def test_ranks_in_different_operations_end_the_job(run, n, pair):
     )
     assert re.search(pattern, lines[0]), lines[0]
     assert "still call optimizer.step()" in lines[0]
+
+
+@pytest.mark.skipif(torch.__version__ < "2.8", reason="Gloo has no flight recorder before PyTorch 2.8")
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("call", ["functional", "work"])
+def test_a_rank_that_has_skipped_a_step_and_waits_for_a_result_ends_the_job(run, call):
+    job = run(2, SCRIPTS / "skips_a_step.py", call)
+    assert job.status != 0
+    assert job.err.count("rank 0 is waiting for rank 1 in torch.distributed.all_reduce, and rank 1") == 1, job.err
+    assert "still call optimizer.step()" in job.err
+
+
+def test_a_rank_that_has_skipped_a_step_may_be_slow(run):
+    assert run(2, SCRIPTS / "skips_a_step.py", "slow").check().err == ""
 
 
 @pytest.mark.sampled(2, shift=1)

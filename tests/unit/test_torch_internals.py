@@ -3,6 +3,7 @@
 import ast
 import importlib
 import io
+import json
 import pickle
 import re
 import sys
@@ -356,6 +357,23 @@ def test_count_collectives_and_blocking_call(mesh):
         sys.setprofile(None)
     assert calls == [("all_reduce", name)]
     assert internals.count_collectives()[name] > before
+
+
+@pytest.mark.skipif(torch.__version__ < "2.8", reason="Gloo has no flight recorder before PyTorch 2.8")
+@pytest.mark.parametrize(
+    ("change", "is_found"),
+    [({}, True), ({"retired": True}, False), ({"thread_id": "1"}, False), ({"process_group": ["", ""]}, False)],
+)
+def test_unfinished_collective(mesh, monkeypatch, change, is_found):
+    """A single rank never waits, so the entry of a real collective is edited, and comes from NCCL's recorder."""
+    c10d = torch._C._distributed_c10d
+    dist.all_reduce(torch.ones(1))
+    entry = json.loads(c10d._dump_fr_trace_json())["entries"][-1]
+    assert "retired" in entry
+    trace = json.dumps({"entries": [entry | {"retired": False} | change]})
+    monkeypatch.setattr(c10d, "_dump_fr_trace_json", lambda: b"{}")
+    monkeypatch.setattr(c10d, "_dump_nccl_trace_json", lambda: trace, raising=False)
+    assert internals.unfinished_collective() == (("all_reduce", dist.group.WORLD.group_name) if is_found else None)
 
 
 def test_private_process_group():

@@ -50,18 +50,26 @@ def test_resuming_with_other_text_of_the_same_length_warns(tmp_path, data):
         begin(tmp_path, load("characters", str(data)))
 
 
-@pytest.mark.parametrize(
-    ("has_record", "message"), [(True, "the test set is now c.txt"), (False, "this release splits")]
-)
-def test_a_run_resumes_only_with_its_own_test_set(tmp_path, data, has_record, message):
+def test_a_run_resumes_only_with_its_own_test_set(tmp_path, data):
     first, other = (load("characters", str(data), test=name) for name in ("b.txt", "c.txt"))
     begin(tmp_path, first)
-    if not has_record:
-        (tmp_path / "data.json").unlink()
-    with pytest.raises(ValueError, match=message):
+    with pytest.raises(ValueError, match="the test set is now c.txt"):
         begin(tmp_path, other)
     with pytest.warns(UserWarning, match="may include this run's test set"):
         warn_of_other_origin(tmp_path, other)
+    begin(tmp_path, first)
+    assert json.loads((tmp_path / "data.json").read_text())["test"] == ["b.txt"]
+
+
+def test_a_run_of_an_earlier_release_resumes_as_it_did_there_and_names_the_risk(tmp_path, data):
+    first, same_size, smaller = (load("characters", str(data), test=name) for name in ("b.txt", "c.txt", "b.txt,c.txt"))
+    begin(tmp_path, first)
+    (tmp_path / "data.json").unlink()
+    for _ in range(2):
+        with pytest.warns(UserWarning, match="may have been trained on the new test set"):
+            begin(tmp_path, same_size)
+    with pytest.raises(ValueError, match="this release splits"):
+        begin(tmp_path, smaller)
     begin(tmp_path, first)
     assert json.loads((tmp_path / "data.json").read_text())["test"] == ["b.txt"]
 

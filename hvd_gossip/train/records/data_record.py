@@ -49,14 +49,17 @@ def record_data(folder: Path, task: Task) -> None:
     """Write data.json, after checking that a run that is resumed has the data that it began with.
 
     Raises:
-        ValueError: the test set may be another one, so that the models may have been trained on it.
+        ValueError: the test set is another one, or is unknown and the number of samples has changed.
 
     Warns:
         UserWarning: the contents of the files have changed, but not the number of samples.
     """
     if (folder / ABOUT).exists():
         check_same_data(folder, task)
-    if task.summary is not None and not ((folder / DATA).exists() and (folder / ABOUT).exists()):
+        # The record has to describe the data that the run began with.
+        if (folder / DATA).exists() or read_about(folder)["task"].get("digest") not in (None, task.digest):
+            return
+    if task.summary is not None:
         write(folder / DATA, (json.dumps(dataclasses.asdict(task.summary), indent=1) + "\n").encode())
 
 
@@ -68,20 +71,21 @@ def check_same_data(folder: Path, task: Task) -> None:
     has_same_size = stored.get("samples") == len(task.train)
     if stored["digest"] == task.digest and has_same_size:
         return
+    message = f"{folder}: the data has changed since the run began"
     if task.summary is not None:
         advice = "Its models may have been trained on the new test set, so start a new run with --run."
         test = stored_test_set(folder)
         # The way in which wikitext2 is split has never changed.
         if test is None and task.name != "wikitext2":
-            raise ValueError(
-                f"{folder} began with other data: the files have changed, or this release splits or labels them "
-                f"differently. {advice}"
-            )
+            message += f", or this release splits or labels it differently. {advice}"
+            # Earlier releases resumed such a run with a warning if the number of samples was the same.
+            if not has_same_size:
+                raise ValueError(message)
         if test not in (None, list(task.summary.test)) and stored["digest"] != task.digest:
             now = shortened(task.summary.test, MAX_PLACES)
             raise ValueError(f"{folder} began with the test set in its {DATA}, but the test set is now {now}. {advice}")
     if has_same_size:
-        warnings.warn(f"{folder}: the data has changed since the run began", stacklevel=2)
+        warnings.warn(message, stacklevel=2)
 
 
 def stored_test_set(folder: Path) -> object:

@@ -15,6 +15,7 @@ from torch.optim.swa_utils import AveragedModel
 try:
     from lightning.fabric.plugins.environments import MPIEnvironment
     from lightning.pytorch import Callback, LightningModule, Trainer
+    from lightning.pytorch.plugins import TorchCheckpointIO
     from lightning.pytorch.strategies import ParallelStrategy
     from lightning.pytorch.utilities import rank_zero_only
 except ImportError as error:
@@ -266,6 +267,15 @@ class GossipStrategy(ParallelStrategy):
         if mesh := mesh_of(self.lightning_module):
             checkpoint = gather_checkpoint(checkpoint, mesh)
         super().save_checkpoint(checkpoint, filepath, storage_options)
+
+    def load_checkpoint(self, checkpoint_path: Any, *args: Any, **options: Any) -> dict[str, Any]:
+        """Read a checkpoint into main memory."""
+        if type(self.checkpoint_io) is not TorchCheckpointIO:
+            return super().load_checkpoint(checkpoint_path, *args, **options)
+        torch.cuda.empty_cache()
+        # Earlier releases stored DTensors, which PyTorch cannot load with Lightning's function as map_location.
+        to_cpu: Any = "cpu"
+        return self.checkpoint_io.load_checkpoint(checkpoint_path, to_cpu, *args, **options)
 
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
         """Load the model; each rank of a sharded one keeps its own shards."""

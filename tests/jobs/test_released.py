@@ -86,8 +86,9 @@ def test_a_script_continues_its_stored_states_of_the_default(run, wrapper, toler
     check_stored_script(run, "2d6ca6c", wrapper, tolerance)
 
 
-def test_a_script_continues_its_stored_few_bit_averages(run):
-    check_stored_script(run, "ac6d12b", [], 1e-4)
+@pytest.mark.parametrize("commit", ["ac6d12b", "1c7ae52"], ids=["few bits", "clamped weights"])
+def test_a_script_continues_its_stored_delayed_averages(run, commit):
+    check_stored_script(run, commit, [], 1e-4)
 
 
 @with_and_without_sharing

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 import torch
 from code_blocks import needs, run_example
@@ -232,13 +234,8 @@ def test_streams_may_have_different_lengths(here, algorithm):
     assert model.weight.item() == pytest.approx(-0.02 * total / here.size)
 
 
-@pytest.mark.filterwarnings("ignore:The state of algorithm 'diloco' is reset", "ignore:.*weights_only")
-@pytest.mark.ranks(2, 4, reason="a replica has two shards")
-@pytest.mark.usefixtures("process_group")
-def test_a_sharded_model_is_saved_whole_and_resumes_in_any_layout(here, folder):
+def sharded_module(shards, seed):
     import lightning
-
-    from hvd_gossip.torch.lightning import GossipStrategy
 
     class Module(lightning.LightningModule):
         def __init__(self, shards, seed):
@@ -263,23 +260,67 @@ def test_a_sharded_model_is_saved_whole_and_resumes_in_any_layout(here, folder):
             moments = [whole(state[p]["exp_avg"]).clone() for p in self.parameters() if p in state]
             return values(self), moments, self.trainer.optimizers[0].state_dict()["hvd_gossip"]["algorithm"]
 
-    def fit(module, epochs, path=None):
-        trainer = lightning.Trainer(
-            strategy=GossipStrategy(algorithm="diloco:period=2,gain=false"), max_epochs=epochs, logger=False,
-            enable_progress_bar=False, enable_checkpointing=False, enable_model_summary=False,
-        )  # fmt: skip
-        data = torch.randn(12 * here.size, 6, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
-        trainer.fit(module, torch.utils.data.DataLoader(data, batch_size=4), ckpt_path=path)
-        return trainer
+    return Module(shards, seed)
 
-    model = Module(2, seed=0)
-    fit(model, 1).save_checkpoint(folder / "sharded.ckpt")
+
+def fit_with_diloco(module, epochs, path=None):
+    import lightning
+
+    from hvd_gossip.torch.lightning import GossipStrategy
+
+    trainer = lightning.Trainer(
+        strategy=GossipStrategy(algorithm="diloco:period=2,gain=false"), max_epochs=epochs, logger=False,
+        enable_progress_bar=False, enable_checkpointing=False, enable_model_summary=False,
+    )  # fmt: skip
+    data = torch.randn(12 * hvd.size(), 6, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    trainer.fit(module, torch.utils.data.DataLoader(data, batch_size=4), ckpt_path=path)
+    return trainer
+
+
+@pytest.mark.filterwarnings("ignore:The state of algorithm 'diloco' is reset", "ignore:.*weights_only")
+@pytest.mark.ranks(2, 4, reason="a replica has two shards")
+@pytest.mark.usefixtures("process_group")
+def test_a_sharded_model_is_saved_whole_and_resumes_in_any_layout(here, folder):
+    model = sharded_module(2, seed=0)
+    fit_with_diloco(model, 1).save_checkpoint(folder / "sharded.ckpt")
     parameters, moments, outer = model.snapshot()
-    plain = Module(0, seed=1)
+    plain = sharded_module(0, seed=1)
     plain.load_state_dict(torch.load(folder / "sharded.ckpt", weights_only=True)["state_dict"])
     assert torch.equal(values(plain), parameters)
     for shards in (2, 1, 0):
-        resumed = Module(shards, seed=1)
-        assert fit(resumed, 2, folder / "sharded.ckpt").global_step == 6
+        resumed = sharded_module(shards, seed=1)
+        assert fit_with_diloco(resumed, 2, folder / "sharded.ckpt").global_step == 6
         expected = (parameters, here.bcast(moments), outer if shards == 2 else None)
         torch.testing.assert_close(resumed.first, expected, rtol=0, atol=0)
+
+
+@pytest.mark.filterwarnings("ignore:.*weights_only")
+@pytest.mark.ranks(4, reason="the checkpoint is of two replicas of two shards")
+@pytest.mark.usefixtures("process_group")
+def test_a_stored_checkpoint_gives_each_shard_its_own_state(here):
+    path = Path(__file__).parents[1] / "released/stored_1c7ae52/sharded.ckpt"
+    stored = torch.load(path, weights_only=True)
+    optimizer = stored["optimizer_states"][0]
+    resumed = sharded_module(2, seed=1)
+    assert fit_with_diloco(resumed, 2, path).global_step == 6
+    parameters = torch.cat([tensor.flatten() for tensor in stored["state_dict"].values()])
+    moments = [state["exp_avg"] for state in optimizer["state"].values()]
+    outer = optimizer["hvd_gossip_shards"][here.rank % 2]["algorithm"]
+    torch.testing.assert_close(resumed.first, (parameters, moments, outer), rtol=0, atol=0)
+
+
+@pytest.mark.filterwarnings("ignore:.*weights_only")
+@pytest.mark.ranks(2, 4, reason="a replica has two shards")
+@pytest.mark.usefixtures("process_group")
+def test_a_checkpoint_of_an_earlier_release_resumes_only_if_it_is_whole(folder, monkeypatch):
+    """These hold rank 0's DTensors."""
+    monkeypatch.setattr("hvd_gossip.torch.lightning.gather_checkpoint", lambda checkpoint, mesh: checkpoint)
+    fit_with_diloco(sharded_module(2, seed=0), 1).save_checkpoint(folder / "half.ckpt")
+    with pytest.raises(ValueError, match="holds only rank 0's shard"):
+        fit_with_diloco(sharded_module(2, seed=1), 2, folder / "half.ckpt")
+    model = sharded_module(1, seed=0)
+    fit_with_diloco(model, 1).save_checkpoint(folder / "whole.ckpt")
+    parameters, moments, outer = model.snapshot()
+    resumed = sharded_module(1, seed=1)
+    assert fit_with_diloco(resumed, 2, folder / "whole.ckpt").global_step == 6
+    torch.testing.assert_close(resumed.first, (parameters, hvd.broadcast_object(moments), outer), rtol=0, atol=0)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import shutil
+from pathlib import Path
 
 import pytest
 import yaml
@@ -59,6 +61,13 @@ def test_a_run_resumes_only_with_its_own_test_set(tmp_path, data):
         warn_of_other_origin(tmp_path, other)
     begin(tmp_path, first)
     assert json.loads((tmp_path / "data.json").read_text())["test"] == ["b.txt"]
+
+
+def test_stored_records_still_tell_the_test_set(tmp_path, data):
+    run = shutil.copytree(Path(__file__).parents[1] / "released/stored_1c7ae52/records", tmp_path / "run")
+    begin(run, load("characters", str(data), test="b.txt"))
+    with pytest.raises(ValueError, match="the test set is now c.txt"):
+        begin(run, load("characters", str(data), test="c.txt"))
 
 
 def test_a_run_of_an_earlier_release_resumes_as_it_did_there_and_names_the_risk(tmp_path, data):

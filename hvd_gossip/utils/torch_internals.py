@@ -6,6 +6,7 @@ which must not import PyTorch.
 
 from __future__ import annotations
 
+import dis
 import functools
 import importlib
 import inspect
@@ -39,6 +40,7 @@ __all__ = [
     "call_after_backward",
     "call_before_clipping",
     "call_before_state_dict",
+    "called_method",
     "calling_scaler",
     "count_collectives",
     "count_tensors",
@@ -76,7 +78,7 @@ __all__ = [
     "start_batch",
     "tree_leaves",
     "tree_map",
-    "unfinished_collective",
+    "unfinished_collectives",
     "version_of",
     "wrap_checkpoint_loads",
 ]
@@ -402,7 +404,8 @@ def count_collectives() -> dict[str, int]:
     for group in list(dist.distributed_c10d._world.pg_map):
         # Backends of other libraries may not count.
         with suppress(RuntimeError):
-            backends: Any = [group._get_backend(device) for device in group._device_types]
+            # Gloo may serve several devices.
+            backends: Any = {group._get_backend(device) for device in group._device_types}
             counts[group.group_name] = sum(backend._get_sequence_number_for_group() for backend in backends)
     return counts
 
@@ -417,8 +420,20 @@ def blocking_call(frame: FrameType) -> tuple[str, str] | None:
     return (name, group.group_name) if "work" in variables and group is not None else None
 
 
-def unfinished_collective() -> tuple[str, str] | None:
-    """Return the names of the oldest collective that the main thread has left unfinished and of its group, or None.
+def called_method(frame: FrameType) -> str | None:
+    """Return the name of the compiled method without arguments that a frame is calling, such as "wait", or None."""
+    # The functional collectives wait in an operator.
+    if frame.f_back and frame.f_back.f_code.co_name == "wait_tensor":
+        return "wait"
+    done = [step for step in dis.get_instructions(frame.f_code) if step.offset <= frame.f_lasti]
+    if not done or "CALL" not in done[-1].opname or done[-1].arg != 0:
+        return None
+    loads = [step for step in done[:-1] if step.opname not in ("PRECALL", "PUSH_NULL")]
+    return loads[-1].argval if loads[-1].opname in ("LOAD_ATTR", "LOAD_METHOD") else None
+
+
+def unfinished_collectives() -> list[tuple[str, str]]:
+    """Return the names of the main thread's unfinished collectives and of their groups, the oldest first.
 
     This reads PyTorch's flight recorder, so it finds nothing if that is missing or turned off.
     """
@@ -428,11 +443,12 @@ def unfinished_collective() -> tuple[str, str] | None:
     entries = [entry for dump in dumps if dump for entry in json.loads(dump()).get("entries", ())]
     groups = count_collectives()
     main = str(threading.main_thread().ident)
+    unfinished = []
     for entry in sorted(entries, key=lambda entry: entry["time_created_ns"]):
         group, _ = entry["process_group"]
         if entry.get("thread_id") == main and group in groups and not (entry["retired"] or entry["is_p2p"]):
-            return entry["profiling_name"].partition(":")[2], group
-    return None
+            unfinished.append((entry["profiling_name"].partition(":")[2], group))
+    return unfinished
 
 
 # Process groups that torch.distributed does not know of

@@ -90,8 +90,8 @@ def test_a_rank_that_has_skipped_a_step_and_waits_for_a_result_ends_the_job(run,
     assert "still call optimizer.step()" in job.err
 
 
-def test_a_rank_that_has_skipped_a_step_may_be_slow(run):
-    assert run(2, SCRIPTS / "skips_a_step.py", "slow").check().err == ""
+def test_ranks_may_be_slow_while_collectives_are_unfinished(run):
+    assert run(3, SCRIPTS / "slow_beside_collectives.py").check().err == ""
 
 
 @pytest.mark.sampled(2, shift=1)

@@ -7,10 +7,12 @@ import json
 import pickle
 import re
 import sys
+import time
 import warnings
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -356,7 +358,29 @@ def test_count_collectives_and_blocking_call(mesh):
     finally:
         sys.setprofile(None)
     assert calls == [("all_reduce", name)]
-    assert internals.count_collectives()[name] > before
+    assert internals.count_collectives()[name] == before + 1
+
+
+def test_called_method():
+    def note(frame, event, argument):
+        if event == "c_call" and frame.f_code is calls.__code__:
+            methods.append(internals.called_method(frame))
+
+    def calls():
+        time.sleep(options.wait)
+        time.time()
+        globals()
+        loss.item()
+
+    methods = []
+    loss = torch.ones(1)
+    options = SimpleNamespace(wait=0)
+    sys.setprofile(note)
+    try:
+        calls()
+    finally:
+        sys.setprofile(None)
+    assert methods == [None, "time", None, "item"]
 
 
 @pytest.mark.skipif(torch.__version__ < "2.8", reason="Gloo has no flight recorder before PyTorch 2.8")
@@ -364,7 +388,7 @@ def test_count_collectives_and_blocking_call(mesh):
     ("change", "is_found"),
     [({}, True), ({"retired": True}, False), ({"thread_id": "1"}, False), ({"process_group": ["", ""]}, False)],
 )
-def test_unfinished_collective(mesh, monkeypatch, change, is_found):
+def test_unfinished_collectives(mesh, monkeypatch, change, is_found):
     """A single rank never waits, so the entry of a real collective is edited, and comes from NCCL's recorder."""
     c10d = torch._C._distributed_c10d
     dist.all_reduce(torch.ones(1))
@@ -373,7 +397,7 @@ def test_unfinished_collective(mesh, monkeypatch, change, is_found):
     trace = json.dumps({"entries": [entry | {"retired": False} | change]})
     monkeypatch.setattr(c10d, "_dump_fr_trace_json", lambda: b"{}")
     monkeypatch.setattr(c10d, "_dump_nccl_trace_json", lambda: trace, raising=False)
-    assert internals.unfinished_collective() == (("all_reduce", dist.group.WORLD.group_name) if is_found else None)
+    assert internals.unfinished_collectives() == [("all_reduce", dist.group.WORLD.group_name)] * is_found
 
 
 def test_private_process_group():

@@ -33,7 +33,6 @@ from hvd_gossip.utils.user_warning import warn_user
 __all__ = [
     "Steps",
     "announce_step",
-    "has_skipped_steps",
     "prepare_requests",
     "register_steps",
     "serve_until_all_join",
@@ -135,7 +134,6 @@ def step_counts() -> dict[int, int]:
 
 
 def has_skipped_steps() -> bool:
-    """Return whether the script has left out a step of any optimizer on this rank."""
     return any(steps.skipped_steps for steps in find_optimizers() if steps)
 
 

@@ -3,8 +3,8 @@
 Such a rank makes no calls of MPI, so the ranks that wait for its step could not tell it from a slow one. A thread
 therefore looks at the main thread a few times per second, and speaks for it.
 
-NCCL's collectives and asynchronous ones return at once, and the rank blocks later, for example in `item()`. From
-outside, that looks like any slow call. It counts as a wait for the collective only if the rank has skipped a step.
+Asynchronous collectives, and all those of NCCL, return at once. The rank then blocks in a later call that needs the
+result, and is taken to wait for its oldest unfinished collective. In any other call it is merely slow.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 import atexit
 import threading
 import time
-from collections.abc import Callable
+from collections import Counter
 from contextlib import suppress
 from types import FrameType
 
@@ -23,18 +23,27 @@ from hvd_gossip.comm.runtime.progress_thread import StandIn
 from hvd_gossip.comm.runtime.shutdown import RankEndsError, check_wait
 from hvd_gossip.comm.runtime.stall import ReportedOperation, StallContext, StallReporter, Waiting
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.utils.torch_internals import blocking_call, count_collectives, main_frame, unfinished_collective
+from hvd_gossip.utils.torch_internals import (
+    blocking_call,
+    called_method,
+    count_collectives,
+    main_frame,
+    unfinished_collectives,
+)
 
 __all__ = ["watch_blocking_calls"]
 
+WAITING_METHODS = {"wait": 0.0, "item": 10.0, "tolist": 10.0, "cpu": 10.0}
+"""Methods that wait for a collective, each with the least seconds in it. The later ones also wait for a busy GPU."""
 
-def watch_blocking_calls(world: World, has_skipped_steps: Callable[[], bool]) -> None:
+
+def watch_blocking_calls(world: World) -> None:
     """Start the thread if the script uses torch.distributed, and the world has a stall inspector."""
     monitor = world.monitor
     if not (world.name and monitor.inspect and dist.is_available() and dist.is_initialized()):
         return
     if progress_thread.is_allowed() and not any(isinstance(other, GroupReporter) for other in monitor.reporters):
-        world.register_cleanup(GroupReporter(world, has_skipped_steps).stop)
+        world.register_cleanup(GroupReporter(world).stop)
 
 
 class GroupReporter(StallReporter):
@@ -42,13 +51,12 @@ class GroupReporter(StallReporter):
 
     Args:
         world: the ranks.
-        has_skipped_steps: returns whether the script has left out a step on this rank.
     """
 
-    def __init__(self, world: World, has_skipped_steps: Callable[[], bool]) -> None:
+    def __init__(self, world: World) -> None:
         super().__init__(world.comm, "torch.distributed")
         self._monitor = world.monitor
-        self._has_skipped_steps = has_skipped_steps
+        self._queued = Counter[str]()
         self._is_stopped = threading.Event()
         self._thread = StandIn(target=self._watch, name="hvd_gossip watch", daemon=True)
         self._thread.start()
@@ -56,7 +64,7 @@ class GroupReporter(StallReporter):
         atexit.register(self.stop)
 
     def begun(self) -> dict[str, int]:
-        return {f"{self.name} {group}": count for group, count in count_collectives().items()}
+        return {f"{self.name} {group}": count - self._queued[group] for group, count in count_collectives().items()}
 
     def stop(self) -> None:
         """End the thread. Calling it again does nothing."""
@@ -77,30 +85,33 @@ class GroupReporter(StallReporter):
                         # Gloo also counts sends and receives, so the counts may not show that the wait is over.
                         self._monitor.withdraw(self)
                     has_reported = False
-                elif time.monotonic() > since + stall.INSPECT_SECONDS:
-                    has_reported |= self._report()
+                elif (waited := time.monotonic() - since) > stall.INSPECT_SECONDS:
+                    has_reported |= self._report(waited)
 
-    def _report(self) -> bool:
+    def _report(self, waited: float) -> bool:
         """Report the collective that the main thread is in, and return whether there is one."""
-        call = self._find_call()
-        if not call or self._monitor.inspect is None:
+        frame = main_frame()
+        calls = awaited_collectives(frame, waited) if frame else []
+        if not calls or self._monitor.inspect is None:
             return False
-        function, group = call
+        function, group = calls[0]
         # If the job ends, this rank has to learn of it too.
         check_wait(0.0)
         waiting = Waiting(None, f"in torch.distributed.{function}")
         operation = ReportedOperation(self, group, lambda: count_collectives()[group], lambda: waiting)
+        # The rank may go on without the later collectives, so it must not wait for ranks that miss only these.
+        self._queued.update(later for _, later in calls[1:] if later == group)
         self._monitor.inspect(StallContext(lambda rank: waiting.where, operation=operation), None, False)
+        self._queued.clear()
         return True
 
-    def _find_call(self) -> tuple[str, str] | None:
-        frame = main_frame()
-        # The waits of this package report themselves.
-        if frame is None or frame.f_globals.get("__name__", "").startswith("hvd_gossip."):
-            return None
-        if call := blocking_call(frame):
-            return call
-        return unfinished_collective() if self._has_skipped_steps() else None
+
+def awaited_collectives(frame: FrameType, waited: float) -> list[tuple[str, str]]:
+    """Return the collective and the group that a blocked frame waits for, followed by those that were begun later."""
+    if call := blocking_call(frame):
+        return [call]
+    method = called_method(frame)
+    return unfinished_collectives() if method in WAITING_METHODS and waited > WAITING_METHODS[method] else []
 
 
 def place_of(frame: FrameType | None) -> tuple[int, int] | None:

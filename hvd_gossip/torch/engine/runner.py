@@ -29,7 +29,7 @@ from hvd_gossip.algorithms.kept_weights import KeptWeights
 from hvd_gossip.algorithms.notices import describe_fallback, describe_method, warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.runner import Runner, needs_feedback_loop
-from hvd_gossip.comm.collectives.joined_steps import announce_step, has_skipped_steps, register_steps
+from hvd_gossip.comm.collectives.joined_steps import announce_step, register_steps
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.runtime.world import Resources, World
@@ -145,7 +145,7 @@ class OptimizerRunner(Runner):
         self._flatten(self.parameters.trained.initial(optimizer))
         self._needs_meeting = self._needs_all_ranks()
         self._number = register_steps(self, self._joining_ranks) if self._needs_meeting else None
-        watch_blocking_calls(self._joining_ranks, has_skipped_steps)
+        watch_blocking_calls(self._joining_ranks)
         # This is kept while D-PSGD or the fallback has replaced the default.
         self._rank_feedback = self._build_feedback()
         self.feedback = self._rank_feedback

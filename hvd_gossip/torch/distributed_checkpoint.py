@@ -1,7 +1,8 @@
-"""The state of a distributed optimizer in `get_state_dict` and `set_state_dict` of torch.distributed.checkpoint.
+"""The state of a distributed optimizer in torch.distributed.checkpoint.
 
-These functions keep only the entries "state" and "param_groups" of an optimizer. A new entry there would make
-`dcp.load` refuse every checkpoint that lacks it, so our state travels as an attribute of a hyperparameter instead.
+`get_state_dict` and `set_state_dict` keep only the entries "state" and "param_groups" of an optimizer. A new entry
+there would make `dcp.load` refuse every checkpoint that lacks it, so our state travels as an attribute of a
+hyperparameter instead.
 """
 
 from __future__ import annotations
@@ -10,11 +11,16 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
-from hvd_gossip.utils.torch_internals import is_called_by_checkpoint, is_flattening_optimizer_state
+from hvd_gossip.utils.torch_internals import (
+    is_called_by_checkpoint,
+    is_flattening_optimizer_state,
+    save_from_lowest_rank,
+)
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["LACKS_STATE", "OptionWithState", "attach_state", "detach_state"]
+__all__ = ["LACKS_STATE", "OptionWithState", "attach_state", "detach_state", "save_first_replica"]
 
 LACKS_STATE = "This checkpoint lacks the state of the gossip algorithm and its step count, so both are reset."
 
@@ -26,6 +32,16 @@ class OptionWithState(float):
 
 
 torch.serialization.add_safe_globals([OptionWithState])
+
+
+def save_first_replica() -> None:
+    """Let a checkpoint that keeps one copy of each tensor take all of them from the first replica.
+
+    PyTorch assumes that replicas are equal, and spreads the writing over them. Adam would then resume with the momentum
+    of one replica and the second moment of another, which can make its updates a million times too long.
+    """
+    if dist.is_available() and dist.is_initialized():
+        save_from_lowest_rank()
 
 
 def attach_state(state_dict: dict[str, Any]) -> None:

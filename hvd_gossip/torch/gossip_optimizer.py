@@ -16,7 +16,7 @@ from hvd_gossip.comm.collectives.process_set import ProcessSet
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.torch.accelerate import synchronize_before_clipping
 from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp, Sum
-from hvd_gossip.torch.distributed_checkpoint import attach_state, detach_state
+from hvd_gossip.torch.distributed_checkpoint import attach_state, detach_state, save_first_replica
 from hvd_gossip.torch.engine.backward_passes import Stage
 from hvd_gossip.torch.engine.feedback import Closure
 from hvd_gossip.torch.engine.registry import are_parameters_averaged, set_graph
@@ -241,6 +241,8 @@ class GossipOptimizer(torch.optim.Optimizer):
         """Return the state of the wrapped optimizer, with an extra key "hvd_gossip" that plain optimizers ignore."""
         self.gossip.finish()
         prepare_template(self)
+        if not self.gossip.shares_gradients:
+            save_first_replica()
         state_dict = {**super().state_dict(), "hvd_gossip": self.gossip.state_dict(are_parameters_averaged())}
         attach_state(state_dict)
         return state_dict

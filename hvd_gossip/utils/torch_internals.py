@@ -71,6 +71,7 @@ __all__ = [
     "outside_transforms",
     "register_backend",
     "register_first_post_hook",
+    "save_from_lowest_rank",
     "set_found_overflow",
     "set_handles_scaling",
     "skip_compilation",
@@ -379,6 +380,30 @@ def wrap_checkpoint_loads(context: Callable[[CheckpointLoad], AbstractContextMan
 
     # `load` looks this name up in each call, after it has asked stateful objects for their state dicts.
     module._load_state_dict = wrapped
+
+
+@functools.cache
+def save_from_lowest_rank() -> None:
+    """From now on, let `dcp.save` and `dcp.async_save` take each entry from the lowest rank that has it."""
+    from torch.distributed.checkpoint import DefaultSavePlanner, state_dict_saver
+
+    def wrap(owner: Any, name: str) -> None:
+        save = getattr(owner, name)
+
+        @functools.wraps(save)
+        def wrapped(*arguments: Any, **options: Any) -> Any:
+            call = inspect.signature(save).bind(*arguments, **options)
+            planner = call.arguments.get("planner") or DefaultSavePlanner()
+            planner.dedup_save_to_lowest_rank = True
+            call.arguments["planner"] = planner
+            return save(*call.args, **call.kwargs)
+
+        setattr(owner, name, wrapped)
+
+    wrap(state_dict_saver, "_save_state_dict")
+    # This one saves in another process. PyTorch 2.6 does not have it.
+    if executor := getattr(state_dict_saver, "_ProcessBasedAsyncCheckpointExecutor", None):
+        wrap(executor, "execute_save")
 
 
 def is_saving_collectively() -> bool:

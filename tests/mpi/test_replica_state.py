@@ -88,9 +88,7 @@ def test_an_optimizer_is_restored_after_its_state_was_broadcast(here, folder, ge
     name = "exp_avg" if kind == "adamw" else "momentum_buffer"
     model, optimizer = begin()
     train(here, model, optimizer, range(5))
-    # Only one copy of each tensor is stored.
-    hvd.broadcast_optimizer_state(optimizer)
-    expected = moments(model, optimizer, name)
+    expected = here.bcast(moments(model, optimizer, name))
     save_mean(model, optimizer, folder, get)
     model, optimizer = begin()
     state = get(model, optimizer)
@@ -102,6 +100,18 @@ def test_an_optimizer_is_restored_after_its_state_was_broadcast(here, folder, ge
     assert torch.equal(moments(model, optimizer, name), expected)
     train(here, model, optimizer, range(5, 7))
     assert not is_wrapped or optimizer.gossip.step_count == 7
+
+
+@pytest.mark.parametrize("saver", [dcp.save, lambda *args, **options: dcp.async_save(*args, **options).result()])
+def test_all_moments_in_a_checkpoint_of_one_copy_are_the_first_replicas(here, folder, saver):
+    """One replica's momentum over another one's second moment can make an update a million times too long."""
+    model, optimizer = start(0, algorithm="dpsgd:gain=false")
+    train(here, model, optimizer, range(3))
+    expected = here.bcast(optimizer.state_dict()["state"])
+    saver({"optimizer": optimizer.state_dict()}, checkpoint_id=folder)
+    _, optimizer = start(0, algorithm="dpsgd:gain=false")
+    dcp.load({"optimizer": optimizer}, checkpoint_id=folder)
+    torch.testing.assert_close(optimizer.state_dict()["state"], expected, rtol=0, atol=0)
 
 
 @pytest.mark.ranks(2, 4, reason="this needs another layout")

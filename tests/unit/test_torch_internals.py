@@ -331,6 +331,15 @@ def test_wrap_checkpoint_loads(tmp_path, monkeypatch):
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_save_from_lowest_rank(tmp_path):
+    planner = dcp.DefaultSavePlanner()
+    assert not planner.dedup_save_to_lowest_rank
+    internals.save_from_lowest_rank()
+    dcp.save({"value": torch.ones(1)}, checkpoint_id=tmp_path, planner=planner, no_dist=True)
+    assert planner.dedup_save_to_lowest_rank
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
 @pytest.mark.parametrize("no_dist", [False, True])
 def test_is_saving_collectively(mesh, tmp_path, no_dist):
     class Entry(nn.Module):

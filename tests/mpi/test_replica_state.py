@@ -206,6 +206,36 @@ def test_what_cannot_be_restored_is_named(here, folder, recwarn, after):
         assert (text in told) == (here.rank == 0)
 
 
+@pytest.mark.filterwarnings("ignore:The checkpoint lacks")
+@pytest.mark.parametrize("after", [2, 0])
+def test_a_partial_load_leaves_a_new_layer_as_it_is(here, folder, after):
+    def begin(shards, layers):
+        torch.manual_seed(layers)
+        model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(layers)))
+        if shards:
+            fully_shard(model, mesh=mesh_of(shards)["shard"])
+        return model, hvd.DistributedOptimizer(OPTIMIZERS["adamw"](model.parameters()))
+
+    def step(model, optimizer):
+        model(torch.ones(1, 4)).sum().backward()
+        optimizer.step()
+
+    old, optimizer = begin(2, layers=1)
+    step(old, optimizer)
+    save(old, optimizer, folder)
+    model, optimizer = begin(after, layers=2)
+    expected = values(old), values(model[1])
+    load(model, optimizer, folder, **PARTIAL)
+    torch.testing.assert_close((values(model[0]), values(model[1])), expected)
+    step(model, optimizer)
+    assert [optimizer.state[layer.weight]["step"] for layer in model] == [2, 1]
+
+
+def test_a_nested_replica_state_is_refused(folder):
+    with pytest.raises(dcp.CheckpointException, match="must be a top-level entry"):
+        dcp.save({"train": {"replicas": hvd.ReplicaState(*start(0))}}, checkpoint_id=folder)
+
+
 @pytest.mark.ranks(2, 4, reason="a single rank saves everything")
 def test_a_checkpoint_that_one_rank_has_saved_alone_is_refused(here, folder):
     model, optimizer = start(0)

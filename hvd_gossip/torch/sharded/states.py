@@ -54,6 +54,13 @@ class ReplicaState:
         self._replica_key = f"replica_{replica}_of_{count}"
         self._rank_key = f"rank_{ranks.rank}_of_{ranks.size}"
 
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """Refuse to be pickled, which is what `dcp.save` does with an object inside another entry."""
+        raise ValueError(
+            "hvd.ReplicaState must be a top-level entry of the dictionary that dcp.save and dcp.load are given. To "
+            "nest it, call its state_dict() and load_state_dict() yourself."
+        )
+
     def state_dict(self) -> dict[str, Any]:
         """Return the sharded tensors under a key of the replica, and everything else under a key of the rank."""
         from torch.distributed.checkpoint.state_dict import get_model_state_dict, get_optimizer_state_dict
@@ -78,7 +85,11 @@ class ReplicaState:
         state = merged(state_dict[self._replica_key], state_dict[self._rank_key])
         set_model_state_dict(self._model, state["model"])
         for index, optimizer in enumerate(self._optimizers):
-            self._load_optimizer(optimizer, state[f"optimizer_{index}"], state.get("is_mean", False))
+            saved = state[f"optimizer_{index}"]
+            # PyTorch expects a state for each parameter that requires a gradient, also for a new or an unused one.
+            names = [name for group in saved["param_groups"] for name in group["params"]]
+            saved["state"] = {name: {} for name in (*names, *state["model"])} | saved["state"]
+            self._load_optimizer(optimizer, saved, state.get("is_mean", False))
 
     def _load_optimizer(self, optimizer: torch.optim.Optimizer, saved: dict[str, Any], is_mean: bool) -> None:
         from torch.distributed.checkpoint.state_dict import set_optimizer_state_dict
@@ -88,13 +99,11 @@ class ReplicaState:
         for option in options:
             if runner and isinstance(option, OptionWithState):
                 option.state = adapt_to_layout(option.state, runner)
-        # PyTorch expects a state for each parameter that requires a gradient, and drops the states of all others.
-        names = [name for group in saved["param_groups"] for name in group["params"]]
-        state = {name: {} for name in names} | saved["state"]
+        # PyTorch drops the states of parameters that require no gradient.
         frozen = [p for p in parameters_of(optimizer) if not p.requires_grad and is_inexact(p)]
         set_requires_grad(frozen, True)
         try:
-            set_optimizer_state_dict(self._model, optimizer, {**saved, "state": state})
+            set_optimizer_state_dict(self._model, optimizer, saved)
         finally:
             set_requires_grad(frozen, False)
         for parameter in parameters_of(optimizer):

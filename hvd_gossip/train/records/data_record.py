@@ -81,6 +81,8 @@ def check_same_data(folder: Path, task: Task) -> None:
             # Earlier releases resumed such a run with a warning if the number of samples was the same.
             if not has_same_size:
                 raise ValueError(message)
+        else:
+            message += ". If files have moved into the test set, start a new run with --run."
         if test not in (None, list(task.summary.test)) and stored["digest"] != task.digest:
             now = shortened(task.summary.test, MAX_PLACES)
             raise ValueError(f"{folder} began with the test set in its {DATA}, but the test set is now {now}. {advice}")

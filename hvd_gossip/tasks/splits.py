@@ -207,13 +207,17 @@ def warn_of_test_names(folder: Path, trained: Sequence[Path]) -> bool:
 def select(folder: Path, paths: Sequence[Path], patterns: Sequence[str]) -> set[Path]:
     """Return the files that match a pattern or lie in a folder that does.
 
-    A pattern is tried as a path in the data folder first, and then as the end of such a path, like a speaker's name.
+    A pattern is tried as a path in the data folder first, then as the end of such a path, like a speaker's name, and
+    last as a file's name without its suffix.
     """
     places = {place for path in paths for place in (path, *path.parents[:-1])}
     matched: set[Path] = set()
     for pattern in patterns:
         parts = relative_parts(folder, pattern)
         found = [place for place in places if ends_with(place, parts)]
+        found = found or [path for path in paths if ends_with(path.with_suffix(""), parts)]
+        if not found and parts and os.path.lexists(folder.joinpath(*parts)):
+            raise ValueError(f"--data.test {pattern} exists in {folder}, but has no labeled recordings or text to use.")
         if not found:
             depth = shared_depth(paths) + 1
             examples = ", ".join(sorted({str(Path(*path.parts[:depth])) for path in paths})[:5])

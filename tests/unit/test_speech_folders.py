@@ -151,3 +151,13 @@ def test_other_test_folders_are_not_trained_on(tmp_path):
 def test_a_wrong_test_set_is_refused(tmp_path, test, message):
     with pytest.raises(ValueError, match=message):
         held_out(tmp_path, "a/1 b/1", [test])
+
+
+def test_a_test_recording_may_be_named_without_its_suffix(tmp_path):
+    assert held_out(tmp_path, "a/a_1 a/a_2 b/b_1 b/b_2", ["*_1"]) == "a/a_1.wav b/b_1.wav"
+
+
+@pytest.mark.filterwarnings("ignore:.*skipping recordings without labels")
+def test_a_test_folder_without_labels_is_told_from_a_missing_one(tmp_path):
+    with pytest.raises(ValueError, match="exists in .*, but has no labeled recordings"):
+        held_out(write(tmp_path, ["eve/1.wav"]), "a/1 b/1", ["eve"])

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from hvd_gossip.tasks.folder import is_litter, is_run_folder, warn_of, without_results
 from hvd_gossip.tasks.json_text import is_json, read_documents
-from hvd_gossip.tasks.splits import TRAIN, assign_splits, outermost, warn_of_test_names
+from hvd_gossip.tasks.splits import COPIES, TRAIN, SplitContents, assign_splits, outermost, warn_of_test_names
 from hvd_gossip.tasks.text_encodings import WINDOWS_NOTE, NoTextError, TextFile, examine
 from hvd_gossip.utils.text_files import is_compressed
 
@@ -44,17 +44,22 @@ def read_corpus(folder: Path, test: Sequence[str] = ()) -> Corpus:
         ValueError: a file cannot be read, no file holds text, or `test` does not fit the folder.
 
     Warns:
-        UserWarning: files are left out, are read as Windows-1252, or look like test data but are used for training.
+        UserWarning: files are left out, are read as Windows-1252, or are or look like test data but are trained on.
     """
     files, refused = find_text_files(folder)
     # A single split, such as a folder with test.txt alone, is an ordinary text.
     splits = assign_splits(folder, list(files), test) or dict.fromkeys(files, TRAIN)
     texts = {split: bytearray() for split in (TRAIN, *splits.values())}
+    contents = SplitContents()
     for path, split in splits.items():
+        start = len(texts[split])
         try:
             append_file(texts[split], files[path])
         except NoTextError as error:
             refused.append(str(error))
+        if len(texts) > 1 and len(texts[split]) > start:
+            contents.add(split, path, memoryview(texts[split])[start:])
+    warn_of(folder, COPIES, contents.copies())
     if refused:
         reason = refused[0] + f" (other files without text: {len(refused) - 1:,})" * (len(refused) > 1)
         if not all(texts.values()):

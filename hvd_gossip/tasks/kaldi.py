@@ -18,7 +18,7 @@ from hvd_gossip.tasks.folder import warn_of
 from hvd_gossip.tasks.kaldi_tables import read_archive, read_rows, table_files
 from hvd_gossip.tasks.mapped_arrays import ArrayStore
 from hvd_gossip.tasks.speech import speech_task
-from hvd_gossip.tasks.splits import TEST, TRAIN, relative_parts
+from hvd_gossip.tasks.splits import COPIES, TEST, TRAIN, SplitContents, relative_parts
 from hvd_gossip.tasks.stored_speech import CACHE_FORMAT, Utterance, WindowWriter, stored_windows
 
 __all__ = ["has_kaldi_files", "kaldi_speech", "read_utterances"]
@@ -92,6 +92,7 @@ def store_splits(places: dict[str, Path], store: ArrayStore) -> dict[str, Any]:
     writers = {}
     classes = 0
     checksum = hashlib.sha256()
+    contents = SplitContents()
     # Warnings are stored, so that they are repeated when the windows come from the cache.
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", UserWarning)
@@ -101,10 +102,13 @@ def store_splits(places: dict[str, Path], store: ArrayStore) -> dict[str, Any]:
             for utterance in read_utterances(place, store):
                 writers[split].add(utterance)
                 classes = max(classes, 1 + int(utterance.labels.max()))
-                checksum.update(utterance.features.astype("<f4").tobytes())
+                features = utterance.features.astype("<f4").tobytes()
+                contents.add(split, utterance.name, features)
+                checksum.update(features)
                 checksum.update(utterance.labels.astype("<i8").tobytes())
             if (place / SPEAKERS).exists():
                 writers[split].normalize_speakers()
+        warn_of(places[TEST], COPIES, contents.copies())
     train = writers[TRAIN]
     if writers[TEST].features != train.features:
         raise ValueError(
@@ -141,7 +145,7 @@ def read_utterances(folder: Path, store: ArrayStore) -> Iterator[Utterance]:
             if speakers and name not in speakers:
                 raise ValueError(f"{folder}: utterance {name} has no speaker in {SPEAKERS}")
             width = features.shape[1]
-            yield Utterance(features, labels, speakers.get(name, name))
+            yield Utterance(features, labels, speakers.get(name, name), name)
     if width is None:
         raise ValueError(f"{folder}: no utterance of {FEATURES} has an alignment in {ALIGNMENTS}")
     warn_of(folder, "skipping utterances without an alignment", [n for n in names if n not in alignments.spans])

@@ -23,7 +23,7 @@ from hvd_gossip.tasks.phone_labels import TOLERANCE, Segment, check_sample_rates
 from hvd_gossip.tasks.recordings import Recording
 from hvd_gossip.tasks.speakers import find_speakers, split_recordings
 from hvd_gossip.tasks.speech import PADDING, speech_task
-from hvd_gossip.tasks.splits import TEST, TRAIN, VALIDATION, outermost
+from hvd_gossip.tasks.splits import COPIES, TEST, TRAIN, VALIDATION, SplitContents, outermost
 from hvd_gossip.tasks.stored_speech import CACHE_FORMAT, Moments, Utterance, WindowWriter, stored_windows
 from hvd_gossip.utils.terminal import is_terminal
 
@@ -52,7 +52,7 @@ def recorded_speech(
         ValueError: a file is damaged, labels do not fit their recording, or a library is not installed.
 
     Warns:
-        UserWarning: recordings are partly unlabeled, or the training set lacks some phones.
+        UserWarning: recordings are partly unlabeled, or the training set lacks some phones or has test recordings.
     """
     if tier and not any(recording.labels.suffix.lower() == ".textgrid" for recording in recordings):
         raise ValueError(f"--data.tier applies to TextGrid files, but the labels in {folder} are in another format.")
@@ -65,6 +65,7 @@ def recorded_speech(
     entry = cached(folder, key, partial(store_splits, folder, splits, tier), options)
     warn_of(folder, "skipping unlabeled frames in recordings", entry.values["partly_labeled"])
     warn_of(folder, "phones that do not occur in the training set", entry.values["untrained_phones"])
+    warn_of(folder, COPIES, entry.values["copies"])
 
     def places_of(split: str) -> tuple[str, ...]:
         return outermost((member.place for member in splits.get(split, ())), (other.place for other in recordings))
@@ -126,6 +127,7 @@ def store_splits(folder: Path, splits: Splits, tier: str | None, store: ArraySto
     moments: dict[str, Moments] = {}
     writers = {name: WindowWriter(store, name, moments) for name in splits}
     partly_labeled = []
+    contents = SplitContents()
     # The digest covers the audio files rather than the features, whose last bits vary by machine.
     checksum = hashlib.sha256()
     groups: dict[Path, int] = {}
@@ -133,6 +135,7 @@ def store_splits(folder: Path, splits: Splits, tier: str | None, store: ArraySto
     for name, recording in with_progress(ordered):
         utterance = read_utterance(folder, recording, tier, classes)
         writers[name].add(utterance)
+        contents.add(name, recording.audio, utterance.features.tobytes())
         if has_gaps(utterance):
             partly_labeled.append(str(recording.audio))
         checksum.update(f"{name} {groups.setdefault(recording.group, len(groups))}".encode())
@@ -145,6 +148,7 @@ def store_splits(folder: Path, splits: Splits, tier: str | None, store: ArraySto
         "phones": phones,
         "untrained_phones": [phone for phone in phones if phone not in found.phones[TRAIN]],
         "partly_labeled": partly_labeled,
+        "copies": contents.copies(),
         "digest": checksum.hexdigest()[:16],
     }
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import unicodedata
@@ -14,9 +15,11 @@ from typing import NamedTuple
 from hvd_gossip.tasks.folder import warn_of
 
 __all__ = [
+    "COPIES",
     "TEST",
     "TRAIN",
     "VALIDATION",
+    "SplitContents",
     "assign_splits",
     "name_splits",
     "outermost",
@@ -46,6 +49,7 @@ PROGRAM_SUFFIXES = frozenset((
     ".c", ".cc", ".cpp", ".h", ".go", ".java", ".js", ".ts", ".rs",
 ))  # fmt: skip
 """train.py and test.py are programs, not splits."""
+COPIES = "held-out data that is also in the training set (remove it from one of them)"
 
 
 class Name(NamedTuple):
@@ -62,6 +66,34 @@ class Name(NamedTuple):
     rest: tuple[str, ...]
     is_clear: bool
     depth: int
+
+
+class SplitContents:
+    """Finds held-out files or utterances that are also trained on, as links, copies or repeated entries.
+
+    Example:
+        >>> contents = SplitContents()
+        >>> contents.add(TEST, "latest/a", b"same")
+        >>> contents.add(TRAIN, "anna/a", b"same")
+        >>> contents.copies()
+        ['latest/a']
+    """
+
+    def __init__(self) -> None:
+        self._trained: set[bytes] = set()
+        self._held_out: list[tuple[str, bytes]] = []
+
+    def add(self, split: str, name: object, content: bytes | memoryview) -> None:
+        """Note an item of a split."""
+        digest = hashlib.sha256(content).digest()[:16]
+        if split == TRAIN:
+            self._trained.add(digest)
+        else:
+            self._held_out.append((str(name), digest))
+
+    def copies(self) -> list[str]:
+        """Return the names of the test and validation items whose content is in the training set."""
+        return [name for name, digest in self._held_out if digest in self._trained]
 
 
 def assign_splits(

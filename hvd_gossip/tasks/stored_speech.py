@@ -14,7 +14,7 @@ from hvd_gossip.tasks.speech import PADDING, WINDOW_LENGTH, Windows, cut_windows
 
 __all__ = ["CACHE_FORMAT", "Moments", "Utterance", "WindowWriter", "stored_windows"]
 
-CACHE_FORMAT = 2
+CACHE_FORMAT = 3
 """Increase this whenever the same files would give other arrays, so that old cache entries are not used."""
 
 
@@ -25,11 +25,13 @@ class Utterance(NamedTuple):
         features: floats of shape [frames, features].
         labels: integers of shape [frames].
         speaker: who speaks; the name of the utterance where the speaker is unknown.
+        name: its key in Kaldi's files.
     """
 
     features: np.ndarray
     labels: np.ndarray
     speaker: str
+    name: str = ""
 
 
 class Span(NamedTuple):

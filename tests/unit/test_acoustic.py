@@ -251,6 +251,16 @@ def test_another_kaldi_folder_can_be_the_test_set(folder):
         load("acoustic", str(folder), test="train")
 
 
+def test_test_utterances_that_are_also_trained_on_are_named(folder):
+    features, labels = made_up(1)
+    trained_features, trained_labels = made_up(0)
+    features["again"] = trained_features["utt2"]
+    labels["again"] = trained_labels["utt2"]
+    write(folder / "test", features, labels)
+    with pytest.warns(UserWarning, match=r"also in the training set .*: 1 \('again'\)"):
+        load("acoustic", str(folder))
+
+
 def test_cached_kaldi_files_repeat_their_warnings(folder):
     features, labels = made_up(0)
     del labels["utt1"]

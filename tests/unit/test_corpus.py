@@ -152,3 +152,9 @@ def test_json_lines_are_not_held_in_memory(tmp_path):
         assert tracemalloc.get_traced_memory()[1] < len(line) * 10_000 / 3
     finally:
         tracemalloc.stop()
+
+
+def test_a_test_file_that_is_also_trained_on_is_named(tmp_path):
+    files = {"train/a.txt": TEXT, "train/b.txt": "same", "test/c.txt.gz": gzip.compress(b"same"), "test/d.txt": "other"}
+    with pytest.warns(UserWarning, match=r"also in the training set .*: 1 \('test/c.txt.gz'\)"):
+        read_corpus(write(tmp_path, files))

@@ -63,8 +63,8 @@ def load_folder(folder, **options):
     ids=["festival", "htk", "timit", "telephone", "textgrid", "parallel"],
 )
 def test_each_frame_gets_the_phone_that_sounds_in_it(folder, audio, labels, text, options):
-    for name in ("SA1", "SA2"):
-        write_audio(folder / audio.format(name), **options)
+    for seed, name in enumerate(("SA1", "SA2")):
+        write_audio(folder / audio.format(name), seed=seed, **options)
         write_text(folder / labels.format(name), text)
     task = load_folder(folder)
     assert task.train.labels.flatten().tolist() == WINDOW_LABELS
@@ -153,11 +153,20 @@ def test_a_phone_that_only_the_test_set_has_is_named(folder):
 )
 def test_skipped_files_are_named(folder, name, message):
     write_corpus(folder, ["test/a"])
-    write_audio(folder / "train/wav/a.wav")
+    write_audio(folder / "train/wav/a.wav", seed=1)
     write_text(folder / "train/lab/a.lab", festival())
-    write_audio(folder / name, format="WAV")
+    write_audio(folder / name, seed=2, format="WAV")
     with pytest.warns(UserWarning, match=f"{message}.*: 1 .'train/"):
         assert len(load_folder(folder).train) == 3
+
+
+@pytest.mark.parametrize("copy", [os.symlink, shutil.copytree])
+def test_test_recordings_that_are_also_trained_on_are_named_on_every_load(folder, copy):
+    write_corpus(folder, ["anna/1", "ben/1"])
+    copy(folder / "ben", folder / "test")
+    for _ in range(2):
+        with pytest.warns(UserWarning, match=r"also in the training set .*: 1 \('test/1.wav'\)"):
+            load_folder(folder)
 
 
 def test_recordings_outside_the_splits_are_named(folder):
@@ -252,6 +261,7 @@ def test_labels_and_tier_can_be_chosen_and_are_cached_apart(folder, tmp_path):
         load_folder(folder, tier="words")
 
 
+@pytest.mark.filterwarnings("ignore:.*also in the training set")
 def test_the_digest_is_that_of_released_runs(folder):
     for name in ("a/1", "a/2", "b/1"):
         write_audio(folder / f"{name}.wav", samples=(np.arange(8000) % 50).astype(np.int16))
@@ -283,6 +293,7 @@ def test_a_flac_file_without_a_length_is_named(folder):
         load_folder(folder)
 
 
+@pytest.mark.filterwarnings("ignore:.*also in the training set")
 def test_features_are_neither_held_in_memory_nor_copied_to_workers(folder):
     write_audio(folder / ".long.wav", samples=np.tile(sound(), 4))
     for number in range(40):

@@ -72,7 +72,7 @@ def test_a_run_is_stopped_and_resumed_from_its_own_config(monkeypatch, case):
         skip_without_libraries()
         monkeypatch.setenv("XDG_CACHE_HOME", str(Path("cache").absolute()))
         for name in "123":
-            write_audio(Path(f"speech/{name}.wav"))
+            write_audio(Path(f"speech/{name}.wav"), seed=int(name))
             write_text(Path(f"grids/{name}.TextGrid"), textgrid(["phones", "mine"]))
     simulate(run="start", epochs=1, model="same")
     simulate(**CASES[case], run="whole")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -65,13 +66,44 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
     else:
         state_dict = broadcast_to(lambda: optimizer.param_groups[0]["params"][0].device, state_dict, root_rank)
     if not is_root:
-        optimizer.load_state_dict(state_dict)
+        load_received(optimizer, state_dict)
     elif runner is not None:
         # The root forgets what it has noticed about its parameters since the last step, as the others do.
         runner.load_algorithm_state(state_dict["hvd_gossip"])
     if not optimizer.state:
         add_gradients(optimizer)
         call_before_state_dict(optimizer, prepare_template)
+
+
+def load_received(optimizer: Any, state_dict: Any) -> None:
+    """Load a state dict that nobody else holds. PyTorch would rebuild its byte strings at about 1 MB per second."""
+    strings = []
+
+    def take_out(optimizer: Any, loaded: Any) -> None:
+        positions = [position for group in loaded["param_groups"] for position in group["params"]]
+        for position, parameter in zip(positions, parameters_of(optimizer), strict=False):
+            state = loaded["state"].get(position)
+            for key in byte_keys(state):
+                strings.append((parameter, key, state[key]))
+                state[key] = b""
+
+    def put_back(optimizer: Any) -> None:
+        for parameter, key, value in strings:
+            optimizer.state[parameter][key] = value
+
+    states = state_dict.get("state") if isinstance(optimizer, torch.optim.Optimizer) else None
+    with ExitStack() as hooks:
+        # With hooks, a subclass that overrides `load_state_dict` still sees the strings.
+        if isinstance(states, dict) and any(map(byte_keys, states.values())):
+            hooks.enter_context(optimizer.register_load_state_dict_pre_hook(take_out))
+            hooks.enter_context(optimizer.register_load_state_dict_post_hook(put_back, prepend=True))
+        optimizer.load_state_dict(state_dict)
+
+
+def byte_keys(state: Any) -> list[Any]:
+    """Return the keys of the byte strings in the state of a parameter."""
+    entries = state.items() if isinstance(state, dict) else ()
+    return [key for key, value in entries if isinstance(value, bytes | bytearray)]
 
 
 def shape(optimizer: Any) -> tuple[str, list[int]]:

@@ -297,6 +297,23 @@ def test_the_broadcasts_send_the_replica_of_the_root(here, mesh):
     assert optimizer.gossip.step_count == 4
 
 
+class LongBytes(bytes):
+    def __iter__(self):
+        raise AssertionError("This would take half an hour for 2 GiB.")
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_a_byte_string_in_a_state_is_broadcast_whole(here, mesh, is_wrapped):
+    model = sharded(mesh)
+    optimizer = OPTIMIZERS["sgd"](model.parameters())
+    if is_wrapped:
+        optimizer = hvd.DistributedOptimizer(optimizer)
+    is_root = mesh["replicate"].get_local_rank() == 0
+    optimizer.state[model[2].weight]["packed"] = LongBytes(b"root" if is_root else b"other")
+    hvd.broadcast_optimizer_state(optimizer)
+    assert optimizer.state[model[2].weight] == {"packed": b"root"}
+
+
 @pytest.mark.ranks(2, reason="one receiver is enough for 2 GiB")
 def test_a_state_above_2_gib_is_broadcast(here, initialized):
     model = sharded(hvd.init_device_mesh(1, "cpu"))

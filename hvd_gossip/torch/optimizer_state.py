@@ -11,7 +11,7 @@ from hvd_gossip.comm.collectives.process_set import global_process_set, place_of
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.torch.collective_ops.objects import broadcast_to
 from hvd_gossip.torch.engine.loaded_state import without_own_state
-from hvd_gossip.torch.engine.trained_parameters import parameters_of
+from hvd_gossip.torch.engine.trained_parameters import parameter_keys, parameters_of
 from hvd_gossip.torch.optimizer_templates import prepare_template
 from hvd_gossip.torch.sharded.mesh import find_sharding
 from hvd_gossip.torch.sharded.states import broadcast_sharded_state
@@ -80,8 +80,7 @@ def load_received(optimizer: Any, state_dict: Any) -> None:
     strings = []
 
     def take_out(optimizer: Any, loaded: Any) -> None:
-        positions = [position for group in loaded["param_groups"] for position in group["params"]]
-        for position, parameter in zip(positions, parameters_of(optimizer), strict=False):
+        for position, parameter in zip(parameter_keys(loaded), parameters_of(optimizer), strict=False):
             state = loaded["state"].get(position)
             for key in byte_keys(state):
                 strings.append((parameter, key, state[key]))
@@ -121,6 +120,6 @@ def add_gradients(optimizer: torch.optim.Optimizer) -> None:
     """Give trained parameters without a gradient one of zeros."""
     if isinstance(optimizer, torch.optim.SparseAdam):
         return
-    for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
+    for parameter in parameters_of(optimizer):
         if parameter.requires_grad and parameter.grad is None:
             parameter.grad = torch.zeros_like(parameter)

@@ -5,17 +5,23 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import chain
 from operator import attrgetter, itemgetter
+from typing import Any
 
 import torch
 from torch import Tensor
 
-__all__ = ["TrainedParameters", "parameters_of"]
+__all__ = ["TrainedParameters", "parameter_keys", "parameters_of"]
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[Tensor]:
     """Return all parameters of an optimizer, each once. The index of a parameter in this list is its *position*."""
     parameters = list(chain.from_iterable(map(itemgetter("params"), optimizer.param_groups)))
     return list(dict(zip(map(id, parameters), parameters, strict=True)).values())
+
+
+def parameter_keys(state_dict: Mapping[str, Any]) -> list[Any]:
+    """Return the positions or names that stand for the parameters in an optimizer's state dict, in their order."""
+    return [key for group in state_dict["param_groups"] for key in group["params"]]
 
 
 class TrainedParameters:

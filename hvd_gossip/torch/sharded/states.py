@@ -14,7 +14,7 @@ from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.torch.distributed_checkpoint import OptionWithState
 from hvd_gossip.torch.engine.loaded_state import without_own_state
 from hvd_gossip.torch.engine.runner import OptimizerRunner
-from hvd_gossip.torch.engine.trained_parameters import parameters_of
+from hvd_gossip.torch.engine.trained_parameters import parameter_keys, parameters_of
 from hvd_gossip.torch.sharded.mesh import Sharding, find_sharding, is_sharded, local, reshard
 from hvd_gossip.torch.sharded.resuming import loading_replicas, merged
 from hvd_gossip.utils.torch_internals import is_saving_collectively, tree_map, wrap_checkpoint_loads
@@ -87,8 +87,7 @@ class ReplicaState:
         for index, optimizer in enumerate(self._optimizers):
             saved = state[f"optimizer_{index}"]
             # PyTorch expects a state for each parameter that requires a gradient, also for a new or an unused one.
-            names = [name for group in saved["param_groups"] for name in group["params"]]
-            saved["state"] = {name: {} for name in (*names, *state["model"])} | saved["state"]
+            saved["state"] = {name: {} for name in (*parameter_keys(saved), *state["model"])} | saved["state"]
             self._load_optimizer(optimizer, saved, state.get("is_mean", False))
 
     def _load_optimizer(self, optimizer: torch.optim.Optimizer, saved: dict[str, Any], is_mean: bool) -> None:

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.collective_checks import collective_error
-from hvd_gossip.torch.engine.trained_parameters import parameters_of
+from hvd_gossip.torch.engine.trained_parameters import parameter_keys, parameters_of
 from hvd_gossip.torch.sharded.mesh import is_sharded, reshard
 from hvd_gossip.torch.sharded.states import adapt_to_layout
 from hvd_gossip.utils.torch_internals import tree_map
@@ -90,8 +90,7 @@ def shard_optimizer_state(optimizer: torch.optim.Optimizer, saved: Mapping[str, 
     parameters = parameters_of(optimizer)
     if SHARDS not in saved and not any(map(is_sharded, parameters)):
         return saved
-    positions = [position for group in saved["param_groups"] for position in group["params"]]
-    by_position = dict(zip(positions, parameters, strict=False))
+    by_position = dict(zip(parameter_keys(saved), parameters, strict=False))
     state = dict(saved)
     state["state"] = {
         position: {name: shard_like(by_position.get(position), value) for name, value in entries.items()}

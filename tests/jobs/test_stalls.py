@@ -81,7 +81,6 @@ def test_ranks_in_different_operations_end_the_job(run, n, pair):
 
 
 @pytest.mark.skipif(torch.__version__ < "2.8", reason="Gloo has no flight recorder before PyTorch 2.8")
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("call", ["functional", "work"])
 def test_a_rank_that_has_skipped_a_step_and_waits_for_a_result_ends_the_job(run, call):
     job = run(2, SCRIPTS / "skips_a_step.py", call)

@@ -17,6 +17,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 __all__ = ["FORWARDED", "RANK", "daemon_options"]
@@ -42,7 +43,7 @@ kill $!
 exit $status
 """
 """What a host runs: a rank that gets the signals named on the standard input, and is killed at the end of it."""
-SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)
 THIS = (sys.executable, "-I", "-S", str(Path(__file__).resolve()))
 RANK = (*THIS, "rank")
 """Words before a program that start it on the host of its daemon."""
@@ -89,12 +90,21 @@ def run_rank(program: Sequence[str]) -> int:
         assert process.stdin is not None
         pipe = process.stdin.fileno()
         for name in SIGNALS:
-            signal.signal(name, lambda number, _: os.write(pipe, f"{signal.Signals(number).name[3:]}\n".encode()))
+            signal.signal(name, lambda number, _: forward_signal(number, pipe))
         status = process.wait()
+        # A signal that comes now must not take the place of the rank's exit status.
+        for name in SIGNALS:
+            signal.signal(name, signal.SIG_IGN)
     if status < 0 or status > 128:
         # Open MPI tells the other ranks of one that a signal has ended, but not of one that exits.
         os.kill(os.getpid(), signal.SIGKILL)
     return status
+
+
+def forward_signal(number: int, pipe: int) -> None:
+    """Send the name of a signal to the shell of a rank, unless that has ended."""
+    with suppress(BrokenPipeError):
+        os.write(pipe, f"{signal.Signals(number).name[3:]}\n".encode())
 
 
 def remote_command(program: Sequence[str]) -> str:

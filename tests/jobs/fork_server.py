@@ -31,7 +31,7 @@ LIBRARIES = (
 """What the package imports, except MPI and Horovod: a fork must start them itself."""
 ROOMS = ("graphs", "models", "sim", "tasks", "cli.parsers")
 """Parts of the package that import nothing of `hvd_gossip.comm.runtime` but the names of launchers."""
-FORWARDED = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGUSR1)
+FORWARDED = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGUSR1, signal.SIGALRM)
 NAMESPACES = {"mnt": 0x20000, "uts": 0x4000000, "ipc": 0x8000000, "pid": 0x20000000, "net": 0x40000000}
 """What tests give to nodes of their own, and Linux's numbers for it."""
 
@@ -42,11 +42,16 @@ def request(path: str, arguments: list[str]) -> None:
     connection.connect(path)
     message = json.dumps([arguments, sys.orig_argv, str(Path.cwd()), dict(os.environ)])
     socket.send_fds(connection, [message.encode()], [0, 1, 2])
+
+    def forward(number, _):
+        with contextlib.suppress(ConnectionError):
+            connection.send(bytes([number]))
+
     for number in FORWARDED:
-        signal.signal(number, lambda number, _: connection.send(bytes([number])))
+        signal.signal(number, forward)
     status = int(connection.recv(16))
-    for number in FORWARDED:
-        signal.signal(number, signal.SIG_DFL)
+    if -status in FORWARDED:
+        signal.signal(-status, signal.SIG_DFL)
     if status < 0:
         os.kill(os.getpid(), -status)
     os._exit(status)
@@ -75,6 +80,8 @@ def start(connection: socket.socket) -> list[str]:
             os.close(stream)
         watch(connection, pid)
     connection.close()
+    # mpirun gives each rank a process group of its own.
+    os.setpgid(0, 0)
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)

@@ -131,6 +131,15 @@ def test_new_ranks_take_the_places_of_dead_ones_on_their_hosts(python):
     assert sorted(job.check().out.splitlines()) == ["0 host1 0 2", "1 host1 1 2", "2 host2 0 2", "3 host2 1 2"], job.err
 
 
+def test_a_fault_tolerant_job_on_two_hosts_ends_with_the_status_of_its_error(python):
+    program = [*python, str(SCRIPTS / "ends_with_hanging_rank.py"), "disk", "--on_failure", "continue"]
+    with nodes.hosts(2, 2) as (settings, _):
+        words = command_line(program, Ranks(4, hostfile=settings.pop("PRTE_MCA_prte_default_hostfile")), settings)
+        job = finish(start(0, *words, **settings))
+    assert job.status == 2, job.text
+    assert "Traceback" not in job.err and "MPI_ABORT" not in job.err
+
+
 def test_one_rank_for_each_node_of_pbs_lands_on_each_node(tmp_path):
     (tmp_path / "nodes").write_text("host1\nhost2\n")
     with nodes.hosts(2, 1) as (settings, _):

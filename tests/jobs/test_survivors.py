@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import signal
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -239,7 +240,42 @@ def test_an_error_on_one_rank_ends_that_rank_alone(survive):
 
 def test_the_readiness_to_go_on_cannot_be_asked_for_later(survive):
     job = survive("-c", "import hvd_gossip.torch as hvd; hvd.init(); hvd.init(on_failure='continue')")
-    assert job.status and "but hvd.init() has already been called without it. Pass it to the first call" in job.err
+    assert job.status == 1, job.text
+    assert "but hvd.init() has already been called without it. Pass it to the first call" in job.err
+    # mpirun sometimes hangs if all ranks of a fault-tolerant job call MPI_Abort.
+    assert "MPI_ABORT" not in job.err
+
+
+@pytest.mark.parametrize(
+    ("case", "status", "reason"),
+    [
+        ("error", 1, "Rank 1 of 4 failed; the job ends."),
+        ("disk", 2, "hvd-gossip: error: the disk is full (on rank 1)"),
+        ("stall", 1, "to begin barrier"),
+        ("end", 1, "for the other ranks to reach the end of the program"),
+    ],
+)
+def test_a_job_that_has_to_end_takes_a_hanging_rank_with_it(survive, case, status, reason):
+    """MPI_Abort would leave that rank running, and mpirun would wait for it."""
+    job = survive(SCRIPTS / "ends_with_hanging_rank.py", case)
+    assert job.status == status, job.text
+    assert reason in job.err
+    assert "MPI_ABORT" not in job.err
+
+
+def test_the_end_of_a_job_reaches_a_stopped_rank():
+    """The ranks are ordinary processes, because those of the fork server do not receive SIGCONT."""
+    program = """if True:
+        import os, signal, time
+        from hvd_gossip.comm.runtime import mpi as MPI
+        pids = MPI.COMM_WORLD.allgather(os.getpid())
+        if MPI.COMM_WORLD.Get_rank() == 0:
+            os.kill(pids[1], signal.SIGSTOP)
+            MPI.abort(7)
+        time.sleep(1000)
+    """
+    job = finish(start(0, *MPIRUN, sys.executable, "-c", program))
+    assert job.status == 7, job.text
 
 
 def test_an_operation_of_the_user_on_all_ranks_names_those_that_have_died(survive):

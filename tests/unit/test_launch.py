@@ -15,7 +15,7 @@ from hvd_gossip.cli import main as cli, remote
 from hvd_gossip.cli.commands import COMMANDS, SINGLE_PROCESS_COMMANDS
 from hvd_gossip.cli.launch import KEEP_REPLACEMENTS, LAUNCHERS, RANK_COMMANDS, Ranks, command_line, start
 from hvd_gossip.cli.restarts import Supervisor
-from hvd_gossip.comm.runtime.launcher import FORWARDED, RANK, SIZE
+from hvd_gossip.comm.runtime.launcher import FORWARDED, RANK, REMOTE_SHELL, SIZE
 from hvd_gossip.utils.compiled import load_library
 
 # Slurm's variables were recorded in jobs of Slurm 22.05; those of the others are what their manuals describe.
@@ -112,6 +112,7 @@ def test_mpirun_leaves_ranks_alone_that_go_on_without_others(option: list[str]) 
 
 def test_all_ranks_on_other_hosts_get_the_same_variables() -> None:
     assert remote.FORWARDED == FORWARDED
+    assert remote.SHELL == REMOTE_SHELL
 
 
 @pytest.mark.parametrize(

@@ -2,10 +2,22 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from hvd_gossip.comm.runtime.launcher import LOCAL_RANK, RANK, SIZE, check_local_rank, check_size, read_variable
+from hvd_gossip.comm.runtime.launcher import (
+    FAULT_TOLERANCE,
+    LOCAL_RANK,
+    RANK,
+    REMOTE_SHELL,
+    SIZE,
+    can_signal_job,
+    check_local_rank,
+    check_size,
+    read_variable,
+)
 
 
 @pytest.mark.parametrize("names", [SIZE, RANK, LOCAL_RANK])
@@ -86,3 +98,20 @@ def test_processes_of_torchrun_are_refused_unless_there_is_only_one() -> None:
     check_size(1, "MPICH", {"TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "1"})
     with pytest.raises(RuntimeError, match="Start the script with `mpirun -n 4`"):
         check_size(1, "MPICH", {"TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "4"})
+
+
+@pytest.mark.parametrize(
+    ("changes", "has_own_group", "expected"),
+    [
+        ({}, True, True),
+        ({FAULT_TOLERANCE: "0"}, True, False),
+        ({"PMIX_NAMESPACE": "prte-node-71@5"}, True, False),
+        ({}, False, False),
+        ({REMOTE_SHELL: "ssh node"}, False, True),
+    ],
+    ids=["mpirun", "not fault-tolerant", "persistent launcher", "wrapper script", "remote rank"],
+)
+def test_a_job_is_signaled_only_if_its_status_and_other_jobs_are_safe(monkeypatch, changes, has_own_group, expected):
+    monkeypatch.setattr(os, "getpgrp", lambda: os.getpid() if has_own_group else os.getppid())
+    environment = {FAULT_TOLERANCE: "1", "PMIX_NAMESPACE": "prterun-node-71@1", **changes}
+    assert can_signal_job(environment) == expected

@@ -56,6 +56,8 @@ CONNECTION = ("PMIX_NAMESPACE", "PMIX_SERVER_URI", "PMI_FD", "PMI_PORT")
 """Beginnings of the variables by which MPI finds its launcher; one process alone can use them."""
 TAKEN = "_HVD_GOSSIP_RANK_IS_TAKEN"
 """Tells the programs that a rank starts that the launcher's variables do not mean them."""
+REMOTE_SHELL = "HVD_GOSSIP_SHELL"
+"""Set for a rank that `hvd-gossip launch` starts through a proxy process, which forwards signals to it."""
 
 _is_rank = False
 
@@ -127,6 +129,17 @@ def launching_mpi(environment: Mapping[str, str] = os.environ) -> str | None:
 def is_fault_tolerant(environment: Mapping[str, str] = os.environ) -> bool:
     """Return whether Open MPI's launcher leaves the other ranks alone when one dies (`--with-ft ulfm`)."""
     return environment.get(FAULT_TOLERANCE) == "1"
+
+
+def can_signal_job(environment: Mapping[str, str] = os.environ) -> bool:
+    """Return whether this rank may ask a fault-tolerant mpirun to signal all processes that it has started.
+
+    A persistent launcher (`prte`) also runs other jobs. A wrapper script shares the rank's process group and would die
+    of the signal, upon which mpirun would report success.
+    """
+    is_private = environment.get("PMIX_NAMESPACE", "").startswith("prterun-")
+    has_wrapper = os.getpgrp() != os.getpid() and REMOTE_SHELL not in environment
+    return is_fault_tolerant(environment) and is_private and not has_wrapper
 
 
 def forwarded(environment: Mapping[str, str]) -> dict[str, str]:

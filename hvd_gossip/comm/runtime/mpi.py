@@ -11,11 +11,12 @@ import ctypes
 import ctypes.util
 import os
 import shutil
+import signal
 import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from hvd_gossip.comm.runtime import launcher, process
 from hvd_gossip.comm.runtime.network import has_rdma
@@ -31,10 +32,14 @@ PREPARED_RANKS = 4096
 LOADED = Path("/proc/self/maps")
 """Lists the libraries of this process."""
 
+PMIX_LIBRARY = "libpmix.so.2"
+PMIX_JOB_CTRL_SIGNAL = b"pmix.jctrl.sig"
+PMIX_INT = 6
+
 is_fork = False
 """Whether this process is a fork of the one that has started MPI."""
 _module: Any = None
-_ends_here = _ends_by_mpi4py = False
+_ends_here = _ends_by_mpi4py = _can_signal_job = False
 
 
 class MissingLibraryError(RuntimeError):
@@ -53,7 +58,7 @@ def load() -> Any:
     Raises:
         MissingLibraryError: there is no MPI; says what to do.
     """
-    global _module
+    global _module, _can_signal_job
     if _module is not None:
         return _module
     try:
@@ -65,6 +70,7 @@ def load() -> Any:
     except (ImportError, RuntimeError) as error:
         reason = str(error).strip().rpartition("\n")[2]
         raise MissingLibraryError(f"no MPI library can be loaded ({reason}): {cure(error)}") from None
+    _can_signal_job = launcher.can_signal_job()
     launcher.keep_rank_from_children()
     os.register_at_fork(after_in_child=_note_fork)
     process.after_exit_handlers(_end)
@@ -145,13 +151,51 @@ def leave_running(ending: Callable[[], None] | None = None) -> None:
         process.after_finalizers(ending or partial(os._exit, process.exit_status()))
 
 
+def abort(status: int) -> NoReturn:
+    """End all processes of the job now, with an error status."""
+    if not load().Is_finalized():
+        for call in _abort_by_signal(status):
+            call()
+        _module.COMM_WORLD.Abort(status)
+    os._exit(status)
+
+
 def abort_at_exit(status: int) -> None:
     """Let this process end the job with an error status once Python has ended, in place of MPI_Finalize."""
     global _ends_here
     from mpi4py.run import set_abort_status
 
     _ends_here = False
+    for call in _abort_by_signal(status):
+        process.after_finalizers(call)
     set_abort_status(status)
+
+
+def _abort_by_signal(status: int) -> list[Callable[[], object]]:
+    """Return the calls that replace MPI_Abort in a fault-tolerant job, or none. They work while Python shuts down.
+
+    With `--with-ft ulfm`, MPI_Abort of Open MPI 5.0.11 leaves the other ranks running. If several ranks call it, mpirun
+    sometimes hangs, crashes or returns 0. So this rank asks mpirun to send SIGALRM to all ranks. It ignores the signal
+    and exits by itself, because mpirun reports no error for a rank that a signal has ended.
+    """
+    if not _can_signal_job:
+        return []
+    try:
+        pmix = ctypes.CDLL(PMIX_LIBRARY, os.RTLD_NOLOAD)
+        create_info, load_info = pmix.PMIx_Info_create, pmix.PMIx_Info_load
+    except (OSError, AttributeError):
+        return []
+    create_info.restype = ctypes.c_void_p
+    zero, one = ctypes.c_size_t(0), ctypes.c_size_t(1)
+    # signal.signal works only in the main thread.
+    ignore_alarm = partial(ctypes.CDLL(None).signal, int(signal.SIGALRM), ctypes.c_void_p(signal.SIG_IGN))
+    requests = []
+    # A stopped process dies only once it continues.
+    for number in (signal.SIGALRM, signal.SIGCONT):
+        directive = ctypes.c_void_p(create_info(one))
+        load_info(directive, PMIX_JOB_CTRL_SIGNAL, ctypes.byref(ctypes.c_int(number)), PMIX_INT)
+        requests.append(partial(pmix.PMIx_Job_control, None, zero, directive, one, None, None))
+    return [ignore_alarm, *requests, partial(os._exit, status)]
 
 
 def _end() -> None:

@@ -293,9 +293,7 @@ def _fail(status: int, ending: Callable[[], None]) -> None:
 
 
 def _abort_now() -> None:
-    if not MPI.Is_finalized():
-        MPI.COMM_WORLD.Abort(_failure)
-    os._exit(_failure)
+    MPI.abort(_failure)
 
 
 def barrier_at_exit(comm: Intracomm, limit: float) -> None:
@@ -344,7 +342,8 @@ def _wait_at_exit() -> None:
         return
     if math.isfinite(_exit_limit):
         # MPI_Finalize waits for all ranks too, after Python has ended: only the system can end this process there.
-        _limit_by_system(_exit_limit)
+        # In a fault-tolerant job that would end this rank alone, so the stall timeout gets time to end all of them.
+        _limit_by_system(_exit_limit + (EXIT_GRACE_SECONDS if _wait_for_survivors else 0.0))
     status = process.exit_status()
     reason = "an error" if process.has_uncaught_error() else f"sys.exit({process.exit_code!r})"
     if not _wait_for_survivors:

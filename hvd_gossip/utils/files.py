@@ -27,6 +27,9 @@ class HashedFile(BufferedWriter):
     Args:
         path: the new file.
 
+    Attributes:
+        error: why a write has failed, or None.
+
     Raises:
         FileExistsError: the file exists, or a link of this name.
     """
@@ -34,11 +37,16 @@ class HashedFile(BufferedWriter):
     def __init__(self, path: Path) -> None:
         super().__init__(FileIO(path, "x"))
         self._hash = hashlib.blake2b(digest_size=DIGEST_SIZE)
+        self.error: OSError | None = None
 
     def write(self, data: Any) -> int:
         """Write data, and return its length."""
         self._hash.update(data)
-        return super().write(data)
+        try:
+            return super().write(data)
+        except OSError as error:
+            self.error = error
+            raise
 
     def digest(self) -> str:
         """Return the fingerprint, as `digest` of the whole content would."""
@@ -57,7 +65,12 @@ def replace(path: Path) -> Iterator[HashedFile]:
     temporary.unlink(missing_ok=True)
     try:
         with HashedFile(temporary) as file:
-            yield file
+            try:
+                yield file
+            finally:
+                # torch.save hides a full disk behind an error about positions in its archive.
+                if file.error:
+                    raise file.error
             file.flush()
             os.fsync(file.fileno())
         temporary.replace(path)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import sys
@@ -247,20 +248,31 @@ def test_the_readiness_to_go_on_cannot_be_asked_for_later(survive):
 
 
 @pytest.mark.parametrize(
-    ("case", "status", "reason"),
+    ("on_failure", "case", "status", "reason"),
     [
-        ("error", 1, "Rank 1 of 4 failed; the job ends."),
-        ("disk", 2, "hvd-gossip: error: the disk is full (on rank 1)"),
-        ("stall", 1, "to begin barrier"),
-        ("end", 1, "for the other ranks to reach the end of the program"),
+        ("abort", "error", 1, "Rank 1 of 4 failed; the job ends."),
+        ("continue", "disk", 2, "hvd-gossip: error: the disk is full (on rank 1)"),
+        ("continue", "stall", 1, "to begin barrier"),
+        ("continue", "end", 1, "for the other ranks to reach the end of the program; the job ends."),
+        ("abort", "end", 1, "for the other ranks to reach the end of the program; the job ends."),
     ],
 )
-def test_a_job_that_has_to_end_takes_a_hanging_rank_with_it(survive, case, status, reason):
+def test_a_job_that_has_to_end_takes_a_hanging_rank_with_it(survive, on_failure, case, status, reason):
     """MPI_Abort would leave that rank running, and mpirun would wait for it."""
-    job = survive(SCRIPTS / "ends_with_hanging_rank.py", case)
+    job = survive(SCRIPTS / "ends_with_hanging_rank.py", case, "--on_failure", on_failure)
     assert job.status == status, job.text
     assert reason in job.err
     assert "MPI_ABORT" not in job.err
+
+
+@pytest.mark.parametrize("when", ["before a barrier", "at the end", "in a handler"])
+def test_a_killed_rank_fails_a_job_that_cannot_continue_without_it(survive, when):
+    """A fault-tolerant mpirun reports no error for such a rank."""
+    job = survive(SCRIPTS / "dies_without_recovery.py", when)
+    assert job.status == 1, job.text
+    # Now and then Open MPI ends a second rank.
+    assert re.search(r"The job ends because ranks have died: (\d, )?2", job.err), job.err
+    assert "Exception ignored" not in job.err
 
 
 def test_the_end_of_a_job_reaches_a_stopped_rank():

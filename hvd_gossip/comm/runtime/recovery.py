@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from hvd_gossip.comm.runtime import mpi as MPI, stall, tree
+from hvd_gossip.comm.runtime import mpi as MPI, shutdown, tree
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.communicators import NOTICE_TAG
 from hvd_gossip.comm.runtime.failures import RankFailedError, agree, failed_ranks, is_failure_on, shrink
@@ -152,15 +152,12 @@ class Recovery:
 
     def wait_at_exit(self) -> None:
         """Wait until all ranks that are left are here, and recover with them until then."""
-        start = time.monotonic()
 
         def complete(requests: list[Request]) -> None:
             while not MPI.Request.Testall(requests):
                 time.sleep(1e-3)
                 self.check()
-                # Only the timeout applies here. A rank may well evaluate or save for long after the others have ended.
-                if (waited := time.monotonic() - start) > stall.STALL_SHUTDOWN_TIME_SECONDS:
-                    stall.report(waited, "the other ranks to reach the end of the program")
+                shutdown.check_exit_timeout()
 
         def wait() -> None:
             # A barrier of a rank that has failed would be taken for one that the others have in their program.

@@ -14,13 +14,13 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, NoReturn
 
-from hvd_gossip.comm.runtime import job, mpi as MPI, process, progress_thread
+from hvd_gossip.comm.runtime import job, launcher, mpi as MPI, process, progress_thread
 from hvd_gossip.comm.runtime.communicators import Service, keep_open_buffers
 from hvd_gossip.comm.runtime.process import format_error
 from hvd_gossip.utils.logs import get_logger, with_prefix
@@ -45,6 +45,7 @@ __all__ = [
     "RankEndsError",
     "abort",
     "barrier_at_exit",
+    "check_exit_timeout",
     "check_takes_part",
     "check_wait",
     "end_alone",
@@ -75,7 +76,7 @@ _failure = 0
 _ending: Callable[[], None] | None = None
 """Ends the process of this rank at once then."""
 _handlers_run = threading.Event()
-_exit_limit = _ended_at = math.inf
+_exit_limit = _exit_deadline = _ended_at = math.inf
 _has_hooks = _is_meeting = False
 _die = partial(signal.raise_signal, int(signal.SIGKILL))
 """Open MPI tells the others of a rank that a signal has ended, but not of one that exits."""
@@ -125,6 +126,20 @@ def check_wait(waited: float) -> None:
         raise RankEndsError("the program has ended")
 
 
+def check_exit_timeout() -> None:
+    """End a fault-tolerant job if this rank has waited for too long at the end of the program.
+
+    Raises:
+        RankEndsError: it has.
+    """
+    if time.monotonic() > _exit_deadline and takes_part():
+        log_reason(
+            f"Rank {job.comm().Get_rank()} has waited {_exit_limit:.0f} s for the other ranks to reach the end of the "
+            "program; the job ends."
+        )
+        abort(1)
+
+
 def end_job_on_uncaught_error() -> None:
     """Let an uncaught error on one rank, in any thread, print its traceback and end the whole job from now on."""
     global _has_hooks
@@ -161,7 +176,7 @@ def _end_by_error(kind: type[BaseException], error: BaseException | None, trace:
     _write(
         f"\nRank {rank} of {size} failed; {'the other ranks continue' if _wait_for_survivors else 'the job ends'}.\n"
         f"{format_error(kind, error, trace)}"
-        f"{_explain_failure() if _wait_for_survivors and isinstance(error, MPI.Exception) else ''}"
+        f"{_explain_failure(error)}"
     )
     if _wait_for_survivors:
         _fail_alone(1, ERROR_GRACE_SECONDS)
@@ -173,16 +188,43 @@ def _end_by_error(kind: type[BaseException], error: BaseException | None, trace:
         signal.pthread_kill(main.ident, signal.SIGINT)
 
 
-def _explain_failure() -> str:
-    """Return a line about ranks that have died, whom the user's communicators still contain."""
-    dead = MPI.COMM_WORLD.Get_failed()
-    ranks = MPI.Group.Translate_ranks(dead, None, MPI.COMM_WORLD.Get_group())
-    if not ranks:
+def _explain_failure(error: BaseException | None) -> str:
+    """Return a line about the dead ranks that may have caused an error, or nothing."""
+    if _wait_for_survivors and not isinstance(error, MPI.Exception):
         return ""
+    if not (dead := _list_dead_ranks()):
+        return ""
+    if not _wait_for_survivors:
+        return f"{_explain_death(dead)}\n"
     return (
-        f"MPI.COMM_WORLD still contains dead ranks: {', '.join(map(str, sorted(ranks)))}. hvd_gossip's operations, "
-        "such as allreduce and broadcast_object, use only the surviving ranks.\n"
+        f"MPI.COMM_WORLD still contains dead ranks: {dead}. hvd_gossip's operations, such as allreduce and "
+        "broadcast_object, use only the surviving ranks.\n"
     )
+
+
+def _list_dead_ranks() -> str:
+    """Return the ranks that are known to have died, separated by commas."""
+    if not launcher.is_fault_tolerant():
+        return ""
+    ranks = MPI.Group.Translate_ranks(MPI.COMM_WORLD.Get_failed(), None, MPI.COMM_WORLD.Get_group())
+    return ", ".join(map(str, sorted(ranks)))
+
+
+def _explain_death(ranks: str) -> str:
+    return f"The job ends because ranks have died: {ranks}. To train on without them, set on_failure to 'continue'."
+
+
+@contextmanager
+def _ending_on_death() -> Iterator[None]:
+    """Let the job fail if a rank's death breaks off the block. A fault-tolerant mpirun would report success."""
+    try:
+        yield
+    except MPI.Exception:
+        if not (dead := _list_dead_ranks()):
+            raise
+        if not _failure:
+            log_reason(_explain_death(dead))
+            _fail_job(1)
 
 
 def log_reason(text: str, prefix: str = "\n") -> None:
@@ -218,7 +260,9 @@ def _fail_job(status: int) -> None:
     for comm in _usable_failure_comms():
         rank, size = comm.Get_rank(), comm.Get_size()
         # Each rank that learns of it tells as few others.
-        _notices.extend(comm.isend(status, (rank + 2**power) % size) for power in range((size - 1).bit_length()))
+        for power in range((size - 1).bit_length()):
+            with _ending_on_death():
+                _notices.append(comm.isend(status, (rank + 2**power) % size))
 
 
 def _learn_of_failure() -> bool:
@@ -337,20 +381,24 @@ def leave_services() -> None:
 
 
 def _wait_at_exit() -> None:
+    global _exit_deadline
     _handlers_run.set()
     if not takes_part() or MPI.Is_finalized():
         return
-    if math.isfinite(_exit_limit):
+    if math.isfinite(_exit_limit) and launcher.is_fault_tolerant():
+        # The system would end this rank alone, so `check_exit_timeout` has to come first.
+        _exit_deadline = time.monotonic() + _exit_limit
+        _limit_by_system(_exit_limit + HANDLER_SECONDS)
+    elif math.isfinite(_exit_limit):
         # MPI_Finalize waits for all ranks too, after Python has ended: only the system can end this process there.
-        # In a fault-tolerant job that would end this rank alone, so the stall timeout gets time to end all of them.
-        _limit_by_system(_exit_limit + (EXIT_GRACE_SECONDS if _wait_for_survivors else 0.0))
+        _limit_by_system(_exit_limit)
     status = process.exit_status()
     reason = "an error" if process.has_uncaught_error() else f"sys.exit({process.exit_code!r})"
     if not _wait_for_survivors:
-        with suppress(RankEndsError):
+        with _ending_on_death(), suppress(RankEndsError):
             _wait_for_all(status, reason)
     elif status and not _fail_alone(status, EXIT_GRACE_SECONDS):
-        log_reason(f"A rank exited with {reason}; the other ranks continue.")
+        log_reason(f"Rank {job.comm().Get_rank()} exited with {reason}; the other ranks continue.")
 
 
 def _wait_for_all(status: int, reason: str) -> None:
@@ -365,6 +413,7 @@ def _wait_for_all(status: int, reason: str) -> None:
         if barriers and MPI.Request.Testall(barriers):
             break
         check_wait(0.0)
+        check_exit_timeout()
         if status and time.monotonic() - start > EXIT_GRACE_SECONDS:
             rank, size = job.comm().Get_rank(), job.comm().Get_size()
             log_reason(
@@ -393,8 +442,9 @@ def _leave() -> None:
             _meet_survivors()
             _wait_for_survivors()
     elif _exit_comms:
-        barriers = [comm.Ibarrier() for comm in _exit_comms]
-        _wait_until(lambda: MPI.Is_finalized() or MPI.Request.Testall(barriers) or _learn_of_failure(), math.inf)
+        with _ending_on_death(), suppress(RankEndsError):
+            barriers = [comm.Ibarrier() for comm in _exit_comms]
+            _wait_until(lambda: MPI.Is_finalized() or MPI.Request.Testall(barriers) or _learn_of_failure(), math.inf)
         _limit_by_system(min(_exit_limit, FINALIZE_SECONDS))
     if _failure and _ending is not _die:
         _wait_for_handlers()
@@ -412,8 +462,9 @@ def _wait_for_handlers() -> None:
     comms = _usable_failure_comms()
     can_meet_again = False
     if _ending is _abort_now:
-        barriers = [comm.Ibarrier() for comm in comms]
-        can_meet_again = bool(comms) and _wait_until(lambda: MPI.Request.Testall(barriers), EXIT_GRACE_SECONDS)
+        with _ending_on_death():
+            barriers = [comm.Ibarrier() for comm in comms]
+            can_meet_again = bool(comms) and _wait_until(lambda: MPI.Request.Testall(barriers), EXIT_GRACE_SECONDS)
     else:
         _meets_survivors_within(EXIT_GRACE_SECONDS)
     _limit_by_system(HANDLER_SECONDS)
@@ -464,6 +515,7 @@ def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
     """Return whether a condition comes to hold in time."""
     deadline = time.monotonic() + seconds
     while not (holds := condition()) and time.monotonic() < deadline:
+        check_exit_timeout()
         time.sleep(1e-3)
     return holds
 

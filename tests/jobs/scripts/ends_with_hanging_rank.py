@@ -7,13 +7,15 @@ import hvd_gossip.torch as hvd
 from hvd_gossip.cli.main import end_job_with_error
 from hvd_gossip.comm.runtime import shutdown, stall
 
-case = sys.argv[1]
-# With "continue", an uncaught error would end its rank alone.
-hvd.init(on_failure="abort" if case == "error" else "continue")
+case, _, on_failure = sys.argv[1:]
+hvd.init(on_failure=on_failure)
 hvd.barrier()
 shutdown.EXIT_GRACE_SECONDS = 0.5
-if case in ("stall", "end"):
+# A timeout from the environment would also apply to the start of the job.
+if case == "stall":
     stall.STALL_SHUTDOWN_TIME_SECONDS = 0.5
+if case == "end":
+    shutdown._exit_limit = 0.5
 if hvd.rank() == hvd.size() - 1:
     time.sleep(1000)
 if case == "error" and hvd.rank() == 1:

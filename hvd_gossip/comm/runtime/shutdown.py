@@ -445,7 +445,8 @@ def _leave() -> None:
         with _ending_on_death(), suppress(RankEndsError):
             barriers = [comm.Ibarrier() for comm in _exit_comms]
             _wait_until(lambda: MPI.Is_finalized() or MPI.Request.Testall(barriers) or _learn_of_failure(), math.inf)
-        _limit_by_system(min(_exit_limit, FINALIZE_SECONDS))
+        if not _failure:
+            _limit_by_system(min(_exit_limit, FINALIZE_SECONDS))
     if _failure and _ending is not _die:
         _wait_for_handlers()
     _end_threads(ERROR_GRACE_SECONDS if _failure else HANDLER_SECONDS)

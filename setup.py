@@ -36,6 +36,13 @@ DIFFERENCES = Extension(
     extra_compile_args=ARITHMETIC,
     optional=True,
 )
+# Rounds gradients to 4 bits and adds them up, likewise.
+FOUR_BITS = Extension(
+    "hvd_gossip.mean_gradients._four_bits",
+    ["hvd_gossip/mean_gradients/four_bits.c"],
+    extra_compile_args=ARITHMETIC,
+    optional=True,
+)
 # The graph of a random round in microseconds; without a compiler NumPy draws the same one.
 PERMUTATION = Extension("hvd_gossip.graphs._permutation", ["hvd_gossip/graphs/permutation.c"], optional=True)
 # Ranks of a node wait for each other in shared memory; without a compiler Python's own loop does it.
@@ -88,6 +95,6 @@ class SourcesWithCommit(sdist):
 
 setup(
     version=VERSION["version"](),
-    ext_modules=[MEAN, SQUARES, DIFFERENCES, PERMUTATION, FLAGS, PAIRWISE, FATAL_ERRORS, GUARD],
+    ext_modules=[MEAN, SQUARES, DIFFERENCES, FOUR_BITS, PERMUTATION, FLAGS, PAIRWISE, FATAL_ERRORS, GUARD],
     cmdclass={"build_py": BuildWithCommit, "sdist": SourcesWithCommit},
 )

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from functools import cache
+from typing import Any
 
 import torch
 from torch import Tensor
 
 __all__ = [
     "COMPRESSION_DTYPES",
+    "INT4",
     "accumulation_dtype",
     "as_real",
+    "compression_dtype",
     "drop_non_finite",
     "from_sent",
     "is_inexact",
@@ -21,8 +24,17 @@ __all__ = [
     "to_sent",
 ]
 
-COMPRESSION_DTYPES = {"none": None, "bf16": torch.bfloat16, "fp16": torch.float16}
+INT4: torch.dtype = vars(torch)["int4"]
+"""Stands for the format of `hvd_gossip.mean_gradients`. No tensor has this dtype."""
+COMPRESSION_DTYPES = {"none": None, "bf16": torch.bfloat16, "fp16": torch.float16, "int4": INT4}
 """What exchanged values can be rounded to, by the name of the option."""
+
+
+def compression_dtype(compression: Any) -> Any:
+    """Return the dtype that a name or one of `hvd.Compression` stands for, and anything else as it is."""
+    if isinstance(compression, str):
+        return COMPRESSION_DTYPES.get(compression, compression)
+    return getattr(compression, "dtype", compression)
 
 
 def accumulation_dtype(dtype: torch.dtype) -> torch.dtype:

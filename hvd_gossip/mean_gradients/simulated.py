@@ -1,0 +1,97 @@
+"""The 4-bit mean of replicas that are the rows of a matrix, with the same bits as on ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from hvd_gossip.mean_gradients import four_bits
+from hvd_gossip.mean_gradients.stages import FIRST_DTYPE, factor_of, sum_of_rows
+from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.dtypes import real_rows
+from hvd_gossip.mixing.matrix import ExactMeanMixer
+from hvd_gossip.mixing.packed_means import stages
+
+__all__ = ["FourBitMixer"]
+
+
+class FourBitMixer(ExactMeanMixer):
+    """A mixer whose `mix` takes the mean in 4 bits between all replicas. `allreduce_mean` stays exact.
+
+    Args:
+        size: the number of replicas.
+    """
+
+    def __init__(self, size: int) -> None:
+        super().__init__(size)
+        self._stages = stages(size)
+        self._sizes: list[Tensor] = []
+        self._errors: dict[tuple[int, ...], Tensor] = {}
+
+    def allreduce_mean(self, buffers: Buffers) -> None:
+        super().mix(buffers)
+
+    def mix(self, buffers: Buffers) -> None:
+        if self.size == 1:
+            return
+        with self.traffic.timed():
+            means = [self._average(index, real_rows(buffer)) for index, buffer in enumerate(buffers)]
+            if not self._sizes and all(bool(mean.isfinite().all()) for mean in means):
+                self._sizes = list(map(four_bits.first_sizes, means))
+
+    def _average(self, index: int, rows: Tensor) -> Tensor:
+        """Replace the rows by their mean, and return it in whole blocks."""
+        length = rows.shape[1]
+        padded = F.pad(rows, (0, -length % four_bits.BLOCK))
+        if self._sizes:
+            mean = self._average_packed(index, padded.float())
+        else:
+            mean = self._average_first(padded.to(FIRST_DTYPE))
+        rows.copy_(mean[:length])
+        return mean
+
+    def _average_first(self, rows: Tensor) -> Tensor:
+        for stage in self._stages:
+            sums = [sum_of_rows(rows[group[0] : group[-1] + 1], factor_of(stage)) for group in stage.groups]
+            rows = torch.stack(sums).to(FIRST_DTYPE)
+        self.traffic.count_allreduce(rows[0], self.size)
+        return rows[0]
+
+    def _average_packed(self, index: int, rows: Tensor) -> Tensor:
+        sizes = self._sizes[index].to(rows.device)
+        self._sizes[index] = sizes
+        vectors = []
+        for replica, row in enumerate(rows):
+            key: tuple[int, ...] = (index, replica)
+            packed, self._errors[key] = four_bits.pack(row, self._errors_of(key, sizes), sizes)
+            vectors.append(packed)
+        for depth, stage in enumerate(self._stages):
+            inputs = torch.stack(vectors)
+            vectors = []
+            for group in stage.groups:
+                key = (index, depth, group[0])
+                parts = inputs[group[0] : group[-1] + 1]
+                total, self._errors[key] = four_bits.add_up(parts, factor_of(stage), self._errors_of(key, sizes), sizes)
+                vectors.append(total)
+        mean = four_bits.unpack(vectors[0], sizes)
+        four_bits.learn_sizes(sizes, vectors[0])
+        self.traffic.count_allreduce(vectors[0], self.size)
+        return mean
+
+    def _errors_of(self, key: tuple[int, ...], sizes: Tensor) -> Tensor:
+        if key not in self._errors:
+            return torch.zeros_like(sizes, dtype=torch.bfloat16)
+        return self._errors[key].to(sizes.device)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the sizes and the errors."""
+        return {"sizes": [sizes.clone() for sizes in self._sizes], "errors": dict(self._errors)}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue with a state of the same model and as many replicas; an empty one starts anew."""
+        self._sizes = [sizes.clone() for sizes in state.get("sizes", ())]
+        self._errors = dict(state.get("errors", {}))

@@ -1,4 +1,4 @@
-"""Adaptive groups, the default: D-PSGD whose mean model follows the model that allreduce would train.
+"""Adaptive groups, or "gossip": D-PSGD whose mean model follows the model that allreduce would train.
 
 `x <- W (x + gain u(x, g))`, where W averages within groups, and then `m <- m + share (x_before - x) / lr`
 
@@ -9,7 +9,7 @@ gain makes their steps as long as they are with allreduce. A share of each avera
 With a delay, the next gradient is computed while the average is in progress: `x <- W x + gain u(W x, g(x))`. The
 replicas are then at least one local step apart, so averages block again while that causes too much excess loss.
 
-With few bits, the group always holds all replicas, and the excess loss chooses the number of bits instead. The default
+With few bits, the group always holds all replicas, and the excess loss chooses the number of bits instead. Gossip
 does this between nodes; see `hvd_gossip.algorithms.feedback.anchor`.
 
 Keeps one copy of the model between steps, or two with second moments on a GPU. In a group of g ranks, each rank sends
@@ -29,15 +29,15 @@ from hvd_gossip.algorithms.feedback.bit_controller import BitController
 from hvd_gossip.algorithms.feedback.controller import Controller, Groups
 from hvd_gossip.algorithms.overridden_step import embed_step
 from hvd_gossip.algorithms.requirements import Capabilities
-from hvd_gossip.graphs.registry import AUTO, is_auto
+from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, mix_early, mix_last, set_partition
 from hvd_gossip.mixing.kernels.packed_differences import MAX_BITS
 from hvd_gossip.utils.option_checks import check_flag, check_integer, check_number
 
-__all__ = ["FEW_BITS", "AdaptiveGroups", "build_controllers", "choose_algorithm"]
+__all__ = ["FEW_BITS", "AdaptiveGroups", "build_controllers"]
 
 FEW_BITS = "adaptive_groups:bits=auto"
-"""The spec string of what the default does between nodes."""
+"""The spec string of what gossip does between nodes."""
 
 
 class AdaptiveGroups(DPSGD):
@@ -182,14 +182,3 @@ def build_controllers(
     if algorithm.bits:
         return rounding, None
     return (rounding, exact) if spans_nodes else (exact, rounding)
-
-
-def choose_algorithm(graph: object = AUTO, group_size: object = None, fit_to_link: bool = False) -> str:
-    """Return the algorithm that "auto" stands for: D-PSGD if another option says how to average, else the default.
-
-    Example:
-        >>> choose_algorithm(), choose_algorithm(graph="ring")
-        ('adaptive_groups', 'dpsgd')
-    """
-    is_default = is_auto(graph) and group_size is None and not fit_to_link
-    return AdaptiveGroups.name if is_default else DPSGD.name

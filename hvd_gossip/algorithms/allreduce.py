@@ -13,11 +13,14 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+import torch
+
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.dtypes import real_rows, sent_dtype
 
-__all__ = ["Allreduce"]
+__all__ = ["Allreduce", "Fallback", "MeanGradients"]
 
 
 class Allreduce(Algorithm):
@@ -33,4 +36,33 @@ class Allreduce(Algorithm):
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         local.update()
+        return state
+
+
+class MeanGradients(Allreduce):
+    """The default of a script. On ranks, `hvd_gossip.mean_gradients` takes the mean, so Horovod is not needed.
+
+    Args:
+        compression: the format of the gradients, or None.
+    """
+
+    name = "mean_gradients"
+
+    def __init__(self, compression: torch.dtype | None = None) -> None:
+        self.compression = compression
+
+
+class Fallback(MeanGradients):
+    """What gossip does with an optimizer for which it has no tested rule. It never takes 4 bits."""
+
+    name = "allreduce_fallback"
+
+    def transform_gradient(self, x: Buffers, g: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
+        """Take the mean in the simulator, whose mixer is that of gossip."""
+        values = list(map(real_rows, g))
+        sent = [real.to(sent_dtype(real.dtype, self.compression)) for real in values]
+        mixer.allreduce_mean(sent)
+        for real, mean in zip(values, sent, strict=True):
+            if mean is not real:
+                real.copy_(mean)
         return state

@@ -13,11 +13,13 @@ from typing import Any, NamedTuple
 
 import torch
 
+from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.streaming import Streaming
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import is_auto
+from hvd_gossip.mixing.dtypes import INT4
 
 __all__ = [
     "RULES",
@@ -141,9 +143,14 @@ def takes_gradient_first(algorithm: Algorithm) -> bool:
     return algorithm.asynchronous or can.uses_gradient or can.overlaps_backward
 
 
+def uses_backend(algorithm: Algorithm, options: Options) -> bool:
+    """Return whether the library that `allreduce_backend` names averages the gradients."""
+    return algorithm.centralized and not isinstance(algorithm, MeanGradients) and options.compression is not INT4
+
+
 def sums_by_mpi(algorithm: Algorithm, options: Options) -> bool:
     """Return whether an allreduce would be MPI's own."""
-    return allreduce_backend_of(algorithm, options) == "mpi"
+    return uses_backend(algorithm, options) and allreduce_backend_of(algorithm, options) == "mpi"
 
 
 OWN_GROUPS = ("which chooses its own groups", "Remove one of them, or use algorithm 'dpsgd:gain=true'.")
@@ -206,24 +213,29 @@ RULES = (
         "`group_size` cannot be simulated with algorithm {name!r}. Remove it, or use ranks.",
     ),
     Rule(
-        lambda a, o: o.compression not in (None, torch.float16, torch.bfloat16) and not o.is_simulated,
-        "`compression` must be none, float16 or bfloat16, but got {options.compression}.",
+        lambda a, o: o.compression not in (None, torch.float16, torch.bfloat16, INT4) and not o.is_simulated,
+        "`compression` must be none, float16, bfloat16 or int4, but got {options.compression}.",
     ),
     Rule(
-        lambda a, o: o.compression and o.is_simulated and a.centralized,
+        lambda a, o: o.compression is INT4 and not a.centralized,
+        "int4 `compression` is a format of gradients, but algorithm {name!r} averages parameters. Remove it, or remove "
+        "the options that choose gossip.",
+    ),
+    Rule(
+        lambda a, o: o.compression and o.is_simulated and uses_backend(a, o),
         "`compression` cannot be simulated with algorithm {name!r}, whose rounding depends on the backend. Remove it.",
     ),
     Rule(
-        lambda a, o: o.compression is torch.bfloat16 and a.centralized,
+        lambda a, o: o.compression is torch.bfloat16 and uses_backend(a, o),
         conflict("bfloat16 `compression`", "which sums gradients in float32 or float16", "Use float16."),
     ),
     Rule(
-        lambda a, o: o.compression and a.centralized and (o.process_set or o.is_sharded) and sums_by_mpi(a, o),
+        lambda a, o: o.compression and (o.process_set or o.is_sharded) and sums_by_mpi(a, o),
         "`compression` cannot be combined with algorithm {name!r} in a process set or with a sharded model, where MPI "
         "replaces Horovod, because MPI cannot sum 16-bit floats. Use allreduce_backend='nccl' or 'gloo'.",
     ),
     Rule(
-        lambda a, o: o.compression and a.centralized and sums_by_mpi(a, o),
+        lambda a, o: o.compression and sums_by_mpi(a, o),
         "`compression` cannot be combined with allreduce_backend='mpi', because MPI cannot sum 16-bit floats. Use "
         "'horovod', 'nccl' or 'gloo'.",
     ),
@@ -279,7 +291,7 @@ RULES = (
         conflict("`parts`", "whose step does not end with an average", "Remove `parts`."),
     ),
     Rule(
-        lambda a, o: o.on_failure and a.centralized and o.allreduce_backend not in ("auto", "mpi"),
+        lambda a, o: o.on_failure and uses_backend(a, o) and o.allreduce_backend not in ("auto", "mpi"),
         "`on_failure` cannot be combined with allreduce_backend={options.allreduce_backend!r}, which ends when a rank "
         "dies. Use allreduce_backend='mpi'.",
     ),
@@ -301,12 +313,14 @@ RULES = (
         Effect.IGNORED,
     ),
     Rule(
-        lambda a, o: a.centralized and o.transport not in ("auto", allreduce_backend_of(a, o)),
+        lambda a, o: uses_backend(a, o) and o.transport not in ("auto", allreduce_backend_of(a, o)),
         "`transport` has no effect with algorithm {name!r}. Its option is allreduce_backend.",
         Effect.IGNORED,
     ),
     Rule(
-        lambda a, o: not a.centralized and o.allreduce_backend in TORCH_BACKENDS and o.transport != o.allreduce_backend,
+        lambda a, o: (
+            not uses_backend(a, o) and o.allreduce_backend in TORCH_BACKENDS and o.transport != o.allreduce_backend
+        ),
         "`allreduce_backend` has no effect with algorithm {name!r}. Its option is transport.",
         Effect.IGNORED,
     ),
@@ -325,7 +339,9 @@ RULES = (
     Rule(lambda a, o: a.asynchronous, "{name} answers other ranks at any time, in a second thread", Effect.MPI_ONLY),
     Rule(streams, "fit_to_link measures its links in a second thread", Effect.MPI_ONLY),
     Rule(
-        lambda a, o: o.on_failure and not a.centralized, "only MPI can continue without failed ranks", Effect.MPI_ONLY
+        lambda a, o: o.on_failure and not uses_backend(a, o),
+        "only MPI can continue without failed ranks",
+        Effect.MPI_ONLY,
     ),
     Rule(
         lambda a, o: o.allreduce_backend == "horovod" and (o.process_set or o.is_sharded),

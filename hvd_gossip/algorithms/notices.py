@@ -8,10 +8,12 @@ from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.solo import Solo
+from hvd_gossip.graphs.registry import is_auto
+from hvd_gossip.mixing.dtypes import INT4
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["describe_fallback", "describe_method", "warn_of_short_steps"]
+__all__ = ["describe_fallback", "describe_mean", "describe_method", "warn_of_short_steps"]
 
 
 def describe_method(algorithm: Algorithm, optimizer: torch.optim.Optimizer, feedback: Feedback) -> str:
@@ -28,11 +30,22 @@ def describe_method(algorithm: Algorithm, optimizer: torch.optim.Optimizer, feed
 
 
 def describe_fallback(optimizer: torch.optim.Optimizer) -> str:
-    """Return the start-up line of the default if it averages gradients."""
-    reason = f"the default has no tested rule for {type(optimizer).__name__}"
+    """Return the start-up line of gossip if it averages gradients."""
+    reason = f"gossip has no tested rule for {type(optimizer).__name__}"
     if optimizer_kinds.has_tested_rule(optimizer):
         reason = "the loaded state was trained that way"
     return f'averaging gradients as Horovod does, since {reason} (algorithm="adaptive_groups" gossips anyway)'
+
+
+def describe_mean(compression: object, is_rounded: bool, spans_nodes: bool) -> str:
+    """Return the start-up line of a script's default."""
+    if is_rounded:
+        where = "between all ranks" if compression is INT4 else "between nodes, and exactly within a node"
+        return f"averaging gradients in 4 bits {where}"
+    how = "exactly" if compression is None or is_auto(compression) else f"in {str(compression).removeprefix('torch.')}"
+    # Horovod's examples pass `Compression.none`.
+    advice = "; leaving out the argument compression is faster between nodes" if spans_nodes else ""
+    return f"averaging gradients {how}{advice}"
 
 
 def describe_gain(optimizer: torch.optim.Optimizer) -> str:

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 
 from hvd_gossip.algorithms.a2cid2 import A2CiD2
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
+from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.adaptive_period import AdaptivePeriod
 from hvd_gossip.algorithms.adpsgd import ADPSGD
 from hvd_gossip.algorithms.allreduce import Allreduce
@@ -21,6 +21,7 @@ from hvd_gossip.algorithms.dpsgd import DPSGD
 from hvd_gossip.algorithms.dsgd_ac import DSGDAC
 from hvd_gossip.algorithms.exact_diffusion import ExactDiffusion
 from hvd_gossip.algorithms.gradient_tracking import GradientTracking
+from hvd_gossip.algorithms.method_choice import choose_method, is_unnamed
 from hvd_gossip.algorithms.outer import DiLoCo, NoLoCo
 from hvd_gossip.algorithms.periodic import PeriodicGlobalAverage, PeriodicGossip
 from hvd_gossip.algorithms.push_diging import PushDIGing
@@ -29,7 +30,6 @@ from hvd_gossip.algorithms.quasi_global import QuasiGlobal
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.compat.aliases import TableWithOldKeys
 from hvd_gossip.compat.spellings import current_spec
-from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_flag, check_integer
 
@@ -96,7 +96,7 @@ def algorithm(name: str | Algorithm) -> Algorithm:
 
     Args:
         name: a spec string such as `"dpsgd"` or `"dpsgd:order=awc"`, or an `Algorithm`, which is returned unchanged.
-            Every algorithm accepts the option `gain` (see `Algorithm.uses_gain`). "auto" selects the default,
+            Every algorithm accepts the option `gain` (see `Algorithm.uses_gain`). "auto" and "gossip" select
             "adaptive_groups".
 
     Raises:
@@ -114,10 +114,10 @@ def algorithm(name: str | Algorithm) -> Algorithm:
         )
     if isinstance(name, Algorithm):
         return name
-    spec = choose_algorithm() if is_auto(name) else current_spec("algorithm", name)
+    spec = current_spec("algorithm", choose_method(name).algorithm)
     key, options = spec_string.parse(spec)
-    if is_auto(key):
-        raise ValueError(f"algorithm {spec!r}: auto takes no options. Replace it with {choose_algorithm()}.")
+    if is_unnamed(key):
+        raise ValueError(f"algorithm {spec!r}: {key} takes no options. Replace it with {AdaptiveGroups.name}.")
     spec_string.check_choice("algorithm", key, ALGORITHMS)
     gain = options.pop("gain", None) if "gain" not in inspect.signature(ALGORITHMS[key]).parameters else None
     built: Algorithm = spec_string.make("algorithm", spec, ALGORITHMS[key], key, options, also=("gain",))

@@ -6,10 +6,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Any, cast
 
+from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
 from hvd_gossip.algorithms.base import Algorithm, LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named
-from hvd_gossip.algorithms.fallback import ConstantFeedback, Fallback
 from hvd_gossip.algorithms.feedback.loop import Feedback
+from hvd_gossip.algorithms.method_choice import ConstantFeedback
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.algorithms.state import AlgorithmState
@@ -39,7 +40,7 @@ class Runner(ABC):
         epoch: the epoch that the user has set, for graphs that change with it.
         observers: functions that are called in each step, between the local update and the average that follows.
         feedback: has the current `group_size`, `period`, `gain` and `excess_loss`. It is None with a single replica,
-            and unless the algorithm is `adaptive_groups` or has `gain=true`. If the default averages gradients, it has
+            and unless the algorithm is `adaptive_groups` or has `gain=true`. If gradients are averaged, it has
             constant values and is false.
     """
 
@@ -77,8 +78,13 @@ class Runner(ABC):
         return self.mixer
 
     @property
+    def takes_own_mean(self) -> bool:
+        """Whether gradients are averaged without the library of `algorithm="allreduce"`."""
+        return isinstance(self.requested_algorithm, MeanGradients)
+
+    @property
     def is_fallback(self) -> bool:
-        """Whether the default averages gradients, because it has no tested rule for the optimizer."""
+        """Whether gossip averages gradients, because it has no tested rule for the optimizer."""
         return isinstance(self.requested_algorithm, Fallback)
 
     @property
@@ -96,7 +102,7 @@ class Runner(ABC):
         """Create or restore the algorithm's state if there is none, and select the graph of this step."""
         if not self._state.is_created:
             self._state.create(self.algorithm, self.buffers)
-        if not (self.algorithm.chooses_groups or self.is_fallback):
+        if not (self.algorithm.chooses_groups or self.takes_own_mean):
             self.algorithm_mixer.set_round(self.algorithm.round_of(self.step_count), self.epoch)
 
     def transform_gradient(self, g: Buffers) -> None:
@@ -142,10 +148,10 @@ class Runner(ABC):
         self.feedback = feedback
         self._show_constant_feedback()
 
-    def _show_constant_feedback(self) -> None:
-        """Let scripts that monitor the default read `feedback` under the fallback too."""
-        if isinstance(self.algorithm, Fallback):
-            self.feedback = cast("Feedback", ConstantFeedback(self.mixer.size))
+    def _show_constant_feedback(self, bits: int | None = None) -> None:
+        """Let scripts that monitor gossip read `feedback` while gradients are averaged too."""
+        if isinstance(self.algorithm, MeanGradients):
+            self.feedback = cast("Feedback", ConstantFeedback(self.mixer.size, bits=bits))
 
     def replace_mixer(self, mixer: Mixer) -> None:
         """Average with another mixer from now on, and reset the algorithm's state."""

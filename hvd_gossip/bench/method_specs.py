@@ -75,7 +75,7 @@ def diloco_kind(
 
 def gossip_kind(
     world: World,
-    algorithm: str = "auto",
+    algorithm: str = "gossip",
     graph: str = "auto",
     compression: str = "auto",
     overlap: bool = False,

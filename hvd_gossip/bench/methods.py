@@ -145,8 +145,14 @@ def alone(model: nn.Module, local: MakeOptimizer) -> Training:
     return Training(model, local(model.parameters()))
 
 
+def default(model: nn.Module, local: MakeOptimizer, **options: Any) -> Training:
+    """Train by this package's default, the mean gradient."""
+    return gossip(model, local, algorithm="auto", **options)
+
+
 def gossip(model: nn.Module, local: MakeOptimizer, overlap: bool = False, **options: Any) -> Training:
-    """Train by this package."""
+    """Train by this package; without an algorithm, by gossip."""
+    options.setdefault("algorithm", "gossip")
     with warnings.catch_warnings():
         # The named methods are measured as their papers define them.
         warnings.filterwarnings("ignore", "steps of .* shorter")

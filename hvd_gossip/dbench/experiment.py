@@ -19,10 +19,10 @@ from typing import Any, Literal
 from jsonargparse import ArgumentError, ArgumentParser
 from jsonargparse.typing import NonNegativeInt, PositiveFloat, PositiveInt
 
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
+from hvd_gossip.algorithms.method_choice import choose_method
 from hvd_gossip.compat.runs import experiment_layout
 from hvd_gossip.dbench import budgets
-from hvd_gossip.graphs.registry import AUTO
+from hvd_gossip.mixing.dtypes import compression_dtype
 from hvd_gossip.train.adaptive_graph import ADA, is_stored_as_given
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import run_folder
@@ -201,8 +201,8 @@ def run_spec(
 
 def uses_default(options: Mapping[str, Any]) -> bool:
     """Return whether the options of a run say nothing about how replicas average."""
-    named = {name: options[name] for name in ("graph", "group_size", "fit_to_link") if name in options}
-    return options.get("algorithm", AUTO) == AUTO and choose_algorithm(**named) == AdaptiveGroups.name
+    named = {name: options[name] for name in ("algorithm", "graph", "group_size", "fit_to_link") if name in options}
+    return choose_method(**named, compression=compression_dtype(options.get("compression"))).default is not None
 
 
 def began_with_dpsgd(parent: Path) -> bool:

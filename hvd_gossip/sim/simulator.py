@@ -10,19 +10,21 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
-from hvd_gossip.algorithms.adaptive_groups import build_controllers, choose_algorithm
+from hvd_gossip.algorithms.adaptive_groups import build_controllers
 from hvd_gossip.algorithms.base import LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, requires_closure
-from hvd_gossip.algorithms.fallback import build_default, choose_default, method_to_continue
 from hvd_gossip.algorithms.feedback.loop import Feedback
+from hvd_gossip.algorithms.method_choice import GOSSIP, build_default, choose_default, choose_method, method_to_continue
 from hvd_gossip.algorithms.notices import describe_fallback, warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.runner import Runner, needs_feedback_loop, prepare_schedule
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, is_auto
+from hvd_gossip.mean_gradients.simulated import FourBitMixer
 from hvd_gossip.mixing.background_means import SimulatedMeans
 from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.dtypes import INT4, compression_dtype
 from hvd_gossip.mixing.matrix import ExactMeanMixer, GroupedMixer, MatrixMixer
 from hvd_gossip.sim.batches import Batch
 from hvd_gossip.sim.gradients import Gradients, Loss, cross_entropy
@@ -50,11 +52,12 @@ class Simulator(Runner):
         loss: a function `loss(model, *batch)` that returns a scalar (default: cross entropy on inputs and labels).
         graph: a spec string such as "ring", a `Topology`, or a `Schedule`. "auto" selects "exponential" for algorithms
             that need a graph.
-        algorithm: a spec string (see `hvd_gossip.algorithms`) or an `Algorithm`. "auto" selects "adaptive_groups", or
-            "dpsgd" if a graph or group size is given or a "dpsgd" checkpoint is loaded. As on ranks, it averages
-            gradients if it has no tested rule for the optimizer.
+        algorithm: a spec string (see `hvd_gossip.algorithms`) or an `Algorithm`. "auto" is "gossip", which selects
+            "adaptive_groups", or "dpsgd" if a graph or group size is given or a "dpsgd" checkpoint is loaded. As on
+            ranks, it averages gradients if it has no tested rule for the optimizer.
         compression: the dtype that exchanged values are rounded to: torch.bfloat16, torch.float16, or None.
-            "auto" is None, unless the default algorithm uses few bits, as after `span_nodes`.
+            "auto" is None, unless gossip uses few bits, as after `span_nodes`. "int4" averages the gradients in 4 bits,
+            as ranks on different nodes do by default.
         group_size: the number of consecutive replicas that form a group, or None for no groups. The replicas of a group
             hold their mean, and the graph connects groups instead of replicas.
         chunk: the number of replicas that are computed together (default: enough for 1,024 samples, or 1 for models
@@ -97,9 +100,12 @@ class Simulator(Runner):
     ) -> None:
         spec_string.check_choice("randomness", randomness, RANDOMNESS)
         chunk = choose_chunk(chunk, randomness, model)
-        self._is_automatic = is_auto(algorithm) and is_auto(compression)
-        compression = None if is_auto(compression) else getattr(compression, "dtype", compression)  # of hvd.Compression
-        method = build_algorithm(choose_algorithm(graph, group_size) if is_auto(algorithm) else algorithm)
+        chooses_compression = is_auto(compression)
+        compression = None if chooses_compression else compression_dtype(compression)
+        choice = choose_method(algorithm, graph, group_size, compression=compression)
+        self._is_default = choice.default is not None
+        self._is_automatic = self._is_default and chooses_compression
+        method = build_algorithm(choice.algorithm)
         options = Options(is_named(graph), group_size, compression, is_simulated=True)
         check_options(method, options)
         self.stack = Stack(model, n)
@@ -117,7 +123,6 @@ class Simulator(Runner):
         )
         check_options(method, options)
         warn_of_short_steps(method, self.optimizer, n)
-        self._is_default = is_auto(algorithm) and method.chooses_groups
         self._spans_nodes = False
         self._overlap = False
         self.feedback = self._build_feedback(method)
@@ -243,6 +248,7 @@ class Simulator(Runner):
             "optimizers": self.optimizers.state_dict(),
             "random": self.gradients.streams.states,
             "feedback": self.feedback.state_dict() if self.feedback else None,
+            **({"mean_gradients": self.mixer.state_dict()} if isinstance(self.mixer, FourBitMixer) else {}),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -255,14 +261,16 @@ class Simulator(Runner):
         self.optimizers.load_state_dict(state["optimizers"])
         super().load_state_dict(state)
         self.gradients.streams.states = dict(state["random"])
-        self._continued = method_to_continue(state)
+        self._continued = method_to_continue(GOSSIP, state)
         self._follow_default()
         if self.feedback:
             self.feedback.load_state_dict(state.get("feedback") or self.feedback.initial_state())
+        if isinstance(self.mixer, FourBitMixer):
+            self.mixer.load_state_dict(state.get("mean_gradients", {}))
 
     def _follow_default(self) -> None:
         """If the user has named no method, use the one that the optimizer or a loaded state needs."""
-        name = choose_default(self.optimizer, self._continued)
+        name = choose_default(GOSSIP, self.optimizer, self._continued)
         if self._is_default and name != self.requested_algorithm.name:
             assert isinstance(self.mixer, MatrixMixer)
             method = build_default(name, self.mixer.compression)
@@ -286,7 +294,7 @@ def build_mixer(
         groups: the number of replicas of each group; 1 for each replica where there are no groups.
     """
     if method.centralized:
-        return ExactMeanMixer(sum(groups))
+        return FourBitMixer(sum(groups)) if compression is INT4 else ExactMeanMixer(sum(groups))
     schedule = prepare_schedule(method, graph, len(groups))
     return MatrixMixer(schedule, compression) if max(groups) == 1 else GroupedMixer(schedule, groups, compression)
 

@@ -9,6 +9,8 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, INT4
+
 __all__ = ["Compression", "Compressor", "compress", "sent_as"]
 
 
@@ -30,6 +32,7 @@ class Compressor:
         """
         if cls.dtype is None:
             return tensor, None
+        check_single_use(cls.dtype)
         return (tensor.to(cls.dtype) if tensor.is_floating_point() else tensor), tensor.dtype
 
     @classmethod
@@ -50,8 +53,16 @@ class BF16Compressor(Compressor):
     dtype = torch.bfloat16
 
 
+class Int4Compressor(Compressor):
+    """Stands for the 4-bit format of `DistributedOptimizer`, which learns from one step for the next."""
+
+    dtype = INT4
+
+
 class Compression:
     """The precision in which values are sent: unchanged (`none`), or rounded to 16 bits (`fp16`, `bf16`).
+
+    `DistributedOptimizer` also takes `int4`, which averages the gradients in 4 bits between all ranks.
 
     Example:
         >>> tensor, ctx = Compression.fp16.compress(torch.ones(2))
@@ -62,19 +73,22 @@ class Compression:
     none = Compressor
     fp16 = FP16Compressor
     bf16 = BF16Compressor
+    int4 = Int4Compressor
 
 
 def sent_as(compression: Any) -> torch.dtype | None:
     """Return the dtype that a compression rounds to, or None.
 
     Args:
-        compression: one of `Compression`, or the dtype itself.
+        compression: one of `Compression`, its name, or the dtype itself.
 
     Raises:
         ValueError: it is something else.
     """
     if compression is None or isinstance(compression, torch.dtype):
         return compression
+    if isinstance(compression, str) and compression in COMPRESSION_DTYPES:
+        return COMPRESSION_DTYPES[compression]
     if isinstance(compression, type) and issubclass(compression, Compressor):
         if any(getattr_static(compression, name) is not vars(Compressor)[name] for name in ("compress", "decompress")):
             raise ValueError(
@@ -83,9 +97,15 @@ def sent_as(compression: Any) -> torch.dtype | None:
             )
         return compression.dtype
     raise ValueError(
-        f"compression must be 'auto', Compression.none, fp16 or bf16, but got {compression!r}. To choose a number of "
-        "bits, pass algorithm='adaptive_groups:bits=4' instead."
+        f"compression must be 'auto', Compression.none, fp16, bf16 or int4, but got {compression!r}. To gossip with "
+        "another number of bits, pass algorithm='adaptive_groups:bits=2' instead."
     )
+
+
+def check_single_use(dtype: torch.dtype | None) -> None:
+    """Refuse a format that cannot round a single tensor."""
+    if dtype is INT4:
+        raise ValueError("int4 compression works only in DistributedOptimizer. Use Compression.fp16 or bf16 here.")
 
 
 def compress(compression: Any, tensor: Tensor) -> tuple[Tensor, Callable[[Tensor], Tensor]]:
@@ -107,7 +127,8 @@ def compress(compression: Any, tensor: Tensor) -> tuple[Tensor, Callable[[Tensor
     if compression is None or not isinstance(tensor, Tensor):
         return tensor, lambda result: result
     if not hasattr(compression, "compress"):
-        sent = tensor.to(sent_as(compression)) if tensor.is_floating_point() else tensor
+        check_single_use(sent_as(compression))
+        sent = tensor.to(sent_as(compression) or tensor.dtype) if tensor.is_floating_point() else tensor
         return sent, lambda result: result.to(tensor.dtype)
     sent, context = compression.compress(tensor)
     return sent, lambda result: compression.decompress(result, context)

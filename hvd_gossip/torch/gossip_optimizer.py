@@ -60,7 +60,7 @@ class GossipOptimizer(torch.optim.Optimizer):
     @mark_step_as_wrapped
     @disable_dynamo
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Perform one step of the algorithm: the wrapped optimizer's update and the averaging with the neighbors.
+        """Perform one step of the algorithm: the wrapped optimizer's update and the averaging with other ranks.
 
         Args:
             closure: A function that reevaluates the model and returns the loss, as for any PyTorch optimizer.
@@ -76,9 +76,9 @@ class GossipOptimizer(torch.optim.Optimizer):
             return super().step()
         mark_step_as_called(self)
         passes = self.gossip.backward_passes
-        if self.gossip.is_fallback:
-            closure = self._prepare_fallback(closure)
-        elif self._steps_with_mean and passes.stage is Stage.SYNCHRONIZED and not passes.skips_synchronize:
+        if self.gossip.takes_own_mean:
+            return self._step_with_own_mean(closure)
+        if self._steps_with_mean and passes.stage is Stage.SYNCHRONIZED and not passes.skips_synchronize:
             passes.stage = Stage.OWN
             warn_user(
                 "optimizer.step() called without optimizer.skip_synchronize() after optimizer.synchronize(): gradients "
@@ -86,7 +86,7 @@ class GossipOptimizer(torch.optim.Optimizer):
             )
         with passes.step():
             loss, closure = self._evaluate_early(closure)
-            if self._steps_with_mean and not self.gossip.is_fallback:
+            if self._steps_with_mean:
                 self._check_order()
 
             def update() -> None:
@@ -110,7 +110,7 @@ class GossipOptimizer(torch.optim.Optimizer):
 
     def _evaluate_early(self, closure: Closure | None) -> tuple[Any, Closure | None]:
         """Evaluate a closure now if the algorithm needs that. Return its result, and the closure for the update."""
-        if closure is None or self.gossip.is_fallback:
+        if closure is None:
             return None, closure
         if self.gossip.requested_algorithm.centralized and needs_closure(self):
             self.gossip.backward_passes.stage = Stage.FINAL
@@ -129,12 +129,15 @@ class GossipOptimizer(torch.optim.Optimizer):
             return self.gossip.feedback.update(self.gossip.optimizer, step, closure)
         return step() if closure is None else step(closure)
 
-    def _evaluate_together(self, closure: Callable[[], Any], stage: Stage = Stage.OWN) -> Any:
+    def _evaluate_together(self, closure: Callable[[], Any]) -> Any:
         """Evaluate a closure, and average gradients and loss: by both an optimizer decides whether to call it again."""
-        self.gossip.backward_passes.reset(stage)
+        self.gossip.backward_passes.reset(Stage.OWN)
         loss = closure()
         is_own = self.gossip.backward_passes.stage is not Stage.SYNCHRONIZED
         self.gossip.synchronize_once()
+        return self._average_loss(loss, is_own)
+
+    def _average_loss(self, loss: Any, is_own: bool = True) -> Any:
         # A rank that has joined steps without an optional closure, and would not take part in the mean of the loss.
         if loss is None or not self.gossip.shares_gradients or not needs_closure(self):
             return loss
@@ -142,24 +145,38 @@ class GossipOptimizer(torch.optim.Optimizer):
         self.gossip.mixer.allreduce_mean([mean.view(-1)])
         return mean * self.gossip.mixer.size if is_own and self.op is Sum else mean
 
-    def _prepare_fallback(self, closure: Closure | None) -> Closure | None:
-        """Decide when the fallback averages gradients in this step, and return the closure for the update.
+    def _step_with_own_mean(self, closure: Closure | None) -> Any:
+        """Step with the mean gradient, whichever of `synchronize` and `skip_synchronize` the script has used.
 
-        Gossip allows any use of `synchronize` and `skip_synchronize`, also on some ranks only. So each gradient is
-        averaged exactly once, whichever of them the script calls. The closure is left to the optimizer, which may
-        evaluate it at other parameters, as SAM does.
+        A closure is left to the optimizer, which may evaluate it at other parameters, as SAM does.
         """
-        passes = self.gossip.backward_passes
+        runner = self.gossip
+        passes = runner.backward_passes
         waits_for_closure = closure is not None and passes.stage is Stage.OWN and not passes.are_complete
-        if waits_for_closure or passes.stage is not Stage.OWN:
-            passes.stage = Stage.FINAL
-        else:
+        if not waits_for_closure:
             passes.warn_if_changed()
-        if closure is None:
-            return None
-        # A closure may only return the loss of gradients that are averaged by then.
-        stages = iter([Stage.OWN if waits_for_closure else Stage.FINAL])
-        return lambda: self._evaluate_together(closure, next(stages, Stage.OWN))
+        loss = None
+
+        def evaluate() -> Any:
+            assert closure is not None
+            passes.reset(Stage.OWN if runner.awaits_gradients else Stage.FINAL)
+            count = passes.count
+            value = closure()
+            # A closure may only return the loss of gradients that are averaged by then.
+            if runner.awaits_gradients or passes.count > count or needs_closure(self):
+                runner.agree_on_gradients()
+            return self._average_loss(value)
+
+        def update() -> None:
+            nonlocal loss
+            result = self._update(None if closure is None else evaluate)
+            if closure is not None:
+                loss = result
+
+        runner.awaits_gradients = waits_for_closure
+        with passes.step():
+            runner.step(update)
+        return loss
 
     def _check_order(self) -> None:
         """Decide whether the step has to average gradients, and tell of what was done in the wrong order."""
@@ -173,7 +190,8 @@ class GossipOptimizer(torch.optim.Optimizer):
     def synchronize(self) -> None:
         """Average the gradients now, if the algorithm averages gradients.
 
-        Call this method before clipping gradients, and then call `step` inside `skip_synchronize`.
+        All ranks must call this method. Call it before you read or change the mean gradient, and then call `step`
+        inside `skip_synchronize`. With the default method, PyTorch's clipping functions call it for you.
         """
         self.gossip.synchronize()
 
@@ -196,8 +214,9 @@ class GossipOptimizer(torch.optim.Optimizer):
 
         Raises:
             AssertionError: If the job has several ranks, and neither `step` nor `synchronize` has used the gradients.
+                The default method allows this.
         """
-        self.gossip.backward_passes.discard()
+        self.gossip.discard_gradients()
         # accelerate looks for this argument by its name.
         if set_to_none is not None:
             options["set_to_none"] = set_to_none
@@ -220,8 +239,8 @@ class GossipOptimizer(torch.optim.Optimizer):
     def set_graph(self, graph: str | Topology | Schedule) -> None:
         """Switch to another graph, starting with the next step. All ranks must call this method.
 
-        The round counter is not reset. An optimizer that uses the default algorithm switches to "dpsgd" on the new
-        graph, and `set_graph("auto")` restores the default.
+        The round counter is not reset. An optimizer without a named algorithm switches to "dpsgd" on the new graph, and
+        with `set_graph("auto")` to "gossip".
 
         Args:
             graph: The graph, as for `DistributedOptimizer`. It is not saved in `state_dict`, which only records the

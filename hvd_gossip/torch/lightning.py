@@ -1,4 +1,4 @@
-"""A strategy for the Trainer of Lightning: each rank trains its own replica and averages it with a few neighbors."""
+"""A strategy for the Trainer of Lightning: it takes the place of DDP, and trains with `hvd.DistributedOptimizer`."""
 
 from __future__ import annotations
 
@@ -192,8 +192,8 @@ class GossipStrategy(ParallelStrategy):
         if isinstance(optimizer, GossipOptimizer):
             closure = partial(self._evaluate, optimizer, closure)
             is_manual = self.lightning_module is not None and not self.lightning_module.automatic_optimization
-            if is_manual and optimizer.gossip.is_fallback and optimizer.gossip.backward_passes.have_begun:
-                # The fallback leaves the closure to the optimizer, which may ignore it.
+            if is_manual and optimizer.gossip.takes_own_mean and optimizer.gossip.backward_passes.have_begun:
+                # This method leaves the closure to the optimizer, which may ignore it.
                 optimizer.gossip.synchronize_once()
         return super().optimizer_step(optimizer, closure, model, **kwargs)
 

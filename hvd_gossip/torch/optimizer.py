@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups, choose_algorithm
+from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
 from hvd_gossip.algorithms.compatibility import (
     Options,
     allreduce_backend_of,
@@ -19,8 +19,8 @@ from hvd_gossip.algorithms.compatibility import (
     momentum_of,
     option_warnings,
 )
-from hvd_gossip.algorithms.fallback import Fallback, choose_default
 from hvd_gossip.algorithms.kept_weights import has_custom_step
+from hvd_gossip.algorithms.method_choice import choose_default, choose_method
 from hvd_gossip.algorithms.notices import warn_of_short_steps
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
@@ -31,7 +31,9 @@ from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.comm.transport.choice import check_transport
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.graphs.registry import AUTO, is_auto
+from hvd_gossip.mixing.dtypes import INT4, compression_dtype
 from hvd_gossip.mixing.wide_parameters import is_narrow
+from hvd_gossip.torch.clipping import average_before_clipping
 from hvd_gossip.torch.collective_ops.reduce_op import Average, ReduceOp, Sum, reduction
 from hvd_gossip.torch.compression import sent_as
 from hvd_gossip.torch.engine.asynchronous import AsynchronousRunner, SuperLearnerRunner
@@ -83,42 +85,44 @@ def DistributedOptimizer(
 ) -> GossipOptimizer:
     """Make an optimizer distributed. This works in place: it remains the same object and an instance of its class.
 
-    Each step applies the wrapped optimizer's own update, and then averages the parameters with those of some other
-    ranks. By default, the update is scaled and the groups are sized so that the mean model follows the model that
-    allreduce would train. If the default has no tested rule for the optimizer, it averages gradients as Horovod does.
+    By default, each step applies the wrapped optimizer's own update to the mean gradient of all ranks, as with Horovod.
+    The mean is exact within a node, takes 4 bits per value between nodes, and overlaps with the backward pass. With
+    `algorithm="gossip"`, each rank steps with its own gradient, and the ranks average their parameters.
 
     Args:
         optimizer: any `torch.optim.Optimizer`. Its parameters are moved into flat buffers. If `fully_shard` has sharded
             them, the ranks of their mesh form one replica, and ranks that hold the same shard average with each other.
         named_parameters: `model.named_parameters()`. The names appear in error messages.
-        compression: with "auto", the default algorithm sends a few bits per parameter between nodes, and everything
-            else is exact, as with `Compression.none`. `Compression.fp16` or `Compression.bf16` sends the parameters as
-            16-bit floats. With `algorithm="allreduce"` that applies to the gradients, and only fp16 is supported.
-        backward_passes_per_step: the number of backward passes whose gradients accumulate before `step`. As in Horovod,
-            one more pass raises an AssertionError, and so does `zero_grad` between `backward` and `step`.
-        op: `Average`. With `algorithm="allreduce"`, `Sum` adds up the gradients instead.
+        compression: one of `Compression`, or its name. With "auto", the default and "gossip" send a few bits per value
+            between nodes, and everything else is exact, as with "none". "fp16" and "bf16" send 16-bit floats, and
+            "int4" averages gradients in 4 bits between all ranks. `algorithm="allreduce"` does not support "bf16".
+        backward_passes_per_step: the number of backward passes whose gradients accumulate before `step`. The default
+            method allows any number. With others, as in Horovod, one more pass raises an AssertionError, and so does
+            `zero_grad` between `backward` and `step`.
+        op: `Average`. If gradients are averaged, `Sum` adds them up instead.
         gradient_predivide_factor: accepted for compatibility with Horovod; it does not change the result.
         num_groups: Horovod's deprecated name for `groups`.
-        groups: accepted for compatibility with Horovod; gradients are always averaged in one buffer.
+        groups: accepted for compatibility with Horovod; the package chooses its own buckets.
         sparse_as_dense: accepted for compatibility with Horovod; sparse gradients are always sent as dense tensors and
             returned as sparse ones.
         process_set: the ranks that train together. A rank outside the set trains alone. Within a set, MPI's allreduce
             is used instead of Horovod's.
         graph: a name with options, such as "ring" or "base_k:k=2", a `Topology`, or a `Schedule`. If the algorithm
             needs a graph, "auto" is "exponential" on one node; on several nodes, it sends one model per node and step.
-        algorithm: "auto" is "adaptive_groups", or "dpsgd" if `graph`, `group_size` or `fit_to_link` is given. You can
-            also pass "allreduce", any other name in `hvd_gossip.algorithms`, or an `Algorithm`. The option `gain=true`,
-            as in "adpsgd:gain=true", makes the steps of optimizers such as Adam as long as they are with allreduce.
+        algorithm: "auto" averages gradients, unless another argument implies gossip. "gossip" is "adaptive_groups", or
+            "dpsgd" if `graph`, `group_size` or `fit_to_link` is given. You can also pass "allreduce", any other name in
+            `hvd_gossip.algorithms`, or an `Algorithm`. The option `gain=true`, as in "adpsgd:gain=true", makes the
+            steps of optimizers such as Adam as long as they are with allreduce.
         allreduce_backend: the library for `algorithm="allreduce"`: "horovod", "mpi", "nccl" or "gloo".
-        overlap: pass the model to overlap communication with its forward and backward passes. Few-bit averages do not
-            need this. On several nodes, other averages of the default algorithm may then arrive one step late.
+        overlap: pass the model to gossip during its forward and backward passes. Few-bit averages do not need this. On
+            several nodes, other averages of "gossip" may then arrive one step late.
         parts: modules of that model. Each one then waits only for the average of its own parameters.
         group_size: the number of consecutive ranks that form a group and hold its mean, or "node" for the ranks of a
             node. `graph` then connects groups instead of ranks.
         fit_to_link: for slow networks. Neighbors exchange in the background as much of the model as their link can
             carry. Results then depend on measured times.
-        transport: the library for gossip: "mpi", "nccl" or "gloo". "auto" is MPI for parameters on CPUs, and NCCL on
-            GPUs if a trial exchange succeeds. `optimizer.gossip.transport` holds the choice.
+        transport: the library for all other methods: "mpi", "nccl" or "gloo". "auto" is MPI for parameters on CPUs, and
+            NCCL on GPUs if a trial exchange succeeds. `optimizer.gossip.transport` holds the choice.
 
     Returns:
         The same optimizer, which is now also a `GossipOptimizer`.
@@ -148,10 +152,11 @@ def DistributedOptimizer(
     replicas = sharding.peers.size if sharding else ranks.size
     parts = list(parts) if isinstance(parts, Iterator) else parts
     graph = AUTO if graph is None else graph
-    is_unnamed = is_auto(algorithm)
-    algorithm = choose_algorithm(graph, group_size, fit_to_link) if is_unnamed else algorithm
-    is_default = is_unnamed and algorithm == AdaptiveGroups.name
-    falls_back = is_default and choose_default(optimizer) == Fallback.name
+    overlaps = overlap is not None
+    algorithm, default = choose_method(
+        algorithm, graph, group_size, fit_to_link, overlaps, compression_dtype(compression), is_script=True
+    )
+    first_method = default and choose_default(default, optimizer)
 
     def check() -> tuple[Algorithm, Options, dict[int, str]]:
         check_transport("allreduce_backend", allreduce_backend, ALLREDUCE_BACKENDS)
@@ -182,21 +187,23 @@ def DistributedOptimizer(
         method = build_algorithm(algorithm)
         names = parameter_names(optimizer, named_parameters)
         check_overlap(overlap, parts, names)
-        method = check_options(method, fallback_options(options) if falls_back else options)
-        return method, options, names
+        checked = check_options(*first_steps(method, options, first_method))
+        return method if default else checked, options, names
 
     method, options, names = ranks.run_collectively(check)
-    allreduce_backend = allreduce_backend_of(method, options)
     if ranks.rank == 0:
-        for message in option_warnings(method, fallback_options(options) if falls_back else options):
+        for message in option_warnings(*first_steps(method, options, first_method)):
             warn_user(message)
         warn_of_short_steps(method, optimizer, replicas)
+    if options.compression is INT4:
+        method = MeanGradients(INT4)
+    allreduce_backend = allreduce_backend_of(method, options)
     dtype = options.compression or implied_compression(optimizer, method)
-    chooses_compression = is_default and is_auto(compression)
+    chooses_compression = default is not None and is_auto(compression)
     ranks.check_all_same(
         {
             "algorithm": algorithm if isinstance(algorithm, str) else method.name,
-            "whether the algorithm was named": is_default,
+            "whether the algorithm was named": default,
             "the algorithm's gain": bool(method.uses_gain),
             "allreduce_backend": allreduce_backend,
             "compression": dtype,
@@ -213,9 +220,8 @@ def DistributedOptimizer(
     if sharding:
         # From here on, this rank only deals with the ranks that hold the same shard.
         ranks = sharding.peers
-    overlaps = overlap is not None
     mixers = MixerBuilder(
-        ranks, method, graph, allreduce_backend, dtype, group_size, overlaps, transport, is_default, chooses_compression
+        ranks, method, graph, allreduce_backend, dtype, group_size, overlaps, transport, default, chooses_compression
     )
     make_way_for(optimizer, ranks)
     resources = Resources(ranks)
@@ -232,6 +238,8 @@ def DistributedOptimizer(
     if overlap is not None:
         overlap_exchanges(overlap, runner, parts)
     register_runner(optimizer, runner, mixers, ranks)
+    if ranks.size > 1 and (default or runner.takes_own_mean):
+        average_before_clipping(runner)
     distributed = make_distributed(optimizer, runner)
     distributed.op = op
     distributed.process_set = process_set
@@ -242,9 +250,13 @@ def DistributedOptimizer(
     return distributed
 
 
-def fallback_options(options: Options) -> Options:
-    """Return the options without the optimizer's limits on gossip. The fallback has all other limits of the default."""
-    return options._replace(is_custom_optimizer=False, is_zero_redundancy=False, estimates_step_size=False)
+def first_steps(method: Algorithm, options: Options, first_method: str | None) -> tuple[Algorithm, Options]:
+    """Return what has to be checked now. The limits of gossip are checked again if a default turns to it later."""
+    if first_method == MeanGradients.name:
+        return MeanGradients(), options
+    if first_method == Fallback.name:
+        return method, options._replace(is_custom_optimizer=False, is_zero_redundancy=False, estimates_step_size=False)
+    return method, options
 
 
 def implied_compression(optimizer: torch.optim.Optimizer, method: Algorithm) -> torch.dtype | None:

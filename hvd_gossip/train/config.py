@@ -14,12 +14,13 @@ from typing import Any
 
 from hvd_gossip import tasks
 from hvd_gossip.algorithms import algorithm
-from hvd_gossip.algorithms.adaptive_groups import choose_algorithm
+from hvd_gossip.algorithms.method_choice import choose_method
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
 from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.compat.runs import current_options, stored_options
 from hvd_gossip.graphs.analysis.machine import Machine, parse_links
 from hvd_gossip.graphs.registry import AUTO
+from hvd_gossip.mixing.dtypes import compression_dtype
 from hvd_gossip.models import MODELS
 from hvd_gossip.sim.compute_times import ComputeTimes
 from hvd_gossip.tasks import Task, check_folder_options
@@ -121,9 +122,11 @@ def with_optimizer(config: TrainConfig) -> TrainConfig:
 
 def with_algorithm(config: TrainConfig) -> TrainConfig:
     """Return the configuration with the algorithm that "auto" stands for in a new run."""
-    if config.algorithm != AUTO:
-        return config
-    return dataclasses.replace(config, algorithm=choose_algorithm(config.graph, config.group_size, config.fit_to_link))
+    compression = compression_dtype(config.compression)
+    choice = choose_method(
+        config.algorithm, config.graph, config.group_size, config.fit_to_link, config.overlap, compression
+    )
+    return dataclasses.replace(config, algorithm=choice.algorithm)
 
 
 def parse_failures(text: str | None, n: int) -> dict[int, list[int]]:

@@ -19,6 +19,7 @@ from hvd_gossip.algorithms.adaptive_groups import FEW_BITS, AdaptiveGroups
 from hvd_gossip.algorithms.automatic_graph import automatic_graph
 from hvd_gossip.algorithms.compatibility import Options, check_options
 from hvd_gossip.algorithms.dpsgd import DPSGD
+from hvd_gossip.algorithms.method_choice import is_unnamed
 from hvd_gossip.graphs import Schedule, schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, DENSE
@@ -180,7 +181,7 @@ def keep_algorithm(config: TrainConfig, n: int, prefix: str = "", spans_nodes: b
     if chooses_bits:
         config = dataclasses.replace(config, compression="none")
     chosen = configuration.with_algorithm(config)
-    if config.algorithm != AUTO or chosen.algorithm != AdaptiveGroups.name:
+    if not is_unnamed(config.algorithm) or chosen.algorithm != AdaptiveGroups.name:
         return chosen
     if chooses_bits:
         chosen = choose_bits(chosen, n, prefix, spans_nodes)

@@ -82,6 +82,7 @@ __all__ = [
     "unfinished_collectives",
     "version_of",
     "wrap_checkpoint_loads",
+    "wrap_gradient_function",
 ]
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -271,6 +272,15 @@ def call_before_clipping(listener: Callable[[Sequence[Tensor]], None]) -> None:
     # `clip_grad_norm_` looks this name up in each call, so it does not matter how a script has imported that.
     module._clip_grads_with_norm_ = announced
     vars(torch.nn.utils)["clip_grads_with_norm_"] = announced
+
+
+def wrap_gradient_function(function: Any, wrap: Callable[[Any], Any]) -> None:
+    """Wrap a function of `torch.nn.utils.clip_grad` in place, so that it does not matter how a script has imported it.
+
+    Each is a closure that calls the real function without gradients.
+    """
+    (cell,) = function.__closure__
+    cell.cell_contents = wrap(cell.cell_contents)
 
 
 # GradScaler

@@ -153,7 +153,7 @@ class StrictGroup:
         self.stream = Stream(is_late=True)
 
     def check(self, tensor):
-        assert threading.current_thread().name in ("MainThread", "hvd_gossip start"), "a second thread"
+        assert self.open is None or self.opener is threading.current_thread(), "two threads at once"
         assert tensor.is_contiguous() and tensor.dtype not in (torch.int16, torch.uint16, torch.uint32), "such a tensor"
 
     def message(self, kind, tensors, peer, tag):
@@ -180,6 +180,8 @@ class StrictGroup:
         return set(range(self.group.size())) - {self.group.rank()}
 
     def _start_coalescing(self, device):
+        assert self.open is None, "two threads at once"
+        self.opener = threading.current_thread()
         self.open = []
         self.batches.append([])
 

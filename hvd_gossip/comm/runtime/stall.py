@@ -93,9 +93,12 @@ class StallContext:
             None.
         announce: called once after half of the time to a report.
         operation: what is known of an operation that all its ranks wait in.
+
+    Attributes:
+        is_deferred: returns whether the program does not need the result yet. A wait counts only from then on.
     """
 
-    __slots__ = ("announce", "describe", "limited", "operation")
+    __slots__ = ("announce", "describe", "is_deferred", "limited", "operation")
 
     def __init__(
         self,
@@ -104,6 +107,7 @@ class StallContext:
         operation: ReportedOperation | None = None,
     ) -> None:
         self.describe, self.announce, self.operation = describe, announce, operation
+        self.is_deferred: Callable[[], bool] = lambda: False
 
     def __enter__(self) -> None:
         _thread.contexts.append(self)
@@ -165,12 +169,15 @@ def _poll(done: Callable[[], bool], rank: int | None, needs_all: bool, nap: floa
             return time.monotonic() - start
         os.sched_yield()
     waiting_for = _thread.contexts[-1]
+    begin = start
+    while waiting_for.is_deferred() and not done():
+        start = time.monotonic()
+        time.sleep(nap or nap_after(start - begin))
     limit, waited = min(STALL_CHECK_TIME_SECONDS, STALL_SHUTDOWN_TIME_SECONDS), 0.0
     half, next_look, next_inspection = limit / 2, WATCH_SECONDS, INSPECT_SECONDS
     next_relay = RELAY_PART * limit
     while not done():
-        # A long wait is looked at rarely: the core belongs to whoever computes.
-        time.sleep(nap or min(max(MIN_NAP_SECONDS, waited / 8), MAX_NAP_SECONDS))
+        time.sleep(nap or nap_after(time.monotonic() - begin))
         waited = time.monotonic() - start
         if waited > next_look:
             next_look = waited + WATCH_SECONDS
@@ -189,7 +196,12 @@ def _poll(done: Callable[[], bool], rank: int | None, needs_all: bool, nap: floa
         if waited > limit:
             report(waited, waiting_for.describe(rank))
             limit = STALL_SHUTDOWN_TIME_SECONDS if limit < STALL_SHUTDOWN_TIME_SECONDS else math.inf
-    return time.monotonic() - start
+    return time.monotonic() - begin
+
+
+def nap_after(seconds: float) -> float:
+    """Return the sleep between two looks. A long wait is looked at rarely: the core belongs to whoever computes."""
+    return min(max(MIN_NAP_SECONDS, seconds / 8), MAX_NAP_SECONDS)
 
 
 @contextmanager

@@ -69,7 +69,8 @@ class Piece:
     def scatter(self, group: Group, encoded: Tensor) -> tuple[Slices, Slices]:
         """Return what this rank sends to the owners, and where it receives its own slice of every member."""
         length = encoded.numel()
-        self._bounds = [length * place // group.owners for place in range(group.owners)]
+        unit = self.wire_format.unit
+        self._bounds = [length // unit * place // group.owners * unit for place in range(group.owners)]
         self._bounds += [length] * (group.size + 1 - group.owners)
         self._owned = slice(self._bounds[group.place], self._bounds[group.place + 1])
         self.own = encoded[self._owned]

@@ -1,7 +1,7 @@
 """A private process group of torch.distributed on the ranks of MPI: NCCL between GPUs, Gloo between CPUs.
 
-Both are used by NCCL's rules, so that Gloo tests what no machine without a GPU can run: one thread, no tags, the same
-order and sizes at both ends, nothing to oneself, and whatever must go on together in one batch.
+Both are used by NCCL's rules, so that Gloo tests what no machine without a GPU can run: one thread at a time, no tags,
+the same order and sizes at both ends, nothing to oneself, and whatever must go on together in one batch.
 
 Neither says whom it waits for, and NCCL ends the process when that takes long. So ranks tell each other by MPI that
 they have come, and wait for this *notice*, with the reports of any other stall.
@@ -39,7 +39,7 @@ from hvd_gossip.utils.torch_internals import (
     start_batch,
 )
 
-__all__ = ["BACKENDS", "Messages", "TorchGroup", "missing_support", "rendezvous"]
+__all__ = ["BACKENDS", "Messages", "TorchGroup", "is_only_group", "missing_support", "rendezvous"]
 
 T = TypeVar("T")
 Messages = Sequence[tuple[int, Tensor]]
@@ -54,6 +54,13 @@ LOOK_SECONDS = 0.005
 
 _retired: list[Any] = []
 """Groups of Gloo that stay until ranks meet again: closing one drops what slower ranks have yet to receive."""
+_on_gpus: weakref.WeakSet[TorchGroup] = weakref.WeakSet()
+"""The open groups of NCCL."""
+
+
+def is_only_group(group: TorchGroup) -> bool:
+    """Return whether no other communicator of NCCL can be in use at the same time as a group."""
+    return group.blocks_host or (len(_on_gpus) == 1 and not dist.is_initialized())
 
 
 def missing_support(backend: str) -> str | None:
@@ -134,7 +141,7 @@ def hidden_from_allocator(vector: Tensor) -> Tensor:
 
 
 class TorchGroup:
-    """Batches of messages, and sums; all ranks create it together, and make their calls in one order and thread.
+    """Batches of messages, and sums; all ranks create it together, and make their calls in one order.
 
     Args:
         world: at least two ranks.
@@ -175,6 +182,7 @@ class TorchGroup:
         self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("group"))
         world.register_cleanup(self.free)
         if not self.blocks_host:
+            _on_gpus.add(self)
             # Few scripts shut down, and NCCL complains of a group that is left at the end.
             self._shut_down = weakref.finalize(self, methodcaller("shutdown"), self._group)
 
@@ -240,6 +248,7 @@ class TorchGroup:
         while self.unfinished:
             self.unfinished.pop(0)()
         self._shut_down()
+        _on_gpus.discard(self)
         if self.blocks_host:
             _retired.append(self._group)
         self._group = None

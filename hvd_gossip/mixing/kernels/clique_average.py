@@ -24,9 +24,11 @@ class WireFormat(ABC):
     Attributes:
         is_in_place: whether `reduce` writes into the member's values, and the other slices arrive there too. This saves
             a copy. Otherwise an exchange that fails leaves each piece either averaged or unchanged.
+        unit: each slice of an encoded vector has a multiple of so many values.
     """
 
     is_in_place = False
+    unit = 1
 
     def encode(self, values: Tensor) -> Tensor:
         """Return the vector that a member sends for a piece of its real values; it is cut into almost equal slices."""

@@ -46,9 +46,13 @@ class BackwardPasses:
         skips_synchronize: whether the script is inside `skip_synchronize`.
         is_strict: whether too many passes and lost gradients are refused.
         allows_discarding: whether gradients may be lost although `is_strict` is set.
+        is_lenient: whether neither is refused although `is_strict` is set.
+        after_gradient: called with each parameter that gets a gradient, and the number of allowed passes.
         after_pass: called at the end of each backward pass.
         is_unused: whether no step has followed the last backward pass.
-        skipped: the number of earlier gradients that no step has followed.
+        skipped: the most earlier gradients that no step has followed.
+        count: the number of all passes so far.
+        has_seen_step: whether the gradients of the last step came from a backward pass, and not from the script.
     """
 
     def __init__(self, allowed: int) -> None:
@@ -56,6 +60,10 @@ class BackwardPasses:
         self.after_pass: Callable[[], None] = lambda: None
         self.stage, self.skips_synchronize, self.is_strict = Stage.OWN, False, True
         self.allows_discarding = False
+        self.is_lenient = False
+        self.after_gradient: Callable[[Tensor, int], None] = lambda parameter, allowed: None
+        self.has_seen_step = False
+        self.count = 0
         self.is_unused = False
         self.skipped = 0
         self._counts: Counter[int] = Counter()
@@ -89,14 +97,19 @@ class BackwardPasses:
 
     def _count(self, parameter: Tensor) -> None:
         key, is_first = id(parameter), not self._in_this_pass
-        if self.is_strict and self._counts.get(key, 0) >= self.allowed:
+        is_extra = self._counts.get(key, 0) >= self.allowed
+        if self.is_strict and is_extra and not self.is_lenient:
             raise AssertionError(
                 f"gradients were computed more than backward_passes_per_step = {self.allowed} times before step(). To "
                 f"accumulate gradients, pass the number of backward passes to DistributedOptimizer.{SKIPPING}"
             )
+        if not torch.compiler.is_compiling():
+            self.after_gradient(parameter, self.allowed)
         if is_first:
-            self.skipped += self.is_unused and not self._counts
+            # An extra pass may follow `model.zero_grad()`, which does not tell the optimizer.
+            self.skipped += self.is_unused and (not self._counts or (is_extra and self.is_lenient))
             self.is_unused = True
+            self.count += 1
             self.stage = Stage.OWN
             # Compiled autograd calls nobody at the end of a pass.
             if torch.compiler.is_compiling() or not is_in_backward():
@@ -121,7 +134,7 @@ class BackwardPasses:
     @property
     def is_skipping(self) -> bool:
         """Whether the script may go on without a step for its last gradient."""
-        return self.is_unused and (self.allows_discarding or not self._counts)
+        return self.is_unused and (self.allows_discarding or self.is_lenient or not self._counts)
 
     @property
     def are_complete(self) -> bool:
@@ -147,7 +160,7 @@ class BackwardPasses:
         Raises:
             AssertionError: there are some that neither `step` nor `synchronize` has used.
         """
-        if self._counts and self.is_strict and not self.allows_discarding:
+        if self._counts and self.is_strict and not (self.allows_discarding or self.is_lenient):
             raise AssertionError(
                 "optimizer.zero_grad() was called after loss.backward() but before optimizer.step() or "
                 "optimizer.synchronize(): call one of them first; if the loss is for another optimizer, as in a GAN, "
@@ -185,6 +198,7 @@ class BackwardPasses:
             yield
         finally:
             self.is_strict = was_strict
+            self.has_seen_step = self.is_unused
             self.is_unused = False
             self.reset(Stage.OWN)
 

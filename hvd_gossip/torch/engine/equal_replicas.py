@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, MutableMapping, Sequence
 from numbers import Number
 from typing import Any
@@ -12,64 +13,92 @@ from torch.optim import Optimizer
 
 from hvd_gossip.algorithms.kept_weights import find_tensors
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.background_means import Guard
 from hvd_gossip.comm.transport.broadcast import broadcast_
+from hvd_gossip.mean_gradients.buckets import fingerprint, read_fingerprints
 from hvd_gossip.torch.checksums import checksum
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
-from hvd_gossip.utils.torch_internals import tree_map
+from hvd_gossip.utils.torch_internals import tree_map, version_of
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["EqualReplicas", "copy_replica"]
 
 FIRST_CHECKS = 2
-"""Replicas are compared before so many first steps. Optimizer states that differ show only after an update."""
+"""Replicas may differ without a warning in so many steps. Optimizer states that differ show only after an update."""
 CHECKED_EVERY = 100
-"""Steps between later comparisons, each of which reads all parameters."""
+"""The most steps between two comparisons of all values."""
 
 
 class EqualReplicas:
-    """Compares the replicas at times, and replaces them by one of them if they differ.
+    """Compares the replicas in each step, and replaces them by one of them if they differ.
 
     Gossip brings replicas together whatever has set them apart. Scripts that were written for it may therefore never
     broadcast their parameters, or change them on some ranks only.
 
     Args:
         world: the ranks.
+
+    Attributes:
+        loaded_steps: the step count that this rank has loaded itself before its first step.
     """
 
     def __init__(self, world: World) -> None:
         self._world = world
         # The runner's step count will not do, because one rank alone may load another one.
         self._steps = 0
-        self._is_due = True
+        self._versions: list[int] = []
+        self._paused_until = 0
+        self._pause = 0
         self._states_differ = False
         self._has_warned = False
+        self.loaded_steps = 0
 
     def restart(self, states_differ: bool = False) -> None:
-        """Compare the replicas before the next step. If the optimizers' states differ, copy a replica in any case."""
+        """Compare all values before the next update. If the optimizers' states differ, copy a replica in any case."""
         self._steps = 0
-        self._is_due = True
+        self._versions = []
+        self._paused_until = 0
         self._states_differ |= states_differ
 
-    def begin_step(self, optimizer: Optimizer, parameters: Sequence[Tensor], step_count: int, guard: Guard) -> None:
-        """Make the replicas equal if a comparison is due. The first rank with the highest `step_count` is copied."""
-        if self._is_due and self._world.size > 1 and guard(lambda: self._equalize(optimizer, parameters, step_count)):
-            self._is_due = False
-            self._states_differ = False
+    def fingerprint(self, parameters: Sequence[Tensor], step_count: int) -> int | None:
+        """Return a number that differs between replicas that may differ, or None while they are not compared."""
+        if self._steps < self._paused_until:
+            return None
+        # Reading the values on a GPU would make the host wait, so only the writes that PyTorch has counted show here.
+        values = read_fingerprints([fingerprint(parameter) for parameter in parameters if parameter.is_cpu])
+        return hash((step_count, *values, *self._count_writes(parameters)))
 
-    def end_step(self) -> None:
-        """Count a step."""
-        self._steps += 1
-        self._is_due = self._steps < FIRST_CHECKS or self._steps % CHECKED_EVERY == 0
+    def _count_writes(self, parameters: Sequence[Tensor]) -> list[int]:
+        return [version_of(parameter) - old for parameter, old in zip(parameters, self._versions, strict=False)]
 
-    def _equalize(self, optimizer: Optimizer, parameters: Sequence[Tensor], step_count: int) -> bool:
-        own = (step_count, hash(tuple(map(checksum, parameters))), self._states_differ)
-        counts, checksums, states_differ = zip(*self._world.allgather(own), strict=True)
-        if len(set(checksums)) == 1 and len(set(counts)) == 1 and not any(states_differ):
-            return True
-        root = counts.index(max(counts))
+    def make_equal(self, optimizer: Optimizer, parameters: Sequence[Tensor], step_count: int, may_differ: bool) -> int:
+        """Compare all values if that is needed or due, on all ranks together. Return the common step count."""
+        is_first = self._steps < FIRST_CHECKS
+        if not (may_differ or is_first or self._steps % CHECKED_EVERY == 0):
+            return step_count
+        values = (step_count, *map(checksum, parameters))
+        has_written = any(self._count_writes(parameters))
+        own = (hash(values), step_count, self.loaded_steps, has_written, self._states_differ)
+        checksums, counts, loaded_steps, have_written, states_differ = zip(*self._world.allgather(own), strict=True)
+        self._states_differ = False
+        self.loaded_steps = 0
+        if len(set(checksums)) == 1 and len(set(loaded_steps)) == 1 and not any(states_differ):
+            self._pause = 0
+            return step_count
+        # What a script has loaded or written counts, and shows as a counted write or else as the rarest replica.
+        frequency = Counter(checksums)
+        root = min(range(len(counts)), key=lambda r: (-loaded_steps[r], not have_written[r], frequency[checksums[r]]))
+        if is_first:
+            root = loaded_steps.index(max(loaded_steps))
         copy_replica(self._world, optimizer, parameters, root)
-        if self._steps >= CHECKED_EVERY and self._world.rank == 0 and not self._has_warned:
+        if not is_first:
+            # Copying takes long, and some optimizers round differently on each rank in every step.
+            self._paused_until = self._steps + 1 + self._pause
+            self._pause = min(2 * self._pause + 1, CHECKED_EVERY)
+            self._warn(optimizer, root)
+        return counts[root]
+
+    def _warn(self, optimizer: Optimizer, root: int) -> None:
+        if self._world.rank == 0 and not self._has_warned:
             self._has_warned = True
             warn_user(
                 f"The replicas have drifted apart although their gradients are averaged, so all ranks continue from "
@@ -78,7 +107,11 @@ class EqualReplicas:
                 'algorithm="adaptive_groups".',
                 RuntimeWarning,
             )
-        return True
+
+    def end_step(self, parameters: Sequence[Tensor]) -> None:
+        """Count a step, after its update."""
+        self._steps += 1
+        self._versions = list(map(version_of, parameters))
 
 
 @torch.no_grad()

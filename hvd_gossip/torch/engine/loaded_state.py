@@ -15,7 +15,7 @@ from hvd_gossip.mixing.layout import Slot
 
 __all__ = ["Loaded", "Places", "carry_over", "common_step_count", "move_values", "places_of", "without_own_state"]
 
-OWN_STATE = ("algorithm", "writes", "places", "rank", "parameters_changed")
+OWN_STATE = ("algorithm", "writes", "places", "rank", "parameters_changed", "mean_gradients")
 """The entries of a runner's state that belong to the parameters of one rank."""
 
 Places = Mapping[int, Sequence[Any]]

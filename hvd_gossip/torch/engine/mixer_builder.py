@@ -10,11 +10,11 @@ import torch
 
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
+from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
 from hvd_gossip.algorithms.automatic_graph import automatic_graph
 from hvd_gossip.algorithms.compatibility import Options, runs_in_background, why_mpi_only
 from hvd_gossip.algorithms.dpsgd import DPSGD
-from hvd_gossip.algorithms.fallback import Fallback, build_default, choose_default, method_to_continue
-from hvd_gossip.algorithms.feedback.optimizer_kinds import has_tested_rule
+from hvd_gossip.algorithms.method_choice import GOSSIP, PRECEDENCE, build_default, choose_default, method_to_continue
 from hvd_gossip.algorithms.runner import prepare_schedule
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
@@ -32,14 +32,12 @@ from hvd_gossip.graphs import Schedule, Topology, schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, DENSE, is_auto
 from hvd_gossip.graphs.resized import remaining_groups, resized
+from hvd_gossip.mean_gradients.exchange import Compression
 from hvd_gossip.utils.logs import get_logger
 
 __all__ = ["MixerBuilder"]
 
 logger = get_logger(__name__)
-
-PRECEDENCE = (DPSGD.name, AdaptiveGroups.name, Fallback.name)
-"""If ranks would continue with different methods of the default, all of them take the first of these."""
 
 
 class AutomaticGraph:
@@ -49,24 +47,24 @@ class AutomaticGraph:
         ranks: the world.
         method: the algorithm.
         has_groups: whether the graph connects groups of ranks.
-        is_default: whether no algorithm was named either, so that the optimizer or a loaded state decides on it.
+        default: the default if no algorithm was named either, so that the optimizer or a loaded state decides on it.
 
     Attributes:
         is_open: whether `settle` has to be called before the next step.
         continued: the default's method once a loaded state or the first step has determined it, and None until then.
     """
 
-    def __init__(self, ranks: World, method: Algorithm, has_groups: bool, is_default: bool) -> None:
+    def __init__(self, ranks: World, method: Algorithm, has_groups: bool, default: str | None) -> None:
         self._ranks = ranks
         self._size = ranks.size
-        self._is_default = is_default
+        self._default = default
         self.continued: str | None = None
         self._is_adaptive = method.chooses_groups
         self._name = automatic_graph(DPSGD() if self._is_adaptive else method, ranks.nodes(), has_groups)
         # Exchanges that are fitted to the link count their own rounds, and keep nothing in a state.
         self._is_fixed = method.capabilities.streams or method.asynchronous or method.centralized
-        self._is_fixed |= self._is_adaptive and not is_default
-        self.is_open = self._needs_meeting = is_default or (self._name != DENSE and not self._is_fixed)
+        self._is_fixed |= self._is_adaptive and not default
+        self.is_open = self._needs_meeting = bool(default) or (self._name != DENSE and not self._is_fixed)
 
     @property
     def name(self) -> str:
@@ -85,26 +83,27 @@ class AutomaticGraph:
         saved = state.get("graph", {"name": DENSE, "size": self._size})
         if saved["size"] == self._size:
             self._name = saved["name"]
-        if self._is_default:
-            self._continue_with(method_to_continue(state))
+        if self._default:
+            self._continue_with(method_to_continue(self._default, state))
         self.is_open |= self.name != before
 
     def _continue_with(self, method: str | None) -> None:
         self.continued = method
         self._is_adaptive = method != DPSGD.name
 
-    def _agree_on_method(self, optimizer: torch.optim.Optimizer) -> None:
+    def _agree_on_method(self, default: str, optimizer: torch.optim.Optimizer) -> None:
         """Settle the default's method. If only some ranks have loaded a state that gossips, all ranks continue it.
 
         Raises:
-            ValueError: on every rank, if no state decides and only some optimizers have a tested rule.
+            ValueError: on every rank, if no state decides and only some ranks would gossip.
         """
-        own = (choose_default(optimizer, self.continued), self.continued, has_tested_rule(optimizer))
-        methods, continued, have_rule = zip(*self._ranks.allgather(own), strict=True)
-        if not any(continued) and len(set(have_rule)) > 1:
+        own = (choose_default(default, optimizer, self.continued), self.continued)
+        methods, continued = zip(*self._ranks.allgather(own), strict=True)
+        gossips = [method == AdaptiveGroups.name for method in methods]
+        if not any(continued) and len(set(gossips)) > 1:
             raise collective_error(
-                f"The default algorithm would gossip on rank {have_rule.index(True)}, but average gradients on rank "
-                f"{have_rule.index(False)}. Use the same optimizer and the same normalizes_gradients on all ranks."
+                f"The default algorithm would gossip on rank {gossips.index(True)}, but average gradients on rank "
+                f"{gossips.index(False)}. Use the same optimizer and the same normalizes_gradients on all ranks."
             )
         self._continue_with(min(methods, key=PRECEDENCE.index))
 
@@ -112,8 +111,8 @@ class AutomaticGraph:
         """Return the graph of the next steps; before the first one, ranks compare what they have loaded."""
         if self._needs_meeting:
             loaded = self._ranks.allgather((self._is_adaptive, self._name, step_count))
-            if self._is_default:
-                self._agree_on_method(optimizer)
+            if self._default:
+                self._agree_on_method(self._default, optimizer)
             # A graph that never changes lets ranks count their steps differently.
             if len(set(loaded)) > 1:
                 self._name = DENSE
@@ -126,7 +125,7 @@ class AutomaticGraph:
 
 def choice_of(ranks: World, method: Algorithm, transport: str, allreduce_backend: str) -> TransportChoice:
     """Return what chooses the carrier of an algorithm's averages."""
-    if method.centralized:
+    if method.centralized and not isinstance(method, MeanGradients):
         backend = allreduce_backend if allreduce_backend in BACKENDS else "mpi"
         return TransportChoice(ranks, backend, is_for_allreduce=True)
     return TransportChoice(ranks, transport, why_mpi_only(method, Options(on_failure=ranks.may_lose_ranks)))
@@ -146,8 +145,7 @@ class MixerBuilder:
         group_size: the number of ranks of a group, "node", or None for no groups.
         overlap: whether averages can run in the background.
         transport: one of `TRANSPORTS`.
-        is_default: whether the algorithm is the default because none was named. `default_method` then tells
-            whether D-PSGD or the fallback takes its place.
+        default: as in `Choice`. With one, `default_method` tells which method takes the place of this one.
         chooses_compression: whether the user has named neither an algorithm nor a compression.
 
     Attributes:
@@ -169,12 +167,12 @@ class MixerBuilder:
         group_size: int | str | None,
         overlap: bool = False,
         transport: str = "auto",
-        is_default: bool = False,
+        default: str | None = None,
         chooses_compression: bool = False,
     ) -> None:
-        self.is_default = is_default
+        self.default = default
         self.chooses_compression = chooses_compression
-        self._graph_method = DPSGD() if is_default else method
+        self._graph_method = DPSGD() if default else method
         self._ranks = ranks
         self._method = method
         self._has_groups = group_size is not None
@@ -190,7 +188,7 @@ class MixerBuilder:
         """Build mixers of this graph from now on."""
         self.automatic = None
         if is_auto(graph):
-            self.automatic = AutomaticGraph(self._ranks, self._method, self._has_groups, self.is_default)
+            self.automatic = AutomaticGraph(self._ranks, self._method, self._has_groups, self.default)
         self._graph = self.automatic.name if self.automatic else graph
 
     def _find_members(self, group_size: int | str | None) -> tuple[list[int], int]:
@@ -217,6 +215,8 @@ class MixerBuilder:
         return SurvivingMixer(mixer, recovery) if recovery else mixer
 
     def _build_synchronous(self) -> RankMixer:
+        if isinstance(self._method, MeanGradients):
+            return AllreduceMixer(self._ranks, "mpi", choice=self.transport)
         if self._method.centralized:
             return AllreduceMixer(self._ranks, self._allreduce_backend, self._compression, self.transport)
         graph, groups = self._prepare(self._graph)
@@ -242,23 +242,29 @@ class MixerBuilder:
         """
         if self._method.centralized:
             raise ValueError(f"set_graph cannot be used with algorithm {self._method.name!r}, which has no graph.")
-        before = self.automatic, self._graph
+        before = self.automatic, self._graph, self.default
+        # A script that chooses graphs gossips, also once it has returned to "auto".
+        self.default = self.default and GOSSIP
         self._choose(graph)
         try:
             self._ranks.attempt(lambda: use(self._prepare(self._graph)[0]))
         except ValueError:
-            self.automatic, self._graph = before
+            self.automatic, self._graph, self.default = before
             raise
 
     def default_method(self, optimizer: torch.optim.Optimizer) -> Algorithm | None:
         """Return the algorithm of the next step, or None if the user has named one."""
-        if not self.is_default:
+        if not self.default:
             return None
         if self.automatic:
             continued = self.automatic.continued
         else:
             continued = AdaptiveGroups.name if isinstance(self._graph, GroupCycle) else DPSGD.name
-        return build_default(choose_default(optimizer, continued), self._compression)
+        return build_default(choose_default(self.default, optimizer, continued), self._compression)
+
+    def gradient_compression(self, method: MeanGradients) -> Compression:
+        """Return the format in which a method averages gradients."""
+        return "auto" if self.chooses_compression and not isinstance(method, Fallback) else method.compression
 
     def settle(self, step_count: int, optimizer: torch.optim.Optimizer, use: Callable[[Schedule], None]) -> None:
         """Before a step, hand to `use` the graph that loaded states ask for, if that is another one than so far."""

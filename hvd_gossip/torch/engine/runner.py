@@ -7,7 +7,7 @@ The runner delegates to objects that have one job each:
 - `RankState` holds the state of the algorithm, and lets it follow what the script writes or loads.
 - `PendingWork` owns the averages that run in the background.
 - `RankFeedback` measures the replicas, and applies the gain.
-- `EqualReplicas` keeps the replicas equal if the default averages gradients.
+- `MeanSteps` takes the place of the last four if the default averages gradients.
 """
 
 from __future__ import annotations
@@ -22,11 +22,12 @@ from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.adaptive_groups import build_controllers
+from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.base import AfterAverage, LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.loop import Block
 from hvd_gossip.algorithms.kept_weights import KeptWeights
-from hvd_gossip.algorithms.notices import describe_fallback, describe_method, warn_of_short_steps
+from hvd_gossip.algorithms.notices import describe_fallback, describe_mean, describe_method, warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.runner import Runner, needs_feedback_loop
 from hvd_gossip.comm.collectives.joined_steps import announce_step, register_steps
@@ -40,9 +41,9 @@ from hvd_gossip.graphs.schedules import fingerprint
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
-from hvd_gossip.torch.engine.equal_replicas import EqualReplicas
 from hvd_gossip.torch.engine.feedback import RankFeedback
 from hvd_gossip.torch.engine.gradients import GradientExchange
+from hvd_gossip.torch.engine.mean_steps import MeanSteps
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
 from hvd_gossip.torch.engine.non_finite import FiniteCheck, ScalerState, unscale
 from hvd_gossip.torch.engine.overlap import ParameterGuard, warn_of_blocking
@@ -62,7 +63,7 @@ def after_backward(reference: weakref.ref[OptimizerRunner]) -> None:
     """Show the gradients of a backward pass to the feedback loop of a runner, unless its optimizer is gone."""
     runner = reference()
     if runner and (optimizer := runner.parameters.optimizer_reference()):
-        if runner.is_fallback and runner.step_count == 0:
+        if runner.takes_own_mean and runner.step_count == 0:
             # The script may have set `normalizes_gradients` since it wrapped the optimizer.
             runner.follow_default()
         if runner.feedback:
@@ -94,7 +95,8 @@ class OptimizerRunner(Runner):
     Attributes:
         backward_passes: counts the backward passes since the last step, if there are other ranks.
         before_step: is called with the optimizer when a step begins, once ranks that have joined know of the step.
-        check_gossip: raises a ValueError if a method cannot replace the fallback with this optimizer.
+        check_gossip: raises a ValueError if a method cannot replace the mean gradient with this optimizer.
+        awaits_gradients: whether the closure of this step has yet to compute its gradients, and to agree on them.
         warns_of_nan: whether a rank warns if its gradient is not finite.
         names_method: whether rank 0 prints the start-up line in the next step.
         rejoin_step: the first step in which all ranks average again after one has died, and 0 once they do.
@@ -132,12 +134,15 @@ class OptimizerRunner(Runner):
         is_averaged = self._world.size > 1 and not (default or self.algorithm).centralized
         self.parameters = OptimizerParameters(optimizer, names, self._world, is_averaged)
         self._gradients = GradientExchange(self.parameters, scale)
-        self._replicas = EqualReplicas(self._world)
+        self._mean = MeanSteps(self._world, scale)
+        self._binds = not isinstance(default, MeanGradients)
+        self.awaits_gradients = False
         self.pending = PendingWork(mixer, self.algorithm.name, self._world)
         weakref.finalize(self, self.pending.release).atexit = False
         self._state = RankState(self.parameters, self.pending, resources)
         self._callbacks: list[AfterAverage] = []
         self.backward_passes = BackwardPasses(passes)
+        self.backward_passes.after_gradient = self._mean.add_gradient
         self.before_step: Callable[[Any], None] = lambda optimizer: None
         self.check_gossip: Callable[[Algorithm], object] = lambda method: None
         self.warns_of_nan = True
@@ -146,13 +151,14 @@ class OptimizerRunner(Runner):
         self._needs_meeting = self._needs_all_ranks()
         self._number = register_steps(self, self._joining_ranks) if self._needs_meeting else None
         watch_blocking_calls(self._joining_ranks)
-        # This is kept while D-PSGD or the fallback has replaced the default.
+        # This is kept while D-PSGD or the mean gradient has replaced adaptive groups.
         self._rank_feedback = self._build_feedback()
         self.feedback = self._rank_feedback
-        self.names_method = self.feedback is not None
+        self.names_method = self.feedback is not None or isinstance(self.algorithm, MeanGradients)
         if self.feedback:
             self.backward_passes.after_pass = partial(after_backward, weakref.ref(self))
         self.follow_default()
+        self._follow_method()
 
     def _needs_all_ranks(self) -> bool:
         """Return whether ranks without data have to take the steps of the others; Horovod sends zeros for them."""
@@ -182,11 +188,14 @@ class OptimizerRunner(Runner):
 
     def step(self, update: Callable[[], None]) -> None:
         """Take one step. `update` is the step of the wrapped optimizer."""
-        scaler = unscale(self.user_optimizer)
-        if scaler.present and self.feedback:
-            self.feedback.unscale_norm(self.user_optimizer)
         with torch.no_grad():
             self.begin_step()
+            if self._mean.agreement:
+                self._step_with_mean(update)
+                return
+            scaler = unscale(self.user_optimizer)
+            if scaler.present and self.feedback:
+                self.feedback.unscale_norm(self.user_optimizer)
             if self.feedback and self.feedback.agree() and self.algorithm.chooses_groups:
                 # A loaded state has taken effect, so a delayed average is no longer the right one.
                 self.pending.cancel()
@@ -209,9 +218,25 @@ class OptimizerRunner(Runner):
             self.pending.when_averaged(partial(after_average, self._callbacks, kept_weights))
 
             self.parameters.trained.end_step(self.step_count, self._averaged_steps())
-            self._replicas.end_step()
             if self.warns_of_nan:
                 self._finite_check.finish(self.step_count)
+
+    def _step_with_mean(self, update: Callable[[], None]) -> None:
+        """Take a step that needs no flat buffers, since only the optimizer writes the parameters."""
+        if self.names_method:
+            self._name_method()
+        self.parameters.trained.begin_step(self.optimizer)
+        if not self.awaits_gradients and not self.agree_on_gradients():
+            update = self._skip_update
+        with profile_range("update"):
+            self.finish_step(update)
+        if self.awaits_gradients:
+            # The optimizer has ignored its closure, and other ranks must not wait for this one.
+            self.agree_on_gradients()
+        self.parameters.trained.end_step(self.step_count, self.step_count)
+        self._mean.replicas.end_step(self.parameters.tensors)
+        if self.warns_of_nan:
+            self._finite_check.finish(self.step_count)
 
     def begin_step(self) -> None:
         """Prepare the step. Parameters may have been replaced, added, frozen or freed, on all ranks alike."""
@@ -223,16 +248,33 @@ class OptimizerRunner(Runner):
         if self._mixers and self._mixers.automatic and self._mixers.automatic.is_open:
             self._mixers.settle(self.step_count, self.optimizer, self.set_schedule)
             self.follow_default()
-        own_step_count = self.step_count
         if self._needs_meeting:
+            self._mean.replicas.loaded_steps = self.step_count
             self.step_count = self._state.compare_loaded(self.algorithm, self.step_count)
             self._needs_meeting = False
         # `module.to(device)`, unfreezing layers, or `add_param_group` between two steps.
         if not self.parameters.is_flat():
             self._flatten_again()
-        if self.is_fallback:
-            self._replicas.begin_step(self.user_optimizer, self.parameters.tensors, own_step_count, self._guard)
+        self._follow_method()
         super().begin_step()
+
+    def _follow_method(self) -> None:
+        """Set up the exchange of the current method, on all ranks together. Gradients need no bound parameters."""
+        method = self.algorithm
+        if isinstance(method, MeanGradients):
+            assert self._mixers is not None
+            compression = self._mixers.gradient_compression(method)
+            if self._mean.agreement is None or self._mean.compression != compression:
+                with self.resources.collect():
+                    self._mean.connect(self.parameters.tensors, self._mixers.transport, compression, self.mixer.traffic)
+                self._show_constant_feedback(self._mean.bits)
+        elif self._mean.agreement or not self._binds:
+            self._mean.disconnect()
+            if not self._binds:
+                self._binds = True
+                with self.resources.collect():
+                    self._bind()
+        self.backward_passes.is_lenient = self.takes_own_mean and not self.is_fallback
 
     def _follow_writes(self, x: Buffers) -> None:
         """Let the algorithm's state follow what the script has written into x since the last step."""
@@ -285,11 +327,13 @@ class OptimizerRunner(Runner):
         if self.feedback:
             text = describe_method(self.algorithm, self.optimizer, self.feedback)
             mixers = self._mixers
-            if mixers and mixers.is_default and not mixers.chooses_compression and self._world.spans_nodes:
+            if mixers and mixers.default and not mixers.chooses_compression and self._world.spans_nodes:
                 # Horovod's examples pass `Compression.none`.
                 text += "; leaving out the argument compression is faster between nodes"
         elif self.is_fallback:
             text = describe_fallback(self.optimizer)
+        elif self.takes_own_mean:
+            text = describe_mean(self._mean.compression, bool(self._mean.bits), self._world.spans_nodes)
         if self._world.rank == 0:
             logger.info(text)
 
@@ -334,9 +378,13 @@ class OptimizerRunner(Runner):
         self._exchange_gradients()
         return self.exchanges_gradients or not scaler.overflow
 
-    def _exchange_gradients(self, overflow: bool = False) -> None:
+    def _look_at_gradients(self) -> None:
+        """Do what comes before the gradients of this rank are averaged or used."""
         if self.warns_of_nan:
             self._finite_check.begin(self.exchanges_gradients, self._state.value)
+
+    def _exchange_gradients(self, overflow: bool = False) -> None:
+        self._look_at_gradients()
         if self.exchanges_gradients:
             self._gradients.run(self.transform_gradient, self.shares_gradients, overflow)
 
@@ -344,8 +392,35 @@ class OptimizerRunner(Runner):
         with self.flat:
             super().transform_gradient(g)
 
-    def synchronize(self) -> None:
-        """Average the gradients now, if ranks step with their mean.
+    @torch.no_grad()
+    def agree_on_gradients(self) -> bool:
+        """Give all ranks the same gradients for the update. Return False if an overflow or a death forbids it."""
+        self.awaits_gradients = False
+        if self._mean.agreement is None:
+            return True
+        if self.backward_passes.stage is Stage.OWN:
+            self._look_at_gradients()
+        result = self._guard(partial(self._mean.prepare_update, self.user_optimizer, self.step_count))
+        self.backward_passes.reset(Stage.FINAL)
+        updates, self.step_count = result or (False, self.step_count)
+        return updates
+
+    def discard_gradients(self) -> None:
+        """Note that the script resets the gradients."""
+        self.backward_passes.discard()
+        self._mean.discard()
+
+    @property
+    def has_gradients_to_average(self) -> bool:
+        """Whether the gradients are this rank's own, and those of a step with the mean that is still to come."""
+        passes = self.backward_passes
+        if not self.takes_own_mean or self.is_shut_down or self.flat.is_superseded or passes.stage is not Stage.OWN:
+            return False
+        is_alive = self.parameters.optimizer_reference() is not None
+        return is_alive and (passes.have_begun or not passes.has_seen_step)
+
+    def synchronize(self, scale: float | None = None) -> None:
+        """Average the gradients now, if ranks step with their mean. `scale` is their loss scale, if that is known.
 
         What other algorithms do with gradients enters their state or depends on parameters. It is left to the step,
         when gradients are unscaled and clipped, and certain to be used.
@@ -353,12 +428,19 @@ class OptimizerRunner(Runner):
         self._world.check_in_use()
         if self.backward_passes.stage is not Stage.FINAL:
             if self.shares_gradients:
-                with torch.no_grad():
-                    self.begin_step()
-                    self._exchange_gradients()
-                # All ranks have the same gradient now, and so skip the same steps.
-                self.backward_passes.is_unused = False
+                self._average_now(scale)
             self.backward_passes.reset(Stage.SYNCHRONIZED)
+
+    @torch.no_grad()
+    def _average_now(self, scale: float | None) -> None:
+        self.begin_step()
+        if self._mean.agreement:
+            self._look_at_gradients()
+            self._guard(partial(self._mean.agreement.synchronize, scale))
+            return
+        self._exchange_gradients()
+        # All ranks have the same gradient now, and so skip the same steps.
+        self.backward_passes.is_unused = False
 
     def synchronize_once(self) -> None:
         """Average gradients for a framework that clips them, unless the script has; the step does not do so again."""
@@ -370,6 +452,7 @@ class OptimizerRunner(Runner):
 
     def _flatten(self, tensors: list[Tensor]) -> None:
         """Move parameters into flat buffers, and these to where the mixer averages them at the least cost."""
+        self._mean.disconnect()
         self.parameters.flatten(tensors)
         with self.resources.collect():
             if self._mixers:
@@ -378,7 +461,7 @@ class OptimizerRunner(Runner):
         if self._rank_feedback:
             self._rank_feedback.follow(self.parameters)
         self._gradients.reset()
-        self._replicas.restart()
+        self._mean.replicas.restart()
         watched = tensors if self._world.size > 1 else []
         self.backward_passes.watch(watched)
         self._finite_check = FiniteCheck(self._world.rank, watched)
@@ -386,10 +469,12 @@ class OptimizerRunner(Runner):
     def _bind(self) -> None:
         """Let the mixer know the parameters, unless the algorithm mixes a copy of them."""
         can = self.algorithm.capabilities
-        if not can.mixes_copy:
+        if not self._binds:
+            self.mixer.traffic.time_on(self.buffers)
+        elif not can.mixes_copy:
             self.pending.bind(self.flat)
             # Only an average at the end of a step can run on into the next forward pass.
-            may_defer = can.overlaps_forward or self.is_fallback  # `set_graph` may end the fallback.
+            may_defer = can.overlaps_forward or self.takes_own_mean  # `set_graph` may turn to gossip.
             self.pending.guard = ParameterGuard(self.flat) if self._overlap and may_defer else None
 
     def _flatten_again(self) -> None:
@@ -433,12 +518,12 @@ class OptimizerRunner(Runner):
             self._switch_default(method)
 
     def _switch_default(self, method: Algorithm) -> None:
-        if self.is_fallback:
+        if self.takes_own_mean and not method.centralized:
             self.check_gossip(method)
-        if method.centralized != self.is_fallback:
+        if method.centralized != self.takes_own_mean:
             self.pending.cancel()
             self.parameters.set_averaged(self._world.size > 1 and not method.centralized)
-            self._replicas.restart(states_differ=self.step_count > 0)
+            self._mean.replicas.restart(states_differ=self.step_count > 0)
         self._switch_algorithm(method, self._rank_feedback if method.chooses_groups else None)
         self.names_method = self._world.size > 1
         if self._world.rank == 0:
@@ -517,7 +602,7 @@ class OptimizerRunner(Runner):
             elif source := self._copy_delayed_source():
                 # A loaded state that has yet to take effect keeps its own.
                 state["feedback"].setdefault("source", source)
-        return state | self.parameters.state_dict()
+        return state | self.parameters.state_dict() | self._mean.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken. A rank may call this alone."""
@@ -532,7 +617,7 @@ class OptimizerRunner(Runner):
         if self._mixers and self._mixers.automatic:
             self._mixers.automatic.load_state_dict(state)
             default = self._mixers.default_method(self.optimizer)
-            if default and default.centralized != self.is_fallback:
+            if default and default.centralized != self.takes_own_mean:
                 # The script may call `synchronize` before the next step, which has to know whether to average.
                 self._switch_default(default)
         if self._rank_feedback:
@@ -543,6 +628,7 @@ class OptimizerRunner(Runner):
         """Load only the counters and the algorithm's state."""
         super().load_state_dict(state)
         self._state.load_state_dict(self.algorithm, state)
+        self._mean.load_state_dict(state)
 
     def continue_from_mean(self) -> None:
         """Continue with the mean of all replicas and the state of one of them."""
@@ -567,7 +653,7 @@ class OptimizerRunner(Runner):
 
     @property
     def kept_weights(self) -> KeptWeights:
-        """The weights that the optimizer keeps in its state. They are replaced when the fallback begins or ends."""
+        """The weights that the optimizer keeps in its state. They are replaced when gossip begins or ends."""
         return self.parameters.kept_weights
 
     @property

@@ -28,9 +28,9 @@ class SurvivingRunner(OptimizerRunner):
         with surviving_join.before_step(self):
             super().start()
 
-    def synchronize(self) -> None:
+    def synchronize(self, scale: float | None = None) -> None:
         with surviving_join.before_step(self):
-            super().synchronize()
+            super().synchronize(scale)
 
     def step(self, update: Callable[[], None]) -> None:
         with surviving_join.step(self):
@@ -66,12 +66,14 @@ class SurvivingRunner(OptimizerRunner):
         # An average that was under way is dropped, on all ranks alike.
         self.pending.use(mixer)
         self._state.writes.disconnect()
+        self._mean.forget()
         steps = self._world.allgather(self.step_count)
         self.rejoin_step = max(steps)
         if self.shares_gradients:
             copy_replica(self._world, self.optimizer, self.parameters.tensors, steps.index(max(steps)))
         self.replace_mixer(mixer)
         self._flatten(self.parameters.find_trained())
+        self._follow_method()
         if self._rank_feedback:
             with self.resources.collect():
                 self._rank_feedback.recover(self._guard)

@@ -144,14 +144,14 @@ class ShardedRunner(OptimizerRunner):
         self._view.follow_memory()
         super().begin_step()
 
-    def _exchange_gradients(self, overflow: bool = False) -> None:
+    def _look_at_gradients(self) -> None:
         # FSDP ignores plain parameters, so their copies within a replica would drift apart.
         if self._plain_gradients:
             for buffer in self._plain_gradients.gather():
                 dist.all_reduce(buffer, group=self.sharding.mesh.get_group())
                 buffer.div_(self.sharding.mesh.size())
             self._plain_gradients.scatter()
-        super()._exchange_gradients(overflow)
+        super()._look_at_gradients()
 
     @property
     def shard(self) -> list[int]:

@@ -1,0 +1,234 @@
+"""The mean of one bucket over all ranks: a group average in each stage.
+
+The ranks of a node first add up one slice each, exactly. Each then packs its slice into 4 bits, and averages it with
+the ranks that hold the same slice on the other nodes. The result returns the same way. Every value of the result is
+computed by one rank and copied to the others, so all ranks get the same bits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Literal, TypeAlias
+
+import torch
+from torch import Tensor
+
+from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport import base
+from hvd_gossip.comm.transport.batches import finish, mean_steps
+from hvd_gossip.comm.transport.choice import TransportChoice
+from hvd_gossip.comm.transport.dist_graph import DistGraphs
+from hvd_gossip.comm.transport.group_average import Piece, group_average
+from hvd_gossip.comm.transport.packed_means import find_teams
+from hvd_gossip.comm.transport.routes import create_backend
+from hvd_gossip.comm.transport.staging import Staging
+from hvd_gossip.mean_gradients import four_bits
+from hvd_gossip.mean_gradients.four_bits import BLOCK, BLOCK_BYTES
+from hvd_gossip.mean_gradients.stages import FIRST_DTYPE, factor_of, sum_of_rows
+from hvd_gossip.mixing.dtypes import INT4, sent_dtype
+from hvd_gossip.mixing.kernels.clique_average import WireFormat
+from hvd_gossip.mixing.packed_means import stages
+from hvd_gossip.mixing.traffic import Traffic
+
+__all__ = ["BucketMean", "Compression", "Network"]
+
+Compression: TypeAlias = torch.dtype | Literal["auto"] | None
+"""With "auto", the mean takes 4 bits between nodes. A dtype holds between all ranks, and None is exact."""
+
+
+class Network:
+    """This rank's groups, and what carries their messages. All ranks create it together.
+
+    Attributes:
+        teams: this rank's group in each stage, up to the first in which it owns no slice.
+        factors: the factor of the sums in each stage.
+        dtype: the 16-bit format of all stages, or None.
+        packed_depth: the first stage that takes 4 bits, or None.
+    """
+
+    def __init__(self, world: World, choice: TransportChoice, compression: Compression, traffic: Traffic) -> None:
+        nodes = () if compression is INT4 else tuple(world.nodes())
+        plan = stages(world.size, nodes)
+        self.has_node_stage = 1 < len(set(nodes)) < world.size
+        is_packed = compression is INT4 or (compression == "auto" and len(set(nodes)) > 1)
+        self.packed_depth = int(self.has_node_stage) if is_packed else None
+        self.dtype = compression if isinstance(compression, torch.dtype) and not is_packed else None
+        self.factors = list(map(factor_of, plan))
+        self.size = world.size
+        self.traffic = traffic
+        self.group = choice.group
+        self.graphs = DistGraphs(world)
+        self.backend = create_backend(world, base.chunk_bytes(world), choice.group, choice.is_direct)
+        self.teams = find_teams(self.graphs, plan, self.backend.is_mpi)
+        self.staging = Staging()
+
+
+class BucketMean:
+    """Takes the mean of one bucket in each step, and keeps the sizes and the errors of this rank's slice.
+
+    `run` changes no state until `commit` is called, so a mean can be discarded and repeated.
+    """
+
+    def __init__(self, network: Network) -> None:
+        self.network = network
+        self.sizes: Tensor | None = None
+        self.errors: dict[str, Tensor] = {}
+        self.new_errors: dict[str, Tensor] = {}
+        self.packed_means: list[tuple[Tensor, Tensor]] = []
+        self._first_sizes: Tensor | None = None
+        self._has_sizes = False
+
+    def run(self, values: Tensor, has_sizes: bool) -> None:
+        """Replace a real vector of whole blocks by its mean. `has_sizes` is the same on all ranks."""
+        network = self.network
+        self.new_errors = {}
+        self.packed_means = []
+        self._first_sizes = None
+        self._has_sizes = has_sizes
+        if network.group and network.packed_depth is None:
+            dtype = sent_dtype(values.dtype, network.dtype)
+            finish(mean_steps(network.group, [values], [values], None if dtype == values.dtype else dtype))
+            network.traffic.count_allreduce(torch.empty_like(values, dtype=dtype, device="meta"), network.size)
+        elif network.backend.needs_staging:
+            with network.staging.staged(values) as staged:
+                self.average(0, staged)
+        else:
+            self.average(0, values)
+
+    def average(self, depth: int, vector: Tensor, first_block: int = 0) -> None:
+        """Replace a vector by its mean over the groups of this stage and of all later ones."""
+        network = self.network
+        if depth == len(network.teams) or not len(vector):
+            return
+        team = network.teams[depth]
+        pieces = self._cut(depth, vector, first_block)
+        if team.group.size > 1:
+            for _ in group_average(network.backend, team.peers, team.group, [pieces]):
+                pass
+        else:
+            # This node has a single rank, but others have more.
+            self.average(depth + 1, vector.mul_(network.factors[depth]))
+        if depth == network.packed_depth and not self._has_sizes:
+            self._first_sizes = four_bits.first_sizes(vector)
+
+    def _cut(self, depth: int, vector: Tensor, first_block: int) -> Iterator[Piece]:
+        """Yield the pieces of a vector, in which no message is larger than a chunk."""
+        network = self.network
+        is_rounded = network.packed_depth is not None and depth >= network.packed_depth
+        is_packed = is_rounded and self._has_sizes
+        dtype = sent_dtype(vector.dtype, FIRST_DTYPE if is_rounded else network.dtype)
+        block_length = BLOCK_BYTES if vector.dtype == torch.uint8 else BLOCK
+        block_bytes = BLOCK_BYTES if is_packed else BLOCK * dtype.itemsize
+        blocks = network.teams[depth].group.owners * max(1, network.backend.chunk_bytes // block_bytes)
+        if depth == 0 and network.has_node_stage:
+            # Later stages run inside a piece, and have to see the whole slice.
+            blocks = len(vector)
+        for number, values in enumerate(vector.split(blocks * block_length)):
+            begin = first_block + number * blocks
+            wire_format = FourBits(self, depth, begin) if is_packed else Floats(self, depth, dtype, values.dtype)
+            yield Piece(wire_format, values, values, (0, 0))
+
+    def count(self, depth: int, sent: Tensor, own: Tensor) -> None:
+        """Add a piece to the traffic, given all that this rank has encoded and the slice that it owns."""
+        others = self.network.teams[depth].group.size - 1
+        self.network.traffic.bytes += sent.nbytes + (others - 1) * own.nbytes
+        self.network.traffic.messages += 2 * others
+
+    def state_of(self, key: str, first_block: int, blocks: int, device: torch.device) -> tuple[Tensor, Tensor]:
+        """Return the errors with this key, and the sizes of their blocks."""
+        assert self.sizes is not None
+        # A checkpoint may have been loaded on another device, or with other pieces.
+        self.sizes = self.sizes.to(device)
+        sizes = self.sizes[first_block * BLOCK : (first_block + blocks) * BLOCK]
+        errors = self.errors.get(key)
+        if errors is None or errors.shape != sizes.shape:
+            errors = torch.zeros_like(sizes, dtype=torch.bfloat16)
+        return errors.to(device), sizes
+
+    def commit(self) -> None:
+        """Continue from the last mean."""
+        self.errors = self.new_errors
+        if not self._has_sizes:
+            self.sizes = self._first_sizes
+        while self.packed_means:
+            four_bits.learn_sizes(*self.packed_means.pop())
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"sizes": self.sizes, "errors": self.errors}
+
+    def load_state_dict(self, state: Mapping[str, Any], is_own: bool) -> None:
+        """Load the state of the same slice. The errors of another rank are dropped."""
+        sizes = state.get("sizes")
+        self.sizes = None if sizes is None else sizes.to(torch.int16, copy=True)
+        errors = state.get("errors", {}) if is_own else {}
+        self.errors = {key: values.bfloat16() for key, values in errors.items()}
+
+
+class Floats(WireFormat):
+    """One piece that travels as floating-point numbers."""
+
+    unit = BLOCK
+
+    def __init__(self, bucket: BucketMean, depth: int, dtype: torch.dtype, own_dtype: torch.dtype) -> None:
+        self._bucket = bucket
+        self._depth = depth
+        self._dtype = dtype
+        self.is_in_place = dtype == own_dtype
+
+    def encode(self, values: Tensor) -> Tensor:
+        # Values that are too large for float16 have to become infinite, so that a GradScaler lowers its scale.
+        self._sent = values.to(self._dtype)
+        return self._sent
+
+    def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
+        network = self._bucket.network
+        self._bucket.count(self._depth, self._sent, own)
+        rows = list(parts)
+        rows[network.teams[self._depth].group.place] = own
+        total = sum_of_rows(rows, network.factors[self._depth])
+        self._bucket.average(self._depth + 1, total)
+        return own.copy_(total)
+
+
+class FourBits(WireFormat):
+    """One piece that travels in 4 bits. The first such stage packs its values, and later ones get packed sums."""
+
+    unit = BLOCK_BYTES
+
+    def __init__(self, bucket: BucketMean, depth: int, first_block: int) -> None:
+        self._bucket = bucket
+        self._depth = depth
+        self._first_block = first_block
+        self._packs = depth == bucket.network.packed_depth
+
+    def encode(self, values: Tensor) -> Tensor:
+        self._sent = values
+        if self._packs:
+            key = f"values from {self._first_block}"
+            errors, self._sizes = self._bucket.state_of(key, self._first_block, len(values) // BLOCK, values.device)
+            self._sent, self._bucket.new_errors[key] = four_bits.pack(values.float(), errors, self._sizes)
+        return self._sent
+
+    def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
+        bucket = self._bucket
+        bucket.count(self._depth, self._sent, own)
+        if not len(own):
+            return own
+        group = bucket.network.teams[self._depth].group
+        first_block = self._first_block + len(self._sent) // BLOCK_BYTES * group.place // group.owners
+        key = f"sum {self._depth} from {first_block}"
+        errors, sizes = bucket.state_of(key, first_block, len(own) // BLOCK_BYTES, own.device)
+        parts[group.place] = own
+        total, bucket.new_errors[key] = four_bits.add_up(parts, bucket.network.factors[self._depth], errors, sizes)
+        bucket.average(self._depth + 1, total, first_block)
+        return total
+
+    def apply(self, out: Tensor, own: Tensor, result: Tensor) -> None:
+        if not self._packs:
+            out.copy_(result)
+            return
+        self._bucket.packed_means.append((self._sizes, result))
+        if out.dtype == torch.float32:
+            four_bits.unpack(result, self._sizes, out)
+        else:
+            out.copy_(four_bits.unpack(result, self._sizes))

@@ -1,0 +1,183 @@
+"""Rounds, in which all buckets are averaged once: in a second thread during the backward pass, or else in the step.
+
+A rank may open a round and never take the step, or take it much later than the others. So a round begins with a vote,
+which each rank casts exactly once: for the round when it opens it, or against it when it leaves. No gradient is sent
+before all ranks have voted for it, and a rank that has done so takes part until the round ends.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from hvd_gossip.comm.runtime import communicators, progress_thread, shutdown, stall
+from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
+from hvd_gossip.comm.runtime.progress_thread import ProgressThread, result_of
+from hvd_gossip.comm.runtime.stall import Waiting
+from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.torch_group import is_only_group
+from hvd_gossip.mean_gradients.exchange import BucketMean, Network
+from hvd_gossip.mean_gradients.votes import Vote
+from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.profiling import profile_range
+
+__all__ = ["Rounds"]
+
+LEAVE_SECONDS = 10.0
+"""How long the end of a job waits for a round that no step needs. It never ends if Ctrl-C has interrupted a rank."""
+
+
+class AbandonedError(RuntimeError):
+    """The job ends in the middle of a round."""
+
+
+class Rounds:
+    """Runs one round at a time. All ranks create it together.
+
+    Attributes:
+        is_open: whether this rank has opened a round, and not finished it.
+    """
+
+    def __init__(self, world: World, network: Network) -> None:
+        self._network = network
+        self._ranks = CollectiveChecks(world.duplicate())
+        self._count = 0
+        waiting = Waiting(None, "in the average of the gradients (optimizer.step)")
+        name = world.unique_name("gradients")
+        self._waiting_for = world.stall_reporter.context(name, lambda: self._count, lambda: waiting)
+        self._waiting_for.is_deferred = self._is_deferred
+        self.is_open = False
+        self._buckets: deque[tuple[BucketMean, Tensor]] = deque()
+        self._tasks: list[concurrent.futures.Future] = []
+        self._is_awaited = False
+        self._has_left = False
+        self._is_abandoned = False
+        self._thread = None
+        # Open MPI gets an agreement on failed ranks wrong if a second thread calls it at the same time.
+        if progress_thread.is_allowed() and not world.may_lose_ranks:
+            self._thread = ProgressThread()
+            world.register_service(self)
+
+    @property
+    def can_overlap(self) -> bool:
+        """Whether buckets may travel in the background. NCCL can deadlock if two communicators are used at once."""
+        group = self._network.group
+        return self._thread is not None and not self._has_left and (group is None or is_only_group(group))
+
+    @property
+    def has_sizes(self) -> bool:
+        """Whether all ranks had the same sizes in the last round."""
+        return not (self._vote.any("lacks sizes") or self._vote.differs("sizes"))
+
+    def open(self, buckets: Sequence[tuple[BucketMean, Tensor]], tag: int | None) -> None:
+        """Vote for a round.
+
+        Args:
+            buckets: each with its values, in an order that is the same on all ranks.
+            tag: identifies this rank's sizes, or None if it has none.
+        """
+        self._cast_vote(tag, leaves=False)
+        self._buckets = deque(buckets)
+        self._count += 1
+        self.is_open = True
+
+    def _cast_vote(self, tag: int | None, leaves: bool) -> None:
+        self._vote = Vote(self._ranks, {"leaves": leaves, "lacks sizes": tag is None}, {"sizes": tag})
+
+    def send_next(self) -> None:
+        """Let the second thread average the next bucket, whose values are complete."""
+        assert self._thread is not None
+        bucket, values = self._buckets.popleft()
+        task = accelerator.handed_over(partial(self._average, bucket, values), [values])
+        self._tasks.append(self._thread.submit(self._run_in_thread, task, self._tasks[-1:]))
+
+    def send_rest(self) -> None:
+        """Hand all other buckets to the second thread, if it has begun this round."""
+        while self._tasks and self._buckets:
+            self.send_next()
+
+    def finish(self) -> None:
+        """Average the remaining buckets, and wait for all of them."""
+        self.send_rest()
+        self._is_awaited = True
+        try:
+            while self._tasks:
+                result_of(self._tasks[0])
+                del self._tasks[0]
+            while self._buckets:
+                self._average(*self._buckets.popleft())
+        finally:
+            self._is_awaited = False
+            self._buckets.clear()
+        self.is_open = False
+
+    def _run_in_thread(self, task: Callable[[], None], previous: list[concurrent.futures.Future]) -> None:
+        # After an error, the messages of later buckets would be taken for those of the failed one.
+        for future in previous:
+            future.result()
+        try:
+            task()
+        finally:
+            self._set_blocked(False)
+
+    @torch.no_grad()
+    def _average(self, bucket: BucketMean, values: Tensor) -> None:
+        with profile_range("exchange"), torch.inference_mode(False), self._waiting_for:
+            stall.wait(self._vote.is_done)
+            if not self._vote.any("leaves"):
+                bucket.run(values, self.has_sizes)
+
+    def _is_deferred(self) -> bool:
+        """Return whether the script does not wait for the round yet, so that a long wait is no stall."""
+        if self._is_abandoned or not (self._is_awaited or shutdown.takes_part()):
+            raise AbandonedError
+        self._set_blocked(not self._is_awaited)
+        return not self._is_awaited
+
+    def _set_blocked(self, is_blocked: bool) -> None:
+        if self._thread is not None:
+            self._thread.is_blocked = is_blocked
+
+    # The end
+
+    def leave(self) -> None:
+        """Let no other rank wait for this one in a round."""
+        if self._has_left or self._thread is None:
+            return
+        self._has_left = True
+        if not self.is_open:
+            self._cast_vote(None, leaves=True)
+            return
+        while self._buckets:
+            self.send_next()
+        if self._network.group:
+            # The group is closed next, without waiting for other ranks.
+            concurrent.futures.wait(self._tasks, communicators.SWEEP_SECONDS)
+
+    def is_idle(self) -> bool:
+        return True
+
+    def free(self) -> None:
+        """End the thread, once all ranks have left."""
+        if self._thread is not None:
+            concurrent.futures.wait(self._tasks, LEAVE_SECONDS)
+            self._is_abandoned = True
+            self._thread.free(LEAVE_SECONDS)
+            self._tasks = []
+            shutdown.remove_service(self)
+
+    def close(self) -> None:
+        """Leave and free the communicators, on all ranks together."""
+        self.leave()
+        if self._thread is not None and self.is_open:
+            self.finish()
+        elif self._thread is not None:
+            self._ranks.wait(self._vote.is_done, "change the trained parameters")
+        self.free()
+        self._network.graphs.free()
+        communicators.retire(self._ranks.comm)

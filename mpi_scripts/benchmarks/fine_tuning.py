@@ -1,4 +1,4 @@
-"""Fine-tune distilgpt2 with the default algorithm, beside DistributedDataParallel and its fp16 hook.
+"""Fine-tune distilgpt2 with the default and with gossip, beside DistributedDataParallel and its fp16 hook.
 
 python mpi_scripts/benchmarks/slow_hosts.py --mbit 1000 python mpi_scripts/benchmarks/fine_tuning.py
 
@@ -32,12 +32,13 @@ METHODS: dict[str, methods.Method] = {
     ALONE: methods.alone,
     "ddp": methods.data_parallel,
     "fp16": partial(methods.data_parallel, hook=default_hooks.fp16_compress_hook),
-    "default": methods.gossip,
+    "default": methods.default,
+    "gossip": methods.gossip,
 }
 LENGTH = 64
 TEST_SEQUENCES = 48
 UNTIMED_STEPS = 2
-"""In these, DDP rebuilds its buckets and the default takes an exact average."""
+"""In these, DDP rebuilds its buckets and our methods take their first average in more bits."""
 
 
 class LanguageModel(nn.Module):
@@ -89,6 +90,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=30)
     parser.add_argument("--lr", type=float, default=1e-4)
+    parser.add_argument("--methods", nargs="+", choices=list(METHODS), default=list(METHODS))
     options = parser.parse_args()
     if options.steps <= UNTIMED_STEPS:
         LanguageModel(is_local=False)
@@ -101,7 +103,7 @@ def main() -> None:
         raise SystemExit("this benchmark needs several ranks and Gloo")
     rows = sequences(is_local=True)
     computation = 0.0
-    for name in METHODS:
+    for name in dict.fromkeys([ALONE, *options.methods]):
         seconds, loss = train(name, rows, options.steps, options.lr)
         gc.collect()
         computation = seconds if name == ALONE else computation

@@ -13,6 +13,7 @@ from sphinx.util.docutils import SphinxDirective
 
 from hvd_gossip.algorithms import ALGORITHMS, Algorithm, algorithm
 from hvd_gossip.algorithms.compatibility import Effect, Options, matching_rules
+from hvd_gossip.mixing.dtypes import INT4
 
 COLUMNS = {
     "overlap": Options(overlap=True),
@@ -30,6 +31,7 @@ FEATURES = {
     "``parts`` without ``overlap``": Options(parts=True),
     "``compression=fp16``": COLUMNS["16 bits"],
     "``compression=bf16``": Options(compression=torch.bfloat16),
+    "``compression=int4``": Options(compression=INT4),
     "``fit_to_link``": COLUMNS["fit to link"],
     "``group_size``": COLUMNS["groups"],
     "``group_size=node``": Options(group_size="node"),

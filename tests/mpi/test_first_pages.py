@@ -26,20 +26,22 @@ def check_checkpoint(variables: dict, path: str) -> None:
         assert all(torch.equal(value, saved[name]) for name, value in model.state_dict().items())
 
 
-def test_the_steps_of_the_tutorial_are_one_program(here):
+@pytest.mark.parametrize("algorithm", ["auto", "gossip"])
+def test_the_steps_of_the_tutorial_are_one_program(here, monkeypatch, algorithm):
     pytest.importorskip("sklearn")
+    monkeypatch.setattr(sys, "argv", ["train.py", "--algorithm", algorithm])
     variables = run_code("tutorial.rst", *examples("tutorial.rst"))
     assert variables["accuracy"] > 0.9
-    assert (variables["distance"] > 0) == (here.size > 1)
+    assert (variables["distance"] > 0) == (algorithm == "gossip" and here.size > 1)
     check_checkpoint(variables, "digits.pt")
 
 
-@pytest.mark.parametrize("graph", ["ring", "auto"])
-def test_the_resumed_tutorial_equals_the_uninterrupted_one(monkeypatch, graph):
+@pytest.mark.parametrize("option", ["--graph=ring", "--algorithm=gossip", "--algorithm=auto"])
+def test_the_resumed_tutorial_equals_the_uninterrupted_one(monkeypatch, option):
     pytest.importorskip("sklearn")
 
     def train(*arguments: str) -> dict:
-        monkeypatch.setattr(sys, "argv", ["train.py", "--graph", graph, *arguments])
+        monkeypatch.setattr(sys, "argv", ["train.py", option, *arguments])
         return run_code("tutorial.rst", examples("tutorial.rst")[-1])
 
     uninterrupted = train()
@@ -50,10 +52,10 @@ def test_the_resumed_tutorial_equals_the_uninterrupted_one(monkeypatch, graph):
 
 
 def test_a_script_of_distributed_data_parallel_after_its_changes():
-    _, after = examples("distributed_data_parallel.rst")
-    variables = run_code("distributed_data_parallel.rst", after)
-    with hvd.averaged(variables["model"]) as model, torch.no_grad():
-        prediction = model(variables["inputs"])
+    variables = run_example("distributed_data_parallel.rst")
+    assert hvd.consensus_distance(variables["model"]) == 0
+    with torch.no_grad():
+        prediction = variables["model"](variables["inputs"])
     assert torch.nn.functional.mse_loss(prediction, variables["inputs"].sum(dim=1, keepdim=True)) < 0.01
     check_checkpoint(variables, "model.pt")
 

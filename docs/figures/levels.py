@@ -21,6 +21,7 @@ PURPOSES = {
     "compression": "vectors as fewer bytes",
     "asynchronous": "protocol of AD-PSGD",
     "algorithms": "one paper in each file",
+    "mean_gradients": "the mean gradient in 4 bits",
     "comm": "MPI, Horovod, shared memory",
     "torch": "what a script imports",
     "sim": "all replicas in one process",

@@ -45,7 +45,7 @@ def exchanges(
         shapes: shapes of the float32 tensors that are averaged.
         graphs: spec strings of graphs.
         paths: names of `PATHS`.
-        compressions: names of `COMPRESSION_DTYPES`.
+        compressions: names among `hvd_gossip.bench.options.COMPRESSIONS`.
     """
     yield memory_copy(shapes)
     if "shared" in paths and world.node.Get_size() == world.size > 1:

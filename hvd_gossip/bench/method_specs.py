@@ -9,7 +9,17 @@ import torch
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
-from hvd_gossip.bench.methods import Method, data_parallel, gossip, horovod, megabytes, periodic_average, power_sgd
+from hvd_gossip.algorithms.method_choice import GOSSIP, is_unnamed
+from hvd_gossip.bench.methods import (
+    Method,
+    data_parallel,
+    default,
+    gossip,
+    horovod,
+    megabytes,
+    periodic_average,
+    power_sgd,
+)
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod as horovod_transport
 from hvd_gossip.comm.transport.default_group import start_default_group
@@ -73,19 +83,25 @@ def diloco_kind(
     return gossip_kind(world, spec_string.label("diloco", period=period, **options))
 
 
+def default_kind(world: World, compression: str = "auto") -> Method:
+    """Return `hvd.DistributedOptimizer` without a named method, which averages gradients."""
+    spec_string.check_choice("compression", compression, ["auto", *COMPRESSION_DTYPES])
+    return partial(default, compression=compression)
+
+
 def gossip_kind(
     world: World,
-    algorithm: str = "gossip",
+    algorithm: str = GOSSIP,
     graph: str = "auto",
     compression: str = "auto",
     overlap: bool = False,
     fit_to_link: bool = False,
 ) -> Method:
-    """Return `hvd.DistributedOptimizer` with these arguments."""
+    """Return `hvd.DistributedOptimizer` with these arguments. As in `hvd-gossip train`, "auto" is gossip."""
     spec_string.check_choice("compression", compression, ["auto", *COMPRESSION_DTYPES])
     method: Method = partial(
         gossip,
-        algorithm=algorithm,
+        algorithm=GOSSIP if is_unnamed(algorithm) else algorithm,
         graph=graph,
         compression=COMPRESSION_DTYPES.get(compression, compression),
         overlap=check_flag("overlap", overlap),
@@ -102,6 +118,7 @@ KINDS: dict[str, Callable[..., Method]] = {
     "power_sgd": power_sgd_kind,
     "local_sgd": local_sgd_kind,
     "diloco": diloco_kind,
+    "default": default_kind,
     "gossip": gossip_kind,
 }
 """The factories of methods whose options are given in a spec string."""

@@ -1,4 +1,4 @@
-"""The ways to train that benchmarks compare: those of PyTorch, of other packages, and gossip."""
+"""The ways to train that benchmarks compare: those of PyTorch, of other packages, and of this one."""
 
 from __future__ import annotations
 
@@ -21,11 +21,13 @@ from hvd_gossip.torch.engine.asynchronous import AsynchronousRunner
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [
+    "DEFAULT",
     "POLLING",
     "MakeOptimizer",
     "Method",
     "Training",
     "alone",
+    "default",
     "is_rival",
     "orders_of_gossip",
     "rivals",
@@ -33,6 +35,8 @@ __all__ = [
     "start_gloo",
 ]
 
+DEFAULT = "default, mean gradient"
+"""The name of `hvd.DistributedOptimizer` without arguments."""
 POLLING = ("Horovod", "AD-PSGD", "horovod", "adpsgd", "a2cid2")
 """Parts of the names of methods whose threads take cores from the others until they are freed."""
 
@@ -70,7 +74,7 @@ Method = Callable[[nn.Module, MakeOptimizer], Training]
 
 
 def rivals(world: World, periods: Sequence[int] = (), low_ranks: Sequence[int] = (4,)) -> dict[str, Method]:
-    """Return all methods but gossip that are available in this job, by name, with each period and rank."""
+    """Return the methods of other packages that are available in this job, by name, with each period and rank."""
     methods: dict[str, Method] = {"no communication": alone}
     if horovod_transport.installed():
         methods["Horovod"] = partial(horovod, world)
@@ -99,11 +103,11 @@ def orders_of_gossip(graphs: Sequence[str]) -> dict[str, Method]:
 
 
 def settings_of_gossip(graphs: Sequence[str], periods: Sequence[int]) -> dict[str, Method]:
-    """Return the default, D-PSGD on each graph, and the settings for slow links."""
+    """Return adaptive groups, D-PSGD on each graph, and the settings for slow links."""
     one_peer = partial(gossip, graph="one_peer_exponential", compression=hvd.Compression.bf16)
     return {
-        "gossip, default": gossip,
-        "gossip, default, bf16, overlap": partial(gossip, compression=hvd.Compression.bf16, overlap=True),
+        "gossip, adaptive groups": gossip,
+        "gossip, adaptive groups, bf16, overlap": partial(gossip, compression=hvd.Compression.bf16, overlap=True),
         "gossip, dpsgd": partial(gossip, algorithm="dpsgd"),
         **{f"gossip {graph}": partial(gossip, graph=graph) for graph in graphs},
         "gossip one peer, bf16, overlap": partial(one_peer, algorithm="dpsgd:order=awc", overlap=True),
@@ -131,8 +135,8 @@ def settings_of_gossip(graphs: Sequence[str], periods: Sequence[int]) -> dict[st
 
 
 def is_rival(name: str) -> bool:
-    """Return whether the method of this name communicates, and is not gossip."""
-    return not name.startswith(("gossip", "no "))
+    """Return whether the method of this name communicates, and is neither gossip nor the default."""
+    return not name.startswith(("default", "gossip", "no "))
 
 
 def megabytes(model: nn.Module) -> float:

@@ -6,8 +6,10 @@ from dataclasses import dataclass, field
 
 from jsonargparse.typing import NonNegativeFloat, NonNegativeInt, OpenUnitInterval, PositiveFloat, PositiveInt
 
-__all__ = ["PATHS", "BenchConfig"]
+__all__ = ["COMPRESSIONS", "PATHS", "BenchConfig"]
 
+COMPRESSIONS = ("none", "bf16", "fp16")
+"""The formats of exchanged parameters. int4 is a format of gradients, which `default:compression=int4` measures."""
 PATHS = ("shared", "messages", "gloo")
 """How parameters reach neighbors: through shared memory on the same node, as MPI's messages, or as Gloo's."""
 

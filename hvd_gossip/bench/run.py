@@ -13,13 +13,13 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.bench import method_specs, methods
 from hvd_gossip.bench.exchanges import exchanges
 from hvd_gossip.bench.measure import MIN_TURN_SECONDS, Candidate, Result, measure
-from hvd_gossip.bench.options import PATHS, BenchConfig
+from hvd_gossip.bench.options import COMPRESSIONS, PATHS, BenchConfig
 from hvd_gossip.bench.output import race_table, table, write_files
 from hvd_gossip.bench.race import Race
 from hvd_gossip.comm.runtime import world as worlds
 from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.compat.spellings import current_method_name
 from hvd_gossip.graphs import schedule
-from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.models import IMAGE_MODELS
 from hvd_gossip.utils import plotting, spec_string
 from hvd_gossip.utils.tables import print_table
@@ -89,8 +89,9 @@ def choose_methods(world: World, config: BenchConfig) -> dict[str, methods.Metho
         ValueError: on every rank, for a part of no name or an invalid spec string.
     """
     specs = list(filter(method_specs.is_spec, config.methods))
-    parts = [text for text in config.methods or [""] if text not in specs]
+    parts = [current_method_name(text) for text in config.methods or [""] if text not in specs]
     known = methods.rivals(world, config.periods, config.low_ranks) if parts else {}
+    known[methods.DEFAULT] = methods.default
     known |= methods.settings_of_gossip(config.graphs, config.periods)
     unknown = [part for part in parts if not any(part in name for name in known)]
     world.raise_collectively(
@@ -103,7 +104,8 @@ def choose_methods(world: World, config: BenchConfig) -> dict[str, methods.Metho
 def training_steps(world: World, model: str, batch_size: int, graphs: list[str]) -> Iterator[Candidate]:
     """Yield the training step of each method on random images; short turns would miss a periodic average."""
     shape, classes = (3, 32, 32), 10
-    for name, method in (methods.rivals(world) | methods.orders_of_gossip(graphs)).items():
+    compared = methods.rivals(world) | {methods.DEFAULT: methods.default} | methods.orders_of_gossip(graphs)
+    for name, method in compared.items():
         torch.manual_seed(0)
         training = method(IMAGE_MODELS[model](shape, classes), partial(torch.optim.SGD, lr=1e-3, momentum=0.9))
         batch = torch.randn(batch_size, *shape), torch.randint(0, classes, (batch_size,))
@@ -151,7 +153,7 @@ def check(config: BenchConfig, n: int) -> list[tuple[str, list[torch.Size]]]:
         raise ValueError(f"--slow_rank must be at least 1, but got {config.slow_rank:g}.")
     for what, values, choices in (
         ("path", config.paths, PATHS),
-        ("compression", config.compressions, COMPRESSION_DTYPES),
+        ("compression", config.compressions, COMPRESSIONS),
         ("shapes", config.shapes, SHAPES),
         ("model", [config.model] if config.model and not config.task else [], IMAGE_MODELS),
     ):

@@ -14,7 +14,7 @@ from rich.table import Table
 
 from hvd_gossip.graphs import Schedule, plots, registry, schedule, simulate_consensus
 from hvd_gossip.graphs.analysis.consensus import MAX_DECAY_ROUNDS
-from hvd_gossip.graphs.analysis.methods import DDP, Method
+from hvd_gossip.graphs.analysis.methods import DDP, GOSSIP, Method
 from hvd_gossip.graphs.analysis.recommend import OVERLAP, Choice, Recommendation
 from hvd_gossip.graphs.analysis.summary import Description
 from hvd_gossip.utils.plotting import counted
@@ -215,7 +215,7 @@ def recommended_command(methods: list[Method], result: Recommendation) -> str:
     lines = [f"best: hvd-gossip train {methods[0].options}".rstrip()]
     if methods[0].name == DDP:
         lines = ["best: PyTorch's DistributedDataParallel"]
-    elif methods[0].name != "default":
+    elif methods[0].name != GOSSIP:
         lines.append("  Tune its learning rate, and train for as many more steps as the first table says.")
     lines.append(f"best fixed graph: hvd-gossip train --graph {shlex.quote(best.graph)} {best.options}".rstrip())
     if result.faster:

@@ -102,7 +102,7 @@ def simulate_parser() -> Parser:
     parser = Parser(
         description="Train n replicas in one process, without MPI. Each replica uses the same data, model, graph and "
         "algorithm as a rank of train with the same options. The clock options set the simulated computation and "
-        "communication times. Here overlap affects these times, and lets the default algorithm delay averages if the "
+        "communication times. Here overlap affects these times, and lets adaptive_groups delay averages if the "
         "clock has several nodes. group_size must be a number.",
     )
     add_config_option(parser, "train", TrainConfig)
@@ -143,7 +143,7 @@ def recommend_parser() -> Parser:
     from hvd_gossip.graphs.analysis.recommend import MAX_STEPS
 
     parser = Parser(
-        description="Rank methods by their estimated time to the accuracy of allreduce. The default algorithm comes "
+        description="Rank methods by their estimated time to the accuracy of allreduce. Adaptive gossip comes "
         "first unless another method is clearly faster. A second table ranks fixed graphs by their time per step; "
         "those that need more than --max_steps steps to reach consensus are listed last. Given the results of an "
         "experiment, rank its implementations by their measured steps instead. The default links are assumptions, "

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from hvd_gossip.compat.warning import warn_renamed
 from hvd_gossip.utils import spec_string
 
-__all__ = ["current_arguments", "current_option", "current_spec", "quiet", "read_variable"]
+__all__ = ["current_arguments", "current_method_name", "current_option", "current_spec", "quiet", "read_variable"]
 
 COMMANDS = {"plan": "recommend"}
 OPTIONS = {"wire": "compression", "allreduce": "allreduce_backend", "rate": "lr"}
@@ -42,6 +42,8 @@ SPEC_OPTIONS = {
     "periodic": {"every": "period", "graph": "base"},
 }
 """The options in spec strings, by today's name of the algorithm or graph."""
+METHOD_NAMES = {"gossip, default": "gossip, adaptive groups", "default, bf16": "adaptive groups, bf16"}
+"""Parts of the names of the methods of `bench`."""
 VARIABLES = {
     "HVD_GOSSIP_STALL_SECONDS": "HVD_GOSSIP_STALL_CHECK_TIME_SECONDS",
     "HVD_GOSSIP_STALL_END_SECONDS": "HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS",
@@ -100,6 +102,21 @@ def current_spec(kind: str, text: str, tell: Tell = warn_renamed) -> str:
     new = respell(text, NAMES[kind])
     if new != text:
         tell(f"the {kind} {text}", new)
+    return new
+
+
+def current_method_name(text: str, tell: Tell = warn_renamed) -> str:
+    """Return a part of the name of a method of `bench` in today's spelling.
+
+    Example:
+        >>> current_method_name("gossip, default, bf16", quiet)
+        'gossip, adaptive groups, bf16'
+    """
+    new = text
+    for old_part, new_part in METHOD_NAMES.items():
+        new = new.replace(old_part, new_part)
+    if new != text:
+        tell(f"the method {text!r}", repr(new))
     return new
 
 

@@ -88,8 +88,9 @@ def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simul
 def try_steps(config: TrainConfig, task: tasks.Task) -> Trial:
     """Simulate a few steps of a few replicas on a ring, which every algorithm takes."""
     n, data = min(config.n or 1, TRIAL_REPLICAS), dataclasses.replace(config.data, dirichlet=None, workers=0)
+    compression = config.compression if config.compression == "int4" else "none"
     config = dataclasses.replace(
-        config, n=n, data=data, graph="ring", clock=ClockConfig(), compression="none", group_size=None,
+        config, n=n, data=data, graph="ring", clock=ClockConfig(), compression=compression, group_size=None,
         failures=None, init_from=None, keep_epochs=False, fit_to_link=False,
     )  # fmt: skip
     with warnings.catch_warnings():

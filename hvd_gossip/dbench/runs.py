@@ -64,6 +64,8 @@ class Run:
     def label(self) -> str:
         """The algorithm with its graph, or with what carries an allreduce, which has no graph."""
         name, is_simulated = self.config["algorithm"], self.info.get("simulated")
+        if self.has_four_bits:
+            return f"{name} in 4 bits (simulated)" if is_simulated else f"{name} in 4 bits"
         if self.centralized:
             return f"{name} ({'simulated' if is_simulated else self.config['allreduce_backend']})"
         return name if self.adapts_groups else f"{name}, {self.config['graph']}"
@@ -87,6 +89,11 @@ class Run:
     def centralized(self) -> bool:
         """Whether the algorithm is an allreduce."""
         return algorithm(self.config["algorithm"]).centralized
+
+    @property
+    def has_four_bits(self) -> bool:
+        """Whether the algorithm is an allreduce of gradients in 4 bits."""
+        return self.config.get("compression") == "int4"
 
     @property
     def adapts_groups(self) -> bool:

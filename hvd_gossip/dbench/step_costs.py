@@ -20,7 +20,7 @@ from hvd_gossip.algorithms import Algorithm, algorithm
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.schedules import needs_feedback
-from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
+from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, INT4
 from hvd_gossip.sim import Simulator
 from hvd_gossip.train import setup
 from hvd_gossip.train.adaptive_graph import ADA
@@ -108,6 +108,8 @@ def measure(config: TrainConfig, method: Algorithm, graph: Schedule, epoch: int,
     """Return the mean cost of whole periods of steps, from about this one on."""
     n, period = config.n or 1, period_of(method)
     steps, inputs = period * math.ceil(MIN_STEPS / period), torch.ones(n, 1, WIDTH)
+    compression = COMPRESSION_DTYPES.get(config.compression)
+    has_four_bits = compression is INT4
     sim = Simulator(
         nn.Linear(WIDTH, 1, bias=False),
         n,
@@ -115,7 +117,7 @@ def measure(config: TrainConfig, method: Algorithm, graph: Schedule, epoch: int,
         lambda model, inputs: model(inputs).square().mean(),
         graph=graph,
         algorithm=config.algorithm,
-        compression=None if method.centralized else COMPRESSION_DTYPES.get(config.compression),
+        compression=None if method.centralized and not has_four_bits else compression,
         group_size=None if config.group_size is None else int(config.group_size),
         uneven=method.asynchronous,
     )
@@ -132,10 +134,10 @@ def measure(config: TrainConfig, method: Algorithm, graph: Schedule, epoch: int,
                 sim.step((inputs,))
         return np.array([sim.traffic.bytes / WIDTH, clock.seconds])
 
-    # An average that arrives late is waited for in the next period.
-    before = take(period if method.capabilities.averages_later else 0)
+    # An average that arrives late is waited for in the next period, and the first 4-bit mean is sent in bfloat16.
+    before = take(period if method.capabilities.averages_later or has_four_bits else 0)
     sent, seconds = ((take(steps) - before) / steps).tolist()
-    # The simulator rounds no gradients, which ranks do.
+    # The simulator rounds no gradients to float16, which ranks do.
     return StepCost(sent / 2 if method.centralized and config.compression == "fp16" else sent, seconds)
 
 

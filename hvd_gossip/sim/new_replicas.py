@@ -36,4 +36,5 @@ def add_replicas(state: Mapping[str, Any], numbers: Sequence[int], n: int) -> di
         "optimizers": [copy.deepcopy(state["optimizers"][replica % len(numbers)]) for replica in range(n)],
         "random": {i: state["random"][number] for i, number in enumerate(numbers) if number in state["random"]},
         "algorithm": None,
+        "mean_gradients": {},
     }

@@ -110,6 +110,8 @@ class Simulator(Runner):
         check_options(method, options)
         self.stack = Stack(model, n)
         super().__init__(method, build_mixer(method, graph, compression, equal_groups(n, group_size)))
+        # A clock may wrap the mixer later.
+        self._four_bits = self.mixer if isinstance(self.mixer, FourBitMixer) else None
         self.mixer.traffic.time_on(self.buffers)
         self.gradients = Gradients(self.stack, loss, chunk, randomness, seed)
         shared = method.capabilities.averages_state
@@ -131,12 +133,12 @@ class Simulator(Runner):
         self._follow_default()
 
     def prefer_delay(self) -> None:
-        """Before the first step, let the default algorithm delay exact averages, as with `overlap` between nodes."""
+        """Before the first step, let gossip delay exact averages, as with `overlap` between nodes."""
         self._is_automatic = False
         self.span_nodes(overlap=True)
 
     def span_nodes(self, overlap: bool = False) -> None:
-        """Before the first step, let the default algorithm use few bits and delays, as it does between nodes."""
+        """Before the first step, let gossip use few bits and delays, as it does between nodes."""
         self._spans_nodes = True
         self._overlap = overlap
         if self.feedback:
@@ -228,6 +230,7 @@ class Simulator(Runner):
         self.gradients.keep(rows)
         self.optimizers.keep(rows, self.gradients)
         self.replace_mixer(mixer)
+        self._four_bits = mixer if isinstance(mixer, FourBitMixer) else None
         if self.feedback:
             cycle = getattr(mixer, "schedule", None)
             self.feedback.resize(self.n, SimulatedMeans(self.n), cycle if isinstance(cycle, GroupCycle) else None)
@@ -248,7 +251,7 @@ class Simulator(Runner):
             "optimizers": self.optimizers.state_dict(),
             "random": self.gradients.streams.states,
             "feedback": self.feedback.state_dict() if self.feedback else None,
-            **({"mean_gradients": self.mixer.state_dict()} if isinstance(self.mixer, FourBitMixer) else {}),
+            **({"mean_gradients": self._four_bits.state_dict()} if self._four_bits else {}),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -265,8 +268,8 @@ class Simulator(Runner):
         self._follow_default()
         if self.feedback:
             self.feedback.load_state_dict(state.get("feedback") or self.feedback.initial_state())
-        if isinstance(self.mixer, FourBitMixer):
-            self.mixer.load_state_dict(state.get("mean_gradients", {}))
+        if self._four_bits:
+            self._four_bits.load_state_dict(state.get("mean_gradients", {}))
 
     def _follow_default(self) -> None:
         """If the user has named no method, use the one that the optimizer or a loaded state needs."""

@@ -19,8 +19,9 @@ from hvd_gossip.graphs.analysis.cost import edge_cost, group_cost, ring_allreduc
 from hvd_gossip.graphs.analysis.machine import Machine
 from hvd_gossip.graphs.analysis.step_time import overlap_overhead
 from hvd_gossip.graphs.topologies.derived import GroupMeans
+from hvd_gossip.mean_gradients.four_bits import BLOCK, BLOCK_BYTES
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, DelegatingMixer, Mixer
-from hvd_gossip.mixing.dtypes import sent_dtype
+from hvd_gossip.mixing.dtypes import INT4, sent_dtype
 from hvd_gossip.mixing.matrix import GroupedMixer, MatrixMixer, real_numbers
 from hvd_gossip.mixing.packed_means import Packed
 from hvd_gossip.mixing.work import Work
@@ -268,7 +269,7 @@ class ClockedMixer(DelegatingMixer):
 
     def mix(self, buffers: Buffers) -> None:
         super().mix(buffers)
-        nbytes = sum(self._timed_length(x) * sent_dtype(x.dtype, self._compression).itemsize for x in buffers)
+        nbytes = sum(map(self._timed_bytes, buffers))
         if isinstance(self._mixer, MatrixMixer | GroupedMixer):
             schedule = self._mixer.schedule
             group_size = self._mixer.size // schedule.n
@@ -293,6 +294,12 @@ class ClockedMixer(DelegatingMixer):
         assert isinstance(self._mixer, MatrixMixer)
         self._clock.send_payloads(self._graph_of(self._mixer.schedule), nbytes)
         return result
+
+    def _timed_bytes(self, x: Tensor) -> int:
+        """Return the size of a message. The first 4-bit mean, which ranks send in bfloat16, is timed as the others."""
+        if self._compression is INT4:
+            return BLOCK_BYTES * math.ceil(self._timed_length(x) / BLOCK)
+        return self._timed_length(x) * sent_dtype(x.dtype, self._compression).itemsize
 
     def _timed_length(self, x: Tensor) -> int:
         """Return the real numbers in a message; one number, such as the weight of push-sum, does not grow."""

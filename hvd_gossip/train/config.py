@@ -14,7 +14,7 @@ from typing import Any
 
 from hvd_gossip import tasks
 from hvd_gossip.algorithms import algorithm
-from hvd_gossip.algorithms.method_choice import choose_method
+from hvd_gossip.algorithms.method_choice import Choice, choose_method
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
 from hvd_gossip.compat.aliases import keep_old_names
 from hvd_gossip.compat.runs import current_options, stored_options
@@ -44,6 +44,7 @@ __all__ = [
     "graph_size",
     "identity",
     "is_evaluated",
+    "method_choice",
     "nested",
     "parse_failures",
     "remaining_failures",
@@ -120,13 +121,17 @@ def with_optimizer(config: TrainConfig) -> TrainConfig:
     return dataclasses.replace(config, optimizer=dataclasses.replace(config.optimizer, name=name))
 
 
-def with_algorithm(config: TrainConfig) -> TrainConfig:
-    """Return the configuration with the algorithm that "auto" stands for in a new run."""
+def method_choice(config: TrainConfig) -> Choice:
+    """Return the method that the options of a new run ask for."""
     compression = compression_dtype(config.compression)
-    choice = choose_method(
+    return choose_method(
         config.algorithm, config.graph, config.group_size, config.fit_to_link, config.overlap, compression
     )
-    return dataclasses.replace(config, algorithm=choice.algorithm)
+
+
+def with_algorithm(config: TrainConfig) -> TrainConfig:
+    """Return the configuration with the algorithm that "auto" or "gossip" stands for in a new run."""
+    return dataclasses.replace(config, algorithm=method_choice(config).algorithm)
 
 
 def parse_failures(text: str | None, n: int) -> dict[int, list[int]]:

@@ -116,21 +116,23 @@ class TrainConfig:
     seed. With auto, adaptive_groups chooses its own groups; other algorithms use exponential on a single node, and on
     several nodes a graph that sends one model per node and step. A resumed run keeps its graph."""
     algorithm: str = "auto"
-    """The training algorithm, as NAME:option=value,…. auto selects adaptive_groups, which tracks allreduce, or dpsgd if
-    graph, group_size or fit_to_link is set. A resumed run keeps its algorithm. The choices are dpsgd (update, then
-    mix), dpsgd:order=awc (mix, then update), allreduce (centralized), adpsgd and a2cid2 (asynchronous),
-    adaptive_period, average_state, choco, d2, dasgd, decentlam, delayed, diloco, dsgd_ac, exact_diffusion, gossip_pga,
-    gradient_tracking, local_sgd, noloco, periodic_global_average, periodic_gossip, push_diging, push_sum, quasi_global,
-    and solo (no communication). With Adam, add gain=true to match the step size of allreduce."""
+    """The training algorithm, as NAME:option=value,…. gossip selects adaptive_groups, which tracks allreduce, or dpsgd
+    if graph, group_size or fit_to_link is set. auto is gossip, or allreduce with compression int4. A resumed run keeps
+    its algorithm. The other choices are dpsgd (update, then mix), dpsgd:order=awc (mix, then update), allreduce
+    (centralized), adpsgd and a2cid2 (asynchronous), adaptive_period, average_state, choco, d2, dasgd, decentlam,
+    delayed, diloco, dsgd_ac, exact_diffusion, gossip_pga, gradient_tracking, local_sgd, noloco,
+    periodic_global_average, periodic_gossip, push_diging, push_sum, quasi_global, and solo (no communication). With
+    Adam, add gain=true to match the step size of allreduce."""
     allreduce_backend: str = "horovod"
     """Backend of the allreduce algorithm: horovod, mpi (if Horovod is not installed), nccl or gloo. On GPUs, nccl is
-    used instead of Horovod if Horovod was built without NCCL."""
-    compression: Literal["auto", "none", "bf16", "fp16"] = "auto"
-    """Reduced precision for communication. Applies to parameters, or to gradients with allreduce (fp16 only). auto is
-    none, except that train uses a few bits per parameter with the default algorithm on several nodes."""
+    used instead of Horovod if Horovod was built without NCCL. With compression int4, transport applies instead."""
+    compression: Literal["auto", "none", "bf16", "fp16", "int4"] = "auto"
+    """Reduced precision for communication. bf16 and fp16 apply to parameters, or to gradients with allreduce (fp16
+    only). int4 selects allreduce with gradients in 4 bits, as DistributedOptimizer sends them between nodes by default.
+    It does not need Horovod. auto is none, except that train gossips with a few bits per parameter on several nodes."""
     overlap: bool = False
-    """Whether to overlap communication with the forward and backward passes. Results do not change, except that the
-    default algorithm may then apply averages between nodes one step late."""
+    """Whether to overlap communication with the forward and backward passes. Results do not change, except that
+    adaptive_groups may then apply averages between nodes one step late."""
     group_size: str | None = None
     """Number of ranks per group, or node for one group per node. Ranks average exactly within a group, and the groups
     gossip over the graph (default: no groups)."""
@@ -189,7 +191,8 @@ class TrainConfig:
     """For dpsgd on slow networks: overlap communication with computation and exchange only as much of the model as the
     bandwidth allows in that time. Results then depend on timing."""
     transport: Literal["auto", "mpi", "nccl", "gloo"] = "auto"
-    """Communication backend for gossip. auto uses mpi on CPUs, and nccl on GPUs if a trial exchange succeeds."""
+    """Communication backend for gossip and for compression int4. auto uses mpi on CPUs, and nccl on GPUs if a trial
+    exchange succeeds."""
     evaluate: Literal["all", "averaged"] = "all"
     """Whether to evaluate every replica and the averaged model, or only the averaged model, which is faster."""
     keep_checkpoints: NonNegativeInt = 2

@@ -15,11 +15,10 @@ from torch import nn
 
 from hvd_gossip import tasks
 from hvd_gossip.algorithms import Algorithm, algorithm
-from hvd_gossip.algorithms.adaptive_groups import FEW_BITS, AdaptiveGroups
+from hvd_gossip.algorithms.adaptive_groups import FEW_BITS
 from hvd_gossip.algorithms.automatic_graph import automatic_graph
 from hvd_gossip.algorithms.compatibility import Options, check_options
 from hvd_gossip.algorithms.dpsgd import DPSGD
-from hvd_gossip.algorithms.method_choice import is_unnamed
 from hvd_gossip.graphs import Schedule, schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, DENSE
@@ -167,7 +166,7 @@ def check(config: TrainConfig, n: int) -> None:
 
 
 def keep_algorithm(config: TrainConfig, n: int, prefix: str = "", spans_nodes: bool = False) -> TrainConfig:
-    """Return the configuration with an algorithm in place of "auto": that of its run folder, or that of a new run.
+    """Return the configuration with the algorithm of its run folder, or of a new run, for "auto" and "gossip".
 
     Earlier releases ran dpsgd by default, and their commands continue their runs.
 
@@ -175,13 +174,13 @@ def keep_algorithm(config: TrainConfig, n: int, prefix: str = "", spans_nodes: b
         config: as the user gave it.
         n: the number of replicas.
         prefix: of the names of default run folders.
-        spans_nodes: whether the ranks are on several nodes, where the default uses few bits.
+        spans_nodes: whether the ranks are on several nodes, where gossip uses few bits.
     """
     chooses_bits = config.compression == AUTO
     if chooses_bits:
         config = dataclasses.replace(config, compression="none")
     chosen = configuration.with_algorithm(config)
-    if not is_unnamed(config.algorithm) or chosen.algorithm != AdaptiveGroups.name:
+    if configuration.method_choice(config).default is None:
         return chosen
     if chooses_bits:
         chosen = choose_bits(chosen, n, prefix, spans_nodes)
@@ -198,7 +197,7 @@ def keep_algorithm(config: TrainConfig, n: int, prefix: str = "", spans_nodes: b
 
 
 def choose_bits(config: TrainConfig, n: int, prefix: str, spans_nodes: bool) -> TrainConfig:
-    """Return the default's configuration with few bits if its run has begun with them, or begins on several nodes."""
+    """Return gossip's configuration with few bits if its run has begun with them, or begins on several nodes."""
     folder = configuration.run_path(config, n)
     if config.run is None:
         folder = folder.with_name(prefix + folder.name)

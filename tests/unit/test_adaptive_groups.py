@@ -1,4 +1,4 @@
-"""The default algorithm in the simulator: its equations, its controller, and the models that it trains."""
+"""Adaptive gossip in the simulator: its equations, its controller, and the models that it trains."""
 
 import copy
 import io

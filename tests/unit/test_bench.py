@@ -88,3 +88,8 @@ def test_exchanges_have_titles_and_shapes() -> None:
     exchanges = check(BenchConfig(sizes=["4KB"], shapes=["resnet50"]), 4)
     assert [title for title, _ in exchanges] == ["4 KB", "resnet50's parameters"]
     assert exchanges[0][1] == [torch.Size([1000])]
+
+
+def test_parameters_cannot_be_exchanged_in_four_bits() -> None:
+    with pytest.raises(ValueError, match="int4"):
+        check(BenchConfig(compressions=["int4"]), 2)

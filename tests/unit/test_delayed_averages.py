@@ -1,4 +1,4 @@
-"""Delayed averages of the default algorithm: their equation, their slow start, and the models that they train."""
+"""Delayed averages of adaptive gossip: their equation, their slow start, and the models that they train."""
 
 from functools import partial
 from itertools import pairwise

@@ -1,4 +1,4 @@
-"""With one group of all replicas, the mean model of the default algorithm moves as the model of allreduce does.
+"""With one group of all replicas, the mean model of adaptive gossip moves as the model of allreduce does.
 
 Each seed draws an optimizer with its options, a dtype, and how gradients are missing, clipped and accumulated. The
 gradients do not depend on the parameters, so rounding errors cannot grow, and any difference comes from the method.

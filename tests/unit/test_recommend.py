@@ -160,24 +160,24 @@ JOB = "--parameters 60000 --compute 0.4 --link inter_node:latency=1e-4,bandwidth
 @pytest.mark.parametrize(
     ("arguments", "first"),
     [
-        ("-n 1", "default"),
-        ("-n 4 --ranks_per_node 4 --compute 0.1", "default"),
-        ("-n 1008 --ranks_per_node 6", "default"),
-        ("-n 16", "default"),
-        (f"-n 16 {JOB}1.25e6", "default"),
-        (f"-n 16 {JOB}1.25e5", "default"),
+        ("-n 1", "gossip"),
+        ("-n 4 --ranks_per_node 4 --compute 0.1", "gossip"),
+        ("-n 1008 --ranks_per_node 6", "gossip"),
+        ("-n 16", "gossip"),
+        (f"-n 16 {JOB}1.25e6", "gossip"),
+        (f"-n 16 {JOB}1.25e5", "gossip"),
         (f"-n 16 {JOB}1.25e6 --slowdown 3", "AD-PSGD"),
-        (f"-n 16 {JOB}1.25e6 --slowdown 1.2", "default"),
+        (f"-n 16 {JOB}1.25e6 --slowdown 1.2", "gossip"),
         # The link carries too few exchanges for AD-PSGD.
-        (f"-n 12 {JOB}1.25e5 --slowdown 3", "default"),
+        (f"-n 12 {JOB}1.25e5 --slowdown 3", "gossip"),
         # The accuracy of the others has not been measured at this scale.
-        (f"-n 128 {JOB}1.25e5 --slowdown 3", "default"),
+        (f"-n 128 {JOB}1.25e5 --slowdown 3", "gossip"),
     ],
 )
 def test_the_default_comes_first_unless_another_method_reaches_the_same_accuracy_sooner(capsys, arguments, first):
     methods = ranked_methods(capsys, *arguments.split())
     assert methods[0]["method"] == first
-    assert {"default", "allreduce"} <= {method["method"] for method in methods}
+    assert {"gossip", "allreduce"} <= {method["method"] for method in methods}
     for method in methods:
         make_parser().parse_args(["train", *shlex.split(method["options"])])
 

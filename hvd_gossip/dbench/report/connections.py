@@ -34,6 +34,8 @@ def distinct(groups: list[Group]) -> list[Group]:
     """Return the groups of a scale with one of those that take the exact mean in each step, an allreduce if any."""
 
     def is_exact(run: Run) -> bool:
+        if run.has_four_bits:
+            return False
         is_plain = algorithm(run.config["algorithm"]).name == "dpsgd" and run.config["compression"] == "none"
         return run.centralized or (is_plain and bool((run.values("neighbors_per_step") == run.config["n"] - 1).all()))
 

@@ -115,8 +115,10 @@ class ReportData:
 
     @property
     def baseline(self) -> str:
-        """The first centralized implementation, or the first of all where there is none."""
-        return next((group for group in self.groups if group.centralized), self.groups[0]).implementation
+        """The first plain allreduce, or else the first in 4 bits, or else the first implementation of all."""
+        centralized = [group for group in self.groups if group.centralized]
+        plain = [group for group in centralized if not group.runs[0].has_four_bits]
+        return (plain or centralized or self.groups)[0].implementation
 
     @property
     def runs(self) -> list[Run]:
@@ -228,7 +230,10 @@ def implementation_names(runs: list[Run]) -> list[str]:
         for run in runs
     ]
     unnamed = [values for values, name in zip(options, names, strict=True) if name is None]
-    in_label = ("graph", "algorithm", "allreduce_backend")
+    in_label = ["graph", "algorithm", "allreduce_backend"]
+    compressions = {values.get("compression") for values in unnamed}
+    if compressions <= {"none", "int4"}:
+        in_label.append("compression")
     scales = [run.config["n"] for run, name in zip(runs, names, strict=True) if name is None]
 
     def differs(key: str) -> bool:

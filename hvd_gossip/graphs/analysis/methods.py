@@ -13,20 +13,22 @@ from hvd_gossip.graphs.analysis.cost import ring_allreduce_cost, schedule_cost, 
 from hvd_gossip.graphs.analysis.recommend import TIE, Training
 from hvd_gossip.graphs.registry import schedule
 
-__all__ = ["DDP", "Method", "rank_methods"]
+__all__ = ["DDP", "GOSSIP", "Method", "rank_methods"]
 
 DDP = "DDP"
 """The name of PyTorch's DistributedDataParallel, which no option of `hvd-gossip train` selects."""
-STEPS = {"default": 1.05, "AD-PSGD": 1.49}
+GOSSIP = "gossip"
+"""The name of what `hvd-gossip train` runs without options."""
+STEPS = {GOSSIP: 1.05, "AD-PSGD": 1.49}
 """The steps to full accuracy relative to allreduce, on the task of the study on which a method needs the most."""
 FEW_BITS = 4.5
-"""The bits per parameter that the default usually sends between nodes, with the squared gradients of Adam."""
+"""The bits per parameter that gossip usually sends between nodes, with the squared gradients of Adam."""
 DELAYED_PART = 0.7
-"""The part of its averages that the default has delayed in the study. These hide behind the whole next step."""
+"""The part of its averages that gossip has delayed in the study. These hide behind the whole next step."""
 MEASURED_REPLICAS = 16
 """Pairs and fixed graphs need more steps as they grow, so they are not ranked for more replicas than the study has."""
 MARGIN = 1.2
-"""The default needs no tuning, so another method comes first only if the default takes this many times as long."""
+"""Gossip needs no tuning, so another method comes first only if gossip takes this many times as long."""
 EXCHANGES_PER_STEP = 2
 """With fewer, AD-PSGD needs many more steps."""
 
@@ -54,12 +56,12 @@ class Method(NamedTuple):
 
 def rank_methods(training: Training) -> list[Method]:
     """Return the methods that are known to reach the accuracy of allreduce in a job like this one, best first."""
-    default = default_method(training)
+    gossip = gossip_method(training)
     exchange = mean_seconds(training)
     allreduce = Method("allreduce", "--algorithm allreduce", training.times.in_turn(exchange), 1.0)
     ddp = Method(DDP, "", training.times.during_backward(exchange), 1.0)
-    methods = [default, allreduce, ddp, *specialized_methods(training)]
-    return sorted(methods, key=lambda method: method.cost / (MARGIN if method is default else 1))
+    methods = [gossip, allreduce, ddp, *specialized_methods(training)]
+    return sorted(methods, key=lambda method: method.cost / (MARGIN if method is gossip else 1))
 
 
 def mean_seconds(training: Training, bytes_per_parameter: float | None = None) -> float:
@@ -69,14 +71,14 @@ def mean_seconds(training: Training, bytes_per_parameter: float | None = None) -
     return min(cost(training.n, training.parameters, training.machine, width).seconds for cost in costs)
 
 
-def default_method(training: Training) -> Method:
-    """Return the default algorithm: with few bits between nodes, and on one node with its largest groups."""
+def gossip_method(training: Training) -> Method:
+    """Return adaptive gossip: with few bits between nodes, and on one node with its largest groups."""
     times = training.times
     if training.n <= training.machine.ranks_per_node:
-        return Method("default", "", times.in_turn(mean_seconds(training)), STEPS["default"])
+        return Method(GOSSIP, "", times.in_turn(mean_seconds(training)), STEPS[GOSSIP])
     exchange = mean_seconds(training, FEW_BITS / 8)
     seconds = DELAYED_PART * times.delayed(exchange) + (1 - DELAYED_PART) * times.in_turn(exchange)
-    return Method("default", "", seconds, STEPS["default"])
+    return Method(GOSSIP, "", seconds, STEPS[GOSSIP])
 
 
 def specialized_methods(training: Training) -> Iterator[Method]:

@@ -59,7 +59,9 @@ class MPIBackend(Backend):
         state = self._share_initial_model()
         self.optimizer = self._distributed_optimizer(setup)
         self.stepper = self.optimizer.gossip
-        if ranks.size > 1 and setup.algorithm.centralized:
+        if ranks.size > 1 and config.compression == "int4":
+            self.device_text += f"; allreduce in 4 bits by {self.optimizer.gossip.transport}"
+        elif ranks.size > 1 and setup.algorithm.centralized:
             backend = "nccl" if self.optimizer.gossip.transport == "nccl" else config.allreduce_backend
             self.device_text += f"; allreduce by {backend}"
         elif ranks.size > 1:

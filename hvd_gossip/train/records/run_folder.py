@@ -22,7 +22,6 @@ from torch import nn
 
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.comm.runtime import mpi as MPI
-from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.tasks import Task
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
@@ -172,7 +171,7 @@ def choose_part(config: TrainConfig, n: int) -> TrainConfig:
     saved = read_config(parts[-1] / CONFIG)
     # Another number of ranks must not change the length of the run, as it would that of a fitted recipe.
     kept: dict[str, Any] = {name: saved.get(name) for name in ("epochs", "fit_recipe") if getattr(config, name) is None}
-    if config.algorithm == AUTO and saved.get("algorithm") == "dpsgd":
+    if configuration.method_choice(config).default and saved.get("algorithm") == "dpsgd":
         kept["algorithm"] = "dpsgd"
     config = dataclasses.replace(config, **kept)
     if saved.get("n") == n:

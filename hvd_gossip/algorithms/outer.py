@@ -160,7 +160,7 @@ class DiLoCo(OuterOptimizer):
         compression: str = "none",
     ) -> None:
         super().__init__(period, outer_lr, outer_momentum, delay, xi)
-        spec_string.check_choice("compression", compression, [*COMPRESSION_DTYPES, "int4"], owner="algorithm 'diloco'")
+        spec_string.check_choice("compression", compression, COMPRESSION_DTYPES, owner="algorithm 'diloco'")
         self.compression = compression
 
     def _start_average(self, mixer: Mixer, state: State) -> None:

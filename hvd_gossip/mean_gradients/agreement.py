@@ -9,7 +9,7 @@ the script.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import torch
@@ -49,13 +49,13 @@ class Agreement:
 
     Args:
         world: the ranks.
-        parameters: whose gradients are averaged.
+        parameters: whose gradients are averaged, by their positions in the optimizer.
         network: carries them.
         factor: of the mean, which is n for a sum and otherwise 1.
     """
 
-    def __init__(self, world: World, parameters: Sequence[Tensor], network: Network, factor: int) -> None:
-        self._parameters = parameters
+    def __init__(self, world: World, parameters: Mapping[int, Tensor], network: Network, factor: int) -> None:
+        self._parameters = list(parameters.values())
         self._factor = factor
         self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("steps"))
         self._ranks.needs_all = world.needs_all
@@ -79,11 +79,12 @@ class Agreement:
         self._has_discarded |= self._holds_mean
         self._holds_mean = False
 
-    def synchronize(self, scale: float | None = None) -> None:
-        """Replace the gradients by their mean, unless they have loss scales that differ between ranks."""
+    def synchronize(self, scale: float | None = None) -> bool:
+        """Replace the gradients by their mean. Return False instead if their loss scales differ between ranks."""
         vote = self._meet(None, scale)
         while self._drops_mean(vote):
             vote = self._meet(None, scale)
+        return not vote.differs("scale")
 
     def step(self, step: Step, scale: float) -> Vote:
         """Give all ranks the same unscaled gradients, and return the last vote."""
@@ -106,6 +107,7 @@ class Agreement:
             vote = self._vote(step, scale)
             with self._stragglers.exchanging():
                 begin = time.perf_counter()
+                self.reducer.rounds.rest()
                 self._ranks.wait(vote.is_done, "average its gradients (optimizer.step)")
                 self._traffic.waited += time.perf_counter() - begin
                 if self._drops_mean(vote):

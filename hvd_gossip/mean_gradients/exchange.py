@@ -145,13 +145,13 @@ class BucketMean:
             errors = torch.zeros_like(sizes, dtype=torch.bfloat16)
         return errors.to(device), sizes
 
-    def commit(self) -> None:
-        """Continue from the last mean."""
+    def commit(self, age: int) -> None:
+        """Continue from the last mean; `age` is as for `learn_sizes`."""
         self.errors = self.new_errors
         if not self._has_sizes:
             self.sizes = self._first_sizes
         while self.packed_means:
-            four_bits.learn_sizes(*self.packed_means.pop())
+            four_bits.learn_sizes(*self.packed_means.pop(), age)
 
     def state_dict(self) -> dict[str, Any]:
         return {"sizes": self.sizes, "errors": self.errors}

@@ -1,6 +1,7 @@
 /* The kernels of four_bits.py, which describes the format. Each makes one pass over memory.
  *
  * They use only operations that IEEE 754 defines exactly, so all processors and PyTorch's operators give the same bits.
+ * The vector types are an extension of GCC and Clang, which compile them for any processor.
  */
 
 #include <stddef.h>
@@ -15,11 +16,21 @@
 #define CLONES __attribute__((target_clones("avx2", "default")))
 #endif
 #define INLINE static inline __attribute__((always_inline))
-#define EACH(i, count) for (int i = 0; i < (count); i++)
+#define EACH(i, count) _Pragma("GCC unroll 8") for (int i = 0; i < (count); i++)
+#ifdef __clang__
+#define SHUFFLE(vector, ...) __builtin_shufflevector(vector, vector, __VA_ARGS__)
+#else
+#define SHUFFLE(vector, ...) __builtin_shuffle(vector, (ints){__VA_ARGS__})
+#endif
+/* This warning is about passing vectors between functions, and all such functions are inlined. */
+#pragma GCC diagnostic ignored "-Wpsabi"
 
 #define BLOCK 64
-#define HALF (BLOCK / 2)
-#define BLOCK_BYTES (HALF + 2)
+#define LANES 8
+#define VECTORS (BLOCK / LANES)
+#define BLOCK_BYTES (BLOCK / 2 + 2)
+/* So many blocks pass each phase together, since each phase of one block has to wait for its largest value. */
+#define GROUP 8
 #define LEVELS 7
 #define ZERO 8
 #define MAX_SIZE (48 * 256)
@@ -32,189 +43,246 @@
 /* Adding this number rounds a small float to the nearest integer, which then stands in the low bits of the sum. */
 #define ROUNDER 12582912.0f
 
-INLINE int32_t
-bits_of(float value)
+typedef float floats __attribute__((vector_size(4 * LANES), aligned(4), may_alias));
+typedef int32_t ints __attribute__((vector_size(4 * LANES), aligned(1), may_alias));
+typedef uint32_t naturals __attribute__((vector_size(4 * LANES)));
+typedef uint16_t words __attribute__((vector_size(2 * LANES), aligned(2), may_alias));
+
+/* Values in their units. `present` is -1 for those that have a gradient, and 0 for the others. */
+typedef struct {
+    floats values[VECTORS];
+    floats units[VECTORS];
+    ints present[VECTORS];
+    ints top;
+} Block;
+
+/* Compilers turn these loops into single instructions. */
+INLINE ints
+maximum(ints a, ints b)
 {
-    int32_t bits;
-    memcpy(&bits, &value, sizeof bits);
-    return bits;
+    int32_t result[LANES];
+    for (int i = 0; i < LANES; i++)
+        result[i] = a[i] > b[i] ? a[i] : b[i];
+    return *(ints *)result;
 }
 
-INLINE float
-float_of(int32_t bits)
+INLINE ints
+minimum(ints a, ints b)
 {
-    float value;
-    memcpy(&value, &bits, sizeof value);
-    return value;
+    int32_t result[LANES];
+    for (int i = 0; i < LANES; i++)
+        result[i] = a[i] < b[i] ? a[i] : b[i];
+    return *(ints *)result;
 }
 
-INLINE float
-from_bfloat16(uint16_t word)
+INLINE ints
+widen(words narrow)
 {
-    return float_of((int32_t)((uint32_t)word << 16));
+    return (ints){narrow[0], narrow[1], narrow[2], narrow[3], narrow[4], narrow[5], narrow[6], narrow[7]};
 }
 
-INLINE uint16_t
-to_bfloat16(float value)
+INLINE words
+narrow(ints wide)
 {
-    const uint32_t bits = (uint32_t)bits_of(value);
-    return (uint16_t)((bits + 0x7fff + ((bits >> 16) & 1)) >> 16);
+    return __builtin_convertvector(wide, words);
 }
 
-INLINE float
-unit_of(int16_t size)
+/* Return the bits of the nearest bfloat16 in the low half of each lane. */
+INLINE ints
+to_bfloat16(floats values)
 {
-    return float_of(ONE + ((int32_t)size << 15));
+    const naturals bits = (naturals)values;
+    return (ints)((bits + 0x7fff + ((bits >> 16) & 1)) >> 16);
 }
 
-/* Return the bits of the largest magnitude, which are at least INFINITE unless all values are finite. */
-INLINE int32_t
-largest(const float *restrict values)
+INLINE floats
+from_bfloat16(ints bits)
 {
-    int32_t top = 0;
-    EACH(i, BLOCK) {
-        const int32_t magnitude = bits_of(values[i]) & MAGNITUDE;
-        top = magnitude > top ? magnitude : top;
-    }
-    return top;
+    return (floats)((naturals)bits << 16);
 }
 
-INLINE void
-store_block(uint8_t *restrict packed, const int32_t *restrict codes, uint16_t step)
+INLINE floats
+units_of(words sizes)
 {
-    EACH(i, HALF) packed[i] = (uint8_t)(codes[i] | codes[i + HALF] << 4);
-    memcpy(packed + HALF, &step, sizeof step);
+    return (floats)((widen(sizes) << 15) + ONE);
 }
 
-/* Read the codes of a block, and return its step. */
-INLINE float
-load_block(int32_t *restrict codes, const uint8_t *restrict packed)
+/* Return the bits of the largest magnitude in all lanes. They are at least INFINITE unless all values are finite. */
+INLINE ints
+largest(const floats *values)
+{
+    ints top = {0};
+    EACH(i, VECTORS) top = maximum(top, (ints)values[i] & MAGNITUDE);
+    top = maximum(top, SHUFFLE(top, 4, 5, 6, 7, 0, 1, 2, 3));
+    top = maximum(top, SHUFFLE(top, 2, 3, 0, 1, 6, 7, 4, 5));
+    return maximum(top, SHUFFLE(top, 1, 0, 3, 2, 5, 4, 7, 6));
+}
+
+INLINE ints
+sum_of(ints lanes)
+{
+    lanes += SHUFFLE(lanes, 4, 5, 6, 7, 0, 1, 2, 3);
+    lanes += SHUFFLE(lanes, 2, 3, 0, 1, 6, 7, 4, 5);
+    return lanes + SHUFFLE(lanes, 1, 0, 3, 2, 5, 4, 7, 6);
+}
+
+/* Word k of a packed block holds the codes of lane k, that of the first vector in its lowest bits. */
+INLINE ints
+codes_of(const uint8_t *packed, int vector)
+{
+    return (*(const ints *)packed >> 4 * vector) & 15;
+}
+
+INLINE floats
+step_of(const uint8_t *packed)
 {
     uint16_t step;
-    EACH(i, HALF) {
-        codes[i] = packed[i] & 15;
-        codes[i + HALF] = packed[i] >> 4;
-    }
-    memcpy(&step, packed + HALF, sizeof step);
-    return from_bfloat16(step);
+    memcpy(&step, packed + BLOCK / 2, sizeof step);
+    return from_bfloat16((ints){0} + step);
 }
 
-INLINE float
-value_of(int32_t code, float step)
-{
-    return float_of(bits_of((float)(code - ZERO) * step) & -(code != 0));
-}
-
-static void
-store_non_finite(uint8_t *packed, uint16_t *new_errors, const float *values)
-{
-    int32_t codes[BLOCK];
-    EACH(i, BLOCK) {
-        const int32_t magnitude = bits_of(values[i]) & MAGNITUDE;
-        const int32_t infinity = values[i] > 0 ? ZERO + LEVELS : ZERO - LEVELS;
-        codes[i] = magnitude < INFINITE ? 0 : magnitude == INFINITE ? infinity : ZERO;
-        new_errors[i] = 0;
-    }
-    store_block(packed, codes, INFINITE >> 16);
-}
-
-/* Round values that are given in their units. `present` is -1 for those that have a gradient, and 0 for the others. */
 INLINE void
-round_block(uint8_t *restrict packed, uint16_t *restrict new_errors, const float *restrict values,
-            const int32_t *restrict present, const uint16_t *restrict errors, const int16_t *restrict sizes)
+store_block(uint8_t *packed, ints codes, uint16_t step)
 {
-    float wanted[BLOCK];
-    int32_t codes[BLOCK];
-    const int32_t top = largest(values);
-    if (top >= INFINITE) {
-        store_non_finite(packed, new_errors, values);
-        return;
+    *(ints *)packed = codes;
+    memcpy(packed + BLOCK / 2, &step, sizeof step);
+}
+
+INLINE floats
+values_of(ints codes, floats step)
+{
+    return (floats)((ints)(__builtin_convertvector(codes - ZERO, floats) * step) & (codes != 0));
+}
+
+INLINE void
+store_non_finite(uint8_t *packed, words *new_errors, const Block *block)
+{
+    naturals all = {0};
+    EACH(i, VECTORS) {
+        const ints bits = (ints)block->values[i];
+        const ints infinity = (ZERO - LEVELS) + ((bits > 0) & 2 * LEVELS);
+        const ints codes = (((bits & MAGNITUDE) == INFINITE) & infinity) | (((bits & MAGNITUDE) > INFINITE) & ZERO);
+        all |= (naturals)codes << 4 * i;
+        new_errors[i] = (words){0};
     }
-    const float limit = float_of(top) * ERROR_LIMIT;
-    EACH(i, BLOCK) {
-        float error = from_bfloat16(errors[i]) / unit_of(sizes[i]);
-        error = error < limit ? error : limit;
-        error = error > -limit ? error : -limit;
-        wanted[i] = float_of(bits_of(values[i] + error) & present[i]);
+    store_block(packed, (ints)all, INFINITE >> 16);
+}
+
+/* Add the old errors to a block whose values are finite, and replace its `top` by its step. */
+INLINE void
+add_errors(Block *block, const words *errors)
+{
+    const ints limit = (ints)((floats)block->top * ERROR_LIMIT);
+    EACH(i, VECTORS) {
+        const ints error = (ints)(from_bfloat16(widen(errors[i])) / block->units[i]);
+        const ints limited = minimum(error & MAGNITUDE, limit) | (error & ~MAGNITUDE);
+        block->values[i] = (floats)((ints)(block->values[i] + (floats)limited) & block->present[i]);
     }
-    const float exact = float_of(largest(wanted)) / LEVELS;
-    const uint16_t word = to_bfloat16(bits_of(exact) < SMALLEST ? float_of(SMALLEST) : exact);
-    const float step = from_bfloat16(word);
-    const float inverse = 1 / step;
-    EACH(i, BLOCK) {
-        const float shifted = wanted[i] * inverse + ROUNDER;
-        codes[i] = (bits_of(shifted) + ZERO) & 15 & present[i];
-        new_errors[i] = to_bfloat16((wanted[i] - (shifted - ROUNDER) * step) * unit_of(sizes[i]));
+    const ints exact = (ints)((floats)largest(block->values) / LEVELS);
+    block->top = (ints)from_bfloat16(to_bfloat16((floats)maximum(exact, (ints){0} + SMALLEST)));
+}
+
+INLINE void
+store_rounded(uint8_t *packed, words *new_errors, const Block *block)
+{
+    const floats step = (floats)block->top;
+    const floats inverse = 1 / step;
+    naturals all = {0};
+    EACH(i, VECTORS) {
+        const floats shifted = block->values[i] * inverse + ROUNDER;
+        all |= (naturals)(((ints)shifted + ZERO) & 15 & block->present[i]) << 4 * i;
+        new_errors[i] = narrow(to_bfloat16((block->values[i] - (shifted - ROUNDER) * step) * block->units[i]));
     }
-    store_block(packed, codes, word);
+    store_block(packed, (ints)all, (uint16_t)(block->top[0] >> 16));
+}
+
+INLINE void
+round_group(uint8_t *packed, words *new_errors, Block *group, const words *errors, size_t count)
+{
+    for (size_t b = 0; b < count; b++)
+        if (group[b].top[0] < INFINITE)
+            add_errors(group + b, errors + b * VECTORS);
+    for (size_t b = 0; b < count; b++)
+        if (group[b].top[0] < INFINITE)
+            store_rounded(packed + b * BLOCK_BYTES, new_errors + b * VECTORS, group + b);
+        else
+            store_non_finite(packed + b * BLOCK_BYTES, new_errors + b * VECTORS, group + b);
 }
 
 CLONES void
-pack(uint8_t *packed, uint16_t *new_errors, const float *values, const uint16_t *errors, const int16_t *sizes,
-     size_t blocks)
+pack(uint8_t *packed, words *new_errors, const floats *values, const words *errors, const words *sizes, size_t blocks)
 {
-    for (size_t block = 0; block < blocks; block++) {
-        const size_t at = block * BLOCK;
-        float scaled[BLOCK];
-        int32_t present[BLOCK];
-        EACH(i, BLOCK) {
-            scaled[i] = values[at + i] / unit_of(sizes[at + i]);
-            present[i] = -((bits_of(values[at + i]) & MAGNITUDE) != 0);
-        }
-        round_block(packed + block * BLOCK_BYTES, new_errors + at, scaled, present, errors + at, sizes + at);
-    }
-}
-
-CLONES void
-add_up(uint8_t *packed, uint16_t *new_errors, const uint8_t *parts, const uint16_t *errors, const int16_t *sizes,
-       size_t blocks, size_t count, float factor)
-{
-    for (size_t block = 0; block < blocks; block++) {
-        const size_t at = block * BLOCK;
-        float total[BLOCK] = {0};
-        int32_t present[BLOCK] = {0};
-        for (size_t part = 0; part < count; part++) {
-            int32_t codes[BLOCK];
-            const float step = load_block(codes, parts + (part * blocks + block) * BLOCK_BYTES) * factor;
-            EACH(i, BLOCK) {
-                total[i] += value_of(codes[i], step);
-                present[i] |= -(codes[i] != 0);
+    for (size_t first = 0; first < blocks; first += GROUP) {
+        const size_t count = blocks - first < GROUP ? blocks - first : GROUP;
+        Block group[GROUP];
+        for (size_t b = 0; b < count; b++) {
+            const size_t at = (first + b) * VECTORS;
+            EACH(i, VECTORS) {
+                group[b].units[i] = units_of(sizes[at + i]);
+                group[b].values[i] = values[at + i] / group[b].units[i];
+                group[b].present[i] = ((ints)values[at + i] & MAGNITUDE) != 0;
             }
+            group[b].top = largest(group[b].values);
         }
-        round_block(packed + block * BLOCK_BYTES, new_errors + at, total, present, errors + at, sizes + at);
+        round_group(packed + first * BLOCK_BYTES, new_errors + first * VECTORS, group, errors + first * VECTORS, count);
     }
 }
 
 CLONES void
-unpack(float *restrict values, const uint8_t *restrict packed, const int16_t *restrict sizes, size_t blocks)
+add_up(uint8_t *packed, words *new_errors, const uint8_t *parts, const words *errors, const words *sizes, size_t blocks,
+       size_t members, float factor)
 {
-    for (size_t block = 0; block < blocks; block++) {
-        const size_t at = block * BLOCK;
-        int32_t codes[BLOCK];
-        const float step = load_block(codes, packed + block * BLOCK_BYTES);
-        EACH(i, BLOCK) values[at + i] = value_of(codes[i], step) * unit_of(sizes[at + i]);
+    for (size_t first = 0; first < blocks; first += GROUP) {
+        const size_t count = blocks - first < GROUP ? blocks - first : GROUP;
+        Block group[GROUP];
+        for (size_t b = 0; b < count; b++) {
+            floats total[VECTORS] = {{0}};
+            uint8_t any[BLOCK / 2] = {0};
+            for (size_t member = 0; member < members; member++) {
+                const uint8_t *part = parts + (member * blocks + first + b) * BLOCK_BYTES;
+                const floats step = step_of(part) * factor;
+                EACH(i, VECTORS) total[i] += values_of(codes_of(part, i), step);
+                *(ints *)any |= *(const ints *)part;
+            }
+            EACH(i, VECTORS) {
+                group[b].units[i] = units_of(sizes[(first + b) * VECTORS + i]);
+                group[b].values[i] = total[i];
+                group[b].present[i] = codes_of(any, i) != 0;
+            }
+            group[b].top = largest(total);
+        }
+        round_group(packed + first * BLOCK_BYTES, new_errors + first * VECTORS, group, errors + first * VECTORS, count);
     }
 }
 
 CLONES void
-learn_sizes(int16_t *restrict sizes, const uint8_t *restrict packed, size_t blocks, int16_t growth)
+unpack(floats *restrict values, const uint8_t *restrict packed, const words *restrict sizes, size_t blocks)
 {
-    for (size_t block = 0; block < blocks; block++, sizes += BLOCK) {
-        int32_t codes[BLOCK];
-        int16_t changes[BLOCK], present[BLOCK], total = 0, count = 0;
-        if (bits_of(load_block(codes, packed + block * BLOCK_BYTES)) >= INFINITE)
+    for (size_t b = 0; b < blocks; b++, values += VECTORS, packed += BLOCK_BYTES, sizes += VECTORS) {
+        const floats step = step_of(packed);
+        EACH(i, VECTORS) values[i] = values_of(codes_of(packed, i), step) * units_of(sizes[i]);
+    }
+}
+
+CLONES void
+learn_sizes(words *restrict sizes, const uint8_t *restrict packed, size_t blocks, int32_t growth)
+{
+    for (size_t b = 0; b < blocks; b++, sizes += VECTORS, packed += BLOCK_BYTES) {
+        /* The high bits count the values, and the low bits add up their growth. */
+        ints totals = {0}, changes[VECTORS];
+        if (((ints)step_of(packed))[0] >= INFINITE)
             continue;
-        EACH(i, BLOCK) {
-            const int16_t level = (int16_t)(codes[i] - ZERO);
-            present[i] = (int16_t)-(codes[i] != 0);
-            changes[i] = (int16_t)(growth * level * level) & present[i];
-            total += changes[i];
-            count -= present[i];
+        EACH(i, VECTORS) {
+            const ints codes = codes_of(packed, i);
+            changes[i] = (codes - ZERO) * (codes - ZERO) * growth;
+            totals += (changes[i] + (1 << 16)) & (codes != 0);
         }
-        const int16_t mean = (int16_t)(count ? (total + count / 2) / count : 0);
-        EACH(i, BLOCK) {
-            const int16_t size = (int16_t)(sizes[i] + ((changes[i] - mean) & present[i]));
-            sizes[i] = size < 0 ? 0 : size > MAX_SIZE ? MAX_SIZE : size;
+        const uint32_t total = (uint32_t)sum_of(totals)[0];
+        const uint32_t count = total >> 16;
+        const int32_t mean = count ? (int32_t)(((total & 0xffff) + count / 2) / count) : 0;
+        EACH(i, VECTORS) {
+            const ints size = widen(sizes[i]) + ((changes[i] - mean) & (codes_of(packed, i) != 0));
+            sizes[i] = narrow(minimum(maximum(size, (ints){0}), (ints){0} + MAX_SIZE));
         }
     }
 }
@@ -223,12 +291,12 @@ learn_sizes(int16_t *restrict sizes, const uint8_t *restrict packed, size_t bloc
 CLONES uint64_t
 fingerprint(const uint8_t *bytes, size_t length)
 {
-    typedef uint64_t words __attribute__((vector_size(32), aligned(1), may_alias));
-    words sums = {0}, ordered = {0};
+    typedef uint64_t quads __attribute__((vector_size(32), aligned(1), may_alias));
+    quads sums = {0}, ordered = {0};
     uint64_t result = 0;
     size_t at = 0;
-    for (; at + sizeof(words) <= length; at += sizeof(words)) {
-        const words next = *(const words *)(bytes + at);
+    for (; at + sizeof(quads) <= length; at += sizeof(quads)) {
+        const quads next = *(const quads *)(bytes + at);
         __builtin_prefetch(bytes + at + 2048);
         /* Without the shift, changes of two signs in the highest bit would cancel. */
         sums += next ^ next >> 29;

@@ -6,6 +6,7 @@ doubling, and so is the same on all hardware.
 
 A value is divided by the *unit* that its size stands for, and rounded to one of 15 even levels. The largest value of
 a block of 64 sets the *step* between the levels. A block takes 34 bytes: 64 codes, and its step in bfloat16.
+The codes fill eight words of 32 bits. Word k holds those of the values k, k + 8, k + 16 and so on, from its lowest bit.
 
 - Code 0 marks a value without a gradient. It stays exactly zero, and its size does not change.
 - What is rounded away is kept as an *error* in bfloat16, and added to the next gradient.
@@ -43,9 +44,11 @@ DOUBLING = 256
 MAX_SIZE = 48 * DOUBLING
 GROWTH = 3
 """In each step, a size grows by this number times the square of its level, less the mean growth of its block."""
+EARLY_GROWTH = 30
+"""Sizes that are t steps old learn faster, by this number divided by t + 4."""
 ERROR_LIMIT = 0.5
 """An error counts at most as this part of the largest value of its block, so an outlier leaves almost nothing."""
-CHANCE = (-3 * DOUBLING, 3 * DOUBLING // 2)
+CHANCE = (-4 * DOUBLING, 3 * DOUBLING // 2)
 """By so much, one sample of equally distributed values may lie below and above their geometric mean."""
 SMALLEST = torch.finfo(torch.float32).tiny
 
@@ -117,27 +120,28 @@ def unpack(packed: Tensor, sizes: Tensor, out: Tensor | None = None) -> Tensor:
     return out
 
 
-def learn_sizes(sizes: Tensor, packed: Tensor) -> None:
-    """Let the sizes follow a packed mean, in place.
+def learn_sizes(sizes: Tensor, packed: Tensor, age: int) -> None:
+    """Let sizes that have followed `age` packed means follow another one, in place.
 
     They depend only on its codes. So they do not see the loss scale, and an outlier is no more than the highest level.
     """
+    growth = GROWTH + EARLY_GROWTH // (age + 4)
     if packed.is_cpu and (kernels := library()):
-        kernels.learn_sizes(address(sizes), address(packed), count_blocks(sizes), ctypes.c_int16(GROWTH))
+        kernels.learn_sizes(address(sizes), address(packed), count_blocks(sizes), ctypes.c_int32(growth))
         return
     codes, steps = load_blocks(packed)
-    growth = GROWTH * (codes.to(torch.int16) - ZERO).square()
-    sizes += deviations_of(growth, (codes != 0) & steps.isfinite()).view(-1)
+    changes = growth * (codes.int() - ZERO).square()
+    sizes += deviations_of(changes, (codes != 0) & steps.isfinite()).view(-1)
     sizes.clamp_(0, MAX_SIZE)
 
 
 def allocate(errors: Tensor) -> tuple[Tensor, Tensor]:
     """Return the memory for a packed vector and its errors."""
-    return errors.new_empty(len(errors) // BLOCK * BLOCK_BYTES, dtype=torch.uint8), torch.empty_like(errors)
+    return errors.new_empty(errors.numel() // BLOCK * BLOCK_BYTES, dtype=torch.uint8), torch.empty_like(errors)
 
 
 def count_blocks(sizes: Tensor) -> ctypes.c_size_t:
-    return ctypes.c_size_t(len(sizes) // BLOCK)
+    return ctypes.c_size_t(sizes.numel() // BLOCK)
 
 
 def deviations_of(numbers: Tensor, is_counted: Tensor) -> Tensor:
@@ -171,8 +175,9 @@ def round_blocks(values: Tensor, is_present: Tensor, errors: Tensor, units: Tens
     codes = torch.where(is_finite, codes, special).to(torch.uint8)
     steps.masked_fill_(~is_finite, math.inf)
     new_errors.masked_fill_(~is_finite, 0)
-    low, high = codes.chunk(2, dim=1)
-    packed = torch.cat([low | high << 4, steps.view(torch.uint8)], dim=1)
+    low, high = codes.view(-1, 4, 2, 8).unbind(2)
+    pairs = (low | high << 4).transpose(1, 2).flatten(1)
+    packed = torch.cat([pairs, steps.view(torch.uint8)], dim=1)
     return packed.view(-1), new_errors.bfloat16().view(-1)
 
 
@@ -180,7 +185,8 @@ def load_blocks(packed: Tensor) -> tuple[Tensor, Tensor]:
     """Return the codes of packed blocks, and their steps as a column."""
     pairs, steps = packed.view(-1, BLOCK_BYTES).split(BLOCK // 2, dim=1)
     steps = steps.clone(memory_format=torch.contiguous_format).view(torch.bfloat16)
-    return torch.cat([pairs & 15, pairs >> 4], dim=1), steps.float()
+    pairs = pairs.unflatten(1, (8, 4)).transpose(1, 2)
+    return torch.stack([pairs & 15, pairs >> 4], dim=2).view(-1, BLOCK), steps.float()
 
 
 def values_of(codes: Tensor, steps: Tensor) -> Tensor:

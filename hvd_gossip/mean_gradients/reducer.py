@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -36,20 +36,26 @@ REORDERED_EVERY = 128
 class Reducer:
     """Averages the gradients of some parameters. All ranks create it together.
 
+    Args:
+        world: the ranks.
+        parameters: by their positions in the optimizer.
+        network: carries the gradients.
+
     Attributes:
         buckets: the copies of the gradients.
         rounds: sends them.
         loaded: a state for the next round.
     """
 
-    def __init__(self, world: World, parameters: Sequence[Tensor], network: Network) -> None:
+    def __init__(self, world: World, parameters: Mapping[int, Tensor], network: Network) -> None:
         self._place = [world.rank, world.size]
         self._network = network
-        self.buckets = Buckets(parameters)
+        self.buckets = Buckets(list(parameters.values()))
+        self._positions = digest(list(parameters)) % 2**32
         self.rounds = Rounds(world, network)
         self._means = [BucketMean(network) for _ in self.buckets.all]
         self._order = list(range(len(self._means)))
-        self._indices = {id(parameter): index for index, parameter in enumerate(parameters)}
+        self._indices = {id(parameter): index for index, parameter in enumerate(parameters.values())}
         self._passes: Counter[int] = Counter()
         self._last_passes: Counter[int] = Counter()
         self._arrivals: dict[int, None] = {}
@@ -59,7 +65,9 @@ class Reducer:
         # The first step may still find that a loaded state continues with another method.
         self._paused_rounds = 1
         self._next_pause = 1
+        # Ranks whose tags are equal have learned their sizes from the same means.
         self._tag: int | None = None
+        self._age = 0
         self.loaded: Mapping[str, Any] | None = None
 
     @torch.no_grad()
@@ -161,7 +169,8 @@ class Reducer:
         if self._network.packed_depth is None:
             return
         for mean in self._means:
-            mean.commit()
+            mean.commit(self._age)
+        self._age = self._age + 1 if self.rounds.has_sizes else 0
         if self.rounds.has_sizes:
             self._tag = zlib.crc32(vote.message.tobytes(), self._tag or 0)
         elif all(bool(buffer.isfinite().all()) for buffer in self.buckets.buffers):
@@ -185,19 +194,26 @@ class Reducer:
             return self.loaded
         if self._tag is None:
             return {}
-        buckets = [mean.state_dict() for mean in self._means]
-        return {"format": 1, "tag": self._tag, "slice": self._slice(), "rank": self._place, "buckets": buckets}
+        return {
+            "format": 1,
+            "tag": self._tag,
+            "age": self._age,
+            "slice": self._slice(),
+            "rank": self._place,
+            "buckets": [mean.state_dict() for mean in self._means],
+        }
 
     def _slice(self) -> list[int]:
         """Return numbers that identify the values for which this rank keeps sizes."""
         group = self._network.teams[0].group
         share = [group.place, group.owners] if self._network.has_node_stage else [0, 1]
-        return [*share, *(number for bucket in self.buckets.all for number in bucket[:3])]
+        return [self._positions, *share, *(number for bucket in self.buckets.all for number in bucket[:3])]
 
     def _load(self, state: Mapping[str, Any]) -> None:
         """Take a state. If it does not fit some rank, all ranks learn the sizes anew."""
         fits = state.get("format") == 1 and list(state["slice"]) == self._slice()
         self._tag = state["tag"] if fits else None
         if fits:
+            self._age = state["age"]
             for mean, entry in zip(self._means, state["buckets"], strict=True):
                 mean.load_state_dict(entry, is_own=list(state["rank"]) == self._place)

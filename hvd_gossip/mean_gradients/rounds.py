@@ -28,6 +28,7 @@ from hvd_gossip.utils.profiling import profile_range
 
 __all__ = ["Rounds"]
 
+REST_SECONDS = 0.1
 LEAVE_SECONDS = 10.0
 """How long the end of a job waits for a round that no step needs. It never ends if Ctrl-C has interrupted a rank."""
 
@@ -51,6 +52,7 @@ class Rounds:
         name = world.unique_name("gradients")
         self._waiting_for = world.stall_reporter.context(name, lambda: self._count, lambda: waiting)
         self._waiting_for.is_deferred = self._is_deferred
+        self._waiting_for.last_wait = 0.0
         self.is_open = False
         self._buckets: deque[tuple[BucketMean, Tensor]] = deque()
         self._tasks: list[concurrent.futures.Future] = []
@@ -100,6 +102,10 @@ class Rounds:
         """Hand all other buckets to the second thread, if it has begun this round."""
         while self._tasks and self._buckets:
             self.send_next()
+
+    def rest(self) -> None:
+        """Wait briefly for the second thread. Its calls of MPI also advance what the main thread has started."""
+        concurrent.futures.wait(self._tasks[-1:], REST_SECONDS)
 
     def finish(self) -> None:
         """Average the remaining buckets, and wait for all of them."""

@@ -30,6 +30,7 @@ class FourBitMixer(ExactMeanMixer):
         super().__init__(size)
         self._stages = stages(size)
         self._sizes: list[Tensor] = []
+        self._age = 0
         self._errors: dict[tuple[int, ...], Tensor] = {}
 
     def allreduce_mean(self, buffers: Buffers) -> None:
@@ -40,7 +41,9 @@ class FourBitMixer(ExactMeanMixer):
             return
         with self.traffic.timed():
             means = [self._average(index, real_rows(buffer)) for index, buffer in enumerate(buffers)]
-            if not self._sizes and all(bool(mean.isfinite().all()) for mean in means):
+            if self._sizes:
+                self._age += 1
+            elif all(bool(mean.isfinite().all()) for mean in means):
                 self._sizes = list(map(four_bits.first_sizes, means))
 
     def _average(self, index: int, rows: Tensor) -> Tensor:
@@ -78,7 +81,7 @@ class FourBitMixer(ExactMeanMixer):
                 total, self._errors[key] = four_bits.add_up(parts, factor_of(stage), self._errors_of(key, sizes), sizes)
                 vectors.append(total)
         mean = four_bits.unpack(vectors[0], sizes)
-        four_bits.learn_sizes(sizes, vectors[0])
+        four_bits.learn_sizes(sizes, vectors[0], self._age)
         self.traffic.count_allreduce(vectors[0], self.size)
         return mean
 
@@ -89,9 +92,10 @@ class FourBitMixer(ExactMeanMixer):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the sizes and the errors."""
-        return {"sizes": [sizes.clone() for sizes in self._sizes], "errors": dict(self._errors)}
+        return {"sizes": [sizes.clone() for sizes in self._sizes], "age": self._age, "errors": dict(self._errors)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue with a state of the same model and as many replicas; an empty one starts anew."""
         self._sizes = [sizes.clone() for sizes in state.get("sizes", ())]
+        self._age = state.get("age", 0)
         self._errors = dict(state.get("errors", {}))

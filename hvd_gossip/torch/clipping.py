@@ -49,6 +49,11 @@ def wholes_of(runner: OptimizerRunner) -> list[Tensor]:
     return list(map(whole_of, runner.parameters.tensors))
 
 
+def can_wait() -> bool:
+    """Return whether the caller may wait for other ranks, which would break a graph of `torch.compile`."""
+    return not (torch.compiler.is_compiling() and is_compiling_full_graph())
+
+
 @disable_dynamo
 def average_parameters(parameters: list[Tensor]) -> None:
     for runner in waiting_runners():
@@ -74,7 +79,7 @@ def average_gradients(tensors: list[Tensor]) -> list[Tensor]:
 def clipping_mean(clip: Callable[..., Any]) -> Callable[..., Any]:
     def clip_mean(parameters: Any, *arguments: Any, **options: Any) -> Any:
         listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-        if not is_compiling_full_graph():
+        if can_wait():
             average_parameters(listed)
         # PyTorch warns of an empty generator.
         return clip(listed or parameters, *arguments, **options)
@@ -85,7 +90,7 @@ def clipping_mean(clip: Callable[..., Any]) -> Callable[..., Any]:
 def measuring_mean(measure: Callable[..., Tensor]) -> Callable[..., Tensor]:
     def measure_mean(tensors: Any, *arguments: Any, **options: Any) -> Tensor:
         listed = [tensors] if isinstance(tensors, Tensor) else list(tensors)
-        if not is_compiling_full_graph():
+        if can_wait():
             listed = average_gradients(listed)
         return measure(listed, *arguments, **options)
 

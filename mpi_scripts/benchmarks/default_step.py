@@ -1,4 +1,4 @@
-"""Time a training step of the default algorithm while it is at pairs, beside D-PSGD and DistributedDataParallel.
+"""Time a training step of the default, of gossip at pairs and of D-PSGD, beside DistributedDataParallel.
 
 mpirun -n 4 python mpi_scripts/benchmarks/default_step.py
 python mpi_scripts/benchmarks/slow_hosts.py python mpi_scripts/benchmarks/default_step.py
@@ -23,12 +23,13 @@ from hvd_gossip.tasks.text import cross_entropy
 WORDS, LENGTH = 256, 32
 OPTIMIZERS = {"SGD": partial(torch.optim.SGD, lr=1e-3, momentum=0.9), "AdamW": partial(torch.optim.AdamW, lr=1e-4)}
 METHODS = {
-    "dpsgd": partial(methods.gossip, algorithm="dpsgd"),
-    "default at pairs": partial(methods.gossip, algorithm="adaptive_groups:tolerance=1e9"),
     "DDP": methods.data_parallel,
+    "default": methods.default,
+    "dpsgd": partial(methods.gossip, algorithm="dpsgd"),
+    "gossip at pairs": partial(methods.gossip, algorithm="adaptive_groups:tolerance=1e9"),
 }
 SETTLED_STEP = 300
-"""From this step on, the default measures as rarely as in the rest of a run."""
+"""From this step on, gossip measures as rarely as in the rest of a run."""
 
 
 def candidates(optimizer: str, width: int, batch_size: int) -> Iterator[Candidate]:
@@ -48,7 +49,7 @@ def candidates(optimizer: str, width: int, batch_size: int) -> Iterator[Candidat
 
 
 def main() -> None:
-    """Print the time of each method's step, and its ratio to that of D-PSGD."""
+    """Print the time of each method's step, and its ratio to that of DDP."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--width", type=int, default=128, help="of the GPT")
     parser.add_argument("--batch_size", type=int, default=16, help="sequences of 32 tokens on each rank")

@@ -38,6 +38,8 @@ METHODS: dict[str, methods.Method] = {
 
 
 class SleepingModel(nn.Module):
+    """Linear layers whose passes together take `seconds`."""
+
     def __init__(self) -> None:
         super().__init__()
         self.layers = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS))

@@ -46,7 +46,7 @@ SPINS = 200
 """Looks without sleep: a rank that comes within microseconds is not missed by a nap."""
 MIN_NAP_SECONDS, MAX_NAP_SECONDS = 5e-5, 1e-3
 """Sleep between two looks: the first time, and at most."""
-
+LONG_WAIT_SECONDS = 2e-3
 
 WATCH_SECONDS = 0.02
 """Seconds from one call of `Monitor.duties` to the next."""
@@ -96,9 +96,11 @@ class StallContext:
 
     Attributes:
         is_deferred: returns whether the program does not need the result yet. A wait counts only from then on.
+        last_wait: the seconds of the last wait that was not over at once, if such waits are likely to be alike. After
+            a long one, the next does not begin by spinning. None turns this off.
     """
 
-    __slots__ = ("announce", "describe", "is_deferred", "limited", "operation")
+    __slots__ = ("announce", "describe", "is_deferred", "last_wait", "limited", "operation")
 
     def __init__(
         self,
@@ -108,6 +110,7 @@ class StallContext:
     ) -> None:
         self.describe, self.announce, self.operation = describe, announce, operation
         self.is_deferred: Callable[[], bool] = lambda: False
+        self.last_wait: float | None = None
 
     def __enter__(self) -> None:
         _thread.contexts.append(self)
@@ -155,11 +158,17 @@ def wait(done: Callable[[], bool], rank: int | None = None, needs_all: bool = Tr
     # Most waits are over at once, and should not pay for the profiler's range.
     if not nap and done():
         return time.monotonic() - start
+    context = _thread.contexts[-1]
+    if context.last_wait and context.last_wait > LONG_WAIT_SECONDS:
+        nap = nap or nap_after(context.last_wait)
     try:
-        return _poll(done, rank, needs_all, nap, start)
+        seconds = _poll(done, rank, needs_all, nap, start)
     except BaseException:
         communicators.abandon_all()
         raise
+    if context.last_wait is not None:
+        context.last_wait = seconds
+    return seconds
 
 
 @profiled("wait")

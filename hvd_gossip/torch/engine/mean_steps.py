@@ -45,22 +45,22 @@ class MeanSteps:
         self._loaded: Mapping[str, Any] | None = None
 
     def connect(
-        self, parameters: Sequence[Tensor], choice: TransportChoice, compression: Compression, traffic: Traffic
+        self, parameters: Mapping[int, Tensor], choice: TransportChoice, compression: Compression, traffic: Traffic
     ) -> None:
-        """Average the gradients of these parameters from now on. All ranks call this together."""
+        """Average the gradients of these parameters, by position, from now on. All ranks call this together."""
         self.disconnect()
         network = Network(self._world, choice, compression, traffic)
         self.agreement = Agreement(self._world, parameters, network, self._factor)
         self.agreement.reducer.loaded = self._loaded
         self._loaded = None
-        self._parameters = parameters
+        self._parameters = list(parameters.values())
         self.compression = compression
         self.bits = None if network.packed_depth is None else 4
 
     def disconnect(self) -> None:
         """Stop averaging, on all ranks together."""
         if self.agreement:
-            self._loaded = self.agreement.reducer.loaded
+            self._loaded = self.agreement.reducer.state_dict()
             self.agreement.close()
         self.forget()
 

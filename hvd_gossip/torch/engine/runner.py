@@ -265,11 +265,13 @@ class OptimizerRunner(Runner):
             assert self._mixers is not None
             compression = self._mixers.gradient_compression(method)
             if self._mean.agreement is None or self._mean.compression != compression:
+                parameters = dict(zip(self.parameters.places, self.parameters.tensors, strict=True))
                 with self.resources.collect():
-                    self._mean.connect(self.parameters.tensors, self._mixers.transport, compression, self.mixer.traffic)
+                    self._mean.connect(parameters, self._mixers.transport, compression, self.mixer.traffic)
                 self._show_constant_feedback(self._mean.bits)
         elif self._mean.agreement or not self._binds:
             self._mean.disconnect()
+            self._mean.load_state_dict({})
             if not self._binds:
                 self._binds = True
                 with self.resources.collect():
@@ -426,21 +428,20 @@ class OptimizerRunner(Runner):
         when gradients are unscaled and clipped, and certain to be used.
         """
         self._world.check_in_use()
-        if self.backward_passes.stage is not Stage.FINAL:
-            if self.shares_gradients:
-                self._average_now(scale)
+        if self.backward_passes.stage is not Stage.FINAL and (not self.shares_gradients or self._average_now(scale)):
             self.backward_passes.reset(Stage.SYNCHRONIZED)
 
     @torch.no_grad()
-    def _average_now(self, scale: float | None) -> None:
+    def _average_now(self, scale: float | None) -> bool:
+        """Return False if the gradients have to be unscaled before they can be averaged."""
         self.begin_step()
         if self._mean.agreement:
             self._look_at_gradients()
-            self._guard(partial(self._mean.agreement.synchronize, scale))
-            return
+            return self._guard(partial(self._mean.agreement.synchronize, scale)) is not False
         self._exchange_gradients()
         # All ranks have the same gradient now, and so skip the same steps.
         self.backward_passes.is_unused = False
+        return True
 
     def synchronize_once(self) -> None:
         """Average gradients for a framework that clips them, unless the script has; the step does not do so again."""

@@ -76,6 +76,11 @@ def test_four_bits_resume_exactly(options):
     assert results("run") == whole
 
 
+def test_allreduce_survives_a_failure_in_the_last_step_of_an_epoch():
+    simulate(algorithm="allreduce", n=3, epochs=1, failures="1@3", run="run")
+    assert [step for step, *_ in results("run")] == [4]
+
+
 @pytest.mark.parametrize("options", [{"algorithm": "gossip"}, {"graph": "ring"}, {"overlap": True}], ids=str)
 def test_four_bits_are_refused_with_gossip(options, capsys):
     with pytest.raises(SystemExit):

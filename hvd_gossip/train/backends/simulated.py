@@ -101,6 +101,7 @@ class SimulatedBackend(Backend):
         if algorithm.centralized:
             # Without the mean gradient nobody updates its parameters.
             self._losses.append(self.sim.gradients.compute(self._loaded))
+            self._observe_norms()
             self.sim.step_count += 1
         else:
             no_edges = StaticSchedule(Circulant("no edges", self.replicas, ()))

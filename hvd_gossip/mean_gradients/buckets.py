@@ -22,8 +22,6 @@ MIN_BUCKET_LENGTH = 1 << 13
 """A shorter bucket would cost more in the headers of its messages than its overlap saves."""
 MAX_BUCKET_LENGTH = 6 << 20
 """About the 25 MB of DistributedDataParallel."""
-BUCKET_PART = 0.2
-"""Between these limits, a bucket ends with the tensor that fills this part of the buffer."""
 
 Fingerprint = int | Tensor
 """A number that changes with the values of a tensor. That of a GPU stays there until it is read."""
@@ -43,22 +41,26 @@ class Buckets:
 
     The gradients themselves stay the script's own until `write_mean`, whatever happens to their copies.
 
+    Args:
+        parameters: whose gradients are meant.
+        part: within the limits of its length, a bucket ends with the tensor that fills this part of its buffer.
+
     Attributes:
         all: the buckets, in the order in which a backward pass probably fills them.
     """
 
-    def __init__(self, parameters: Sequence[Tensor]) -> None:
+    def __init__(self, parameters: Sequence[Tensor], part: float) -> None:
         self.parameters = list(parameters)
         self._layout = Layout(self.parameters, shared=False)
-        buckets = [bucket for buffer in range(len(self._layout.kinds)) for bucket in self._cut(buffer)]
+        buckets = [bucket for buffer in range(len(self._layout.kinds)) for bucket in self._cut(buffer, part)]
         self.all = sorted(buckets, key=lambda bucket: -min(bucket.members, default=0))
 
-    def _cut(self, buffer: int) -> list[Bucket]:
+    def _cut(self, buffer: int, part: float) -> list[Bucket]:
         dtype, _ = self._layout.kinds[buffer]
         width = 2 if dtype.is_complex else 1
         slots = {index: self._layout.slots[index] for index in self._layout.members[buffer]}
         bounds = [whole_blocks(self._layout.lengths[buffer] * width)]
-        length = min(max(MIN_BUCKET_LENGTH, BUCKET_PART * bounds[0]), MAX_BUCKET_LENGTH)
+        length = min(max(MIN_BUCKET_LENGTH, part * bounds[0]), MAX_BUCKET_LENGTH)
         for slot in reversed(slots.values()):
             # A block that two tensors share waits for the later one.
             begin = whole_blocks(slot.offset * width)

@@ -15,12 +15,13 @@ from torch import Tensor
 
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import base
-from hvd_gossip.comm.transport.batches import finish, mean_steps
+from hvd_gossip.comm.transport.backend import Backend
+from hvd_gossip.comm.transport.batches import BatchBackend, finish, mean_steps
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
 from hvd_gossip.comm.transport.group_average import Piece, group_average
+from hvd_gossip.comm.transport.mpi_backend import ChunkedBackend
 from hvd_gossip.comm.transport.packed_means import find_teams
-from hvd_gossip.comm.transport.routes import create_backend
 from hvd_gossip.comm.transport.staging import Staging
 from hvd_gossip.mean_gradients import four_bits
 from hvd_gossip.mean_gradients.four_bits import BLOCK, BLOCK_BYTES
@@ -31,6 +32,9 @@ from hvd_gossip.mixing.packed_means import stages
 from hvd_gossip.mixing.traffic import Traffic
 
 __all__ = ["BucketMean", "Compression", "Network"]
+
+SLICE_BYTES = 512 << 10
+"""What an owner gets of a piece over MPI. Python's time per piece then hardly counts."""
 
 Compression: TypeAlias = torch.dtype | Literal["auto"] | None
 """With "auto", the mean takes 4 bits between nodes. A dtype holds between all ranks, and None is exact."""
@@ -43,6 +47,7 @@ class Network:
         teams: this rank's group in each stage, up to the first in which it owns no slice.
         factors: the factor of the sums in each stage.
         dtype: the 16-bit format of all stages, or None.
+        is_local: whether all ranks are on one node, and the mean does not take 4 bits.
         packed_depth: the first stage that takes 4 bits, or None.
     """
 
@@ -55,10 +60,15 @@ class Network:
         self.dtype = compression if isinstance(compression, torch.dtype) and not is_packed else None
         self.factors = list(map(factor_of, plan))
         self.size = world.size
+        self.is_local = len(set(nodes)) == 1
         self.traffic = traffic
         self.group = choice.group
         self.graphs = DistGraphs(world)
-        self.backend = create_backend(world, base.chunk_bytes(world), choice.group, choice.is_direct)
+        self.backend: Backend
+        if choice.group:
+            self.backend = BatchBackend(choice.group)
+        else:
+            self.backend = ChunkedBackend(base.chunk_bytes(world), world.latency, choice.is_direct)
         self.teams = find_teams(self.graphs, plan, self.backend.is_mpi)
         self.staging = Staging()
 
@@ -112,14 +122,15 @@ class BucketMean:
             self._first_sizes = four_bits.first_sizes(vector)
 
     def _cut(self, depth: int, vector: Tensor, first_block: int) -> Iterator[Piece]:
-        """Yield the pieces of a vector, in which no message is larger than a chunk."""
+        """Yield the pieces of a vector. One travels while the next one is computed."""
         network = self.network
         is_rounded = network.packed_depth is not None and depth >= network.packed_depth
         is_packed = is_rounded and self._has_sizes
         dtype = sent_dtype(vector.dtype, FIRST_DTYPE if is_rounded else network.dtype)
         block_length = BLOCK_BYTES if vector.dtype == torch.uint8 else BLOCK
         block_bytes = BLOCK_BYTES if is_packed else BLOCK * dtype.itemsize
-        blocks = network.teams[depth].group.owners * max(1, network.backend.chunk_bytes // block_bytes)
+        slice_bytes = SLICE_BYTES if network.backend.is_mpi else network.backend.chunk_bytes
+        blocks = network.teams[depth].group.owners * max(1, slice_bytes // block_bytes)
         if depth == 0 and network.has_node_stage:
             # Later stages run inside a piece, and have to see the whole slice.
             blocks = len(vector)

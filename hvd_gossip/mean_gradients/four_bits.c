@@ -30,7 +30,9 @@
 #define VECTORS (BLOCK / LANES)
 #define BLOCK_BYTES (BLOCK / 2 + 2)
 /* So many blocks pass each phase together, since each phase of one block has to wait for its largest value. */
-#define GROUP 8
+#define GROUP 4
+/* The processor would not fetch the next blocks by itself while it computes the later phases of a group. */
+#define AHEAD (12 * VECTORS)
 #define LEVELS 7
 #define ZERO 8
 #define MAX_SIZE (48 * 256)
@@ -217,6 +219,12 @@ pack(uint8_t *packed, words *new_errors, const floats *values, const words *erro
         Block group[GROUP];
         for (size_t b = 0; b < count; b++) {
             const size_t at = (first + b) * VECTORS;
+            EACH(i, 4) __builtin_prefetch(values + at + AHEAD + 2 * i);
+            EACH(i, 2) {
+                __builtin_prefetch(sizes + at + AHEAD + 4 * i);
+                __builtin_prefetch(errors + at + AHEAD + 4 * i);
+                __builtin_prefetch(new_errors + at + AHEAD + 4 * i, 1);
+            }
             EACH(i, VECTORS) {
                 group[b].units[i] = units_of(sizes[at + i]);
                 group[b].values[i] = values[at + i] / group[b].units[i];

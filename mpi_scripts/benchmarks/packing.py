@@ -1,4 +1,4 @@
-"""Time the kernels of few-bit averages on one core, beside a plain copy of the same float32 values.
+"""Time the kernels of the 4-bit mean and of few-bit gossip on one core, beside a plain copy of the same float32 values.
 
 python mpi_scripts/benchmarks/packing.py
 """
@@ -11,10 +11,14 @@ from collections.abc import Callable
 from functools import partial
 
 import torch
+from torch import Tensor
 
+from hvd_gossip.mean_gradients import four_bits
 from hvd_gossip.mixing.kernels.packed_differences import apply_differences, pack_differences, sum_differences
 
 MEMBERS = 4
+PIECE = 1 << 22
+"""About the number of values that the 4-bit mean handles in one call."""
 
 
 def operations(length: int, bits: int) -> dict[str, Callable[[], object]]:
@@ -31,15 +35,46 @@ def operations(length: int, bits: int) -> dict[str, Callable[[], object]]:
     }
 
 
+def gradient_operations(length: int) -> dict[str, Callable[[], object]]:
+    """Return the work of one 4-bit mean, in pieces."""
+    pieces = []
+    for values in torch.randn(length).split(PIECE):
+        sizes = four_bits.first_sizes(values)
+        packed, errors = four_bits.pack(values, torch.zeros_like(values, dtype=torch.bfloat16), sizes)
+        pieces.append((values, errors, sizes, packed))
+
+    def add_up(values: Tensor, errors: Tensor, sizes: Tensor, packed: Tensor) -> None:
+        own = len(values) // MEMBERS
+        four_bits.add_up(packed.view(MEMBERS, -1), 1 / MEMBERS, errors[:own], sizes[:own])
+
+    def run(kernel: Callable[..., object]) -> None:
+        for piece in pieces:
+            kernel(*piece)
+
+    kernels: dict[str, Callable[..., object]] = {
+        "pack": lambda values, errors, sizes, packed: four_bits.pack(values, errors, sizes),
+        "sum": add_up,
+        "unpack": lambda values, errors, sizes, packed: four_bits.unpack(packed, sizes, values),
+        "learn": lambda values, errors, sizes, packed: four_bits.learn_sizes(sizes, packed, 100),
+    }
+    return {name: partial(run, kernel) for name, kernel in kernels.items()}
+
+
+def report(title: str, calls: dict[str, Callable[[], object]], nbytes: int) -> None:
+    """Print the speed of each call."""
+    seconds = {name: min(timeit.repeat(call, number=1)) for name, call in calls.items()}
+    print(f"{title}:", ", ".join(f"{name} {nbytes / time / 1e9:.1f} GB/s" for name, time in seconds.items()))
+
+
 def main() -> None:
     """Print GB of float32 per second, from the shortest of several runs."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--mebibytes", type=int, default=128, help="of the model")
     nbytes = parser.parse_args().mebibytes << 20
     torch.set_num_threads(1)
+    report("mean gradient", gradient_operations(nbytes // 4), nbytes)
     for bits in (1, 2, 3, 4, 8):
-        seconds = {name: min(timeit.repeat(call, number=1)) for name, call in operations(nbytes // 4, bits).items()}
-        print(f"{bits} bits:", ", ".join(f"{name} {nbytes / time / 1e9:.1f} GB/s" for name, time in seconds.items()))
+        report(f"gossip, {bits} bits", operations(nbytes // 4, bits), nbytes)
 
 
 if __name__ == "__main__":

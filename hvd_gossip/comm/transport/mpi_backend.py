@@ -24,7 +24,7 @@ from hvd_gossip.comm.transport.chunks import MAX_IN_FLIGHT_BYTES, Arrivals, Edge
 from hvd_gossip.mixing.kernels.weighted_average import rounded
 from hvd_gossip.utils import accelerator
 
-__all__ = ["MpiBackend"]
+__all__ = ["ChunkedBackend", "MpiBackend"]
 
 PIECE_BYTES = 1 << 20
 """Bytes of a piece on a node and with RDMA: its slices are still in cache when they are averaged."""
@@ -183,6 +183,53 @@ class MpiBackend(Backend):
             self._memories.add(memory)
         parts = memory[: degree * nbytes].view(dtype).view(degree, length).unbind()
         return Space(layout, memory, parts, [memory_of(memory), nbytes, MPI.BYTE], list(map(memory_of, parts)))
+
+
+class ChunkedBackend(MpiBackend):
+    """Carries slices of any size in chunks, so that a caller can compute on few large pieces whatever the link.
+
+    All members of a group must find the same longest slice in an exchange, as they do in a group average.
+    """
+
+    def __init__(self, chunk_bytes: int, latency: float = 0.0, is_direct: bool = False) -> None:
+        super().__init__(chunk_bytes, latency, is_direct)
+        self._unsent: deque[Callable[[], Callable[[], None]]] = deque()
+        self._waits: deque[Callable[[], None]] = deque()
+        self._queued = 0
+        self._completed = 0
+
+    def start(self, peers: Neighbors, sent: Slices, received: Slices) -> Callable[[], None]:
+        length = max(1, self.chunk_bytes // sent.tensor.itemsize)
+        offsets = range(0, max([*sent.lengths, *received.lengths]), length)
+        for offset in offsets:
+            chunks = [chunks_of(slices, offset, length) for slices in (sent, received)]
+            self._unsent.append(partial(super().start, peers, *chunks))
+        self._queued += len(offsets)
+        self._call_bytes = len(sent.lengths) * self.chunk_bytes
+        self._send()
+        return partial(self._complete, self._queued, len(offsets))
+
+    def in_flight(self) -> int:
+        return 2
+
+    def _send(self) -> None:
+        while self._unsent and len(self._waits) < self._window.size(self._call_bytes):
+            self._waits.append(self._unsent.popleft()())
+
+    def _complete(self, last: int, count: int) -> None:
+        """Wait for the chunks up to this number, of which so many belong to the last exchange."""
+        arrivals = Arrivals(self._window, self._call_bytes, count)
+        while self._completed < last:
+            self._waits.popleft()()
+            self._completed += 1
+            arrivals.count(self._call_bytes)
+            self._send()
+
+
+def chunks_of(slices: Slices, offset: int, length: int) -> Slices:
+    """Return the part of each slice that begins at an offset and has at most this length."""
+    begins = [begin + min(offset, whole) for begin, whole in zip(slices.begins, slices.lengths, strict=True)]
+    return Slices(slices.tensor, begins, [max(0, min(length, whole - offset)) for whole in slices.lengths])
 
 
 def message_buffers(slices: Slices) -> list[Any]:

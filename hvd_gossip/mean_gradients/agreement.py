@@ -18,11 +18,11 @@ from torch import Tensor
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.runtime.communicators import retire
 from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.bit_vote import Vote
 from hvd_gossip.mean_gradients.buckets import fingerprint, read_fingerprints
 from hvd_gossip.mean_gradients.exchange import Network
 from hvd_gossip.mean_gradients.reducer import Reducer
 from hvd_gossip.mean_gradients.stragglers import Stragglers
-from hvd_gossip.mean_gradients.votes import Vote
 from hvd_gossip.utils.profiling import profile_range
 
 __all__ = ["Agreement", "Step"]
@@ -66,6 +66,8 @@ class Agreement:
         self._has_discarded = False
         self._has_new_gradient = False
         self._has_data = False
+        self._scales_differ = False
+        self._scales_differed = False
         # If a mean was taken for other ranks while this one wanted to step, these are its gradients before that.
         self._set_aside: list[Tensor | None] | None = None
 
@@ -76,8 +78,10 @@ class Agreement:
 
     def discard(self) -> None:
         """Note that the script resets the gradients."""
-        self._has_discarded |= self._holds_mean
-        self._holds_mean = False
+        if self._holds_mean:
+            self.reducer.drop_errors()
+            self._has_discarded = True
+            self._holds_mean = False
 
     def synchronize(self, scale: float | None = None) -> bool:
         """Replace the gradients by their mean. Return False instead if their loss scales differ between ranks."""
@@ -96,10 +100,14 @@ class Agreement:
             elif not (vote.any("synchronizes") or self._drops_mean(vote)):
                 break
         step.unscale()
+        if vote.any("overflow"):
+            self.reducer.drop_errors()
         self._stragglers.end_step(self._has_data)
         self._holds_mean = False
         self._has_data = False
         self._set_aside = None
+        self._scales_differed = self._scales_differ
+        self._scales_differ = False
         return vote
 
     def _meet(self, step: Step | None, scale: float | None) -> Vote:
@@ -110,6 +118,10 @@ class Agreement:
                 self.reducer.rounds.rest()
                 self._ranks.wait(vote.is_done, "average its gradients (optimizer.step)")
                 self._traffic.waited += time.perf_counter() - begin
+                if vote.differs("scale") and not (self._scales_differ or self._scales_differed):
+                    # From now on, the gradients are unscaled before they are averaged.
+                    self.reducer.drop_errors()
+                self._scales_differ |= vote.differs("scale")
                 if self._drops_mean(vote):
                     self._drop_mean()
                 elif not vote.differs("scale") and (vote.any("has own") or vote.differs("mean")):
@@ -152,6 +164,7 @@ class Agreement:
         if self._holds_mean and not self._has_new_gradient:
             for index, parameter in enumerate(self._parameters):
                 parameter.grad = self._set_aside[index] if self._set_aside else None
+        self.reducer.drop_errors()
         self._holds_mean = False
         self._set_aside = None
 
@@ -160,7 +173,10 @@ class Agreement:
             self._follow_edits()
         if is_waiting and self._set_aside is None:
             self._set_aside = [None if p.grad is None else p.grad.clone() for p in self._parameters]
-        self.reducer.finish(vote, self._ranks, self._factor if vote.any("has own") else 1)
+        if vote.any("has own"):
+            self.reducer.finish(vote, self._ranks, self._factor)
+        else:
+            self.reducer.average_again(vote)
         self._holds_mean = True
         self._has_new_gradient = False
 

@@ -18,13 +18,15 @@ from torch import Tensor
 
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.bit_vote import Vote
 from hvd_gossip.mean_gradients.buckets import Buckets, Fingerprint, fingerprint, read_fingerprints
 from hvd_gossip.mean_gradients.exchange import BucketMean, Network
 from hvd_gossip.mean_gradients.rounds import Rounds
-from hvd_gossip.mean_gradients.votes import Vote
 
 __all__ = ["Reducer"]
 
+BUCKET_PART = 0.2
+"""The part of the gradients in a bucket. The last one travels after the backward pass."""
 UNCHECKED = -2
 """The fingerprint of a copy that is sent at once. If the ranks have to vote again, it counts as outdated."""
 MAX_PAUSE = 256
@@ -50,7 +52,9 @@ class Reducer:
     def __init__(self, world: World, parameters: Mapping[int, Tensor], network: Network) -> None:
         self._place = [world.rank, world.size]
         self._network = network
-        self.buckets = Buckets(list(parameters.values()))
+        # Between the processors of one node, an exchange is only more computation.
+        self._gains_by_overlap = not (network.is_local and all(p.is_cpu for p in parameters.values()))
+        self.buckets = Buckets(list(parameters.values()), BUCKET_PART if self._gains_by_overlap else 1.0)
         self._positions = digest(list(parameters)) % 2**32
         self.rounds = Rounds(world, network)
         self._means = [BucketMean(network) for _ in self.buckets.all]
@@ -74,7 +78,7 @@ class Reducer:
     def add_gradient(self, parameter: Tensor, passes_per_step: int) -> None:
         """Take a gradient from a backward pass, and send the buckets that it completes if no more passes are due."""
         index = self._indices.get(id(parameter))
-        if index is None:
+        if index is None or not self._gains_by_overlap:
             return
         self._passes[index] += 1
         self._arrivals.pop(index, None)
@@ -92,14 +96,14 @@ class Reducer:
             self.rounds.send_next()
             self._sent_buckets += 1
 
-    def _open(self) -> None:
+    def _open(self, uses_sizes: bool = True) -> None:
         if self.rounds.is_open:
             return
         if self.loaded is not None:
             self._load(self.loaded)
             self.loaded = None
         buckets = [(self._means[number], self.buckets.values_of(self.buckets.all[number])) for number in self._order]
-        self.rounds.open(buckets, self._tag)
+        self.rounds.open(buckets, self._tag if uses_sizes else None)
 
     def _copy_in(self, index: int) -> None:
         self.buckets.copy_in(index)
@@ -140,14 +144,28 @@ class Reducer:
         self._commit(vote)
         if factor != 1:
             torch._foreach_mul_(self.buckets.buffers, factor)
-        kinds = vote.any_bits()
-        self.buckets.write_mean(kinds[::2], kinds[1::2])
+        self._write_mean(vote)
         if self._round_count % REORDERED_EVERY == 0 and len(self._order) > 1:
             self._reorder(ranks)
         self._round_count += 1
         self._last_passes = self._passes
         self._passes = Counter()
         self._arrivals = {}
+
+    def average_again(self, vote: Vote) -> None:
+        """Average means that the ranks have edited. A second rounding to 4 bits would mislead sizes and errors."""
+        self._open(uses_sizes=False)
+        self._complete_round()
+        self._write_mean(vote)
+
+    def _write_mean(self, vote: Vote) -> None:
+        kinds = vote.any_bits()
+        self.buckets.write_mean(kinds[::2], kinds[1::2])
+
+    def drop_errors(self) -> None:
+        """Forget what was rounded away, because it belongs to a discarded gradient or to another loss scale."""
+        for mean in self._means:
+            mean.errors = {}
 
     def kinds(self) -> list[bool]:
         """Return two bits for each parameter: whether it has a dense gradient, and whether it has a sparse one."""

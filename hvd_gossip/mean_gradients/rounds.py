@@ -20,9 +20,9 @@ from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.progress_thread import ProgressThread, result_of
 from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.bit_vote import Vote
 from hvd_gossip.comm.transport.torch_group import is_only_group
 from hvd_gossip.mean_gradients.exchange import BucketMean, Network
-from hvd_gossip.mean_gradients.votes import Vote
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.profiling import profile_range
 

@@ -9,9 +9,7 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from hvd_gossip.comm.runtime import mpi as MPI
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
-from hvd_gossip.comm.runtime.communicators import start_allreduce
 from hvd_gossip.utils.logs import get_logger
 
 __all__ = ["Stragglers"]
@@ -56,8 +54,7 @@ class Stragglers:
 
     def _compare(self, times: np.ndarray) -> None:
         slowest = np.nan_to_num(times[:, 0])
-        requests = [start_allreduce(self._ranks.comm, *pair) for pair in ((slowest, MPI.MAX), (times, MPI.SUM))]
-        self._ranks.wait(lambda: MPI.Request.Testall(requests), "compare its step times (optimizer.step)")
+        self._ranks.reduce_in_place(slowest, times, "compare its step times (optimizer.step)")
         computing, totals = times.T / self._ranks.size
         waits = slowest - computing
         # One long pause, such as an evaluation on rank 0, is no straggler.

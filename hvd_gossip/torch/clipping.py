@@ -15,7 +15,12 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.feedback.local_update import whole_of
 from hvd_gossip.torch.engine.runner import OptimizerRunner
-from hvd_gossip.utils.torch_internals import disable_dynamo, is_compiling_full_graph, wrap_gradient_function
+from hvd_gossip.utils.torch_internals import (
+    disable_dynamo,
+    is_compiling_full_graph,
+    mark_as_constant,
+    wrap_gradient_function,
+)
 
 __all__ = ["average_before_clipping"]
 
@@ -49,9 +54,14 @@ def wholes_of(runner: OptimizerRunner) -> list[Tensor]:
     return list(map(whole_of, runner.parameters.tensors))
 
 
+@mark_as_constant
+def is_in_full_graph() -> bool:
+    return is_compiling_full_graph()
+
+
 def can_wait() -> bool:
-    """Return whether the caller may wait for other ranks, which would break a graph of `torch.compile`."""
-    return not (torch.compiler.is_compiling() and is_compiling_full_graph())
+    """Return whether the caller may wait for other ranks, which breaks a graph of `torch.compile`."""
+    return not (torch.compiler.is_compiling() and is_in_full_graph())
 
 
 @disable_dynamo

@@ -232,6 +232,15 @@ def test_call_before_clipping(monkeypatch):
     assert [*seen, weight.grad.item()] == pytest.approx([4, 2, 1], rel=1e-5)
 
 
+@pytest.mark.parametrize("name", ["clip_grad_norm_", "clip_grad_value_", "get_total_norm"])
+def test_wrap_gradient_function(name, monkeypatch):
+    function = getattr(nn.utils, name)
+    (cell,) = function.__closure__
+    monkeypatch.setattr(cell, "cell_contents", cell.cell_contents)
+    internals.wrap_gradient_function(function, lambda inner: lambda tensors: (inner.__name__, tensors))
+    assert function("given") == (function.__name__, "given")
+
+
 def test_step_hooks():
     optimizer = torch.optim.SGD([torch.zeros(1)])
     order = []

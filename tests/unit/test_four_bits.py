@@ -1,0 +1,173 @@
+"""The 4-bit format of gradients, alone and in the mean of simulated replicas."""
+
+import math
+
+import pytest
+import torch
+
+from hvd_gossip.mean_gradients import buckets, four_bits
+from hvd_gossip.mean_gradients.buckets import Buckets, fingerprint, read_fingerprints
+from hvd_gossip.mean_gradients.simulated import FourBitMixer
+
+LENGTH = 64 * 11
+
+
+def noise(seed, *shape):
+    return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
+
+
+def awkward_values(seed):
+    """Return values of all magnitudes, with zeros, empty blocks, denormal numbers and some that are not finite."""
+    values = noise(seed, LENGTH) * 10 ** (4 * noise(0, LENGTH))
+    values[noise(seed + 1, LENGTH) > 0.5] = 0
+    values[:64] = 0
+    values[64:128] *= 1e-38
+    values[130] = 3e38
+    values[200 + seed :: 250] = (math.inf, -math.inf, math.nan)[seed % 3]
+    return values
+
+
+def take_means(seed):
+    sizes = four_bits.first_sizes(awkward_values(seed))
+    errors = [torch.zeros(LENGTH, dtype=torch.bfloat16)] * 4
+    results = []
+    for step in range(6):
+        packed = [four_bits.pack(awkward_values(seed + step + rank), errors[rank], sizes) for rank in range(3)]
+        parts = torch.stack([part for part, _ in packed])
+        total, error = four_bits.add_up(parts, 1 / 3, errors[3], sizes)
+        errors = [*(error for _, error in packed), error]
+        mean = four_bits.unpack(total, sizes)
+        four_bits.learn_sizes(sizes, total, 10 * step)
+        results += [parts, total, mean, sizes.clone(), *errors]
+    return results
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_kernels_and_the_operators_give_the_same_bits(seed, monkeypatch):
+    if four_bits.library() is None:
+        pytest.skip("the package was installed without a compiler")
+    compiled = take_means(seed)
+    monkeypatch.setattr(four_bits, "library", lambda: None)
+    torch.testing.assert_close(take_means(seed), compiled, rtol=0, atol=0, equal_nan=True)
+
+
+def mean_of(mixer, gradients):
+    rows = gradients.clone()
+    mixer.mix([rows])
+    assert torch.equal(rows.nan_to_num(), rows[:1].nan_to_num().expand_as(rows))
+    return rows[0]
+
+
+def errors_in_units(mixer, scales, steps):
+    """Return the error of each step and value, relative to the standard deviation of the value's mean."""
+    errors = []
+    for step in steps:
+        gradients = noise(step, mixer.size, LENGTH) * scales
+        errors.append((mean_of(mixer, gradients) - gradients.mean(0)) / scales * mixer.size**0.5)
+    return torch.stack(errors)
+
+
+@pytest.mark.parametrize("replicas", [2, 8, 40])
+@pytest.mark.parametrize("spread", [1, 1e3, 1e8])
+def test_the_error_of_a_value_does_not_depend_on_its_neighbors(replicas, spread):
+    scales = torch.ones(LENGTH)
+    scales[::7] = spread
+    scales[3::64] = 1 / spread**0.5
+    errors = errors_in_units(FourBitMixer(replicas), scales, range(120))[80:]
+    for scale in scales.unique():
+        assert errors[:, scales == scale].square().mean().sqrt() < 0.4
+
+
+def test_what_is_rounded_away_arrives_later():
+    errors = errors_in_units(FourBitMixer(4), torch.ones(LENGTH), range(400))
+    # Independent errors would add up to twenty times one of them.
+    assert errors.sum(0).std() < 1.5 * errors.std()
+
+
+def test_sizes_follow_a_value_that_changes_its_magnitude():
+    mixer = FourBitMixer(4)
+    scales = torch.ones(LENGTH)
+    errors_in_units(mixer, scales, range(10))
+    scales[::64] = 1e4
+    scales[1::64] = 1e-2
+    errors = errors_in_units(mixer, scales, range(10, 150))[100:]
+    for scale in scales.unique():
+        assert errors[:, scales == scale].square().mean().sqrt() < 0.4
+
+
+def test_values_without_a_gradient_are_exactly_zero():
+    mixer = FourBitMixer(40)
+    for step in range(10):
+        is_used = noise(100 + step, LENGTH) > 0
+        mean = mean_of(mixer, noise(step, 40, LENGTH) * is_used)
+        assert not mean[~is_used].any()
+        assert mean[is_used].count_nonzero() > 0.7 * is_used.sum()
+
+
+@pytest.mark.parametrize("first_step", [0, 5])
+@pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf, 1e6, 1e30])
+@pytest.mark.parametrize("where", [slice(5, None, 64), slice(None)], ids=["some", "all"])
+def test_a_bad_batch_shows_in_its_mean_and_in_no_later_one(first_step, bad, where):
+    mixer = FourBitMixer(4)
+    ones = torch.ones(LENGTH)
+    for step in range(first_step):
+        mean_of(mixer, noise(step, 4, LENGTH))
+    gradients = noise(99, 4, LENGTH)
+    gradients[1, where] = bad
+    mean = mean_of(mixer, gradients)
+    torch.testing.assert_close(mean[where], gradients.mean(0)[where], rtol=0.5, atol=0, equal_nan=True)
+    assert torch.equal(mean.isfinite(), gradients.mean(0).isfinite())
+    errors = errors_in_units(mixer, ones, range(10, 14))
+    assert errors.abs().max() < 8
+    assert errors[-1].square().mean().sqrt() < 0.6
+
+
+def test_the_loss_scale_changes_nothing():
+    plain, scaled = FourBitMixer(4), FourBitMixer(4)
+    for step in range(5):
+        gradients = noise(step, 4, LENGTH)
+        assert torch.equal(mean_of(scaled, gradients * 2**16), mean_of(plain, gradients) * 2**16)
+
+
+def test_a_mean_sends_an_eighth_of_the_bytes():
+    mixer = FourBitMixer(16)
+    mean_of(mixer, noise(0, 16, LENGTH))
+    first = mixer.traffic.bytes
+    mean_of(mixer, noise(1, 16, LENGTH))
+    exact = 2 * 15 / 16 * 4 * LENGTH
+    assert first / exact == 0.5
+    assert (mixer.traffic.bytes - first) / exact == pytest.approx(4.25 / 32, abs=1e-3)
+
+
+def test_buckets_cover_each_value_once_and_wait_for_all_their_tensors(monkeypatch):
+    monkeypatch.setattr(buckets, "MIN_BUCKET_LENGTH", 64)
+    monkeypatch.setattr(buckets, "MAX_BUCKET_LENGTH", 256)
+    dtypes = [torch.float32, torch.complex64, torch.bfloat16]
+    lengths = [5, 0, 1500, 64, 3, 700, 1, 130, 90]
+    parameters = [torch.zeros(length, dtype=dtypes[index % 3]) for index, length in enumerate(lengths)]
+    flat = Buckets(parameters, 0.2)
+    for index, parameter in enumerate(parameters):
+        parameter.grad = torch.full_like(parameter, index + 1)
+        flat.copy_in(index)
+    for bucket in flat.all:
+        values = flat.values_of(bucket)
+        assert 0 < len(values) <= 512
+        assert set(values.unique().tolist()) - {0} <= {index + 1 for index in bucket.members}
+        values *= 2
+    flat.write_mean([True] * len(lengths), [False] * len(lengths))
+    assert all((parameter.grad == 2 * (index + 1)).all() for index, parameter in enumerate(parameters))
+
+
+@pytest.mark.parametrize("is_compiled", [True, False])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.complex64])
+def test_a_fingerprint_notices_any_changed_value(dtype, is_compiled, monkeypatch):
+    if not is_compiled:
+        monkeypatch.setattr(buckets, "library", lambda: None)
+    values = (noise(0, 7, 11).abs() + 1).to(dtype).T
+    changed = [values.clone() for _ in range(values.numel())]
+    for index, other in enumerate(changed):
+        other[divmod(index, 7)] *= -1
+    tensors = [values, values.clone(), -values, None, *changed]
+    first, same, *others = read_fingerprints(list(map(fingerprint, tensors)))
+    assert first == same
+    assert first not in others

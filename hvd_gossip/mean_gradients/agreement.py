@@ -33,12 +33,14 @@ class Step(NamedTuple):
 
     Attributes:
         replica: a fingerprint of its parameters, or None if they are not compared.
+        options: a fingerprint of its learning rates and other hyperparameters.
         has_scaler: whether a `GradScaler` has called the step.
         overflow: whether that has found an overflow.
         unscale: divides the gradients by the loss scale, if that has not been done.
     """
 
     replica: int | None = None
+    options: int | None = None
     has_scaler: bool = False
     overflow: bool = False
     unscale: Callable[[], object] = lambda: None
@@ -149,7 +151,12 @@ class Agreement:
             "has scaler": step and step.has_scaler,
             "overflow": step and step.overflow,
         }
-        numbers = {"mean": mean, "scale": None if scale is None else digest(scale), "replica": step and step.replica}
+        numbers = {
+            "mean": mean,
+            "scale": None if scale is None else digest(scale),
+            "replica": step and step.replica,
+            "options": step and step.options,
+        }
         self._has_discarded = False
         vote = Vote(self._ranks, flags, numbers, kinds)
         self._traffic.count_allreduce(torch.from_numpy(vote.message), self._ranks.size)

@@ -288,6 +288,36 @@ def test_a_rank_that_has_joined_follows_the_others(script, alone, compression, w
     assert_trained_alike(script, alone, compression)
 
 
+@several_ranks
+def test_the_scheduler_of_a_rank_that_has_joined_does_not_count(script, alone, compression, recwarn):
+    def has_data(step, rank):
+        return rank > 0 or step not in (2, 3)
+
+    for each in (script, alone):
+        scheduler = torch.optim.lr_scheduler.LambdaLR(each.optimizer, lambda step: 1 / (1 + step))
+        for step in STEPS:
+            if each is alone or has_data(step, hvd.rank()):
+                each.optimizer.zero_grad()
+                each.loss(step, lambda rank, step=step: has_data(step, rank)).backward()
+                each.optimizer.step()
+                scheduler.step()
+            if each is script and step == 3:
+                hvd.join()
+    assert_trained_alike(script, alone, compression)
+    assert not recwarn
+
+
+@several_ranks
+def test_learning_rates_that_differ_give_way_to_that_of_rank_0(script, alone, compression, recwarn):
+    script.optimizer.param_groups[0]["lr"] *= 1 + hvd.rank()
+    script.train(range(1))
+    script.optimizer.param_groups[0]["lr"] *= 1 + hvd.rank()
+    script.train(STEPS[1:])
+    alone.train(STEPS)
+    assert_trained_alike(script, alone, compression)
+    assert sum("different learning rates" in str(warning.message) for warning in recwarn) == (hvd.rank() == 0)
+
+
 @pytest.mark.parametrize("clips", [False, True])
 @pytest.mark.parametrize("bad_step", [0, 3])
 def test_all_ranks_skip_an_overflow_and_keep_one_scale(script, alone, compression, clips, bad_step, recwarn):

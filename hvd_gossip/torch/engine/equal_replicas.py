@@ -20,7 +20,7 @@ from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils.torch_internals import tree_map, version_of
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["EqualReplicas", "copy_replica"]
+__all__ = ["EqualReplicas", "copy_replica", "options_of"]
 
 FIRST_CHECKS = 2
 """Replicas may differ without a warning in so many steps. Optimizer states that differ show only after an update."""
@@ -39,6 +39,7 @@ class EqualReplicas:
 
     Attributes:
         loaded_steps: the step count that this rank has loaded itself before its first step.
+        idle_steps: the number of steps that this rank has taken only for the sake of others, as in `join`.
     """
 
     def __init__(self, world: World) -> None:
@@ -49,8 +50,9 @@ class EqualReplicas:
         self._paused_until = 0
         self._pause = 0
         self._states_differ = False
-        self._has_warned = False
+        self._warnings: set[str] = set()
         self.loaded_steps = 0
+        self.idle_steps = 0
 
     def restart(self, states_differ: bool = False) -> None:
         """Compare all values before the next update. If the optimizers' states differ, copy a replica in any case."""
@@ -94,24 +96,50 @@ class EqualReplicas:
             # Copying takes long, and some optimizers round differently on each rank in every step.
             self._paused_until = self._steps + 1 + self._pause
             self._pause = min(2 * self._pause + 1, CHECKED_EVERY)
-            self._warn(optimizer, root)
-        return counts[root]
-
-    def _warn(self, optimizer: Optimizer, root: int) -> None:
-        if self._world.rank == 0 and not self._has_warned:
-            self._has_warned = True
-            warn_user(
-                f"The replicas have drifted apart although their gradients are averaged, so all ranks continue from "
-                f"the replica of rank {root}. Learning rates, writes to parameters and the random numbers of "
+            self._warn_once(
+                "replicas",
+                "The replicas have drifted apart although their gradients are averaged, so all ranks continue from "
+                f"the replica of rank {root}. Writes to parameters and the random numbers of "
                 f"{type(optimizer).__name__} must be the same on all ranks. Otherwise, use "
                 'algorithm="adaptive_groups".',
-                RuntimeWarning,
             )
+        return counts[root]
+
+    def share_options(self, optimizer: Optimizer) -> None:
+        """Give all ranks the same hyperparameters. The scheduler of a rank that has joined stays behind."""
+        idle_steps, options = zip(*self._world.allgather((self.idle_steps, options_of(optimizer))), strict=True)
+        root = idle_steps.index(min(idle_steps))
+        for (index, name), value in options[root].items():
+            optimizer.param_groups[index][name] = value
+        if any(
+            idle == idle_steps[root] and own != options[root] for idle, own in zip(idle_steps, options, strict=True)
+        ):
+            self._warn_once(
+                "options",
+                f"The ranks have different learning rates or other hyperparameters, so all use those of rank {root}. "
+                'To let them differ, use algorithm="adaptive_groups".',
+            )
+
+    def _warn_once(self, kind: str, message: str) -> None:
+        if self._world.rank == 0 and kind not in self._warnings:
+            self._warnings.add(kind)
+            warn_user(message, RuntimeWarning)
 
     def end_step(self, parameters: Sequence[Tensor]) -> None:
         """Count a step, after its update."""
         self._steps += 1
         self._versions = list(map(version_of, parameters))
+
+
+def options_of(optimizer: Optimizer) -> dict[tuple[int, str], Any]:
+    """Return the hyperparameters that are plain numbers or tuples of them, by the index of their group and name."""
+    options = {}
+    for index, group in enumerate(optimizer.param_groups):
+        for name in sorted(group):
+            numbers = group[name] if isinstance(group[name], tuple) else (group[name],)
+            if all(isinstance(number, int | float) for number in numbers):
+                options[index, name] = group[name]
+    return options
 
 
 @torch.no_grad()

@@ -15,7 +15,7 @@ from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.mean_gradients.agreement import Agreement, Step
 from hvd_gossip.mean_gradients.exchange import Compression, Network
 from hvd_gossip.mixing.traffic import Traffic
-from hvd_gossip.torch.engine.equal_replicas import EqualReplicas
+from hvd_gossip.torch.engine.equal_replicas import EqualReplicas, options_of
 from hvd_gossip.torch.engine.non_finite import correct_scaler, gradients_of, has_overflow, unscale
 
 __all__ = ["MeanSteps"]
@@ -86,9 +86,13 @@ class MeanSteps:
         overflow = has_scaler and bool(optimizer.found_inf)
         scale = optimizer.grad_scale if has_scaler else None
         replica = self.replicas.fingerprint(self._parameters, step_count)
-        step = Step(replica, has_scaler, overflow, partial(unscale, optimizer))
+        step = Step(
+            replica, hash(tuple(options_of(optimizer).values())), has_scaler, overflow, partial(unscale, optimizer)
+        )
         vote = self.agreement.step(step, 1.0 if scale is None else float(scale))
         step_count = self.replicas.make_equal(optimizer, self._parameters, step_count, vote.differs("replica"))
+        if vote.differs("options"):
+            self.replicas.share_options(optimizer)
         skips = vote.any("has scaler") and (vote.any("overflow") or self._has_overflowed_in_transit(optimizer))
         if has_scaler and skips != overflow:
             correct_scaler(optimizer, skips)

@@ -347,6 +347,7 @@ class OptimizerRunner(Runner):
         if self.exchanges_gradients:
             # They may be views of the flat gradients, which the step overwrites.
             gradients = [None if gradient is None else gradient.clone() for gradient in gradients]
+        self._mean.replicas.idle_steps += 1
         with self.backward_passes.set_aside():
             self.user_optimizer.zero_grad()
             self.user_optimizer.step()

@@ -56,6 +56,7 @@ class Check:
             x = nn.Parameter(torch.empty(self.length, device=self.device))
             optimizer = hvd.DistributedOptimizer(
                 torch.optim.SGD([x], RATE),
+                algorithm="gossip",
                 transport=self.transport,
                 compression=getattr(hvd.Compression, compression),
                 group_size=group if group > 1 else None,
@@ -93,6 +94,18 @@ class Check:
             optimizer.step()
         optimizer.gossip.cancel_pending()
         return torch.cat([parameter.detach().flatten() for parameter in model.parameters()]).cpu()
+
+    def means(self) -> Verdicts:
+        """Compare the default with the same steps on CPUs, and the replicas with each other."""
+        # In 4 bits, the last digit of a gradient may decide on its level.
+        for compression, tolerance in (("none", 1e-5), ("int4", 1e-3)):
+            options: dict[str, Any] = {"graph": "auto", "compression": compression}
+            expected = self.train(*self.training(torch.device("cpu"), transport="mpi", **options))
+            found = self.train(*self.training(self.device, **options))
+            error = float((found - expected).abs().max())
+            yield f"mean gradient, compression {compression}", error < tolerance, f"error {error:.1e}"
+            spread = float((found - self.world.bcast(found)).abs().max())
+            yield f"equal replicas, compression {compression}", spread == 0, f"differs by {spread:.1e}"
 
     def algorithms(self) -> Verdicts:
         """Compare other methods with the same ones on CPUs, which the tests hold to dense references."""
@@ -154,10 +167,10 @@ class Check:
             yield "memory of averages on a ring", needed <= 256 << 20, f"{needed / 1e6:.0f} MB reserved"
 
     def waits(self) -> Verdicts:
-        """Count the calls of default steps by NCCL that PyTorch reports as waiting for the GPU."""
+        """Count the calls of gossip steps by NCCL that PyTorch reports as waiting for the GPU."""
         if self.transport != "nccl":
             return
-        model, optimizer = self.training(self.device, graph="auto")
+        model, optimizer = self.training(self.device, algorithm="gossip", graph="auto")
         self.train(model, optimizer)
         inputs = torch.randn(32, 64, device=self.device)
         with warnings.catch_warnings(record=True) as caught:
@@ -169,12 +182,12 @@ class Check:
                 optimizer.step()
             torch.cuda.set_sync_debug_mode("default")
         lines = [f"{w.filename}:{w.lineno}" for w in caught if "called a synchronizing" in str(w.message)]
-        yield "default steps do not wait for the GPU", not lines, ", ".join(sorted(set(lines))) or "no waits"
+        yield "gossip steps do not wait for the GPU", not lines, ", ".join(sorted(set(lines))) or "no waits"
 
     def run(self) -> None:
         """Print the verdicts of all ranks; on a GPU in a stream of the script's own."""
         with accelerator.beside(accelerator.marks([torch.empty(1, device=self.device)])):
-            for check in (self.values, self.algorithms, self.overlap, self.resume, self.memory, self.waits):
+            for check in (self.values, self.means, self.algorithms, self.overlap, self.resume, self.memory, self.waits):
                 report(check())
 
 
@@ -215,7 +228,7 @@ def sharded_replicas(mesh: DeviceMesh, device: torch.device, transport: str) -> 
         "dpsgd": {"algorithm": "dpsgd:gain=true", "graph": "ring:weights=lazy"},
         "diloco": {"algorithm": "diloco:period=3,gain=false"},
     }
-    # On several nodes the default forms its groups by node, which this simulation does not know about.
+    # On several nodes the default takes 4 bits between nodes, which this simulation does not know about.
     if world.local_size == world.size:
         cases["the default"] = {}
     for name, options in cases.items():
@@ -223,7 +236,7 @@ def sharded_replicas(mesh: DeviceMesh, device: torch.device, transport: str) -> 
         for unit in (model[0], model):
             fully_shard(unit, mesh=mesh["shard"])
         optimizer = hvd.DistributedOptimizer(adamw(model.parameters()), transport=transport, **options)
-        simulator = Simulator(uneven_model(), replicas, adamw, mean_square, **options)
+        simulator = Simulator(uneven_model(), replicas, adamw, mean_square, **(options or {"algorithm": "allreduce"}))
         for step in range(2 * STEPS):
             inputs = torch.randn(world.size, 16, 64, generator=torch.Generator().manual_seed(step)).double()
             optimizer.zero_grad()
@@ -299,7 +312,10 @@ def speed(device: torch.device, backend: str) -> None:
     torch_group.rendezvous(world, accelerator.handed_over(start, [like]))
     for megabytes in (1, 200) if on_gpu else (1,):
         x, one_peer = like.new_zeros(megabytes * 250_000), partial(exchange, graph="one_peer_exponential")
-        runs = {f"{backend}'s allreduce": partial(dist.all_reduce, x), "graph auto": exchange(x, transport=backend)}
+        runs = {
+            f"{backend}'s allreduce": partial(dist.all_reduce, x),
+            "graph auto": exchange(x, algorithm="gossip", transport=backend),
+        }
         runs["one peer"] = one_peer(x, transport=backend)
         runs["one peer, bf16"] = one_peer(x, transport=backend, compression=hvd.Compression.bf16)
         race(f"{megabytes} MB", runs | {"one peer by MPI": one_peer(x, transport="mpi")}, like)
@@ -308,7 +324,9 @@ def speed(device: torch.device, backend: str) -> None:
         "DistributedDataParallel": methods.data_parallel,
         "no communication": methods.alone,
         "algorithm allreduce": partial(methods.gossip, algorithm="allreduce", allreduce_backend=backend),
-        "graph auto": gossip,
+        "default": partial(methods.default, transport=backend),
+        "default, int4": partial(methods.default, transport=backend, compression="int4"),
+        "gossip": gossip,
         "one peer, overlap": partial(gossip, graph="one_peer_exponential", algorithm="dpsgd:order=awc", overlap=True),
     }
     batch, steps = torch.randn(width, width, device=device), dict[str, Callable[[], object]]()

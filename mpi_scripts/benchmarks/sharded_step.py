@@ -1,4 +1,4 @@
-"""Time a training step of sharded replicas beside PyTorch's HSDP, or measure the memory that gossip adds to FSDP.
+"""Time a training step of sharded replicas beside PyTorch's HSDP, or measure the memory that they add to FSDP.
 
 python mpi_scripts/benchmarks/slow_hosts.py --ranks_per_host 2 python mpi_scripts/benchmarks/sharded_step.py
 python mpi_scripts/benchmarks/slow_hosts.py --ranks_per_host 2 --mbit 10000 \
@@ -25,16 +25,17 @@ from hvd_gossip.bench import methods
 from hvd_gossip.bench.measure import Candidate, measure
 from hvd_gossip.comm.runtime import world
 
-HSDP, PAIRS, DEFAULT, ALONE = "HSDP", "default at pairs", "default", "FSDP alone"
+HSDP, DEFAULT, PAIRS, GOSSIP, ALONE = "HSDP", "default", "gossip at pairs", "gossip", "FSDP alone"
 METHODS: dict[str, methods.Method] = {
     HSDP: methods.alone,
+    DEFAULT: methods.default,
     PAIRS: partial(methods.gossip, algorithm="adaptive_groups:tolerance=1e9"),
-    DEFAULT: methods.gossip,
+    GOSSIP: methods.gossip,
     ALONE: methods.alone,
 }
 BATCH_SIZE = 8
 SETTLED_STEP = 300
-"""From this step on, the default measures as rarely as in the rest of a run."""
+"""From this step on, gossip measures as rarely as in the rest of a run."""
 M_MMAP_THRESHOLD = -3
 """The option of glibc for the size from which freed memory goes back to the system at once."""
 
@@ -134,11 +135,11 @@ def report_memory(mesh: DeviceMesh, width: int, layers: int, steps: int = 6) -> 
     libc = ctypes.CDLL(None)
     libc.mallopt(M_MMAP_THRESHOLD, 1 << 16)
     # A small model loads the code first. All runs are kept, so that none frees memory while another is measured.
-    runs = [Run(name, mesh, 16, 2) for name in (ALONE, PAIRS, DEFAULT)]
+    runs = [Run(name, mesh, 16, 2) for name in (ALONE, DEFAULT, PAIRS, GOSSIP)]
     for run in runs * steps:
         run.step()
     copies = {}
-    for name in (ALONE, PAIRS, DEFAULT):
+    for name in (ALONE, DEFAULT, PAIRS, GOSSIP):
         gc.collect()
         libc.malloc_trim(0)
         before = resident("VmRSS")

@@ -59,7 +59,7 @@ for _ in range(STEPS):
     discriminator_optimizer.step()
 
     generator_optimizer.zero_grad()
-    # Without `inputs` the discriminator would collect gradients too, and its next `zero_grad` would complain.
+    # Without `inputs` the discriminator would collect gradients too, which nothing uses.
     loss_for(True, generated).backward(inputs=list(generator.parameters()))
     generator_optimizer.step()
 

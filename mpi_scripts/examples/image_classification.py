@@ -1,9 +1,9 @@
-"""Train a convolutional network on handwritten digits, and save the averaged model.
+"""Train a convolutional network on handwritten digits, and save it.
 
     mpirun -n 4 python mpi_scripts/examples/image_classification.py
 
-This is an ordinary PyTorch script. The lines with ``hvd`` make it decentralized: each rank trains its own replica on
-its own part of the data, and averages the parameters with a few other ranks after each step.
+This is an ordinary PyTorch script. The lines with ``hvd`` make it distributed: each rank computes gradients on its own
+part of the data, and all ranks step with their mean.
 """
 
 from pathlib import Path
@@ -49,7 +49,7 @@ for epoch in range(EPOCHS):
         F.cross_entropy(model(inputs), labels).backward()
         optimizer.step()
 
-    # All ranks have to enter this block, in which the model is the mean of all replicas.
+    # All ranks have to enter this block. It averages the replicas, which differ if you pass algorithm="gossip".
     with hvd.averaged(model), torch.no_grad():
         accuracy = (model(test_images).argmax(dim=1) == test_labels).float().mean().item()
         if hvd.rank() == 0:
@@ -58,4 +58,4 @@ for epoch in range(EPOCHS):
             torch.save(model.state_dict(), CHECKPOINT)
 
 if hvd.rank() == 0:
-    print(f"saved the averaged model in {CHECKPOINT}")
+    print(f"saved the model in {CHECKPOINT}")

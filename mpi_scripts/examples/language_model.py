@@ -70,10 +70,8 @@ for step in range(1, STEPS + 1):
     optimizer.zero_grad()
     loss = loss_of(model, train, torch.randint(len(train) - CONTEXT, (BATCH_SIZE,)))
     loss.backward()
-    optimizer.synchronize()  # so that algorithm="allreduce" would clip the mean gradient
-    nn.utils.clip_grad_norm_(model.parameters(), max_norm=1.0)
-    with optimizer.skip_synchronize():
-        optimizer.step()
+    nn.utils.clip_grad_norm_(model.parameters(), max_norm=1.0)  # this clips the mean gradient of all ranks
+    optimizer.step()
     scheduler.step()
     if step % 25 == 0:
         with hvd.averaged(model), torch.no_grad():

@@ -1,4 +1,4 @@
-"""Train on handwritten digits by gossip with the Trainer of Lightning.
+"""Train on handwritten digits with the Trainer of Lightning.
 
     mpirun -n 4 python mpi_scripts/examples/lightning_trainer.py
 

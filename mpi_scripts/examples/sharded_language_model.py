@@ -2,7 +2,7 @@
 
     mpirun -n 4 python mpi_scripts/examples/sharded_language_model.py
 
-FSDP shards each replica, and the ranks that hold the same shard gossip with each other. Only rank 0 holds the whole
+FSDP shards each replica, and the ranks that hold the same shard average its gradients. Only rank 0 holds the whole
 model, to load and to save it. The first run downloads the model from Hugging Face, unless ``--model`` is a folder.
 """
 
@@ -73,8 +73,8 @@ for step in range(1, arguments.steps + 1):
     if hvd.rank() == 0:
         print(f"step {step}: training loss {mean_loss.item():.3f}")
 
-hvd.merge(model)  # from here on all replicas hold the averaged model
-logits = evaluate("of the merged model")
+hvd.merge(model)  # only needed with algorithm="gossip", whose replicas differ
+logits = evaluate("after training")
 
 # With cpu_offload, the tensors are gathered one at a time, and only rank 0 keeps them.
 state = get_model_state_dict(model, options=StateDictOptions(full_state_dict=True, cpu_offload=True))

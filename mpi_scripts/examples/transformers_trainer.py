@@ -50,7 +50,7 @@ scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=STEPS)
 trainer = Trainer(model, arguments, train_dataset=own_train, eval_dataset=test, optimizers=(optimizer, scheduler))
 trainer.train()
 
-hvd.merge(model)  # from here on all ranks hold the averaged model
+hvd.merge(model)  # only needed with algorithm="gossip", whose replicas differ
 loss = trainer.evaluate()["eval_loss"]
 if hvd.rank() == 0:
     print(f"{loss / math.log(2):.2f} bits for each byte of the test text")

@@ -127,8 +127,9 @@ def test_methods_race_to_a_target_on_the_same_batches(cli, tmp_path):
             else:
                 assert curve["seconds_to_target"] is None and curve["seconds"][-1] >= 0.4
     # The first turn has the same steps for all, and gossip between two ranks is their mean.
-    for ours, theirs in zip(race["gossip, default"], race["DistributedDataParallel"], strict=True):
-        assert ours["values"][0] == pytest.approx(theirs["values"][0], abs=0.003)
+    for name in ("default, mean gradient", "gossip, adaptive groups"):
+        for ours, theirs in zip(race[name], race["DistributedDataParallel"], strict=True):
+            assert ours["values"][0] == pytest.approx(theirs["values"][0], abs=0.003)
 
 
 def test_chosen_methods_race_on_skewed_shards_beside_a_slow_rank(cli, tmp_path):

@@ -17,6 +17,7 @@ def test_the_check_of_a_machine_gives_its_verdicts(tmp_path):
     assert re.search(r"^--transport auto +(mpi|nccl)$", out, re.MULTILINE)
     for verdict in ("values on random_ring", "algorithm push_sum", "overlap of dpsgd", "resume", "no memory on other"):
         assert len(re.findall(f"^PASS {verdict}", out, re.MULTILINE)) >= 2
+    assert len(re.findall("^PASS (mean gradient|equal replicas), compression int4", out, re.MULTILINE)) >= 4
     assert re.search("by (gloo|nccl) ", out) and "by mpi" in out
     assert re.search(r"^(FASTER|EQUAL|SLOWER) step .* of DistributedDataParallel", out, re.MULTILINE)
     if torch.cuda.device_count() in (0, 4, 8):
@@ -30,11 +31,11 @@ def test_the_check_of_sharded_replicas_says_why_it_is_skipped():
 
 
 @pytest.mark.exhaustive
-def test_the_benchmark_of_sharded_replicas_holds_the_default_at_pairs():
+def test_the_benchmark_of_sharded_replicas_holds_gossip_at_pairs():
     options = ["--shard_size", "2", "--width", "16", "--layers", "2", "--seconds", "0"]
     job = finish(start(4, "python", CHECK.with_name("sharded_step.py"), *options)).check()
     assert re.search(r"^HSDP .* ms +1\.00 ", job.out, re.MULTILINE)
-    assert re.search(r"^default at pairs .* 2 in 100% of steps$", job.out, re.MULTILINE)
+    assert re.search(r"^gossip at pairs .* 2 in 100% of steps$", job.out, re.MULTILINE)
 
 
 def test_the_check_fails_where_its_jobs_do(tmp_path):

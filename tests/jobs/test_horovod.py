@@ -45,13 +45,15 @@ def train(run, n: int, checkpoint: Path, module: str = "horovod.torch", norm: st
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(("n", "loss_of_accuracy"), [(2, 0.02), (4, 0.1)])
-def test_a_horovod_script_turns_decentralized_by_its_import_line(run, tmp_path, n, loss_of_accuracy):
-    """After so few steps, 42 on four ranks, replicas are still apart."""
+def test_a_horovod_script_needs_only_another_import_line(run, tmp_path, n, loss_of_accuracy):
+    """After so few steps, 42 on four ranks, replicas that gossip are still apart."""
     theirs = train(run, n, tmp_path / "theirs")
     centralized = train(run, n, tmp_path / "centralized", "hvd_gossip.torch", algorithm="allreduce")
-    gossip = train(run, n, tmp_path / "gossip", "hvd_gossip.torch", "synchronized")
+    default = train(run, n, tmp_path / "default", "hvd_gossip.torch")
+    gossip = train(run, n, tmp_path / "gossip", "hvd_gossip.torch", "synchronized", algorithm="gossip")
     # Sums of two numbers have one order, so not even rounding differs; larger sums have several.
     assert centralized == (theirs if n == 2 else pytest.approx(theirs, rel=1e-3))
+    assert default == (theirs if n == 2 else pytest.approx(theirs, rel=1e-3))
     assert gossip["accuracy"] > theirs["accuracy"] - loss_of_accuracy
     assert gossip["checksum"] != theirs["checksum"]
 

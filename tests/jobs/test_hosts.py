@@ -115,6 +115,20 @@ def test_by_default_a_few_bits_leave_a_host_and_a_run_keeps_them_on_one_host(tra
     assert "2 of 2 epochs are already done" in train(4, *options).check().out
 
 
+@pytest.mark.parametrize("n", [4, 3], ids=["equal hosts", "unequal hosts"])
+def test_the_default_of_a_script_sends_4_bits_between_hosts_and_keeps_the_replicas_equal(run, n):
+    with nodes.hosts(2, 2) as (settings, _):
+        job = run(n, SCRIPTS / "means_on_hosts.py", **settings).check()
+    results = json.loads(job.out)
+    default, exact = results["auto"], results["none"]
+    assert len(set(default["replicas"])) == len(set(exact["replicas"])) == 1
+    assert "drifted apart" not in job.err
+    # Each of two hosts sends one copy of the gradients. A value takes 4.25 of its 32 bits, and packets have headers.
+    assert exact["sent copies"] == pytest.approx(1, abs=0.03)
+    assert 4.25 / 32 < default["sent copies"] < 0.145
+    assert default["loss"] == pytest.approx(exact["loss"], rel=0.02)
+
+
 def test_unequal_hosts_average_behind_the_computation_and_end_with_averages_under_way(run):
     with nodes.hosts(2, 2) as (settings, _):
         job = run(3, SCRIPTS / "averages_on_hosts.py", **settings).check()

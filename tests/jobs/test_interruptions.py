@@ -205,6 +205,7 @@ def test_a_run_starts_from_the_mean_of_another(train, of_four_ranks, tmp_path):
         ("allreduce", 100_000, "mpi"),
         ("allreduce", 100_000, "horovod"),
         ("auto", 100_000, "mpi"),
+        ("gossip", 100_000, "mpi"),
     ],
 )
 def test_a_script_can_save_the_mean_after_ctrl_c_in_a_step(run, algorithm, length, backend):

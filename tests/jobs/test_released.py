@@ -58,8 +58,9 @@ def test_a_script_continues_its_stored_states_with_the_previous_default(run):
 
 
 @pytest.mark.parametrize("name", ["default", "adamw_delayed"])
-def test_a_stored_run_of_the_default_goes_on_in_the_middle_of_its_epoch(train, tmp_path, monkeypatch, name):
-    folder = shutil.copytree(ROOT / "tests/released/stored_2d6ca6c", tmp_path / "stored")
+@pytest.mark.parametrize("commit", ["2d6ca6c", "095e0aa"])
+def test_a_stored_run_of_the_default_goes_on_in_the_middle_of_its_epoch(train, tmp_path, monkeypatch, commit, name):
+    folder = shutil.copytree(ROOT / f"tests/released/stored_{commit}", tmp_path / "stored")
     monkeypatch.chdir(folder)
     expected = json.loads((folder / "expected.json").read_text())["runs"][name]
     stored = records(folder / name)
@@ -72,10 +73,17 @@ def test_a_stored_run_of_the_default_goes_on_in_the_middle_of_its_epoch(train, t
         assert resumed[-1][entry] == pytest.approx(value, abs=0.01)
 
 
-def check_stored_script(run, commit, wrapper, tolerance):
+def test_stored_runs_of_gossip_are_reported(cli, tmp_path):
+    folder = shutil.copytree(ROOT / "tests/released/stored_095e0aa", tmp_path / "stored")
+    expected = json.loads((folder / "expected.json").read_text())["runs"]
+    shown = cli(0, "report", *(folder / name for name in expected)).check().out
+    assert all(f"{100 * run['last_stored_record']['accuracy']:.2f}" in shown for run in expected.values()), shown
+
+
+def check_stored_script(run, commit, wrapper, tolerance, name="script"):
     folder = ROOT / f"tests/released/stored_{commit}"
-    expected = json.loads((folder / "expected.json").read_text())["script"]
-    job = run(4, *wrapper, folder / "script.py", folder / "script").check()
+    expected = json.loads((folder / "expected.json").read_text())[name]
+    job = run(4, *wrapper, folder / f"{name}.py", folder / name).check()
     for found, then in zip(json.loads(job.out), expected, strict=True):
         assert found["losses"] == pytest.approx(then["losses"], abs=tolerance)
         assert found["parameters"] == pytest.approx(then["parameters"], abs=tolerance)
@@ -91,9 +99,28 @@ def test_a_script_continues_its_stored_delayed_averages(run, commit):
     check_stored_script(run, commit, [], 1e-4)
 
 
-@with_and_without_sharing
-def test_a_sharded_script_continues_its_stored_replicas(run, wrapper, tolerance):
-    folder = ROOT / "tests/released/stored_2d6ca6c"
+@pytest.mark.parametrize("name", ["script", "few_bits"])
+def test_a_script_goes_on_gossiping_from_its_stored_states(run, name):
+    check_stored_script(run, "095e0aa", [], 1e-4, name)
+
+
+def test_a_script_continues_its_stored_4_bit_means_exactly(run):
+    folder = ROOT / "tests/released/stored_int4"
+    expected = json.loads((folder / "expected.json").read_text())["script"]
+    assert json.loads(run(4, folder / "script.py", folder / "script").check().out) == expected
+
+
+def check_sharded_script(run, commit, wrapper, tolerance):
+    folder = ROOT / f"tests/released/stored_{commit}"
     expected = json.loads((folder / "expected.json").read_text())["sharded"]
     job = run(4, *wrapper, folder / "sharded.py", folder / "sharded").check()
     assert json.loads(job.out) == [pytest.approx(losses, abs=tolerance) for losses in expected]
+
+
+@with_and_without_sharing
+def test_a_sharded_script_continues_its_stored_replicas(run, wrapper, tolerance):
+    check_sharded_script(run, "2d6ca6c", wrapper, tolerance)
+
+
+def test_a_sharded_script_goes_on_gossiping_from_its_stored_replicas(run):
+    check_sharded_script(run, "095e0aa", [], 1e-4)

@@ -66,22 +66,33 @@ def test_survivors_without_a_common_clock_go_on_averaging(survive, graph, group_
 
 def test_ranks_that_have_joined_take_the_steps_of_the_others(survive):
     """In the last case, rank 0 dies after it has joined, and then rank 3, which alone still has data."""
-    cases = [{}, {"algorithm": "allreduce", "allreduce_backend": "mpi"}, {"graph": "ring", "overlap": True}]
+    cases = [{}, {"algorithm": "gossip"}, {"algorithm": "allreduce", "allreduce_backend": "mpi"}]
+    cases.append({"graph": "ring", "overlap": True})
     job = survive(SCRIPTS / "uneven_survivors.py", json.dumps(cases), "[[0, 5], [3, 13]]").check()
     results = [json.loads(line) for line in job.out.splitlines() if line.startswith("{")]
-    for case in (0, 1):
+    for case in (0, 1, 2):
         ranks = [result for result in results if result["case"] == case]
         assert [(rank["steps"], rank["last"][0], rank["last"][2]) for rank in ranks] == [(15 + 3 + 15, 3, 0)] * 4
         assert next(rank["active"] for rank in ranks if rank["rank"] == 3) == [4, 3, 2, 1, 4, 4]
-    first, second = (result for result in results if result["case"] == 2)
+    first, second = (result for result in results if result["case"] == 3)
     assert first["steps"] == second["steps"] >= 11 + 3 + 11
+    assert "Traceback" not in job.err
+
+
+@pytest.mark.parametrize("options", [{}, {"compression": "int4"}], ids=str)
+def test_survivors_of_the_default_are_equal_after_deaths_of_ranks_with_and_without_data(survive, options):
+    """Rank 0 dies after it has joined, and then rank 3, which alone still has data."""
+    job = survive(SCRIPTS / "uneven_survivors.py", json.dumps([options]), "[[0, 5], [3, 13]]").check()
+    first, second = (json.loads(line) for line in job.out.splitlines() if line.startswith("{"))
+    assert first["steps"] == second["steps"] >= 11 + 3 + 11
+    assert first["replica"] == second["replica"]
     assert "Traceback" not in job.err
 
 
 DEATHS = SCRIPTS / "deaths.py"
 STAGES = "notice,adopt,agree,build,shrink,bind,confirm,resume,rejoin"
 PATHS = {
-    "default": {"overlap": True},
+    "gossip": {"overlap": True},
     "delayed": {"overlap": True, "algorithm": "adaptive_groups:delay=true,tolerance=1e6"},
     "delayed messages": {"overlap": True, "algorithm": "adaptive_groups:delay=true", "width": 10_000},
     "overlap": {"graph": "one_peer_exponential", "overlap": True},
@@ -91,6 +102,7 @@ PATHS = {
     "allreduce": {"algorithm": "allreduce", "allreduce_backend": "mpi"},
     "d2": {"graph": "ring:weights=lazy", "algorithm": "d2"},
     "adpsgd": {"graph": "ring", "algorithm": "adpsgd:staleness=2"},
+    "default": {"width": 10_000},
 }
 
 
@@ -118,7 +130,7 @@ FEW_BITS = "before the packed sum,before the anchor restarts,before the anchor m
 MEAN = "before the mean of all,during the mean of all"
 LARGE_JOB = {"level": 9, "max_clique": 2, "width": 100_000}
 """All ranks form one group, and are too many for a clique."""
-DEFAULT_PATHS = {
+GOSSIP_PATHS = {
     "mean of a large job": (MEAN, LARGE_JOB),
     "delayed few bits": (f"{FEW_BITS},{BACKGROUND}", {"algorithm": "adaptive_groups:delay=true,bits=2", "width": 200}),
     "votes": (VOTES, {}),
@@ -127,7 +139,7 @@ DEFAULT_PATHS = {
     "delayed shared memory": (f"{SHARED},{BACKGROUND}", DELAYED),
     "delayed messages of cliques": (CLIQUES, {**DELAYED, "level": 1}),
 }
-OTHER_DEFAULT_PATHS = {
+OTHER_GOSSIP_PATHS = {
     "delayed mean of a large job": (MEAN, DELAYED | LARGE_JOB),
     "few bits": (FEW_BITS, {"algorithm": "adaptive_groups:bits=2", "width": 200}),
     "shared memory": (SHARED, {}),
@@ -139,11 +151,11 @@ OTHER_DEFAULT_PATHS = {
 
 
 @pytest.mark.parametrize(
-    "path", [*DEFAULT_PATHS, *(pytest.param(path, marks=pytest.mark.exhaustive) for path in OTHER_DEFAULT_PATHS)]
+    "path", [*GOSSIP_PATHS, *(pytest.param(path, marks=pytest.mark.exhaustive) for path in OTHER_GOSSIP_PATHS)]
 )
-def test_survivors_of_a_death_at_each_point_of_the_default_share_its_state(python, tmp_path, path):
-    points, options = (DEFAULT_PATHS | OTHER_DEFAULT_PATHS)[path]
-    command = ("--with-ft", "ulfm", *python, SCRIPTS / "default_deaths.py", tmp_path, points, json.dumps(options))
+def test_survivors_of_a_death_at_each_point_of_gossip_share_its_state(python, tmp_path, path):
+    points, options = (GOSSIP_PATHS | OTHER_GOSSIP_PATHS)[path]
+    command = ("--with-ft", "ulfm", *python, SCRIPTS / "gossip_deaths.py", tmp_path, points, json.dumps(options))
     n = len(points.split(",")) + 4
     job = finish(start(n, *command, HVD_GOSSIP_SHARED_MEMORY=str(int("messages" not in path)))).check()
     assert "Traceback" not in job.err
@@ -152,6 +164,22 @@ def test_survivors_of_a_death_at_each_point_of_the_default_share_its_state(pytho
     for step in set().union(*states):
         assert len({own[step] for own in states if step in own}) == 1, step
     assert all(sum(step.endswith("of 4 ranks") for step in own) >= 10 for own in states[-4:])
+
+
+@pytest.mark.parametrize("compression", ["auto", "int4"])
+def test_survivors_of_a_death_at_each_point_of_the_default_are_equal(python, tmp_path, compression):
+    points = ["in the backward pass", "before the vote", "in the vote", "in the exchange", "after the exchange"]
+    n = len(points) + 2
+    command = ("--with-ft", "ulfm", *python, SCRIPTS / "mean_deaths.py", tmp_path, ",".join(points), compression)
+    job = finish(start(n, *command)).check()
+    assert "Traceback" not in job.err
+    *dead, first, second = (json.loads((tmp_path / f"{rank}.json").read_text()) for rank in range(n))
+    assert [rank["death"] for rank in dead] == points
+    assert first == second
+    assert (first["death"], first["size"], first["bits"]) == (None, 2, 4 if compression == "int4" else None)
+    assert first["bias"] == pytest.approx(n - 1.5, abs=0.05)
+    # Replicas that differ would be made equal again, with this warning.
+    assert "drifted apart" not in job.err
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ def distribute(optimizer, way, model=None, **options):
         "overlap": {"overlap": model},
         "fit_to_link": {"fit_to_link": True},
         "complete": {"graph": "complete"},
+        "int4": {"compression": "int4"},
     }
     chosen = ways.get(way, {"algorithm": way})
     return hvd.DistributedOptimizer(optimizer, allreduce_backend="mpi", **chosen, **options)

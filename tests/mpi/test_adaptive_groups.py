@@ -1,4 +1,4 @@
-"""The default algorithm on ranks: the dense reference, with every option, and every way to resume."""
+"""Gossip on ranks: the dense reference, with every option, and every way to resume."""
 
 import copy
 import gc
@@ -25,12 +25,13 @@ def _started():
 
 
 class Script:
-    """A model and its distributed optimizer."""
+    """A model and its distributed optimizer, which gossips unless another algorithm is named."""
 
     build_model = staticmethod(build_model)
 
     def __init__(self, name="adamw", overlap=False, parts=False, dtype=torch.float64, **options):
         self.model, self.dtype = self.build_model(dtype), dtype
+        options.setdefault("algorithm", "gossip")
         options |= {"overlap": self.model} if overlap else {}
         options |= {"parts": list(self.model)} if parts else {}
         self.optimizer = hvd.DistributedOptimizer(OPTIMIZERS[name](self.model.parameters()), **options)
@@ -85,7 +86,7 @@ def test_overlap_changes_no_bit_with_a_group_size(transport):
     assert torch.equal(Script("sgd", True, **options).train(range(6)), Script("sgd", **options).train(range(6)))
 
 
-@pytest.mark.parametrize("method", ["auto", "adaptive_groups:tolerance=1,max_period=4", "dpsgd:order=awc,gain=true"])
+@pytest.mark.parametrize("method", ["gossip", "adaptive_groups:tolerance=1,max_period=4", "dpsgd:order=awc,gain=true"])
 def test_ranks_equal_the_simulator_beyond_the_steps_that_are_all_measured(method):
     script = Script(algorithm=method)
     sim = Simulator(build_model(), hvd.size(), OPTIMIZERS["adamw"], loss, algorithm=method)
@@ -113,7 +114,7 @@ def test_16_bits_give_nearly_the_same_model(shared, monkeypatch):
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("method", ["auto", TIGHT, "gradient_tracking:gain=true"])
+@pytest.mark.parametrize("method", ["gossip", TIGHT, "gradient_tracking:gain=true"])
 @pytest.mark.parametrize("stop", [0, 1, 15])
 def test_a_resumed_script_is_equal_bit_for_bit(method, stop):
     first = Script(algorithm=method, overlap=True)
@@ -128,10 +129,11 @@ def test_a_resumed_script_is_equal_bit_for_bit(method, stop):
 @pytest.mark.parametrize("route", ["rank 0 alone", "broadcast", "all load that of rank 0"])
 @pytest.mark.parametrize("steps_before", [0, 5])
 def test_ranks_agree_however_a_state_is_loaded(route, steps_before):
+    """A new optimizer that names no method takes it from the state."""
     first = Script()
     first.train(range(20))
     saved = hvd.broadcast_object(first.save())
-    script = Script()
+    script = Script(algorithm="gossip" if steps_before else "auto")
     script.train(range(steps_before))
     if hvd.rank() == 0 or route == "all load that of rank 0":
         script.load(saved)
@@ -150,20 +152,22 @@ def test_the_first_step_names_the_method_once(caplog):
     assert all("algorithm adaptive_groups; updates of AdamW are scaled" in line for line in lines)
 
 
-def test_a_state_of_the_previous_default_continues_with_it_also_after_another_save():
+@pytest.mark.parametrize("method", ["auto", "gossip"])
+def test_a_state_without_a_method_continues_with_dpsgd_also_after_another_save(method):
     old = Script(algorithm="dpsgd")
     old.train(range(5))
     saved = old.save()
     del saved[1]["hvd_gossip"]["method"]
-    between, new = Script(), Script()
+    between, new = Script(algorithm=method), Script(algorithm=method)
     between.load(saved)
     new.load(between.save())
     assert torch.equal(new.train(range(5, 12)), old.train(range(5, 12)))
     assert new.gossip.requested_algorithm.name == "dpsgd"
 
 
-def test_set_graph_goes_on_with_dpsgd_and_auto_brings_the_default_back():
-    named, script = Script(graph="ring"), Script()
+@pytest.mark.parametrize("method", ["auto", "gossip"])
+def test_set_graph_goes_on_with_dpsgd_and_auto_with_gossip(method):
+    named, script = Script(graph="ring"), Script(algorithm=method)
     script.optimizer.set_graph("ring")
     assert torch.equal(script.train(range(6)), named.train(range(6)))
     script.optimizer.set_graph("auto")
@@ -216,7 +220,7 @@ def test_clipped_sgd_moves_as_far_as_with_allreduce(way):
         return float(hvd.allreduce(weight.detach()).norm())
 
     allreduce = distance(algorithm="allreduce", allreduce_backend="mpi")
-    assert distance() == pytest.approx(allreduce, rel=0.08)
+    assert distance(algorithm="gossip") == pytest.approx(allreduce, rel=0.08)
     if hvd.size() > 1 and way == "clip":
         assert distance(algorithm="dpsgd") < 0.8 * allreduce
 
@@ -275,7 +279,7 @@ def test_adpsgd_has_the_gain_at_any_pace():
 
 
 @pytest.mark.parametrize(("kind", "copies"), [(torch.optim.SGD, 0), (torch.optim.AdamW, 1)])
-def test_the_default_keeps_few_copies_of_the_model(kind, copies):
+def test_gossip_keeps_few_copies_of_the_model(kind, copies):
     """AdamW needs one for the parameters before their average, and without a compiler one for the squares."""
 
     def live_bytes():
@@ -295,7 +299,7 @@ def test_the_default_keeps_few_copies_of_the_model(kind, copies):
 
     kept = []
     copies += bool(copies and packed_squares.library() is None)
-    assert needed("auto") - needed("dpsgd") == pytest.approx(copies * (hvd.size() > 1), abs=0.05)
+    assert needed("gossip") - needed("dpsgd") == pytest.approx(copies * (hvd.size() > 1), abs=0.05)
 
 
 def test_a_step_leaves_its_work_on_the_gpu_without_waiting_for_it(monkeypatch):

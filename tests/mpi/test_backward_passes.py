@@ -164,7 +164,8 @@ def test_groups_that_are_none_are_told(here, groups, message):
 @pytest.mark.parametrize("depths", [(1, 1, 1), (0, 1), (1, 0), (2, 0, 2)], ids=str)
 def test_a_layer_in_several_reentrant_checkpoints_is_in_one_pass(here, depths):
     layer = nn.Linear(3, 3)
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(layer.parameters(), lr=0.1), backward_passes_per_step=2)
+    plain = torch.optim.SGD(layer.parameters(), lr=0.1)
+    optimizer = hvd.DistributedOptimizer(plain, backward_passes_per_step=2, algorithm="gossip")
 
     def block(x, depth):
         return checkpoint(block, x, depth - 1, use_reentrant=True) if depth else layer(x)

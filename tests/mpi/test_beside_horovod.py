@@ -1,4 +1,4 @@
-"""The same script with Horovod's optimizer and with this one under allreduce: the same parameters."""
+"""The same script with Horovod's optimizer and with this one, which averages gradients: the same parameters."""
 
 from __future__ import annotations
 
@@ -74,10 +74,12 @@ def train(module, rank: int, case: str, **more) -> nn.Module:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_allreduce_gives_the_parameters_of_horovods_optimizer(here, horovod, case):
-    theirs, ours = train(horovod, here.rank, case), train(hvd, here.rank, case, algorithm="allreduce")
-    for (name, a), b in zip(theirs.named_parameters(), ours.parameters(), strict=True):
-        torch.testing.assert_close(b, a, msg=lambda text, name=name: f"{name}: {text}")
+def test_allreduce_and_the_default_give_the_parameters_of_horovods_optimizer(here, horovod, case):
+    theirs = train(horovod, here.rank, case).state_dict()
+    torch.testing.assert_close(train(hvd, here.rank, case, algorithm="allreduce").state_dict(), theirs)
+    # The default adds 16-bit values in float32, and so rounds differently.
+    tolerances = {"rtol": 0, "atol": 1e-3} if case == "fp16" else {}
+    torch.testing.assert_close(train(hvd, here.rank, case).state_dict(), theirs, **tolerances)
 
 
 @pytest.mark.parametrize("mistake", MISTAKES, ids=str)
@@ -96,13 +98,15 @@ def test_mistakes_raise_the_same_kind_of_error(here, horovod, mistake):
             module.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), **options)
 
 
-@pytest.mark.parametrize("algorithm", ["dpsgd", "allreduce"])
-def test_ranks_of_a_process_set_train_together_and_others_alone(here, algorithm):
+@pytest.mark.parametrize(
+    "options", [{}, {"compression": "int4"}, {"graph": "complete"}, {"algorithm": "allreduce"}], ids=str
+)
+def test_ranks_of_a_process_set_train_together_and_others_alone(here, options):
     members = list(range(1, here.size, 2))
     process_set = hvd.add_process_set(members)
     model = build(sparse=False)
     optimizer = hvd.DistributedOptimizer(
-        torch.optim.SGD(model.parameters(), lr=0.1), graph="complete", algorithm=algorithm, process_set=process_set
+        torch.optim.SGD(model.parameters(), lr=0.1), process_set=process_set, **options
     )
     for _ in range(3):
         optimizer.zero_grad()

@@ -33,7 +33,7 @@ OPTIONS = {
 SYNCHRONOUS = [name for name, build in ALGORITHMS.items() if not getattr(build, "asynchronous", False)]
 """The algorithms of the table; others have a page of their own."""
 ON_A_GRAPH = [name for name in SYNCHRONOUS if name != "adaptive_groups"]
-"""The algorithms that run on a given graph; the default chooses its own groups."""
+"""The algorithms that run on a given graph; adaptive_groups chooses its own groups."""
 KEPT_BY_BASE = 0
 """What the default base, dpsgd, keeps from one step to the next."""
 
@@ -91,12 +91,12 @@ def test_the_table_tells_what_is_kept_and_sent(here, name):
     assert sent == pytest.approx(degree * eval(promised_sent, {}, quantities), rel=1e-3)
 
 
-def test_the_table_tells_what_the_default_sends(here):
+def test_the_table_tells_what_gossip_sends(here):
     if here.size == 1:
         pytest.skip("one rank sends nothing")
     _, _, promised_sent = table_rows()["adaptive_groups"]
     x = torch.nn.Parameter(torch.ones(100 * LENGTH))
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([x], lr=0.01), [("x", x)])
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([x], lr=0.01), [("x", x)], algorithm="gossip")
     x.grad = torch.ones_like(x)
     # The first step averages over all ranks. The tolerance allows for the samples.
     optimizer.step()

@@ -29,8 +29,9 @@ WITH_OPTIONS = {
 }
 """Averages happen within a few steps, and those with a delay are pending after `STEPS`."""
 TABLE = [f"{name}:{WITH_OPTIONS[name]}" if name in WITH_OPTIONS else name for name in ALGORITHMS]
-EVERYWHERE = [{}, {"optimizer": "AdamW"}]
-"""The default, whose groups depend on the number of ranks."""
+GOSSIP = {"algorithm": "gossip"}
+EVERYWHERE = [{}, {"compression": "int4"}, GOSSIP, GOSSIP | {"optimizer": "AdamW"}]
+"""The methods whose groups or slices depend on the number of ranks."""
 CASES = [
     *({"algorithm": entry} for entry in TABLE),
     {"algorithm": "dpsgd:order=awc", "overlap": True},
@@ -38,8 +39,11 @@ CASES = [
     {"algorithm": "diloco:period=3,delay=2,compression=bf16"},
     {"optimizer": "AdamW", "overlap": True},
     {"transport": "mpi"},
+    {"transport": "mpi", "compression": "int4"},
+    GOSSIP | {"transport": "mpi"},
     {"transport": "mpi", "overlap": True},
     {"compression": hvd.Compression.fp16},
+    GOSSIP | {"compression": hvd.Compression.fp16},
     {"group_size": "node"},
     {"fit_to_link": True},
 ]
@@ -127,7 +131,7 @@ def test_every_algorithm_trains_and_resumes_as_on_cpus(gpu, options):
 
 
 @pytest.mark.parametrize(
-    "entry", ["auto", "push_sum", "push_sum:stale=true", "push_diging", "adaptive_period:period=2"]
+    "entry", ["auto", "gossip", "push_sum", "push_sum:stale=true", "push_diging", "adaptive_period:period=2"]
 )
 @pytest.mark.filterwarnings("ignore:Instead of nccl.* not all on one GPU")
 @on_two_ranks
@@ -164,7 +168,7 @@ def test_the_device_refuses_what_cuda_would_and_counts_waits(cuda, gpu):
 
 @pytest.mark.parametrize(
     "options",
-    [{}, {"optimizer": "AdamW"}, {"overlap": True}, {"algorithm": "dpsgd"}, {"algorithm": "allreduce"}],
+    [GOSSIP, GOSSIP | {"optimizer": "AdamW"}, {"overlap": True}, {"algorithm": "dpsgd"}, {"algorithm": "allreduce"}],
     ids=str,
 )
 def test_a_step_never_makes_the_host_wait(cuda, gpu, options):
@@ -178,6 +182,15 @@ def test_a_step_never_makes_the_host_wait(cuda, gpu, options):
         script.train([step])
         cuda.completed = before
     assert cuda.waits == {}
+
+
+@pytest.mark.parametrize("compression", ["auto", "int4"])
+def test_a_step_of_the_default_makes_the_host_wait_once(here, cuda, gpu, compression):
+    script = Script(gpu, compression=compression)
+    script.train(range(3))
+    cuda.waits.clear()
+    script.train(range(3, 10))
+    assert sum(cuda.waits.values()) <= 7 * (here.size > 1), cuda.waits
 
 
 @on_two_ranks
@@ -216,7 +229,7 @@ def test_communication_is_timed_on_the_gpu(cuda, gpu, options, transfers):
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"graph": "ring"}, {"graph": "ring", "compression": hvd.Compression.bf16}], ids=str
+    "options", [GOSSIP, {"graph": "ring"}, {"graph": "ring", "compression": hvd.Compression.bf16}], ids=str
 )
 @on_two_ranks
 def test_the_memory_of_a_chunk_is_free_for_the_next_one(cuda, gpu, monkeypatch, options):
@@ -254,8 +267,9 @@ def test_the_baseline_stays_with_horovod(here, gpu, monkeypatch, reason):
     assert devices == [device]
 
 
+@pytest.mark.parametrize("method", ["auto", "gossip"])
 @on_two_ranks
-def test_the_weights_that_cudnn_has_packed_stay_in_their_storage(here, gpu):
+def test_the_weights_that_cudnn_has_packed_stay_in_their_storage(here, gpu, method):
     def trained(device):
         torch.manual_seed(0)
         lstm = nn.LSTM(3, 4)
@@ -264,7 +278,7 @@ def test_the_weights_that_cudnn_has_packed_stay_in_their_storage(here, gpu):
         nn.utils.vector_to_parameters(packed, weights)
         del packed
         addresses = [weight.data_ptr() for weight in weights]
-        optimizer = hvd.DistributedOptimizer(torch.optim.SGD(weights, lr=0.1))
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD(weights, lr=0.1), algorithm=method)
         for _ in range(STEPS):
             optimizer.zero_grad()
             sum((weight - here.rank).square().sum() for weight in weights).backward()

@@ -1,4 +1,4 @@
-"""The default algorithm with delayed averages on ranks: the simulator's results, whatever a script does meanwhile."""
+"""Gossip with delayed averages on ranks: the simulator's results, whatever a script does meanwhile."""
 
 import pytest
 import torch
@@ -58,8 +58,8 @@ def test_overlap_changes_no_bit_and_the_average_is_in_progress_between_steps(opt
     ("algorithm", "overlap", "has_nodes", "delays"),
     [
         ("auto", True, True, True),
-        ("auto", True, False, False),
-        ("auto", False, True, True),
+        ("gossip", True, False, False),
+        ("gossip", False, True, True),
         ("adaptive_groups", True, True, True),
         ("adaptive_groups", False, True, False),
         ("adaptive_groups:delay=false", True, True, False),

@@ -1,4 +1,4 @@
-"""Without a tested rule for the optimizer, the default averages gradients, and accepts all that gossip accepts."""
+"""Without a tested rule for the optimizer, gossip averages gradients, and accepts all of its usual options."""
 
 import copy
 import logging
@@ -101,6 +101,7 @@ def train(model, optimizer, steps=STEPS, take_step=plain_step):
 
 def distributed(kind=ClampingAdam, seed=0, dtype=torch.float64, **options):
     model = network(seed, dtype)
+    options.setdefault("algorithm", "gossip")
     if options.get("overlap"):
         options |= {"overlap": model, "parts": [model[0], model[2]]}
     return model, hvd.DistributedOptimizer(kind(model.parameters()), **options)
@@ -123,7 +124,10 @@ def assert_equal_replicas(model):
 @pytest.mark.parametrize("name", KINDS)
 def test_the_fallback_is_allreduce_and_one_process(name):
     result = train(*distributed(KINDS[name]))
-    assert torch.equal(result, train(*distributed(KINDS[name], algorithm="allreduce", allreduce_backend="mpi")))
+    assert torch.equal(result, train(*distributed(KINDS[name], algorithm="auto")))
+    # MPI adds in another order.
+    by_mpi = train(*distributed(KINDS[name], algorithm="allreduce", allreduce_backend="mpi"))
+    torch.testing.assert_close(result, by_mpi, rtol=0, atol=1e-12)
     torch.testing.assert_close(result, in_one_process(KINDS[name]))
 
 
@@ -161,13 +165,13 @@ def test_one_line_says_so_and_the_feedback_can_be_read(here, caplog):
 @pytest.mark.parametrize(("declared", "dtype"), [(True, torch.bfloat16), (False, torch.float64)])
 def test_an_optimizer_that_is_declared_before_the_first_step_gossips(declared, dtype):
     results = []
-    for algorithm in ("auto", "adaptive_groups"):
+    for algorithm in ("auto", "gossip", "adaptive_groups"):
         model, optimizer = distributed(partial(MasterSGD, lr=0.1), dtype=dtype, algorithm=algorithm)
         hvd.broadcast_optimizer_state(optimizer)
         optimizer.normalizes_gradients = declared
         results.append(train(model, optimizer))
         assert method_of(optimizer) == "adaptive_groups"
-    assert torch.equal(*results)
+    assert all(torch.equal(result, results[-1]) for result in results)
 
 
 def test_ranks_that_disagree_about_the_optimizer_get_an_error(here):
@@ -220,16 +224,28 @@ def test_the_mean_gradient_is_clipped_after_synchronize(calls):
     torch.testing.assert_close(train(*distributed(), take_step=clipped_step), in_one_process(take_step=clipped_step))
 
 
-def test_local_gradients_are_clipped_without_synchronize(here, recwarn):
+def test_the_mean_gradient_is_clipped_without_synchronize(recwarn):
     def clipped_step(model, optimizer, loss):
         optimizer.zero_grad()
         loss().backward()
         clip_grad_norm_(model.parameters(), 0.1)
+        optimizer.step()
+
+    torch.testing.assert_close(train(*distributed(), take_step=clipped_step), in_one_process(take_step=clipped_step))
+    assert not any("changed before they were averaged" in str(w.message) for w in recwarn)
+
+
+def test_other_edits_change_the_local_gradients_with_a_warning(here, recwarn):
+    def clamped_step(model, optimizer, loss):
+        optimizer.zero_grad()
+        loss().backward()
+        for parameter in model.parameters():
+            parameter.grad.clamp_(-0.1, 0.1)
         with optimizer.skip_synchronize():
             optimizer.step()
 
     model, optimizer = distributed()
-    train(model, optimizer, take_step=clipped_step)
+    train(model, optimizer, take_step=clamped_step)
     assert_equal_replicas(model)
     assert any("changed before they were averaged" in str(w.message) for w in recwarn) == (here.size > 1)
 
@@ -311,8 +327,9 @@ def test_a_graph_ends_the_fallback_and_auto_restores_it(name):
     assert_equal_replicas(model)
 
 
-@pytest.mark.parametrize("algorithm", ["auto", "adaptive_groups", "dpsgd", "no name"])
-def test_a_state_continues_with_its_method(algorithm):
+@pytest.mark.parametrize("algorithm", ["gossip", "adaptive_groups", "dpsgd", "no name"])
+@pytest.mark.parametrize("default", ["auto", "gossip"])
+def test_a_state_continues_with_its_method(algorithm, default):
     kind = partial(ScheduleFree, lr=0.05)
     dtype = torch.bfloat16 if algorithm == "dpsgd" else torch.float64
     model, optimizer = distributed(kind, dtype=dtype, algorithm=algorithm.replace("no name", "dpsgd"))
@@ -321,8 +338,8 @@ def test_a_state_continues_with_its_method(algorithm):
     if algorithm == "no name":
         del saved["hvd_gossip"]["method"]
     twin = copy.deepcopy(model)
-    resumed = hvd.DistributedOptimizer(kind(twin.parameters()))
-    if algorithm == "auto":
+    resumed = hvd.DistributedOptimizer(kind(twin.parameters()), algorithm=default)
+    if algorithm == "gossip":
         resumed.normalizes_gradients = True
     resumed.load_state_dict(saved)
     resumed.load_state_dict(through_a_file(resumed.state_dict()))
@@ -330,15 +347,16 @@ def test_a_state_continues_with_its_method(algorithm):
     assert method_of(resumed) == method_of(optimizer)
 
 
-@pytest.mark.parametrize("algorithm", ["auto", "adaptive_groups"])
-def test_all_ranks_follow_a_state_that_one_has_loaded(here, algorithm):
+@pytest.mark.parametrize("algorithm", ["gossip", "adaptive_groups"])
+@pytest.mark.parametrize("default", ["auto", "gossip"])
+def test_all_ranks_follow_a_state_that_one_has_loaded(here, algorithm, default):
     model, optimizer = distributed(algorithm=algorithm)
     train(model, optimizer)
-    twin, resumed = distributed()
+    twin, resumed = distributed(algorithm=default)
     if here.rank == here.size - 1:
         twin.load_state_dict(model.state_dict())
         resumed.load_state_dict(through_a_file(optimizer.state_dict()))
     train(twin, resumed, range(1))
     assert method_of(resumed) == method_of(optimizer)
-    if algorithm == "auto":
+    if algorithm == "gossip":
         assert_equal_replicas(twin)

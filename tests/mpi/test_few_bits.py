@@ -77,7 +77,7 @@ class Script(adaptive.Script):
 @pytest.mark.parametrize("max_group", [2, 32])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("carrier", ["shared memory", "messages", "gloo"])
-def test_the_default_between_nodes_equals_the_simulator(nodes, max_group, name, carrier, monkeypatch):
+def test_gossip_between_nodes_equals_the_simulator(nodes, max_group, name, carrier, monkeypatch):
     monkeypatch.setattr(packed_means, "MAX_GROUP", max_group)
     monkeypatch.setenv("HVD_GOSSIP_SHARED_MEMORY", str(int(carrier == "shared memory")))
     monkeypatch.setenv("HVD_GOSSIP_CHUNK_BYTES", "80")
@@ -135,14 +135,15 @@ def test_a_resumed_script_is_equal_bit_for_bit(stop, nodes, dtype, transport, mo
 
 @SEVERAL
 @pytest.mark.parametrize("has_few_bits", [False, True])
-def test_a_stored_run_keeps_its_method(has_few_bits, monkeypatch):
-    first = Script(algorithm="adaptive_groups:bits=auto" if has_few_bits else "auto")
+@pytest.mark.parametrize("method", ["auto", "gossip"])
+def test_a_stored_run_keeps_its_method(has_few_bits, method, monkeypatch):
+    first = Script(algorithm="adaptive_groups:bits=auto" if has_few_bits else "gossip")
     first.train(range(10))
     saved = first.save()
     expected = first.train(range(10, 25))
     if not has_few_bits:
         place(monkeypatch, "one rank each")
-    script = Script()
+    script = Script(algorithm=method)
     script.load(saved)
     assert torch.equal(script.train(range(10, 25)), expected)
     assert bool(script.feedback.bits) == has_few_bits

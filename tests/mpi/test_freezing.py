@@ -12,7 +12,9 @@ from hvd_gossip import torch as hvd
 pytestmark = pytest.mark.usefixtures("initialized")
 
 
-@pytest.mark.parametrize("way", ["auto", "overlap", "allreduce", "dpsgd:gain=true", "gradient_tracking", PLAIN_DILOCO])
+@pytest.mark.parametrize(
+    "way", ["auto", "int4", "gossip", "overlap", "allreduce", "dpsgd:gain=true", "gradient_tracking", PLAIN_DILOCO]
+)
 @pytest.mark.parametrize("freezes_all", [True, False])
 def test_freezing_before_the_step_changes_nothing(here, way, freezes_all):
     results = []
@@ -35,10 +37,11 @@ def test_freezing_before_the_step_changes_nothing(here, way, freezes_all):
 
 
 @pytest.mark.parametrize("frozen", [["weight"], ["weight", "bias"]], ids=str)
-def test_a_rank_with_frozen_parameters_may_join(here, frozen):
+@pytest.mark.parametrize("way", ["auto", "gossip"])
+def test_a_rank_with_frozen_parameters_may_join(here, frozen, way):
     model = nn.Linear(4, 1).double()
     nn.init.zeros_(model.weight)
-    optimizer = distribute(torch.optim.SGD(model.parameters(), 1.0), "auto")
+    optimizer = distribute(torch.optim.SGD(model.parameters(), 1.0), way)
     for _ in range(1 + here.rank):
         model.requires_grad_(True)
         model(-torch.ones(4, dtype=torch.float64)).sum().backward()
@@ -60,7 +63,7 @@ def take_turns(layers, optimizer, steps):
 
 
 @pytest.mark.parametrize(
-    "way", ["local_sgd:period=5", PLAIN_DILOCO, "dasgd:period=5,delay=0,xi=0", "adaptive_period:period=5"]
+    "way", ["auto", "local_sgd:period=5", PLAIN_DILOCO, "dasgd:period=5,delay=0,xi=0", "adaptive_period:period=5"]
 )
 def test_layers_that_take_turns_are_averaged_at_the_end_of_the_period(here, way):
     layers = nn.ModuleList(line() for _ in range(3))
@@ -70,7 +73,7 @@ def test_layers_that_take_turns_are_averaged_at_the_end_of_the_period(here, way)
     assert [layer.weight.mean().item() for layer in layers] == pytest.approx(expected)
 
 
-@pytest.mark.parametrize("way", ["diloco:period=3", "diloco:period=3,delay=1", "noloco:period=3"])
+@pytest.mark.parametrize("way", ["int4", "diloco:period=3", "diloco:period=3,delay=1", "noloco:period=3"])
 @pytest.mark.parametrize("stop", [4, 6, 7])
 def test_layers_that_take_turns_resume_bit_for_bit(here, way, stop):
     layers = nn.ModuleList(line() for _ in range(3))

@@ -123,6 +123,20 @@ def test_an_overflow_on_one_rank_gives_the_parameters_and_scales_of_horovod(horo
     assert ours[1] == [32, 32, 64, 32]
 
 
+@pytest.mark.parametrize("order", ORDERS)
+def test_the_default_gives_the_parameters_of_allreduce(here, order):
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "optimizer.step")
+        expected = allreduce_script().run(order)
+    torch.testing.assert_close(Script(hvd).run(order), expected)
+
+
+@pytest.mark.parametrize("order", SCALED_ORDERS)
+def test_the_default_gives_the_parameters_and_scales_of_allreduce_after_an_overflow(here, order):
+    options = {"scaled": True, "overflows": (0, 3)}
+    torch.testing.assert_close(Script(hvd, **options).run(order), allreduce_script(**options).run(order))
+
+
 @pytest.mark.parametrize("clip", ["norm", "value"])
 def test_clipping_before_the_average_is_told_and_hides_no_overflow(here, clip):
     script = allreduce_script(scaled=True, overflows=(0, 3))
@@ -186,9 +200,11 @@ def test_lbfgs_under_allreduce_is_lbfgs_on_all_data(here, backend, request):
     torch.testing.assert_close(ours, fit(data, lambda plain: plain))
 
 
-def test_a_parameter_that_is_added_later_is_unscaled(here):
+@pytest.mark.parametrize("method", ["auto", "gossip"])
+def test_a_parameter_that_is_added_later_is_unscaled(here, method):
     first, later = nn.Parameter(torch.zeros(1)), nn.Parameter(torch.zeros(1))
-    optimizer, scaler = hvd.DistributedOptimizer(torch.optim.SGD([first], lr=1.0)), torch.amp.GradScaler("cpu")
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([first], lr=1.0), algorithm=method)
+    scaler = torch.amp.GradScaler("cpu")
     optimizer.add_param_group({"params": [later]})
     scaler.scale(first + later).backward()
     scaler.step(optimizer)

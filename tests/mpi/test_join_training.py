@@ -90,10 +90,14 @@ def test_the_rank_with_the_most_batches_is_the_last_whatever_the_clocks_say(here
     assert last == here.size - 1
 
 
-@pytest.mark.parametrize("backend", ["mpi", "gloo"])
-def test_an_allreduce_without_horovod_takes_part_with_zeros(here, backend):
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"compression": "int4"}, *({"algorithm": "allreduce", "allreduce_backend": name} for name in ("mpi", "gloo"))],
+    ids=str,
+)
+def test_an_allreduce_without_horovod_takes_part_with_zeros(here, options):
     hvd.init()
     batches = [5, 9, 7, 2][: here.size]
-    expected, steps, _ = trained(here, batches, False, algorithm="allreduce", allreduce_backend=backend)
-    x, count, _ = trained(here, batches, True, algorithm="allreduce", allreduce_backend=backend)
+    expected, steps, _ = trained(here, batches, False, **options)
+    x, count, _ = trained(here, batches, True, **options)
     assert count == steps and torch.equal(x, expected)

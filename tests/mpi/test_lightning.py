@@ -63,7 +63,7 @@ def test_replicas_differ_in_training_and_not_in_validation(here, example):
 
 
 class CustomSGD(torch.optim.SGD):
-    """Has no tested rule, so that the default averages its gradients."""
+    """Has no tested rule, so that gossip averages its gradients."""
 
     def step(self, closure=None):
         return super().step(closure)
@@ -97,7 +97,7 @@ def fit_line(algorithm, precision, slopes, manual=False, **options):
             seen.append(self.w.grad.item())
 
         def configure_optimizers(self):
-            return (CustomSGD if algorithm == "auto" else torch.optim.SGD)(self.parameters(), lr=1.0)
+            return (CustomSGD if algorithm == "gossip" else torch.optim.SGD)(self.parameters(), lr=1.0)
 
     if precision == "16-mixed":
         options["plugins"] = pl.plugins.MixedPrecision(precision, "cpu", torch.amp.GradScaler("cpu", init_scale=64.0))
@@ -114,26 +114,27 @@ def fit_line(algorithm, precision, slopes, manual=False, **options):
 
 
 @pytest.mark.parametrize("precision", ["32-true", "bf16-mixed", "16-mixed"])
-@pytest.mark.parametrize("algorithm", ["allreduce", "auto", "dpsgd", "gradient_tracking"])
+@pytest.mark.parametrize("algorithm", ["allreduce", "auto", "gossip", "dpsgd", "gradient_tracking"])
 def test_clipping_and_hooks_get_the_mean_gradient_where_ranks_step_with_it(here, algorithm, precision):
     n, own = here.size, -2.0 if here.rank else 40.0
     weight, seen, _ = fit_line(algorithm, precision, [own] * 3, accumulate_grad_batches=2)
-    gradient, clipped = ((42 - 2 * n) / n, 1) if algorithm in ("allreduce", "auto") else (own, (2 - n) / n)
+    gradient, clipped = ((42 - 2 * n) / n, 1) if algorithm in ("allreduce", "auto", "gossip") else (own, (2 - n) / n)
     assert seen == pytest.approx([gradient, gradient / 2])
     assert weight == pytest.approx(-2 * clipped, abs=1e-5)
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "precision"), [("allreduce", "32-true"), ("allreduce", "bf16-mixed"), ("auto", "32-true")]
+    ("algorithm", "precision"),
+    [("allreduce", "32-true"), ("allreduce", "bf16-mixed"), ("auto", "32-true"), ("gossip", "32-true")],
 )
 def test_manual_optimization_clips_the_mean_and_may_discard_gradients(here, algorithm, precision):
     assert fit_line(algorithm, precision, [-2.0 if here.rank else 40.0] * 2, manual=True)[0] == pytest.approx(-2)
 
 
-@pytest.mark.parametrize("algorithm", ["allreduce", "dpsgd"])
+@pytest.mark.parametrize("algorithm", ["allreduce", "auto", "dpsgd"])
 def test_one_rank_overflows_under_a_scaler(here, algorithm):
     weight, _, trainer = fit_line(algorithm, "16-mixed", [0.5 if here.rank else float("inf"), 0.5])
-    shared = algorithm == "allreduce"
+    shared = algorithm != "dpsgd"
     assert weight == pytest.approx(-0.5 if shared else 0.5 / here.size - 1)
     assert trainer.precision_plugin.scaler.get_scale() == (32 if shared or here.rank == 0 else 64)
 
@@ -181,7 +182,7 @@ def fit_slope(algorithm, callbacks, loader=None, checkpoint=None, **options):
     return model
 
 
-@pytest.mark.parametrize("algorithm", ["auto", "adpsgd", "local_sgd:period=3"])
+@pytest.mark.parametrize("algorithm", ["auto", "gossip", "adpsgd", "local_sgd:period=3"])
 def test_weights_that_a_callback_swaps_in_for_validation_do_not_replace_the_trained_ones(here, algorithm):
     from lightning.pytorch import Callback
 
@@ -219,7 +220,7 @@ def test_resuming_keeps_the_outer_momentum(here, folder):
     assert resumed.weight.item() == pytest.approx(fit_slope("diloco:period=4", []).weight.item())
 
 
-@pytest.mark.parametrize("algorithm", ["auto", "allreduce"])
+@pytest.mark.parametrize("algorithm", ["auto", "gossip", "allreduce"])
 def test_streams_may_have_different_lengths(here, algorithm):
     if algorithm == "allreduce":
         pytest.importorskip("horovod.torch", reason="Horovod is not installed")

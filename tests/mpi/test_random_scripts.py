@@ -51,7 +51,11 @@ def wrapper_of(seed):
     return ("inside", "outside", None)[seed % 3]
 
 
-@pytest.fixture(params=[(s, path, i) for s in SPECS for path in paths(s) for i in SEEDS], ids=str)
+# The default has the values of "allreduce". Three cases in a row let each sample meet it.
+DEFAULT_CASES = [("allreduce", "default", i) for i in range(3 * len(SEEDS))]
+
+
+@pytest.fixture(params=[(s, path, i) for s in SPECS for path in paths(s) for i in SEEDS] + DEFAULT_CASES, ids=str)
 def case(request, here, monkeypatch):
     """The spec of an algorithm, a seed, and a distributed script."""
     spec, path, _ = request.param
@@ -65,6 +69,9 @@ def case(request, here, monkeypatch):
     script = Script(seed, not method.capabilities.has_own_momentum, may_keep_weights)
     if "wrappers" in request.node.name and wrapper_of(seed) == "inside":
         script.optimizer = actions.Lookahead(script.optimizer)
+    if path == "default":
+        hvd.DistributedOptimizer(script.optimizer)
+        return spec, seed, script
     graph = "node_peers:ranks_per_node=2" if "node_peers" in path else "ring:weights=lazy"
     hvd.DistributedOptimizer(
         script.optimizer,

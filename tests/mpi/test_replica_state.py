@@ -67,22 +67,26 @@ def as_objects(model, optimizer):
 
 
 @pytest.mark.parametrize(
-    ("get", "shards", "kind", "is_wrapped"),
+    ("get", "shards", "kind", "options"),
     [
-        (by_names, 2, "adamw", True),
-        (by_names, 0, "momentum", False),
-        (by_positions, 0, "adamw", True),
-        (by_positions, 0, "momentum", False),
-        (as_objects, 2, "adamw", True),
+        (by_names, 2, "adamw", {}),
+        (by_names, 2, "adamw", {"algorithm": "gossip"}),
+        (by_names, 2, "adamw", {"compression": "int4"}),
+        (by_names, 0, "momentum", None),
+        (by_positions, 0, "adamw", {"algorithm": "gossip"}),
+        (by_positions, 0, "adamw", {"compression": "int4"}),
+        (by_positions, 0, "momentum", None),
+        (as_objects, 2, "adamw", {}),
+        (as_objects, 2, "adamw", {"algorithm": "gossip"}),
     ],
 )
 @pytest.mark.filterwarnings("ignore:The optimizer's state was saved for another shard")
-def test_an_optimizer_is_restored_after_its_state_was_broadcast(here, folder, get, shards, kind, is_wrapped):
+def test_an_optimizer_is_restored_after_its_state_was_broadcast(here, folder, get, shards, kind, options):
     def begin():
         model = sharded(mesh_of(shards)) if shards else network()
         optimizer = OPTIMIZERS[kind](model.parameters())
         hvd.broadcast_optimizer_state(optimizer)
-        return model, hvd.DistributedOptimizer(optimizer) if is_wrapped else optimizer
+        return model, optimizer if options is None else hvd.DistributedOptimizer(optimizer, **options)
 
     mesh_of(1)
     name = "exp_avg" if kind == "adamw" else "momentum_buffer"
@@ -99,7 +103,7 @@ def test_an_optimizer_is_restored_after_its_state_was_broadcast(here, folder, ge
         optimizer.load_state_dict(state["optimizer"])
     assert torch.equal(moments(model, optimizer, name), expected)
     train(here, model, optimizer, range(5, 7))
-    assert not is_wrapped or optimizer.gossip.step_count == 7
+    assert options is None or optimizer.gossip.step_count == 7
 
 
 @pytest.mark.parametrize("saver", [dcp.save, lambda *args, **options: dcp.async_save(*args, **options).result()])
@@ -133,6 +137,21 @@ def test_another_layout_starts_from_the_mean(here, folder, monkeypatch, before, 
     train(here, model, optimizer, range(6, 9))
     assert optimizer.gossip.step_count == 9
     assert (values(model) - expected[0]).abs().max() < 0.1
+
+
+@pytest.mark.ranks(2, 4, reason="this needs another layout")
+@pytest.mark.parametrize(("before", "after"), [(2, 0), (0, 2)])
+def test_4_bits_go_on_in_another_layout(here, folder, before, after):
+    model, optimizer = start(before, compression="int4")
+    train(here, model, optimizer, range(6))
+    save(model, optimizer, folder)
+    expected = [values(model), moments(model, optimizer)]
+    model, optimizer = start(after, seed=1, compression="int4")
+    load(model, optimizer, folder)
+    torch.testing.assert_close([values(model), moments(model, optimizer)], expected, rtol=0, atol=1e-14)
+    train(here, model, optimizer, range(6, 9))
+    assert optimizer.gossip.step_count == 9
+    assert hvd.consensus_distance(model) < 1e-12
 
 
 def test_each_rank_alone_loads_the_mean_of_a_released_checkpoint(here, tmp_path):
@@ -186,8 +205,9 @@ def test_a_parameter_may_have_a_state_in_one_replica_only_or_be_frozen(here, fol
 
 
 @pytest.mark.parametrize("after", [2, 0])
-def test_what_cannot_be_restored_is_named(here, folder, recwarn, after):
-    model, optimizer = start(2)
+@pytest.mark.parametrize("algorithm", ["auto", "gossip"])
+def test_what_cannot_be_restored_is_named(here, folder, recwarn, after, algorithm):
+    model, optimizer = start(2, algorithm=algorithm)
     model.register_buffer("old", torch.zeros(2))
     train(here, model, optimizer, range(1))
     save(model, optimizer, folder)
@@ -208,13 +228,14 @@ def test_what_cannot_be_restored_is_named(here, folder, recwarn, after):
 
 @pytest.mark.filterwarnings("ignore:The checkpoint lacks")
 @pytest.mark.parametrize("after", [2, 0])
-def test_a_partial_load_leaves_a_new_layer_as_it_is(here, folder, after):
+@pytest.mark.parametrize("algorithm", ["auto", "gossip"])
+def test_a_partial_load_leaves_a_new_layer_as_it_is(here, folder, after, algorithm):
     def begin(shards, layers):
         torch.manual_seed(layers)
         model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(layers)))
         if shards:
             fully_shard(model, mesh=mesh_of(shards)["shard"])
-        return model, hvd.DistributedOptimizer(OPTIMIZERS["adamw"](model.parameters()))
+        return model, hvd.DistributedOptimizer(OPTIMIZERS["adamw"](model.parameters()), algorithm=algorithm)
 
     def step(model, optimizer):
         model(torch.ones(1, 4)).sum().backward()

@@ -66,7 +66,9 @@ ROUTES = {
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize("stop", [3, 12, 15])
-@pytest.mark.parametrize("way", ["auto", "gradient_tracking", "diloco:period=5", "diloco:period=5,delay=3,xi=0.5"])
+@pytest.mark.parametrize(
+    "way", ["auto", "gossip", "gradient_tracking", "diloco:period=5", "diloco:period=5,delay=3,xi=0.5"]
+)
 def test_every_way_to_resume_continues_the_training(here, folder, route, stop, way):
     save, load = ROUTES[route]
     model, optimizer = start(way)
@@ -80,6 +82,24 @@ def test_every_way_to_resume_continues_the_training(here, folder, route, stop, w
     assert resumed.gossip.step_count == optimizer.gossip.step_count == stop + 11
     assert mean(twin) == pytest.approx(mean(model))
     assert type(resumed.param_groups[0]["lr"]) is float
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+@pytest.mark.parametrize("route", ROUTES)
+def test_every_way_to_resume_continues_in_4_bits(here, folder, route):
+    """Only the errors of rounding may be lost, which are a small part of one update."""
+    save, load = ROUTES[route]
+    model, optimizer = start("int4")
+    train(model, optimizer, 5)
+    optimizer.zero_grad()
+    saved = save(model, optimizer, folder)
+    train(model, optimizer, 5)
+    twin, resumed = start("int4")
+    load(twin, resumed, saved)
+    train(twin, resumed, 5)
+    assert resumed.gossip.step_count == 10
+    assert hvd.consensus_distance(twin) == 0
+    assert mean(twin) == pytest.approx(mean(model), abs=0 if route == "state dicts" else 1e-3)
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")

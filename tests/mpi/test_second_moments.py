@@ -90,7 +90,7 @@ def tasks(step):
     return inputs, torch.randint(3, (hvd.size(), 1), generator=generator)
 
 
-@pytest.mark.parametrize("algorithm", ["auto", "adaptive_groups:delay=true,tolerance=1"])
+@pytest.mark.parametrize("algorithm", ["gossip", "adaptive_groups:delay=true,tolerance=1"])
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, partial(torch.optim.SGD, momentum=0.9, weight_decay=0.1)])
 def test_heads_that_some_ranks_use_train_as_in_the_simulator(kind, algorithm):
     factory = partial(kind, lr=0.02)
@@ -107,10 +107,11 @@ def test_heads_that_some_ranks_use_train_as_in_the_simulator(kind, algorithm):
     torch.testing.assert_close(model.heads[3].state_dict(), Heads().heads[3].state_dict())
 
 
-def test_a_rank_that_has_joined_gives_a_sparse_embedding_a_sparse_gradient():
+@pytest.mark.parametrize("algorithm", ["auto", "gossip"])
+def test_a_rank_that_has_joined_gives_a_sparse_embedding_a_sparse_gradient(algorithm):
     torch.manual_seed(0)
     model = nn.Embedding(10, 2, sparse=True)
-    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9))
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9), algorithm=algorithm)
     for step in range(3 if hvd.rank() else 6):
         optimizer.zero_grad()
         model(torch.tensor([step, hvd.rank()])).sum().backward()
@@ -124,7 +125,7 @@ def test_a_rank_that_has_joined_gives_a_sparse_embedding_a_sparse_gradient():
 def test_dividing_the_gradients_before_clipping_equals_dividing_the_loss(has_scaler):
     def trained(divides_gradients):
         weight = nn.Parameter(torch.zeros(256))
-        optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=0.01))
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=0.01), algorithm="gossip")
         scaler = torch.amp.GradScaler("cpu", enabled=has_scaler)
         generator = torch.Generator().manual_seed(hvd.rank())
         for _ in range(25):
@@ -145,7 +146,9 @@ def test_dividing_the_gradients_before_clipping_equals_dividing_the_loss(has_sca
 
 def test_the_controller_knows_the_unscaled_loss_of_all_backward_passes():
     weight = nn.Parameter(torch.zeros(4))
-    optimizer = hvd.DistributedOptimizer(torch.optim.AdamW([weight], lr=0.0), backward_passes_per_step=2)
+    optimizer = hvd.DistributedOptimizer(
+        torch.optim.AdamW([weight], lr=0.0), backward_passes_per_step=2, algorithm="gossip"
+    )
     scaler = torch.amp.GradScaler("cpu")
     for _ in range(6):
         optimizer.zero_grad()

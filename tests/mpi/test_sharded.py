@@ -102,8 +102,8 @@ def simulated_values(sim, replica):
 
 
 METHODS = [
-    ("adamw", {}),
-    ("momentum", {}),
+    ("adamw", {"algorithm": "gossip"}),
+    ("momentum", {"algorithm": "gossip"}),
     ("adamw", {"algorithm": "dpsgd:gain=true", "graph": "ring:weights=lazy"}),
     ("adamw", {"algorithm": "allreduce"}),
     ("momentum", {"algorithm": "dpsgd:order=awc", "graph": "one_peer_exponential"}),
@@ -140,6 +140,16 @@ def test_a_sharded_replica_equals_a_simulated_one(here, mesh, kind, options):
         assert optimizer.gossip.feedback.group_size == sim.feedback.group_size
 
 
+@pytest.mark.parametrize(("compression", "tolerance"), [("auto", 1e-9), ("int4", 0.05)])
+def test_sharded_replicas_of_the_default_are_equal_and_follow_allreduce(here, mesh, compression, tolerance):
+    model, optimizer = distributed(mesh, compression=compression)
+    train(here, model, optimizer, range(14))
+    first, *others = replicas(here, mesh, model)
+    assert all(torch.equal(first, other) for other in others)
+    expected = simulated_values(simulated(here, mesh, "momentum", 14, algorithm="allreduce"), 0)
+    torch.testing.assert_close(first, expected, rtol=0, atol=tolerance)
+
+
 @pytest.mark.usefixtures("replicated")
 def test_sharded_replicas_delay_few_bit_averages_and_resume_exactly(here, mesh, monkeypatch):
     monkeypatch.setattr(Controller, "_max_run", property(lambda self: UNLIMITED_RUN * bool(self.state.round)))
@@ -162,7 +172,7 @@ def test_sharded_replicas_share_their_second_moments(here, mesh):
     def second_moments(model, optimizer):
         return torch.cat([whole(optimizer.state[p]["exp_avg_sq"]).flatten() for p in model.parameters()])
 
-    model, optimizer = distributed(mesh, "adamw")
+    model, optimizer = distributed(mesh, "adamw", algorithm="gossip")
     train(here, model, optimizer, range(6))
     first, *others = here.allgather(second_moments(model, optimizer))
     for other in others:
@@ -223,7 +233,7 @@ def test_clipping_is_measured_on_the_whole_replica(here, mesh, replicated):
     for is_sharded in (True, False):
         model = fully_shard(network(), mesh=mesh["shard"]) if is_sharded else network()
         options = {} if is_sharded else {"process_set": firsts}
-        optimizer = hvd.DistributedOptimizer(OPTIMIZERS["sgd"](model.parameters()), **options)
+        optimizer = hvd.DistributedOptimizer(OPTIMIZERS["sgd"](model.parameters()), algorithm="gossip", **options)
         for step in range(12):
             own = here.rank if is_sharded else slice(here.rank, here.rank + 2)
             x, y = (tensor[own] for tensor in batches(step, here.size))
@@ -236,10 +246,11 @@ def test_clipping_is_measured_on_the_whole_replica(here, mesh, replicated):
     assert gains[0] == pytest.approx(here.bcast(gains[1]), rel=1e-5)
 
 
-def test_layers_may_be_frozen_and_added_and_ranks_may_join(here, mesh):
+@pytest.mark.parametrize("options", [{"graph": "complete"}, {}, {"compression": "int4"}], ids=str)
+def test_layers_may_be_frozen_and_added_and_ranks_may_join(here, mesh, options):
     model = sharded(mesh)
     model[2].requires_grad_(False)
-    optimizer = hvd.DistributedOptimizer(OPTIMIZERS["adamw"]([*model[2:].parameters()]), graph="complete")
+    optimizer = hvd.DistributedOptimizer(OPTIMIZERS["adamw"]([*model[2:].parameters()]), **options)
     frozen = whole(model[2].weight).clone()
     train(here, model, optimizer, range(2))
     assert torch.equal(whole(model[2].weight), frozen)
@@ -325,7 +336,7 @@ def test_a_state_above_2_gib_is_broadcast(here, initialized):
     assert optimizer.param_groups[0]["large"][2**31 + 7] == 7
 
 
-RESUMED = [METHODS[0], METHODS[3], METHODS[7], METHODS[14]]
+RESUMED = [("adamw", {}), ("adamw", {"compression": "int4"}), METHODS[0], METHODS[3], METHODS[7], METHODS[14]]
 
 
 @pytest.mark.parametrize(("kind", "options"), RESUMED, ids=str)
@@ -368,9 +379,10 @@ class Custom(torch.optim.SGD):
         return super().step(closure)
 
 
-def test_the_default_averages_the_gradients_of_a_custom_optimizer(here, mesh):
+@pytest.mark.parametrize("algorithm", ["auto", "gossip"])
+def test_the_gradients_of_a_custom_optimizer_are_averaged(here, mesh, algorithm):
     model = sharded(mesh, seed=mesh["replicate"].get_local_rank())
-    optimizer = hvd.DistributedOptimizer(Custom(model.parameters(), lr=0.05, momentum=0.9))
+    optimizer = hvd.DistributedOptimizer(Custom(model.parameters(), lr=0.05, momentum=0.9), algorithm=algorithm)
     train(here, model, optimizer, range(1))
     with pytest.raises(ValueError, match=r"only the optimizers of torch\.optim"):
         optimizer.set_graph("ring")

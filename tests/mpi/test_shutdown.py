@@ -21,12 +21,14 @@ def train(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
 @pytest.mark.parametrize(
     "options",
     [
+        {},
+        {"compression": "int4"},
         {"graph": "ring"},
         {"graph": "ring", "overlap": True},
         {"graph": "ring", "algorithm": "adpsgd"},
         {"algorithm": "allreduce", "allreduce_backend": "mpi"},
     ],
-    ids=["gossip", "overlap", "asynchronous", "allreduce"],
+    ids=["default", "int4", "gossip", "overlap", "asynchronous", "allreduce"],
 )
 def test_an_optimizer_has_to_be_wrapped_again(here, options):
     model = torch.nn.Linear(3, 2)

@@ -23,7 +23,7 @@ def attempt(model, optimizer, skips):
         optimizer.step()
 
 
-@pytest.mark.parametrize("way", ["auto", FEW_BITS, "dpsgd", "local_sgd:period=4"])
+@pytest.mark.parametrize("way", ["gossip", FEW_BITS, "dpsgd", "local_sgd:period=4"])
 @pytest.mark.parametrize("skipped", [{0: [0]}, {1: [5]}, {0: [1, 2], 1: [3], 2: [4], 3: [4, 5]}], ids=str)
 def test_ranks_take_the_steps_that_they_have_skipped_before_they_meet(here, recwarn, way, skipped):
     model = line()
@@ -39,9 +39,20 @@ def test_ranks_take_the_steps_that_they_have_skipped_before_they_meet(here, recw
     assert any("has skipped" in str(warning.message) for warning in recwarn) == (counts[here.rank] < max(counts))
 
 
+@pytest.mark.parametrize("way", ["auto", "int4"])
+def test_a_rank_that_skips_its_last_step_ends_with_the_model_of_the_others(here, recwarn, way):
+    model = line()
+    optimizer = distribute(torch.optim.SGD(model.parameters(), 1.0), way)
+    for batch in range(6):
+        attempt(model, optimizer, skips=(here.rank, batch) == (1, 5))
+    assert hvd.consensus_distance(model) == 0
+    assert optimizer.gossip.step_count == 6
+    assert any("has skipped" in str(warning.message) for warning in recwarn) == (here.rank == 1)
+
+
 def test_a_rank_that_tries_another_batch_instead_takes_no_extra_step(here):
     model = line()
-    optimizer = distribute(torch.optim.SGD(model.parameters(), 1.0), "auto")
+    optimizer = distribute(torch.optim.SGD(model.parameters(), 1.0), "gossip")
     for step in range(6):
         if here.rank == step % 2:
             attempt(model, optimizer, skips=True)
@@ -65,9 +76,11 @@ def test_statistics_that_a_bad_batch_has_corrupted_are_left_out_of_the_average(h
 @pytest.mark.filterwarnings("ignore:rank . has skipped")
 @pytest.mark.ranks(4, reason="this needs two replicas of two shards")
 @pytest.mark.parametrize(("bad_step", "synchronizes"), [(2, True), (5, False)])
-def test_an_fsdp_loop_survives_a_nan_and_saves_its_checkpoint(here, folder, bad_step, synchronizes):
+@pytest.mark.parametrize(("algorithm", "steps"), [("auto", 5), ("gossip", 6)])
+def test_an_fsdp_loop_survives_a_nan_and_saves_its_checkpoint(here, folder, bad_step, synchronizes, algorithm, steps):
+    """The mean gradient contains the NaN, so that all ranks skip its step."""
     model = fully_shard(network(), mesh=hvd.init_device_mesh(2, "cpu")["shard"])
-    optimizer = hvd.DistributedOptimizer(OPTIMIZERS["adamw"](model.parameters()))
+    optimizer = hvd.DistributedOptimizer(OPTIMIZERS["adamw"](model.parameters()), algorithm=algorithm)
     state = hvd.ReplicaState(model, optimizer)
     for step in range(6):
         x, y = (part[here.rank] for part in batches(step, here.size))
@@ -81,5 +94,5 @@ def test_an_fsdp_loop_survives_a_nan_and_saves_its_checkpoint(here, folder, bad_
             optimizer.step()
     # Scripts create this object at their start, or for each checkpoint.
     dcp.save({"state": state if synchronizes else hvd.ReplicaState(model, optimizer)}, checkpoint_id=folder)
-    assert optimizer.gossip.step_count == 6
+    assert optimizer.gossip.step_count == steps
     assert values(model).isfinite().all()

@@ -62,7 +62,7 @@ def test_a_buffer_whose_shape_differs_is_named_with_a_remedy(here):
 # Uneven data, compilation and sharding
 
 
-@pytest.mark.parametrize("way", ["auto", "overlap", "gradient_tracking", PLAIN_DILOCO])
+@pytest.mark.parametrize("way", ["auto", "gossip", "overlap", "gradient_tracking", PLAIN_DILOCO])
 def test_join_leaves_gradients_of_an_incomplete_step_as_they_are(here, way):
     model = line()
     optimizer = distribute(torch.optim.SGD(model.parameters(), 1.0), way, model, backward_passes_per_step=2)
@@ -76,7 +76,7 @@ def test_join_leaves_gradients_of_an_incomplete_step_as_they_are(here, way):
     assert mean(model) == pytest.approx(-(4 + 8 * (here.size - 1)) / here.size)
 
 
-@pytest.mark.parametrize("way", ["dpsgd", PLAIN_DILOCO])
+@pytest.mark.parametrize("way", ["auto", "dpsgd", PLAIN_DILOCO])
 def test_a_rank_that_has_joined_takes_the_steps_of_two_optimizers_in_their_order(here, way, monkeypatch):
     """The others notice late that it has joined, and the second optimizer takes a step first."""
     monkeypatch.setattr("hvd_gossip.comm.collectives.step_requests.LOOK_SECONDS", 1000)
@@ -113,6 +113,15 @@ def test_a_full_graph_trains_with_overlap_or_says_that_it_waits(here, form, recw
     assert optimizer.gossip.pending.count == (form == "module")
     assert model.weight.tolist() == [[-6.0] * 4]
     assert any("fullgraph" in str(warning.message) for warning in recwarn) == (form == "function" and here.rank == 0)
+
+
+@pytest.mark.ranks(2, reason="two ranks show it, and compiling takes long")
+def test_a_full_graph_trains_with_the_default(here):
+    torch._dynamo.reset()
+    model = line()
+    optimizer = distribute(torch.optim.SGD(model.parameters(), 1.0), "auto")
+    train(torch.compile(model, backend="aot_eager", fullgraph=True), optimizer, 4)
+    assert model.weight.tolist() == [[-6.0] * 4]
 
 
 def test_sharded_optimizers_cannot_gossip(here):

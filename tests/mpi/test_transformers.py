@@ -18,7 +18,7 @@ def test_the_example_of_the_manual_trains_one_model(here, folder, monkeypatch):
     variables = run_example("transformers.rst")
     model, optimizer = variables["model"], variables["optimizer"]
     assert optimizer.gossip.step_count == 30
-    assert not optimizer.gossip.is_fallback
+    assert optimizer.gossip.requested_algorithm.name == "mean_gradients"
     assert hvd.consensus_distance(model) == 0
     assert variables["metrics"]["eval_loss"] < 0.6
     if here.rank == 0:
@@ -72,13 +72,20 @@ def by_accelerate(model, optimizer, tokens, path):
 
 
 def distributed(model, algorithm):
-    # The default has no rule for MasterSGD, and averages its gradients.
-    plain = (MasterSGD if algorithm == "auto" else torch.optim.SGD)(model.parameters(), lr=0.5)
+    # Gossip has no rule for MasterSGD, and averages its gradients.
+    plain = (MasterSGD if algorithm == "gossip" else torch.optim.SGD)(model.parameters(), lr=0.5)
     return hvd.DistributedOptimizer(plain, backward_passes_per_step=2, algorithm=algorithm, allreduce_backend="mpi")
 
 
 @pytest.mark.parametrize(
-    ("train", "algorithm"), [(by_trainer, "allreduce"), (by_accelerate, "allreduce"), (by_accelerate, "auto")]
+    ("train", "algorithm"),
+    [
+        (by_trainer, "allreduce"),
+        (by_accelerate, "allreduce"),
+        (by_trainer, "auto"),
+        (by_accelerate, "auto"),
+        (by_accelerate, "gossip"),
+    ],
 )
 def test_allreduce_clips_the_mean_gradient(here, folder, train, algorithm):
     model, plain = tiny_gpt2(), tiny_gpt2()

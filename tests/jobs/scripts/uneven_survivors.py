@@ -40,9 +40,10 @@ def train(options: dict, last_step: int | None) -> dict:
             if batch % 4 == 1:
                 active.append(int(hvd.allreduce(torch.ones(1), op=hvd.Sum)))
         last.append(hvd.join())
+    replica = torch.nn.utils.parameters_to_vector(model.parameters()).tolist()
     with hvd.averaged(model):
         mean = model(torch.eye(3)).flatten().tolist()
-    return {"steps": optimizer.gossip.step_count, "last": last, "mean": mean, "active": active}
+    return {"steps": optimizer.gossip.step_count, "last": last, "replica": replica, "mean": mean, "active": active}
 
 
 cases, deaths = map(json.loads, sys.argv[1:])

@@ -1,4 +1,4 @@
-"""Ranks die one after the other, each at another point where the default algorithm communicates.
+"""Ranks die one after the other, each at another point where gossip communicates.
 
 Arguments: a folder, the points with commas, and the options of the optimizer as JSON. Each rank writes where it has
 died, and a digest of its feedback loop for every step that it has begun together with the others.
@@ -127,6 +127,7 @@ number, states, first_step = hvd.rank(), {}, 10**9
 torch.manual_seed(0)
 model = torch.nn.Linear(options.pop("width", 3), 4)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+options.setdefault("algorithm", "gossip")
 hvd.DistributedOptimizer(optimizer, overlap=model if options.pop("overlap", False) else None, **options)
 if number < len(points):
     die_at(points[number])

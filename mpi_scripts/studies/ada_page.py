@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from designs import ADA_NEIGHBORS, DEFAULT, LONGER, ada_searches, as_default, for_longer
+from designs import ADA_NEIGHBORS, GOSSIP, LONGER, ada_searches, as_gossip, for_longer
 from layout import Cells, Table, accuracies, difference_text, log_ticks, paired
 from results import Results, number
 
@@ -19,7 +19,7 @@ def read(folder: Path) -> Cells:
     """Return the runs at tuned rates; those with more epochs come last."""
     results = Results("fashion", folder)
     best = {(name, n): found.result for n in SCALES for name, found in ada_searches(results, n).items()}
-    best |= {(DEFAULT, n): as_default(best["allreduce", n]) for n in SCALES}
+    best |= {(GOSSIP, n): as_gossip(best["allreduce", n]) for n in SCALES}
     best |= {(f"{name}, longer", n): for_longer(best[name, n]) for name in LONGER for n in SCALES}
     return {key: run.rows(results) for key, run in best.items()}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -40,10 +40,14 @@ GRAPHS = {
     "node peers": "--graph node_peers:ranks_per_node=4",
 }
 """The last two are what `dpsgd` takes on several nodes, with one rank on each and with four."""
-DEFAULT, ADAPTIVE = "default", "--algorithm adaptive_groups"
-"""The name and the options of the default, which is never tuned: it takes the best rate of allreduce."""
+GOSSIP = "gossip"
+ADAPTIVE = "--algorithm adaptive_groups"
+"""The options of gossip, which is never tuned: it takes the best rate of allreduce."""
+STORED_GOSSIP = "default"
+"""The name of gossip in stored rows, and in the run folders that are part of their keys."""
 FEW_BITS = "--algorithm adaptive_groups:bits=auto,delay=true"
-"""What the default does between nodes."""
+"""What gossip does between nodes."""
+FOUR_BIT_SEEDS = SEEDS[:3]
 FEW_BITS_TASKS = [f"Fashion-MNIST, {n}" for n in (24, 96, 336, 1008)]
 LEARNERS = {
     "allreduce": "--algorithm allreduce",
@@ -108,15 +112,15 @@ class Run:
         """The line that repeats it; other numbers of threads round differently."""
         return f"OMP_NUM_THREADS=1 hvd-gossip {shlex.join(self.arguments)}"
 
-    def seeds(self) -> list[Run]:
+    def seeds(self, seeds: Sequence[int] = SEEDS) -> list[Run]:
         """Return this run with each of the seeds that results come from."""
-        return [replace(self, seed=seed) for seed in SEEDS]
+        return [replace(self, seed=seed) for seed in seeds]
 
-    def rows(self, results: Results) -> list[Row]:
+    def rows(self, results: Results, seeds: Sequence[int] = SEEDS) -> list[Row]:
         """Return the results of all seeds."""
-        if any(run.command not in results.rows for run in self.seeds()):
+        if any(run.command not in results.rows for run in self.seeds(seeds)):
             raise missing(self)
-        return [results.rows[run.command] for run in self.seeds()]
+        return [results.rows[run.command] for run in self.seeds(seeds)]
 
 
 def missing(run: Run) -> SystemExit:
@@ -180,18 +184,23 @@ def at_rate_of(run: Run, name: str) -> Run:
     return replace(run, name=name, options=f"{FASHION} {GRAPHS[name]}")
 
 
-def as_default(allreduce: Run) -> Run:
-    """Return the default's run with the task, the scale and the rate of a run of allreduce."""
+def as_gossip(allreduce: Run) -> Run:
+    """Return gossip's run with the task, the scale and the rate of a run of allreduce."""
     options = allreduce.options.replace(GRAPHS["allreduce"], ADAPTIVE)
     # Nodes would make larger groups; the accuracy of allreduce does not depend on them.
     options = options.replace(" --clock.ranks_per_node 4", "")
-    return replace(allreduce, name=allreduce.name.replace("allreduce", DEFAULT), options=options)
+    return replace(allreduce, name=allreduce.name.replace("allreduce", STORED_GOSSIP), options=options)
 
 
 def with_few_bits(allreduce: Run) -> Run:
-    """Return the default's run as between nodes, with the task, the scale and the rate of a run of allreduce."""
-    run = as_default(allreduce)
+    """Return gossip's run as between nodes, with the task, the scale and the rate of a run of allreduce."""
+    run = as_gossip(allreduce)
     return replace(run, name=f"{run.name}, few bits", options=run.options.replace(ADAPTIVE, FEW_BITS))
+
+
+def with_four_bits(allreduce: Run) -> Run:
+    """Return the run of the 4-bit mean with the task, the scale and the rate of a run of allreduce."""
+    return replace(allreduce, name=f"{allreduce.name}, 4 bits", options=f"{allreduce.options} --compression int4")
 
 
 def short_trial(name: str) -> list[Run]:
@@ -211,7 +220,7 @@ def scale(results: Results) -> Iterator[Run]:
             if common := searches["allreduce"].best:
                 yield from at_rate_of(common, name).seeds()
         if common := searches["allreduce"].best:
-            yield from as_default(common).seeds()
+            yield from as_gossip(common).seeds()
 
 
 def of_equal_bytes(n: int) -> dict[str, str]:
@@ -267,7 +276,7 @@ def ada(results: Results) -> Iterator[Run]:
         for name, found in ada_searches(results, n).items():
             yield from found.runs()
             if found.best and name == "allreduce":
-                yield from as_default(found.best).seeds()
+                yield from as_gossip(found.best).seeds()
             if found.best and name in LONGER:
                 yield from for_longer(found.best).seeds()
 
@@ -293,7 +302,7 @@ def gap(results: Results) -> Iterator[Run]:
 
 
 def baselines(results: Results) -> dict[str, Search]:
-    """Return by their titles the searches of allreduce that the default is compared with, on the task of a file."""
+    """Return by their titles the searches of allreduce that other methods are compared with, on the task of a file."""
     allreduce = GRAPHS["allreduce"]
     if results.path.stem == "acoustic":
         return {"speech": speech_search(results, "allreduce", 64)}
@@ -313,13 +322,14 @@ def baselines(results: Results) -> dict[str, Search]:
 
 
 def default(results: Results) -> Iterator[Run]:
-    """Yield allreduce at its best rate, and the default at the same one."""
+    """Yield allreduce at its best rate, and gossip and the 4-bit mean at the same one."""
     for title, found in baselines(results).items():
         yield from found.runs()
         if found.best:
-            yield from as_default(found.best).seeds()
+            yield from as_gossip(found.best).seeds()
         if found.best and title in FEW_BITS_TASKS:
             yield from with_few_bits(found.best).seeds()
+            yield from with_four_bits(found.best).seeds(FOUR_BIT_SEEDS)
 
 
 STUDIES = {

@@ -1,4 +1,4 @@
-"""Tables of the study of kinds of model, for the page on the default algorithm."""
+"""Tables of the study of kinds of model, for the page that compares the 4-bit mean and gossip with allreduce."""
 
 from __future__ import annotations
 
@@ -7,56 +7,80 @@ from functools import partial
 from pathlib import Path
 
 import numpy as np
-from kinds_runs import DEFAULT, FEW_BITS, FILE, SEEDS, Run, first_run, search, stored_row
+from kinds_runs import (
+    FEW_BITS,
+    FILE,
+    FOUR_BITS,
+    GOSSIP,
+    MORE_SEEDS,
+    SEEDS,
+    Run,
+    at_higher_rate,
+    column,
+    excess_losses,
+    first_run,
+    needs_more_seeds,
+    search,
+    stored_row,
+)
 from layout import Table, signed
-from model_kinds import HELD_OUT, KINDS, TUNING
-from results import Results, number
+from model_kinds import HELD_OUT, KINDS, OTHER_OPTIMIZERS, TUNING
+from results import Results
 
 HEADER = [
     "model",
     "optimizer",
     "replicas",
-    "learning rate",
     "allreduce",
-    "default (%)",
+    "4-bit mean (%)",
+    "bytes",
+    "gossip (%)",
     "bytes",
     "few bits (%)",
     "bytes",
 ]
+GOSSIP_COLUMNS = 4
 CONSTANT_RATE_KINDS = ("words", "recommender", "classes", "cnn", "autoencoder")
 CONSTANT_RATE_REPLICAS = 16
 
 
-def column(results: Results, run: Run, name: str) -> np.ndarray:
-    """Return a number for each seed of a run. The loss of a run that has diverged is infinite."""
-    return np.array([number(stored_row(results, replace(run, seed=seed)), name, np.inf) for seed in SEEDS])
-
-
-def excess_text(losses: np.ndarray, baseline: np.ndarray) -> str:
-    """Return the mean and the range of paired differences in percent."""
-    excess = 100 * (losses / baseline - 1)
+def range_text(excess: np.ndarray) -> str:
+    """Return the mean and the range of paired differences."""
     mean, low, high = (signed(value, "+.1f") for value in (excess.mean(), excess.min(), excess.max()))
     return f"{mean} ({low} to {high})"
 
 
+def error_text(excess: np.ndarray) -> str:
+    """Return the mean of paired differences with its standard error."""
+    error = excess.std(ddof=1) / np.sqrt(len(excess))
+    return f"{signed(excess.mean(), '+.1f')} ± {error:.1f}"
+
+
 def comparison(results: Results, baseline: Run, algorithm: str) -> list[str]:
-    """Return the mean and the range of an algorithm's paired differences in percent, and its part of the bytes."""
+    """Return an algorithm's paired differences in percent, and its part of the bytes, if all seeds are stored."""
     run = replace(baseline, algorithm=algorithm)
-    if not is_measured(results, run):
+    if any(replace(run, seed=seed).command not in results.rows for seed in SEEDS):
         return ["–", "–"]
+    excess = excess_losses(results, run, baseline)
     traffic = column(results, run, "bytes").sum() / column(results, baseline, "bytes").sum()
-    return [excess_text(column(results, run, "loss"), column(results, baseline, "loss")), f"{traffic:.2f}"]
+    if algorithm == FOUR_BITS:
+        return [range_text(excess), f"{traffic:.3f}"]
+    # Further ranges would make the table wider than the page.
+    return [signed(excess.mean(), "+.1f"), f"{traffic:.2f}"]
 
 
-def table_row(results: Results, first: Run) -> list[str]:
-    """Return allreduce's mean test loss, and how the default compares with exact and with few-bit averages."""
-    baseline = search(first, partial(stored_row, results))
-    kind = KINDS[first.kind]
-    settings = [kind.title, kind.optimizer, str(first.replicas), f"{baseline.rate:g}"]
-    loss = f"{column(results, baseline, 'loss').mean():#.3g}"
-    excess, traffic = comparison(results, baseline, FEW_BITS)
-    # A second range would make the table wider than the page.
-    return [*settings, loss, *comparison(results, baseline, DEFAULT), excess.split()[0], traffic]
+def description(run: Run) -> list[str]:
+    """Return the model, the optimizer and the number of replicas."""
+    kind = KINDS[run.kind]
+    return [kind.title, kind.optimizer, str(run.replicas)]
+
+
+def table_row(results: Results, baseline: Run) -> list[str]:
+    """Return allreduce's mean test loss, and how the 4-bit mean and both forms of gossip compare."""
+    row = [*description(baseline), f"{column(results, baseline, 'loss').mean():#.3g}"]
+    for algorithm in (FOUR_BITS, GOSSIP, FEW_BITS):
+        row += comparison(results, baseline, algorithm)
+    return row
 
 
 def is_measured(results: Results, run: Run) -> bool:
@@ -65,11 +89,32 @@ def is_measured(results: Results, run: Run) -> bool:
     return any((row["kind"], row["n"], row["steps"], row["algorithm"]) == wanted for row in results.rows.values())
 
 
+def baselines(results: Results, *algorithms: str) -> list[Run]:
+    """Return allreduce at its best learning rate, for each setting in which one of the algorithms is measured."""
+    found = []
+    for name, kind in KINDS.items():
+        for replicas in kind.replicas:
+            first = first_run(name, replicas)
+            if any(is_measured(results, replace(first, algorithm=algorithm)) for algorithm in algorithms):
+                found.append(search(first, partial(stored_row, results)))
+    return found
+
+
 def half_table(results: Results, half: str) -> Table:
-    """Return the table of one half, without the settings for which the default has not been measured."""
-    runs = [first_run(name, n) for name, kind in KINDS.items() if kind.half == half for n in kind.replicas]
-    measured = [run for run in runs if is_measured(results, replace(run, algorithm=DEFAULT))]
-    return [HEADER, *(table_row(results, run) for run in measured)]
+    """Return the table of one half, without the settings that have not been measured."""
+    measured = baselines(results, FOUR_BITS, GOSSIP, FEW_BITS)
+    return [HEADER, *(table_row(results, run) for run in measured if KINDS[run.kind].half == half)]
+
+
+def more_seeds_table(results: Results) -> Table:
+    """Return the 4-bit mean beside allreduce at a higher learning rate, where three seeds were not enough."""
+    table = [["model", "optimizer", "replicas", "4-bit mean (%)", "higher learning rate (%)"]]
+    for baseline in baselines(results, FOUR_BITS):
+        if needs_more_seeds(results, baseline):
+            runs = (replace(baseline, algorithm=FOUR_BITS), at_higher_rate(baseline))
+            cells = [error_text(excess_losses(results, run, baseline, MORE_SEEDS)) for run in runs]
+            table.append([*description(baseline), *cells])
+    return table
 
 
 def constant_rate_table(results: Results) -> Table:
@@ -82,7 +127,8 @@ def constant_rate_table(results: Results) -> Table:
         baseline = search(first, partial(stored_row, results))
         losses = column(results, baseline, "loss")
         run = replace(baseline, algorithm=FEW_BITS)
-        cells = [excess_text(column(results, run, loss), losses) for loss in ("loss", "first_replica_loss")]
+        ratios = [column(results, run, loss) / losses for loss in ("loss", "first_replica_loss")]
+        cells = [range_text(100 * (ratio - 1)) for ratio in ratios]
         table.append([KINDS[name].title, f"{baseline.rate:g}", f"{losses.mean():#.3g}", *cells])
     return table
 
@@ -93,5 +139,7 @@ def tables(folder: Path) -> dict[str, Table]:
     return {
         "tuning kinds": half_table(results, TUNING),
         "held-out kinds": half_table(results, HELD_OUT),
+        "other optimizers": [row[:-GOSSIP_COLUMNS] for row in half_table(results, OTHER_OPTIMIZERS)],
+        "more seeds": more_seeds_table(results),
         "constant rate": constant_rate_table(results),
     }

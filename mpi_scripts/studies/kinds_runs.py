@@ -5,27 +5,36 @@ from __future__ import annotations
 import math
 import shlex
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any
 
+import numpy as np
 import torch
 from kinds_data import Data, seeded
 from model_kinds import KINDS, OPTIMIZERS, Kind
 from results import TUNING_SEED, Results, Row, number
 from torch import nn
 
-from hvd_gossip.mixing.base import Buffers
+from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim import Simulator
 
 FILE = "kinds"
 ALLREDUCE = "allreduce"
-DEFAULT = "auto"
+FOUR_BITS = "int4"
+"""Stands for allreduce with this compression: the 4-bit mean, which scripts take between nodes by default."""
+GOSSIP = "auto"
+"""The simulator's default."""
 FEW_BITS = "adaptive_groups:bits=auto,delay=true"
-"""What the default does between nodes."""
+"""What gossip does between nodes."""
 SEEDS = (1, 2, 3)
+MORE_SEEDS = tuple(range(1, 13))
+TOLERANCE = 1.0
+"""In percent. If the 4-bit mean is further from allreduce on average over `SEEDS`, it runs with `MORE_SEEDS`."""
+HIGHER_RATE = 1.01
+"""Allreduce also runs with `MORE_SEEDS` at this multiple of its learning rate, to show what any small change does."""
 WARMUP_PART = 0.1
 TEST_BATCH_SIZE = 250
 
@@ -53,7 +62,21 @@ class Run:
         )
 
 
-class ClippingSimulator(Simulator):
+class SharingSimulator(Simulator):
+    """A simulator that updates equal replicas once and copies the result, which saves most of the time of Muon."""
+
+    def finish_step(self, update: Callable[[], None], mixer: Mixer | None = None) -> None:
+        is_repeated = self.algorithm.centralized and not self.optimizers.stacked
+        super().finish_step(self.update_first if is_repeated else update, mixer)
+
+    def update_first(self) -> None:
+        """Update the first replica, and give its parameters to the others."""
+        self.optimizers.update_block(0)
+        for buffer in self.buffers:
+            buffer[1:] = buffer[0]
+
+
+class ClippingSimulator(SharingSimulator):
     """A simulator that clips gradients as a script does: the mean gradient with allreduce, else each replica's own."""
 
     def __init__(self, *arguments: Any, max_norm: float, **options: Any) -> None:
@@ -97,16 +120,19 @@ def schedule(steps: int, step: int, is_constant: bool = False) -> float:
 def build_simulator(run: Run, model: nn.Module, replicas: int) -> Simulator:
     """Return the simulator for a run."""
     kind = KINDS[run.kind]
-    build = Simulator if kind.max_norm is None else partial(ClippingSimulator, max_norm=kind.max_norm)
+    build = SharingSimulator if kind.max_norm is None else partial(ClippingSimulator, max_norm=kind.max_norm)
+    method = {"algorithm": run.algorithm}
+    if run.algorithm == FOUR_BITS:
+        method = {"algorithm": ALLREDUCE, "compression": FOUR_BITS}
     return build(
         model,
         replicas,
         partial(OPTIMIZERS[kind.optimizer], lr=run.rate),
         kind.loss,
-        algorithm=run.algorithm,
         chunk=kind.chunk,
         uneven=kind.has_unused_parameters,
         seed=run.seed,
+        **method,
     )
 
 
@@ -205,3 +231,26 @@ def stored_row(results: Results, run: Run) -> Row:
     if run.command not in results.rows:
         raise SystemExit(f"{results.path} lacks runs of {run.kind}. Run kinds_study.py --save.")
     return results.rows[run.command]
+
+
+def column(results: Results, run: Run, name: str, seeds: Sequence[int] = SEEDS) -> np.ndarray:
+    """Return a number for each seed of a run. The loss of a run that has diverged is infinite."""
+    return np.array([number(stored_row(results, replace(run, seed=seed)), name, np.inf) for seed in seeds])
+
+
+def excess_losses(results: Results, run: Run, baseline: Run, seeds: Sequence[int] = SEEDS) -> np.ndarray:
+    """Return for each seed by how many percent the loss of a run is above that of its baseline."""
+    return 100 * (column(results, run, "loss", seeds) / column(results, baseline, "loss", seeds) - 1)
+
+
+def needs_more_seeds(results: Results, baseline: Run) -> bool:
+    """Return whether the stored runs of the 4-bit mean differ from allreduce by more than the tolerance."""
+    if KINDS[baseline.kind].is_pretrained:
+        return False
+    excess = excess_losses(results, replace(baseline, algorithm=FOUR_BITS), baseline)
+    return bool(abs(excess.mean()) > TOLERANCE)
+
+
+def at_higher_rate(run: Run) -> Run:
+    """Return a run with a slightly higher learning rate."""
+    return replace(run, rate=HIGHER_RATE * run.rate)

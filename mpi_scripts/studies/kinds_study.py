@@ -2,6 +2,9 @@
 
 The runs of allreduce, including the search for its learning rate, are read from kinds.csv, and missing ones are added
 to it. All other algorithms run anew each time. `--algorithms` without a value only completes the runs of allreduce.
+
+With `--save`, a setting in which the 4-bit mean is more than 1 % from allreduce over three seeds gets twelve seeds, and
+so does allreduce with a learning rate that is 1 % higher.
 """
 
 from __future__ import annotations
@@ -15,13 +18,24 @@ from pathlib import Path
 
 import kinds_page
 import torch
-from kinds_runs import ALLREDUCE, DEFAULT, FILE, SEEDS, Run, first_run, search, train
+from kinds_runs import (
+    ALLREDUCE,
+    FILE,
+    FOUR_BITS,
+    MORE_SEEDS,
+    SEEDS,
+    Run,
+    at_higher_rate,
+    first_run,
+    needs_more_seeds,
+    search,
+    train,
+)
 from layout import as_rst
-from model_kinds import HELD_OUT, KINDS, TUNING
+from model_kinds import HELD_OUT, KINDS, OTHER_OPTIMIZERS, TUNING
 from results import PAGES, Results, Row, cell, number
 
-HALVES = {"tuning": TUNING, "held_out": HELD_OUT}
-PRETRAINED = ("minilm", "resnet")
+GROUPS = {"tuning": TUNING, "held_out": HELD_OUT, "other_optimizers": OTHER_OPTIMIZERS}
 
 
 def baseline_row(results: Results, run: Run) -> Row:
@@ -38,8 +52,10 @@ def describe(run: Run) -> str:
     return f"{run.kind:<12} n={run.replicas:<3} rate={run.rate:<8g} seed={run.seed}"
 
 
-def compare(results: Results, run: Run, *, saves: bool) -> None:
+def compare(results: Results, run: Run, *, saves: bool, resumes: bool) -> None:
     """Train a run, and print how it differs from the paired run of allreduce."""
+    if resumes and run.command in results.rows:
+        return
     baseline = baseline_row(results, replace(run, algorithm=ALLREDUCE))
     values = train(run)
     row = {name: cell(value) for name, value in values.items()}
@@ -54,7 +70,7 @@ def compare(results: Results, run: Run, *, saves: bool) -> None:
     traffic = number(row, "bytes") / number(baseline, "bytes")
     print(
         f"{describe(run)}  loss {number(row, 'loss'):<8.5g} {row['cpu_seconds']:>5} s  {excess:+7.2f} %  "
-        f"bytes {traffic:.2f}  {run.algorithm}",
+        f"bytes {traffic:.3f}  {run.algorithm}",
         flush=True,
     )
 
@@ -66,13 +82,25 @@ def study(results: Results, first: Run, arguments: argparse.Namespace) -> None:
         baseline = replace(best, seed=seed)
         baseline_row(results, baseline)
         for algorithm in arguments.algorithms:
-            compare(results, replace(baseline, algorithm=algorithm), saves=arguments.save)
+            compare(results, replace(baseline, algorithm=algorithm), saves=arguments.save, resumes=arguments.resume)
+    has_stored_seeds = arguments.save and FOUR_BITS in arguments.algorithms and tuple(arguments.seeds) == SEEDS
+    if has_stored_seeds and needs_more_seeds(results, best):
+        add_seeds(results, best, resumes=arguments.resume)
+
+
+def add_seeds(results: Results, best: Run, *, resumes: bool) -> None:
+    """Store further seeds of the 4-bit mean, and all seeds of allreduce at a slightly higher learning rate."""
+    for seed in MORE_SEEDS:
+        baseline = replace(best, seed=seed)
+        baseline_row(results, at_higher_rate(baseline))
+        if seed not in SEEDS:
+            compare(results, replace(baseline, algorithm=FOUR_BITS), saves=True, resumes=resumes)
 
 
 def chosen_kinds(names: Sequence[str]) -> list[str]:
-    """Return the names of kinds, where `small`, `tuning` and `held_out` stand for several without pretrained models."""
-    small = [name for name in KINDS if name not in PRETRAINED]
-    groups = {group: [name for name in small if KINDS[name].half == half] for group, half in HALVES.items()}
+    """Return the names of kinds, where `small` and the keys of `GROUPS` stand for several without pretrained models."""
+    small = [name for name in KINDS if not KINDS[name].is_pretrained]
+    groups = {group: [name for name in small if KINDS[name].half == half] for group, half in GROUPS.items()}
     groups["small"] = small
     return [kind for name in names for kind in groups.get(name, [name])]
 
@@ -84,16 +112,22 @@ def parse(argv: Sequence[str] | None) -> argparse.Namespace:
         "--kinds",
         nargs="+",
         default=["small"],
-        choices=[*KINDS, "small", *HALVES],
-        help="small (the default) stands for all but the pretrained models, and tuning and held_out for its halves",
+        choices=[*KINDS, "small", *GROUPS],
+        help="small (the default) stands for all but the pretrained models, and the last three for its parts",
     )
     parser.add_argument("--replicas", nargs="+", type=int, help="default: the numbers that the study uses for a kind")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
-    parser.add_argument("--algorithms", nargs="*", default=[DEFAULT], help="spec strings (default: auto)")
+    parser.add_argument(
+        "--algorithms",
+        nargs="*",
+        default=[FOUR_BITS],
+        help="spec strings, where int4 (the default) is the 4-bit mean and auto is gossip",
+    )
     parser.add_argument("--rate", type=float, help="use this learning rate instead of allreduce's best")
     parser.add_argument("--steps", type=int, help="use a schedule of this length instead of the kind's own")
     parser.add_argument("--constant_rate", action="store_true", help="keep the learning rate after the warm-up")
     parser.add_argument("--save", action="store_true", help="store the runs of the algorithms too, for the tables")
+    parser.add_argument("--resume", action="store_true", help="skip the runs of the algorithms that are stored")
     parser.add_argument("--tables", action="store_true", help="only print the tables of the stored runs")
     parser.add_argument("--out", type=Path, default=PAGES, help="folder of the CSV file")
     arguments = parser.parse_args(argv)

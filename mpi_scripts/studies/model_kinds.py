@@ -1,13 +1,13 @@
-"""The kinds of model on which the default algorithm is compared with allreduce.
+"""The kinds of model on which the 4-bit mean and gossip are compared with allreduce.
 
-The constants of the default may be chosen on the kinds of the tuning half only. The stored runs of allreduce belong to
-these definitions: after changing a kind, remove its rows from `kinds.csv`.
+The constants of these methods may be chosen on the kinds of the tuning half only. The stored runs of allreduce belong
+to these definitions: after changing a kind, remove its rows from `kinds.csv`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
 from functools import partial
 
 import kinds_data
@@ -20,18 +20,47 @@ from torch.nn import functional as F
 from hvd_gossip.models import LSTMLanguageModel, SmallCNN, SmallGPT
 from hvd_gossip.models.mlp import mlp
 from hvd_gossip.sim.gradients import Loss
+from hvd_gossip.train.optimizers import MuonWithAdamW, mark_hidden_layers
 
 TUNING = "tuning"
 HELD_OUT = "held out"
+OTHER_OPTIMIZERS = "other optimizers"
 IMAGE = (1, 14, 14)
 PIXELS = 14 * 14
 WORDS = 800
 LSTM_WORDS = 500
 WORD_CONTEXT = 3
 CHARACTER_CONTEXT = 3
+
+
+class Lion(optim.Optimizer):
+    """An optimizer that steps by the sign of a mix of the momentum and the gradient.
+
+    Source: Chen et al., Symbolic Discovery of Optimization Algorithms (2023), arXiv:2302.06675.
+    """
+
+    def __init__(self, params: Iterable[nn.Parameter], lr: float, betas: tuple[float, float] = (0.9, 0.99)) -> None:
+        super().__init__(params, {"lr": lr, "betas": betas})
+
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:
+        for group in self.param_groups:
+            update_beta, momentum_beta = group["betas"]
+            for parameter in group["params"]:
+                if parameter.grad is None:
+                    continue
+                momentum = self.state[parameter].setdefault("momentum", torch.zeros_like(parameter))
+                direction = momentum.lerp(parameter.grad, 1 - update_beta).sign()
+                parameter.sub_(direction, alpha=group["lr"])
+                momentum.lerp_(parameter.grad, 1 - momentum_beta)
+
+
 OPTIMIZERS: dict[str, Callable[..., optim.Optimizer]] = {
+    "Adagrad": optim.Adagrad,
     "Adam": optim.Adam,
     "AdamW": optim.AdamW,
+    "Lion": Lion,
+    "Muon": partial(MuonWithAdamW, weight_decay=0.01),
     "RMSprop": optim.RMSprop,
     "SGD": partial(optim.SGD, momentum=0.9),
 }
@@ -61,7 +90,7 @@ class Kind:
 
     Attributes:
         title: the description in the table.
-        half: `TUNING` or `HELD_OUT`.
+        half: `TUNING` or `HELD_OUT`, or `OTHER_OPTIMIZERS` for a kind that belongs to neither.
         model: returns the model with new random weights.
         data: returns the data.
         optimizer: a key of `OPTIMIZERS`.
@@ -73,6 +102,7 @@ class Kind:
         max_norm: the norm to which gradients are clipped, or None.
         chunk: the number of replicas that the simulator computes together, or None for its default.
         has_unused_parameters: whether some replicas have no gradient for a parameter in a step.
+        is_pretrained: whether the model is downloaded. Such a kind is too slow for more than three seeds.
     """
 
     title: str
@@ -88,6 +118,7 @@ class Kind:
     max_norm: float | None = None
     chunk: int | None = None
     has_unused_parameters: bool = False
+    is_pretrained: bool = False
 
 
 def autoencoder(width: int = 48, code: int = 24) -> nn.Module:
@@ -332,6 +363,7 @@ KINDS = {
         batch_size=8,
         replicas=(4,),
         chunk=1,
+        is_pretrained=True,
     ),
     "resnet": Kind(
         "pretrained ResNet-18",
@@ -344,6 +376,27 @@ KINDS = {
         batch_size=16,
         replicas=(4,),
         chunk=1,
+        is_pretrained=True,
     ),
 }
 """The kinds by their names on the command line. The two halves alternate."""
+
+
+def with_optimizer(name: str, optimizer: str, first_rate: float) -> Kind:
+    """Return a kind with another optimizer, on 16 replicas. Muon leaves all but the hidden layers to AdamW."""
+    kind = KINDS[name]
+
+    def model() -> nn.Module:
+        return mark_hidden_layers(kind.model())
+
+    return replace(kind, half=OTHER_OPTIMIZERS, model=model, optimizer=optimizer, first_rate=first_rate, replicas=(16,))
+
+
+KINDS |= {
+    "words_lion": with_optimizer("words", "Lion", first_rate=0.01),
+    "cnn_lion": with_optimizer("cnn", "Lion", first_rate=0.005),
+    "transformer_muon": with_optimizer("transformer", "Muon", first_rate=0.04),
+    "autoencoder_muon": with_optimizer("autoencoder", "Muon", first_rate=0.02),
+    "recommender_adagrad": with_optimizer("recommender", "Adagrad", first_rate=0.32),
+    "classes_adagrad": with_optimizer("classes", "Adagrad", first_rate=0.16),
+}

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from designs import DEFAULT, FASHION_LEVELS, GRAPHS, as_default, at_rate_of, fashion_search
+from designs import FASHION_LEVELS, GOSSIP, GRAPHS, as_gossip, at_rate_of, fashion_search
 from layout import Cells, Table, accuracies, draw_intervals, emphasized, log_ticks, margin_text, paired
 from results import Results, number
 
@@ -15,9 +15,9 @@ from hvd_gossip.dbench.differences import Difference
 from hvd_gossip.utils import plotting
 
 SCALES = sorted(FASHION_LEVELS)
-GOSSIP = [name for name in GRAPHS if name != "allreduce"]
-COMPARED = [*GOSSIP, DEFAULT]
-"""The default is more than a graph, so it does not count in the correlations."""
+SPARSE = [name for name in GRAPHS if name != "allreduce"]
+COMPARED = [*SPARSE, GOSSIP]
+"""Adaptive gossip is more than a graph, so it does not count in the correlations."""
 MEASURES = {"neighbors": "neighbors", "gini": "Gini", "consensus_distance": "distance"}
 
 
@@ -26,7 +26,7 @@ def read(results: Results) -> tuple[Cells, Cells]:
     best = {(name, n): fashion_search(results, name, GRAPHS[name], n).result for name in GRAPHS for n in SCALES}
     tuned = {key: run.rows(results) for key, run in best.items()}
     common = {(name, n): at_rate_of(best["allreduce", n], name).rows(results) for name, n in best}
-    untuned = {(DEFAULT, n): as_default(best["allreduce", n]).rows(results) for n in SCALES}
+    untuned = {(GOSSIP, n): as_gossip(best["allreduce", n]).rows(results) for n in SCALES}
     return tuned | untuned, common | untuned
 
 
@@ -55,8 +55,8 @@ def observations_table(tuned: Cells, common: Cells) -> Table:
     """Return Kendall's tau of accuracy and each measure among the graphs of a seed, as the mean over seeds."""
 
     def tau(cells: Cells, column: str, n: int) -> str:
-        accuracy = np.array([accuracies(cells[name, n]) for name in GOSSIP])
-        measure = np.array([[number(row, column) for row in cells[name, n]] for name in GOSSIP])
+        accuracy = np.array([accuracies(cells[name, n]) for name in SPARSE])
+        measure = np.array([[number(row, column) for row in cells[name, n]] for name in SPARSE])
         return margin_text(statistics.mean(statistics.tau(measure.T, accuracy.T).tolist()), digits=2)
 
     return [
@@ -72,7 +72,7 @@ def observations_table(tuned: Cells, common: Cells) -> Table:
 def loss_table(tuned: Cells) -> Table:
     """Return what each implementation loses from the smallest scale to the largest, and what it sends there."""
     least, most = SCALES[0], SCALES[-1]
-    names = [*GRAPHS, DEFAULT]
+    names = [*GRAPHS, GOSSIP]
     found = paired({name: (accuracies(tuned[name, most]), accuracies(tuned[name, least])) for name in names})
 
     def mean(name: str, column: str) -> float:

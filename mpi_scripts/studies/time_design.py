@@ -105,7 +105,7 @@ class Entry(NamedTuple):
     level: int | None = -1
 
 
-ALLREDUCE, DEFAULT, ALONE = "DDP", "default", "no communication"
+ALLREDUCE, GOSSIP, ALONE = "DDP", "gossip", "no communication"
 ASYNCHRONOUS, DILOCO, DILOCO_INT4 = "AD-PSGD", "DiLoCo", "DiLoCo, 4 bits"
 METHODS = {
     ALLREDUCE: Entry("ddp:buckets=1", level=0),
@@ -118,7 +118,7 @@ METHODS = {
         level=-2,
     ),
     DILOCO_INT4: Entry("diloco:period={setting},compression=int4", (2, 4, 8, 16)),
-    DEFAULT: Entry("gossip:algorithm=auto", level=None),
+    GOSSIP: Entry("gossip:algorithm=auto", level=None),
     ASYNCHRONOUS: Entry("gossip:graph=random_matching,algorithm=(adpsgd:rate=2,gain=true),compression=bf16"),
     ALONE: Entry("gossip:algorithm=solo", level=-4),
 }

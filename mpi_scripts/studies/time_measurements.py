@@ -1,7 +1,7 @@
 """The runs on emulated hosts that the study of time to accuracy needs, and the times that follow from them.
 
 Complete runs of everything would take days. All rivals are timed for a few dozen steps, which gives their time for the
-schedule that the simulator has found. Our methods run in full, and so does the fastest rival of the default. The page
+schedule that the simulator has found. Our methods run in full, and so does the fastest rival of gossip. The page
 needs the first seed of our methods, and uses the other complete runs as far as they have been measured. Like those of
 `time_design`, the functions raise `MissingRunsError`.
 """
@@ -20,10 +20,10 @@ from time_design import (
     ALLREDUCE,
     ALONE,
     ASYNCHRONOUS,
-    DEFAULT,
     DILOCO,
     DILOCO_INT4,
     EQUAL,
+    GOSSIP,
     HIGHEST_RUNG,
     METHODS,
     SEEDS,
@@ -48,7 +48,7 @@ VARIANTS = {
 }
 """The rivals that take the steps of allreduce, with the settings that change only the time of a step."""
 RIVALS = (*VARIANTS, "DDP, PowerSGD", "local SGD", DILOCO, DILOCO_INT4)
-OURS = {EQUAL: DEFAULT, SLOW_LINK: DEFAULT, STRAGGLER: ASYNCHRONOUS}
+OURS = {EQUAL: GOSSIP, SLOW_LINK: GOSSIP, STRAGGLER: ASYNCHRONOUS}
 """The method that runs in full with every seed."""
 CASES = [(task, condition) for condition in OURS for task in TASKS]
 FIRST_STEPS = 4
@@ -180,7 +180,7 @@ class Study(NamedTuple):
         """Yield the missing runs, and then the complete runs that are left, seed by seed."""
         yield from self.missing()
         runs = [self.our_time(*case).run for case in CASES]
-        runs += [fastest_rival(self.times(*case)).run for case in CASES if OURS[case[1]] == DEFAULT]
+        runs += [fastest_rival(self.times(*case)).run for case in CASES if OURS[case[1]] == GOSSIP]
         for seed in SEEDS:
             seeded = (replace(run, seed=seed) for run in runs)
             yield from (run for run in seeded if run.command not in self.measured.rows)

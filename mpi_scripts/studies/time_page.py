@@ -11,9 +11,9 @@ from layout import Table
 from time_design import (
     ALONE,
     CONDITIONS,
-    DEFAULT,
     DILOCO_INT4,
     EQUAL,
+    GOSSIP,
     HOSTS,
     METHODS,
     METRICS,
@@ -117,7 +117,7 @@ def accuracy_table(study: Study) -> Table:
             name += " (simulated)"
         return [name, *(metric_text(run.task, values(results, run.seeds())) for run in runs)]
 
-    # What the default learns does not depend on the links.
+    # What gossip learns does not depend on the links.
     conditions = {name: condition for condition, name in OURS.items()}
     return [
         ["", "speech (frame accuracy)", "text (perplexity)"],
@@ -162,14 +162,14 @@ def draw_times(axis: Any, study: Study, task: str, condition: str) -> None:
 
 
 def headline_picture(study: Study) -> Any:
-    """Return the minutes of the default, of Horovod and of the fastest other rival, for the README."""
+    """Return the minutes of gossip, of Horovod and of the fastest other rival, for the README."""
     figure = plotting.blank_figure(8.4, 3.3)
     rows = figure.subplots(len(TASKS), 2)
     for axes, task in zip(rows, TASKS, strict=True):
         for axis, condition in zip(axes, (EQUAL, SLOW_LINK), strict=True):
             times = study.times(task, condition)
-            shown = [times[HOROVOD], fastest_rival(times, HOROVOD), times[DEFAULT]]
-            names = [shown[0].run.name, shown[1].run.name, "hvd_gossip"]
+            shown = [times[HOROVOD], fastest_rival(times, HOROVOD), times[GOSSIP]]
+            names = [shown[0].run.name, shown[1].run.name, GOSSIP]
             bars = axis.barh(names, [time.mean / 60 for time in shown], color=["0.6", "0.6", plotting.COLORS[0]])
             axis.bar_label(bars, list(map(minutes_text, shown)), padding=3, fontsize=9)
             axis.set_title(f"{task}, {CONDITIONS[condition].mbit:g} Mbit/s", fontsize=10)

@@ -5,12 +5,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import torch
 
 sys.path.append(str(Path(__file__).parents[2] / "mpi_scripts" / "studies"))
 import kinds_page
 import kinds_runs
 import kinds_study
-from model_kinds import KINDS
+from model_kinds import KINDS, Lion
 from results import Results, number
 
 
@@ -23,23 +24,61 @@ def tiny(monkeypatch):
     return "heads_adamw"
 
 
-def test_the_table_shows_the_stored_runs_at_the_best_rate_of_allreduce(tiny, tmp_path, capsys):
+def test_the_table_shows_the_stored_runs_at_the_best_rate_of_allreduce(tiny, tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(kinds_runs, "TOLERANCE", 100)
     arguments = ["--kinds", tiny, "--out", str(tmp_path)]
     kinds_study.main([*arguments, "--save"])
     rows = Results("kinds", tmp_path).rows.values()
     best = min((row for row in rows if row["seed"] == "0"), key=lambda row: number(row, "loss"))
     losses = {(row["algorithm"], row["seed"]): number(row, "loss") for row in rows}
-    excess = sum(100 * (losses["auto", seed] / losses["allreduce", seed] - 1) for seed in "123") / 3
+    excess = sum(100 * (losses["int4", seed] / losses["allreduce", seed] - 1) for seed in "123") / 3
     tables = kinds_page.tables(tmp_path)
     _, line = tables["tuning kinds"]
-    assert line[2:4] == ["2", best["rate"]]
-    assert float(line[5].split()[0].replace("−", "-")) == pytest.approx(excess, abs=0.051)
+    assert {row["rate"] for row in rows if row["algorithm"] == "int4"} == {best["rate"]}
+    assert line[2] == "2"
+    assert float(line[4].split()[0].replace("−", "-")) == pytest.approx(excess, abs=0.051)
     assert tables["held-out kinds"] == [kinds_page.HEADER]
 
     capsys.readouterr()
     kinds_study.main([*arguments, "--seeds", "1"])
     [printed] = capsys.readouterr().out.splitlines()
-    assert printed.endswith("auto"), "allreduce must not run again"
+    assert printed.endswith("int4"), "allreduce must not run again"
+    kinds_study.main([*arguments, "--save", "--resume"])
+    assert not capsys.readouterr().out
+    assert len(tables["more seeds"]) == 1
+
+
+def test_a_setting_outside_the_tolerance_gets_more_seeds_and_a_higher_rate(tiny, tmp_path, monkeypatch):
+    def train(run):
+        loss = 1 + abs(run.rate - KINDS[tiny].first_rate)
+        if run.algorithm == "int4":
+            loss = 0.95 if run.seed <= 3 else 1.03
+        values = {"kind": run.kind, "n": run.replicas, "steps": run.steps, "algorithm": run.algorithm}
+        return values | {"first_loss": 2.0, "loss": loss, "bytes": 1, "cpu_seconds": 0}
+
+    monkeypatch.setattr(kinds_study, "train", train)
+    kinds_study.main(["--kinds", tiny, "--out", str(tmp_path), "--save"])
+    _, line = kinds_page.tables(tmp_path)["more seeds"]
+    # Three seeds at -5 % and nine at +3 %; 1 % of the learning rate is 0.0008.
+    assert line[3:] == ["+1.0 ± 1.0", "+0.1 ± 0.0"]
+
+
+def test_one_update_for_equal_replicas_changes_no_bit(tiny, monkeypatch):
+    monkeypatch.setitem(KINDS, tiny, replace(KINDS[tiny], max_norm=None))
+    run = replace(kinds_runs.first_run(tiny, 2), algorithm="int4")
+    shared = kinds_runs.train(run)
+    monkeypatch.setattr(kinds_runs, "SharingSimulator", kinds_runs.Simulator)
+    assert shared["loss"] == kinds_runs.train(run)["loss"]
+
+
+def test_lion_steps_by_the_sign_of_the_mixed_momentum():
+    parameter = torch.nn.Parameter(torch.zeros(2))
+    optimizer = Lion([parameter], lr=0.5)
+    for gradient in ([100.0, 100.0], [-8.0, -10.0]):
+        parameter.grad = torch.tensor(gradient)
+        optimizer.step()
+    # The momentum is 1 after the first step, so a gradient below -9 reverses the direction.
+    assert parameter.tolist() == [-1.0, 0.0]
 
 
 def test_one_model_on_all_batches_is_allreduce(tiny):

@@ -31,7 +31,7 @@ def test_every_method_reaches_full_accuracy_and_the_control_is_far_from_it(task)
             assert short > 20 if name == design.ALONE else short <= 0, (name, condition)
 
 
-@pytest.mark.parametrize(("method", "condition"), [("default", design.EQUAL), ("AD-PSGD", design.STRAGGLER)])
+@pytest.mark.parametrize(("method", "condition"), [("gossip", design.EQUAL), ("AD-PSGD", design.STRAGGLER)])
 def test_recommend_assumes_the_steps_that_the_study_has_found(method, condition):
     study = read(PAGES)
 

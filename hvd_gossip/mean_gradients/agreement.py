@@ -59,8 +59,8 @@ class Agreement:
     def __init__(self, world: World, parameters: Mapping[int, Tensor], network: Network, factor: int) -> None:
         self._parameters = list(parameters.values())
         self._factor = factor
+        # Its waits keep `needs_all` also among the peers of a shard, because only such waits notice a rank that joins.
         self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("steps"))
-        self._ranks.needs_all = world.needs_all
         self.reducer = Reducer(world, parameters, network)
         self._stragglers = Stragglers(self._ranks)
         self._traffic = network.traffic

@@ -190,7 +190,9 @@ def test_a_step_of_the_default_makes_the_host_wait_once(here, cuda, gpu, compres
     script.train(range(3))
     cuda.waits.clear()
     script.train(range(3, 10))
-    assert sum(cuda.waits.values()) <= 7 * (here.size > 1), cuda.waits
+    # The thread that sends the buckets waits for its own stream, which does not hold up the script.
+    waits = {line: count for line, count in cuda.waits.items() if not line.startswith("utils/accelerator.py")}
+    assert sum(waits.values()) <= 7 * (here.size > 1), cuda.waits
 
 
 @on_two_ranks

@@ -145,13 +145,24 @@ class ShardedRunner(OptimizerRunner):
         super().begin_step()
 
     def _look_at_gradients(self) -> None:
-        # FSDP ignores plain parameters, so their copies within a replica would drift apart.
+        self._average_plain_gradients()
+        super()._look_at_gradients()
+
+    @torch.no_grad()
+    def agree_on_gradients(self) -> bool:
+        updates = super().agree_on_gradients()
+        if self._mean.bits:
+            # Each shard has rounded them along with other neighbors.
+            self._average_plain_gradients()
+        return updates
+
+    def _average_plain_gradients(self) -> None:
+        """FSDP ignores plain parameters, so their copies within a replica would drift apart."""
         if self._plain_gradients:
             for buffer in self._plain_gradients.gather():
                 dist.all_reduce(buffer, group=self.sharding.mesh.get_group())
                 buffer.div_(self.sharding.mesh.size())
             self._plain_gradients.scatter()
-        super()._look_at_gradients()
 
     @property
     def shard(self) -> list[int]:

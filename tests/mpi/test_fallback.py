@@ -308,7 +308,7 @@ def test_replicas_that_drift_apart_become_equal_with_a_warning(here, monkeypatch
     monkeypatch.setattr(equal_replicas, "CHECKED_EVERY", 3)
     model, optimizer = distributed()
     train(model, optimizer, range(2))
-    optimizer.param_groups[0]["lr"] *= 1 + here.rank
+    next(model.parameters()).data.add_(0.01 * here.rank)
     train(model, optimizer)
     assert_equal_replicas(model)
     assert sum("drifted apart" in str(w.message) for w in recwarn) == (here.rank == 0 and here.size > 1)

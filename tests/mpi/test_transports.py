@@ -305,10 +305,12 @@ def test_the_checker_refuses_batches_that_nccl_would_not_end(of_ranks, refused):
 @pytest.mark.parametrize(
     ("peer", "tag", "refused"), [(1, 7, "a tag"), (0, 0, "to oneself"), (1, 0, "outside of a batch"), (1, 0, "thread")]
 )
-def test_the_checker_refuses_messages_that_nccl_would(monkeypatch, peer, tag, refused):
+def test_the_checker_refuses_messages_that_nccl_would(peer, tag, refused):
     group = StrictGroup(torch.distributed.ProcessGroup(0, 2), Stream())
     if refused == "thread":
-        monkeypatch.setattr(threading.current_thread(), "name", "another")
+        opener = threading.Thread(target=group._start_coalescing, args=["cpu"])
+        opener.start()
+        opener.join()
     with pytest.raises(AssertionError, match=refused):
         group.send([torch.ones(1)], peer, tag)
 

@@ -12,13 +12,13 @@ from kinds_runs import (
     FILE,
     FOUR_BITS,
     GOSSIP,
-    MORE_SEEDS,
     SEEDS,
     Run,
     at_higher_rate,
     column,
     excess_losses,
     first_run,
+    more_seeds,
     needs_more_seeds,
     search,
     stored_row,
@@ -108,12 +108,13 @@ def half_table(results: Results, half: str) -> Table:
 
 def more_seeds_table(results: Results) -> Table:
     """Return the 4-bit mean beside allreduce at a higher learning rate, where three seeds were not enough."""
-    table = [["model", "optimizer", "replicas", "4-bit mean (%)", "higher learning rate (%)"]]
+    table = [["model", "optimizer", "replicas", "seeds", "4-bit mean (%)", "higher learning rate (%)"]]
     for baseline in baselines(results, FOUR_BITS):
         if needs_more_seeds(results, baseline):
             runs = (replace(baseline, algorithm=FOUR_BITS), at_higher_rate(baseline))
-            cells = [error_text(excess_losses(results, run, baseline, MORE_SEEDS)) for run in runs]
-            table.append([*description(baseline), *cells])
+            seeds = more_seeds(baseline)
+            cells = [error_text(excess_losses(results, run, baseline, seeds)) for run in runs]
+            table.append([*description(baseline), str(len(seeds)), *cells])
     return table
 
 

@@ -30,11 +30,10 @@ GOSSIP = "auto"
 FEW_BITS = "adaptive_groups:bits=auto,delay=true"
 """What gossip does between nodes."""
 SEEDS = (1, 2, 3)
-MORE_SEEDS = tuple(range(1, 13))
 TOLERANCE = 1.0
-"""In percent. If the 4-bit mean is further from allreduce on average over `SEEDS`, it runs with `MORE_SEEDS`."""
+"""In percent. If the 4-bit mean is further from allreduce on average over `SEEDS`, it runs with `more_seeds`."""
 HIGHER_RATE = 1.01
-"""Allreduce also runs with `MORE_SEEDS` at this multiple of its learning rate, to show what any small change does."""
+"""Allreduce also runs with `more_seeds` at this multiple of its learning rate, to show what any small change does."""
 WARMUP_PART = 0.1
 TEST_BATCH_SIZE = 250
 
@@ -245,10 +244,14 @@ def excess_losses(results: Results, run: Run, baseline: Run, seeds: Sequence[int
 
 def needs_more_seeds(results: Results, baseline: Run) -> bool:
     """Return whether the stored runs of the 4-bit mean differ from allreduce by more than the tolerance."""
-    if KINDS[baseline.kind].is_pretrained:
-        return False
     excess = excess_losses(results, replace(baseline, algorithm=FOUR_BITS), baseline)
     return bool(abs(excess.mean()) > TOLERANCE)
+
+
+def more_seeds(run: Run) -> range:
+    """Return the seeds for a setting in which three are not enough. A run of a pretrained model takes minutes."""
+    count = 6 if KINDS[run.kind].is_pretrained else 12
+    return range(1, count + 1)
 
 
 def at_higher_rate(run: Run) -> Run:

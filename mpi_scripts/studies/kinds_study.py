@@ -3,7 +3,7 @@
 The runs of allreduce, including the search for its learning rate, are read from kinds.csv, and missing ones are added
 to it. All other algorithms run anew each time. `--algorithms` without a value only completes the runs of allreduce.
 
-With `--save`, a setting in which the 4-bit mean is more than 1 % from allreduce over three seeds gets twelve seeds, and
+With `--save`, a setting in which the 4-bit mean is more than 1 % from allreduce over three seeds gets more seeds, and
 so does allreduce with a learning rate that is 1 % higher.
 """
 
@@ -22,11 +22,11 @@ from kinds_runs import (
     ALLREDUCE,
     FILE,
     FOUR_BITS,
-    MORE_SEEDS,
     SEEDS,
     Run,
     at_higher_rate,
     first_run,
+    more_seeds,
     needs_more_seeds,
     search,
     train,
@@ -90,7 +90,7 @@ def study(results: Results, first: Run, arguments: argparse.Namespace) -> None:
 
 def add_seeds(results: Results, best: Run, *, resumes: bool) -> None:
     """Store further seeds of the 4-bit mean, and all seeds of allreduce at a slightly higher learning rate."""
-    for seed in MORE_SEEDS:
+    for seed in more_seeds(best):
         baseline = replace(best, seed=seed)
         baseline_row(results, at_higher_rate(baseline))
         if seed not in SEEDS:

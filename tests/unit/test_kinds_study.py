@@ -60,7 +60,7 @@ def test_a_setting_outside_the_tolerance_gets_more_seeds_and_a_higher_rate(tiny,
     kinds_study.main(["--kinds", tiny, "--out", str(tmp_path), "--save"])
     _, line = kinds_page.tables(tmp_path)["more seeds"]
     # Three seeds at -5 % and nine at +3 %; 1 % of the learning rate is 0.0008.
-    assert line[3:] == ["+1.0 ± 1.0", "+0.1 ± 0.0"]
+    assert line[3:] == ["12", "+1.0 ± 1.0", "+0.1 ± 0.0"]
 
 
 def test_one_update_for_equal_replicas_changes_no_bit(tiny, monkeypatch):

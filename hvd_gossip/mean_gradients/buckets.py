@@ -105,6 +105,16 @@ class Buckets:
         else:
             view.copy_(gradient.detach().to_dense())
 
+    def copy_with_fingerprint(self, index: int) -> Fingerprint:
+        """Do `copy_in`, and return the fingerprint of the gradient. In main memory, one pass does both."""
+        gradient = self.parameters[index].grad
+        view = self._views[index]
+        kernels = library()
+        if kernels and gradient is not None and view.is_cpu and is_stored_alike(gradient, view):
+            return int(kernels.fingerprint(address(gradient), ctypes.c_size_t(view.nbytes), address(view)))
+        self.copy_in(index)
+        return fingerprint(gradient)
+
     def write_mean(self, is_dense: Sequence[bool], is_sparse: Sequence[bool]) -> None:
         """Give the parameters what the buffers hold, given which of them have either kind of gradient on any rank."""
         for parameter, view, dense, sparse in zip(self.parameters, self._views, is_dense, is_sparse, strict=True):
@@ -129,6 +139,13 @@ def is_packed(tensor: Tensor) -> bool:
     return tensor.is_contiguous() or torch.empty_like(tensor, device="meta").stride() == tensor.stride()
 
 
+def is_stored_alike(gradient: Tensor, view: Tensor) -> bool:
+    """Return whether a copy of the bytes of a gradient gives its values to a view of the same shape and device."""
+    if type(gradient) is not Tensor or gradient.layout != torch.strided or gradient.is_conj() or gradient.is_neg():
+        return False
+    return gradient.dtype == view.dtype and gradient.stride() == view.stride()
+
+
 def fingerprint(tensor: Tensor | None) -> Fingerprint:
     """Return a fingerprint of the values of a tensor. Version counters would miss writes through `.data`."""
     if tensor is None:
@@ -136,7 +153,7 @@ def fingerprint(tensor: Tensor | None) -> Fingerprint:
     if not is_packed(tensor):
         tensor = tensor.detach().to_dense().contiguous()
     if tensor.is_cpu and (kernels := library()):
-        return int(kernels.fingerprint(address(tensor), ctypes.c_size_t(tensor.nbytes)))
+        return int(kernels.fingerprint(address(tensor), ctypes.c_size_t(tensor.nbytes), None))
     values = as_real(tensor.detach().as_strided([tensor.numel()], [1]).resolve_conj().resolve_neg())
     return values.view(torch.int32 if values.itemsize >= 4 else torch.int16).sum(dtype=torch.int64)
 

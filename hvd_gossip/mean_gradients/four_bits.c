@@ -211,6 +211,16 @@ round_group(uint8_t *packed, words *new_errors, Block *group, const words *error
             store_non_finite(packed + b * BLOCK_BYTES, new_errors + b * VECTORS, group + b);
 }
 
+INLINE void
+prefetch_state(words *new_errors, const words *errors, const words *sizes, size_t at)
+{
+    EACH(i, 2) {
+        __builtin_prefetch(sizes + at + 4 * i);
+        __builtin_prefetch(errors + at + 4 * i);
+        __builtin_prefetch(new_errors + at + 4 * i, 1);
+    }
+}
+
 CLONES void
 pack(uint8_t *packed, words *new_errors, const floats *values, const words *errors, const words *sizes, size_t blocks)
 {
@@ -220,11 +230,7 @@ pack(uint8_t *packed, words *new_errors, const floats *values, const words *erro
         for (size_t b = 0; b < count; b++) {
             const size_t at = (first + b) * VECTORS;
             EACH(i, 4) __builtin_prefetch(values + at + AHEAD + 2 * i);
-            EACH(i, 2) {
-                __builtin_prefetch(sizes + at + AHEAD + 4 * i);
-                __builtin_prefetch(errors + at + AHEAD + 4 * i);
-                __builtin_prefetch(new_errors + at + AHEAD + 4 * i, 1);
-            }
+            prefetch_state(new_errors, errors, sizes, at + AHEAD);
             EACH(i, VECTORS) {
                 group[b].units[i] = units_of(sizes[at + i]);
                 group[b].values[i] = values[at + i] / group[b].units[i];
@@ -246,6 +252,7 @@ add_up(uint8_t *packed, words *new_errors, const uint8_t *parts, const words *er
         for (size_t b = 0; b < count; b++) {
             floats total[VECTORS] = {{0}};
             uint8_t any[BLOCK / 2] = {0};
+            prefetch_state(new_errors, errors, sizes, (first + b) * VECTORS + AHEAD);
             for (size_t member = 0; member < members; member++) {
                 const uint8_t *part = parts + (member * blocks + first + b) * BLOCK_BYTES;
                 const floats step = step_of(part) * factor;
@@ -268,36 +275,50 @@ unpack(floats *restrict values, const uint8_t *restrict packed, const words *res
 {
     for (size_t b = 0; b < blocks; b++, values += VECTORS, packed += BLOCK_BYTES, sizes += VECTORS) {
         const floats step = step_of(packed);
+        EACH(i, 4) __builtin_prefetch(values + AHEAD + 2 * i, 1);
+        EACH(i, 2) __builtin_prefetch(sizes + AHEAD + 4 * i);
         EACH(i, VECTORS) values[i] = values_of(codes_of(packed, i), step) * units_of(sizes[i]);
     }
 }
 
+/* Sizes and their changes fit 16 bits, so a register holds twice as many of them as of the values. */
 CLONES void
-learn_sizes(words *restrict sizes, const uint8_t *restrict packed, size_t blocks, int32_t growth)
+learn_sizes(int16_t *restrict sizes, const uint8_t *restrict packed, size_t blocks, int32_t growth)
 {
-    for (size_t b = 0; b < blocks; b++, sizes += VECTORS, packed += BLOCK_BYTES) {
-        /* The high bits count the values, and the low bits add up their growth. */
-        ints totals = {0}, changes[VECTORS];
-        if (((ints)step_of(packed))[0] >= INFINITE)
-            continue;
-        EACH(i, VECTORS) {
-            const ints codes = codes_of(packed, i);
-            changes[i] = (codes - ZERO) * (codes - ZERO) * growth;
-            totals += (changes[i] + (1 << 16)) & (codes != 0);
+    for (size_t first = 0; first < blocks; first += GROUP) {
+        const size_t count = blocks - first < GROUP ? blocks - first : GROUP;
+        int16_t codes[GROUP][BLOCK], means[GROUP];
+        for (size_t b = 0; b < count; b++, packed += BLOCK_BYTES) {
+            const ints all = *(const ints *)packed & ((ints)step_of(packed) < INFINITE);
+            const words halves[] = {narrow(all), narrow(all >> 16)};
+            EACH(i, VECTORS) ((words *)codes[b])[i] = (halves[i / 4] >> 4 * (i % 4)) & 15;
         }
-        const uint32_t total = (uint32_t)sum_of(totals)[0];
-        const uint32_t count = total >> 16;
-        const int32_t mean = count ? (int32_t)(((total & 0xffff) + count / 2) / count) : 0;
-        EACH(i, VECTORS) {
-            const ints size = widen(sizes[i]) + ((changes[i] - mean) & (codes_of(packed, i) != 0));
-            sizes[i] = narrow(minimum(maximum(size, (ints){0}), (ints){0} + MAX_SIZE));
+        for (size_t b = 0; b < count; b++) {
+            uint16_t squares = 0, present = 0;
+            for (int i = 0; i < BLOCK; i++) {
+                const int16_t level = codes[b][i] ? codes[b][i] - ZERO : 0;
+                squares += (uint16_t)(level * level);
+                present += codes[b][i] != 0;
+            }
+            means[b] = present ? (int16_t)((squares * growth + present / 2) / present) : 0;
+        }
+        for (size_t b = 0; b < count; b++, sizes += BLOCK) {
+            EACH(i, 2) __builtin_prefetch(sizes + (AHEAD + 4 * i) * LANES, 1);
+            const int16_t mean = means[b];
+            for (int i = 0; i < BLOCK; i++) {
+                const int16_t level = codes[b][i] - ZERO;
+                const int16_t change = (int16_t)(level * level * (int16_t)growth - mean);
+                const int16_t size = (int16_t)(sizes[i] + (codes[b][i] ? change : 0));
+                sizes[i] = size < 0 ? 0 : size > MAX_SIZE ? MAX_SIZE : size;
+            }
         }
     }
 }
 
-/* Return a number that changes with the bytes of a vector. The second sum of each lane notices their order. */
+/* Return a number that changes with the bytes of a vector. The second sum of each lane notices their order.
+ * The same pass writes them to `copy`, unless that is null. */
 CLONES uint64_t
-fingerprint(const uint8_t *bytes, size_t length)
+fingerprint(const uint8_t *bytes, size_t length, uint8_t *copy)
 {
     typedef uint64_t quads __attribute__((vector_size(32), aligned(1), may_alias));
     quads sums = {0}, ordered = {0};
@@ -306,11 +327,17 @@ fingerprint(const uint8_t *bytes, size_t length)
     for (; at + sizeof(quads) <= length; at += sizeof(quads)) {
         const quads next = *(const quads *)(bytes + at);
         __builtin_prefetch(bytes + at + 2048);
+        if (copy) {
+            __builtin_prefetch(copy + at + 2048, 1);
+            *(quads *)(copy + at) = next;
+        }
         /* Without the shift, changes of two signs in the highest bit would cancel. */
         sums += next ^ next >> 29;
         ordered += sums;
     }
     EACH(i, 4) result = ((result + sums[i]) * ODD + ordered[i]) * ODD;
+    if (copy && at < length)
+        memcpy(copy + at, bytes + at, length - at);
     for (; at < length; at++)
         result = (result + bytes[at]) * ODD;
     return result;

@@ -88,7 +88,7 @@ class Reducer:
         if not (is_last and may_overlap and self.buckets.fits(index)) or index in self._copied:
             return
         self._open()
-        self._copy_in(index)
+        self._copied[index] = self.buckets.copy_with_fingerprint(index)
         while self._sent_buckets < len(self._order):
             members = self.buckets.all[self._order[self._sent_buckets]].members
             if not all(member in self._copied for member in members):
@@ -104,10 +104,6 @@ class Reducer:
             self.loaded = None
         buckets = [(self._means[number], self.buckets.values_of(self.buckets.all[number])) for number in self._order]
         self.rounds.open(buckets, self._tag if uses_sizes else None)
-
-    def _copy_in(self, index: int) -> None:
-        self.buckets.copy_in(index)
-        self._copied[index] = fingerprint(self.buckets.parameters[index].grad)
 
     def start(self) -> bool:
         """Send the rest of the gradients. Return whether those that were copied earlier are still the same."""

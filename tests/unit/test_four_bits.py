@@ -171,3 +171,14 @@ def test_a_fingerprint_notices_any_changed_value(dtype, is_compiled, monkeypatch
     first, same, *others = read_fingerprints(list(map(fingerprint, tensors)))
     assert first == same
     assert first not in others
+
+
+@pytest.mark.parametrize("form", [torch.clone, torch.t, torch.conj, torch.Tensor.to_sparse, lambda values: None])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex64])
+def test_a_copy_has_the_values_and_the_fingerprint_of_its_gradient(form, dtype):
+    parameter = torch.zeros(7, 7, dtype=dtype)
+    parameter.grad = form(torch.randn(7, 7, dtype=dtype, generator=torch.Generator().manual_seed(0)))
+    plain, fused = Buckets([parameter], 1), Buckets([parameter], 1)
+    plain.copy_in(0)
+    assert fused.copy_with_fingerprint(0) == fingerprint(parameter.grad)
+    assert torch.equal(fused.buffers[0], plain.buffers[0])

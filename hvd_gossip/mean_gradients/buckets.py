@@ -22,6 +22,8 @@ MIN_BUCKET_LENGTH = 1 << 13
 """A shorter bucket would cost more in the headers of its messages than its overlap saves."""
 MAX_BUCKET_LENGTH = 6 << 20
 """About the 25 MB of DistributedDataParallel."""
+COLUMNS = 1021
+"""A fingerprint on a GPU weights the sums of so many columns. A prime does not line up with the rows of a matrix."""
 
 Fingerprint = int | Tensor
 """A number that changes with the values of a tensor. That of a GPU stays there until it is read."""
@@ -155,7 +157,14 @@ def fingerprint(tensor: Tensor | None) -> Fingerprint:
     if tensor.is_cpu and (kernels := library()):
         return int(kernels.fingerprint(address(tensor), ctypes.c_size_t(tensor.nbytes), None))
     values = as_real(tensor.detach().as_strided([tensor.numel()], [1]).resolve_conj().resolve_neg())
-    return values.view(torch.int32 if values.itemsize >= 4 else torch.int16).sum(dtype=torch.int64)
+    words = values.view(torch.int32 if values.itemsize >= 4 else torch.int16)
+    whole = len(words) - len(words) % COLUMNS
+    sums = words[whole:]
+    if whole:
+        sums = torch.cat([sums, words[:whole].view(-1, COLUMNS).sum(0, dtype=torch.int64)])
+    # A plain sum would miss a new order, and the negation of values of which half are positive.
+    weights = torch.arange(3, 3 + 2 * len(sums), 2, device=words.device).pow_(5)
+    return (sums * weights).sum()
 
 
 def read_fingerprints(fingerprints: Sequence[Fingerprint]) -> list[int]:

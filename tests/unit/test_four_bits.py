@@ -182,3 +182,15 @@ def test_a_copy_has_the_values_and_the_fingerprint_of_its_gradient(form, dtype):
     plain.copy_in(0)
     assert fused.copy_with_fingerprint(0) == fingerprint(parameter.grad)
     assert torch.equal(fused.buffers[0], plain.buffers[0])
+
+
+@pytest.mark.parametrize("is_compiled", [True, False])
+@pytest.mark.parametrize("length", [1, 50, 1021, 3000])
+def test_a_fingerprint_notices_edits_that_keep_the_sum_of_the_bits(length, is_compiled, monkeypatch):
+    if not is_compiled:
+        monkeypatch.setattr(buckets, "library", lambda: None)
+    row = noise(0, length + 1)
+    # The gradient of a classifier with two classes has this form.
+    values = torch.stack([row, -row])
+    edits = [values, -values, values.flip(1), values.roll(1)]
+    assert len(set(read_fingerprints(list(map(fingerprint, edits))))) == len(edits)

@@ -37,11 +37,15 @@ def describe_fallback(optimizer: torch.optim.Optimizer) -> str:
     return f'averaging gradients as Horovod does, since {reason} (algorithm="adaptive_groups" gossips anyway)'
 
 
-def describe_mean(compression: object, is_rounded: bool, spans_nodes: bool) -> str:
+def describe_mean(optimizer: torch.optim.Optimizer, compression: object, is_rounded: bool, spans_nodes: bool) -> str:
     """Return the start-up line of a script's default."""
     if is_rounded:
         where = "between all ranks" if compression is INT4 else "between nodes, and exactly within a node"
-        return f"averaging gradients in 4 bits {where}"
+        text = f"averaging gradients in 4 bits {where}"
+        # Many libraries have their own class for Muon.
+        if "muon" in type(optimizer).__name__.lower():
+            text += '; Muon amplifies rounding errors, so compression="bf16" can give a slightly lower loss'
+        return text
     how = "exactly" if compression is None or is_auto(compression) else f"in {str(compression).removeprefix('torch.')}"
     # Horovod's examples pass `Compression.none`.
     advice = "; leaving out the argument compression is faster between nodes" if spans_nodes else ""

@@ -304,6 +304,16 @@ def test_arguments_choose_the_method(options, method):
     assert optimizer.state_dict()["hvd_gossip"]["method"] == method
 
 
+@several_ranks
+@pytest.mark.parametrize(("name", "compression"), [("Muon", "int4"), ("Muon", "bf16"), ("Plain", "int4")])
+def test_the_first_line_says_that_muon_amplifies_rounding(name, compression, monkeypatch):
+    lines = []
+    monkeypatch.setattr("hvd_gossip.torch.engine.runner.logger.info", lines.append)
+    Script(kind=type(name, (torch.optim.SGD,), {}), compression=compression).train(range(2))
+    is_told = (name, compression, hvd.rank()) == ("Muon", "int4", 0)
+    assert sum('compression="bf16"' in line for line in lines) == is_told
+
+
 def test_a_state_of_gossip_goes_on_gossiping():
     first, resumed = Script(algorithm="gossip"), Script()
     first.train(range(3))

@@ -335,7 +335,8 @@ class OptimizerRunner(Runner):
         elif self.is_fallback:
             text = describe_fallback(self.optimizer)
         elif self.takes_own_mean:
-            text = describe_mean(self._mean.compression, bool(self._mean.bits), self._world.spans_nodes)
+            is_rounded = bool(self._mean.bits)
+            text = describe_mean(self.user_optimizer, self._mean.compression, is_rounded, self._world.spans_nodes)
         if self._world.rank == 0:
             logger.info(text)
 

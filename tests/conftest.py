@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections import defaultdict
 
 import pytest
@@ -9,6 +10,9 @@ from case_selection import every, factors, pairwise
 from hypothesis import settings
 
 from hvd_gossip.comm.runtime import launcher
+
+# Triton reads this when it is imported, which PyTorch may do at any time.
+os.environ["TRITON_INTERPRET"] = "1"
 
 SAMPLE_STRIDE = 7
 """A prime, so that a sample does not keep meeting the same value of a short factor."""

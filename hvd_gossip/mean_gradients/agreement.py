@@ -19,8 +19,8 @@ from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.runtime.communicators import retire
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.bit_vote import Vote
-from hvd_gossip.mean_gradients.buckets import fingerprint, read_fingerprints
-from hvd_gossip.mean_gradients.exchange import Network
+from hvd_gossip.mean_gradients.edits import HeldMean
+from hvd_gossip.mean_gradients.exchange import RankNetwork
 from hvd_gossip.mean_gradients.reducer import Reducer
 from hvd_gossip.mean_gradients.stragglers import Stragglers
 from hvd_gossip.utils.profiling import profile_range
@@ -56,12 +56,13 @@ class Agreement:
         factor: of the mean, which is n for a sum and otherwise 1.
     """
 
-    def __init__(self, world: World, parameters: Mapping[int, Tensor], network: Network, factor: int) -> None:
+    def __init__(self, world: World, parameters: Mapping[int, Tensor], network: RankNetwork, factor: int) -> None:
         self._parameters = list(parameters.values())
         self._factor = factor
         # Its waits keep `needs_all` also among the peers of a shard, because only such waits notice a rank that joins.
         self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("steps"))
         self.reducer = Reducer(world, parameters, network)
+        self.held_mean = HeldMean(self._parameters)
         self._stragglers = Stragglers(self._ranks)
         self._traffic = network.traffic
         self._holds_mean = False
@@ -90,7 +91,10 @@ class Agreement:
         vote = self._meet(None, scale)
         while self._drops_mean(vote):
             vote = self._meet(None, scale)
-        return not vote.differs("scale")
+        if vote.differs("scale"):
+            return False
+        self.held_mean.hand_out()
+        return True
 
     def step(self, step: Step, scale: float) -> Vote:
         """Give all ranks the same unscaled gradients, and return the last vote."""
@@ -126,9 +130,18 @@ class Agreement:
                 self._scales_differ |= vote.differs("scale")
                 if self._drops_mean(vote):
                     self._drop_mean()
-                elif not vote.differs("scale") and (vote.any("has own") or vote.differs("mean")):
+                elif not vote.differs("scale") and (vote.any("has own") or self._means_differ(vote)):
                     self._average(vote, is_waiting=step is not None and vote.any("synchronizes"))
+        self.held_mean.forget()
         return vote
+
+    def _means_differ(self, vote: Vote) -> bool:
+        """Return whether the ranks hold different means. Different edits may have had the same result."""
+        if vote.differs("mean") and vote.any("knows edits"):
+            vote = Vote(self._ranks, {}, {"mean": self.held_mean.values() if self._holds_mean else None})
+            self._ranks.wait(vote.is_done, "compare its gradients (optimizer.step)")
+        self.held_mean.trusts_seals &= not vote.differs("mean")
+        return vote.differs("mean")
 
     def _vote(self, step: Step | None, scale: float | None) -> Vote:
         kinds = self.reducer.kinds()
@@ -138,14 +151,15 @@ class Agreement:
         is_new = self._has_new_gradient or not self._holds_mean
         has_own = self.reducer.rounds.is_open or (is_new and any(kinds))
         self._has_data |= has_own
-        mean = None
-        if self._holds_mean and not has_own:
-            mean = digest(read_fingerprints([fingerprint(parameter.grad) for parameter in self._parameters]))
+        holds_mean = self._holds_mean and not has_own
+        history = self.held_mean.history() if holds_mean else None
+        mean = self.held_mean.values() if holds_mean and history is None else history
         flags = {
             "synchronizes": step is None,
             "has own": has_own,
             "outdated": has_own and not self.reducer.start(),
-            "holds mean": self._holds_mean and not has_own,
+            "holds mean": holds_mean,
+            "knows edits": history is not None,
             "has discarded": self._has_discarded,
             "has waited": self._set_aside is not None,
             "has scaler": step and step.has_scaler,

@@ -1,47 +1,51 @@
-"""Copies of the gradients in flat buffers, cut into the buckets that travel one after the other."""
+"""The buckets in which gradients travel: flat copies of them, which are made and written back in one launch each."""
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Sequence
-from functools import cached_property
 from itertools import pairwise
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from hvd_gossip.mean_gradients.four_bits import BLOCK, library
+from hvd_gossip.mean_gradients.four_bits import BLOCK, count_blocks
 from hvd_gossip.mixing.dtypes import as_real
-from hvd_gossip.mixing.kernels.packed_blocks import address
-from hvd_gossip.mixing.layout import Layout
+from hvd_gossip.mixing.layout import Layout, Slot
 
-__all__ = ["Bucket", "Buckets", "Fingerprint", "fingerprint", "read_fingerprints"]
+__all__ = ["MAX_BUCKET_LENGTH", "Bucket", "Buckets", "Destination", "is_packed"]
 
 MIN_BUCKET_LENGTH = 1 << 13
 """A shorter bucket would cost more in the headers of its messages than its overlap saves."""
 MAX_BUCKET_LENGTH = 6 << 20
 """About the 25 MB of DistributedDataParallel."""
-COLUMNS = 1021
-"""A fingerprint on a GPU weights the sums of so many columns. A prime does not line up with the rows of a matrix."""
 
-Fingerprint = int | Tensor
-"""A number that changes with the values of a tensor. That of a GPU stays there until it is read."""
+
+class Part(NamedTuple):
+    """A range of the real numbers of one parameter's gradient, and the number of zeros that follow it in a bucket."""
+
+    member: int
+    begin: int
+    end: int
+    padding: int
 
 
 class Bucket(NamedTuple):
-    """A range of whole blocks of a buffer, in real numbers, and the indices of the parameters that reach into it."""
+    """A range of whole blocks of all gradients of one dtype and device, in real numbers, and what lies in it."""
 
     buffer: int
     begin: int
     end: int
-    members: list[int]
+    parts: tuple[Part, ...]
+
+    @property
+    def members(self) -> list[int]:
+        """The indices of the parameters that reach into the bucket."""
+        return [part.member for part in self.parts]
 
 
 class Buckets:
-    """The buffers of some parameters' gradients.
-
-    The gradients themselves stay the script's own until `write_mean`, whatever happens to their copies.
+    """Cuts the gradients of some parameters into buckets.
 
     Args:
         parameters: whose gradients are meant.
@@ -56,82 +60,170 @@ class Buckets:
         self._layout = Layout(self.parameters, shared=False)
         buckets = [bucket for buffer in range(len(self._layout.kinds)) for bucket in self._cut(buffer, part)]
         self.all = sorted(buckets, key=lambda bucket: -min(bucket.members, default=0))
+        self._kept: dict[tuple[int, int], Tensor] = {}
+        self._zeros: dict[int, Tensor] = {}
+        self._converted: tuple[int, Tensor] | None = None
 
     def _cut(self, buffer: int, part: float) -> list[Bucket]:
         dtype, _ = self._layout.kinds[buffer]
         width = 2 if dtype.is_complex else 1
         slots = {index: self._layout.slots[index] for index in self._layout.members[buffer]}
-        bounds = [whole_blocks(self._layout.lengths[buffer] * width)]
+        spans = {index: (slot.offset * width, slot.end * width) for index, slot in slots.items()}
+        bounds = [count_blocks(self._layout.lengths[buffer] * width) * BLOCK]
         length = min(max(MIN_BUCKET_LENGTH, part * bounds[0]), MAX_BUCKET_LENGTH)
-        for slot in reversed(slots.values()):
+        for offset, _ in reversed(spans.values()):
             # A block that two tensors share waits for the later one.
-            begin = whole_blocks(slot.offset * width)
+            begin = count_blocks(offset) * BLOCK
             while bounds[-1] - begin > 2 * MAX_BUCKET_LENGTH:
                 bounds.append(bounds[-1] - MAX_BUCKET_LENGTH)
             if bounds[-1] - begin >= length or begin == 0 < bounds[-1]:
                 bounds.append(begin)
-        buckets = []
-        for end, begin in pairwise(bounds):
-            members = [index for index, slot in slots.items() if slot.offset * width < end and slot.end * width > begin]
-            buckets.append(Bucket(buffer, begin, end, members))
-        return buckets
-
-    @cached_property
-    def buffers(self) -> list[Tensor]:
-        """One vector for each dtype and device. An optimizer that turns out to gossip never allocates them."""
-        sizes = zip(self._layout.kinds, self._layout.lengths, strict=True)
-        with torch.inference_mode(False):
-            return [torch.zeros(whole_blocks(length), dtype=dtype, device=device) for (dtype, device), length in sizes]
-
-    @cached_property
-    def _views(self) -> list[Tensor]:
-        with torch.inference_mode(False):
-            return [slot.view(self.buffers) for slot in self._layout.slots]
-
-    def values_of(self, bucket: Bucket) -> Tensor:
-        """Return the real numbers of a bucket."""
-        return as_real(self.buffers[bucket.buffer])[bucket.begin : bucket.end]
+        return [Bucket(buffer, begin, end, find_parts(spans, begin, end)) for end, begin in pairwise(bounds)]
 
     def fits(self, index: int) -> bool:
         """Return whether a parameter still has the shape, the dtype and the device that it had."""
         parameter = self.parameters[index]
-        view = self._views[index]
-        return (parameter.shape, parameter.dtype, parameter.device) == (view.shape, view.dtype, view.device)
+        slot = self._layout.slots[index]
+        return (parameter.shape, parameter.dtype, parameter.device) == (slot.shape, *self._layout.kinds[slot.buffer])
 
-    def copy_in(self, index: int) -> None:
-        """Copy the gradient of a parameter into its buffer, or zeros if it has none."""
+    def memory_for(self, bucket: Bucket) -> Tensor:
+        """Return a vector for the real numbers of a bucket.
+
+        On a GPU, it lives only as long as it is needed. Main memory is kept, because new pages are slow.
+        """
+        key = bucket.buffer, bucket.begin
+        if key in self._kept:
+            return self._kept[key]
+        dtype, device = self._layout.kinds[bucket.buffer]
+        with torch.inference_mode(False):
+            memory = torch.empty(bucket.end - bucket.begin, dtype=dtype.to_real(), device=device)
+        if memory.is_cpu:
+            self._kept[key] = memory
+        return memory
+
+    def gather(self, bucket: Bucket) -> Tensor:
+        """Return a copy of the gradients of a bucket, with zeros for those that are missing."""
+        memory = self.memory_for(bucket)
+        if bucket.buffer not in self._zeros:
+            self._zeros[bucket.buffer] = memory.new_zeros(2 * BLOCK)
+        pieces = []
+        for member, begin, end, padding in bucket.parts:
+            gradient = self._flat_gradient(member)
+            pieces.append(memory.new_zeros(end - begin) if gradient is None else gradient[begin:end])
+            if padding:
+                pieces.append(self._zeros[bucket.buffer][:padding])
+        return torch.cat(pieces, out=memory)
+
+    def _flat_gradient(self, index: int) -> Tensor | None:
         gradient = self.parameters[index].grad
-        view = self._views[index]
         if gradient is None:
-            view.zero_()
-        else:
-            view.copy_(gradient.detach().to_dense())
+            return None
+        if self.is_stored_alike(index, gradient):
+            return flat_view(gradient)
+        # A large sparse gradient reaches into many buckets.
+        if self._converted is None or self._converted[0] != index:
+            self._converted = index, flat_view(self.allocate(index).copy_(gradient.detach().to_dense()))
+        return self._converted[1]
 
-    def copy_with_fingerprint(self, index: int) -> Fingerprint:
-        """Do `copy_in`, and return the fingerprint of the gradient. In main memory, one pass does both."""
-        gradient = self.parameters[index].grad
-        view = self._views[index]
-        kernels = library()
-        if kernels and gradient is not None and view.is_cpu and is_stored_alike(gradient, view):
-            return int(kernels.fingerprint(address(gradient), ctypes.c_size_t(view.nbytes), address(view)))
-        self.copy_in(index)
-        return fingerprint(gradient)
+    def end_gathering(self) -> None:
+        """Forget what was read of the gradients, since the script may change them now."""
+        self._converted = None
 
-    def write_mean(self, is_dense: Sequence[bool], is_sparse: Sequence[bool]) -> None:
-        """Give the parameters what the buffers hold, given which of them have either kind of gradient on any rank."""
-        for parameter, view, dense, sparse in zip(self.parameters, self._views, is_dense, is_sparse, strict=True):
+    def allocate(self, index: int) -> Tensor:
+        """Return a tensor for the gradient of a parameter, whose values lie in the order of the buckets."""
+        slot = self._layout.slots[index]
+        dtype, device = self._layout.kinds[slot.buffer]
+        return torch.empty_strided(slot.shape, slot.stride, dtype=dtype, device=device)
+
+    def is_stored_alike(self, index: int, gradient: Tensor) -> bool:
+        """Return whether the memory of a gradient is like that from `allocate`."""
+        if type(gradient) is not Tensor or gradient.layout != torch.strided or gradient.is_conj() or gradient.is_neg():
+            return False
+        slot = self._layout.slots[index]
+        return gradient.dtype == self._layout.kinds[slot.buffer][0] and has_strides_of(gradient, slot)
+
+
+class Destination:
+    """Writes the means of all buckets to `.grad`, in place where that is possible.
+
+    Args:
+        buckets: have the parameters.
+        is_dense: for each parameter, whether it has a dense gradient on any rank.
+        is_sparse: the same for a sparse one.
+    """
+
+    def __init__(self, buckets: Buckets, is_dense: Sequence[bool], is_sparse: Sequence[bool]) -> None:
+        self._buckets = buckets
+        self._is_dense = is_dense
+        self._new: dict[int, Tensor] = {}
+        self._vectors: dict[int, Tensor] = {}
+        for index, parameter in enumerate(buckets.parameters):
             gradient = parameter.grad
-            if not dense:
-                parameter.grad = view.to_sparse(1) if sparse else None
+            if not (is_dense[index] or is_sparse[index]):
+                parameter.grad = None
+                continue
+            if gradient is None or not (is_dense[index] and buckets.is_stored_alike(index, gradient)):
+                gradient = buckets.allocate(index)
+                self._new[index] = gradient
+            self._vectors[index] = flat_view(gradient)
+
+    def memory_for(self, bucket: Bucket) -> Tensor:
+        """Return where the mean of a bucket may be unpacked: in its gradient, if it lies within one."""
+        member, begin, end, padding = bucket.parts[0]
+        if len(bucket.parts) == 1 and not padding and member in self._vectors:
+            return self._vectors[member][begin:end]
+        return self._buckets.memory_for(bucket)
+
+    def write(self, bucket: Bucket, mean: Tensor) -> None:
+        """Copy the mean of a bucket to its gradients, unless it lies there."""
+        targets = []
+        sources = []
+        offset = 0
+        for member, begin, end, padding in bucket.parts:
+            if member in self._vectors:
+                targets.append(self._vectors[member][begin:end])
+                sources.append(mean[offset : offset + end - begin])
+            offset += end - begin + padding
+        if targets and targets[0].data_ptr() != sources[0].data_ptr():
+            torch._foreach_copy_(targets, sources)
+
+    def close(self) -> None:
+        """Give the parameters the gradients that could not be written in place."""
+        for index, mean in self._new.items():
+            parameter = self._buckets.parameters[index]
+            gradient = parameter.grad
+            if not self._is_dense[index]:
+                parameter.grad = mean.to_sparse(1)
             elif gradient is not None and is_packed(gradient):
-                # Scripts and CUDA graphs may hold this tensor, and `create_graph=True` has given it a history.
-                gradient.data.copy_(view)
+                # Scripts and CUDA graphs may hold this tensor.
+                gradient.data.copy_(mean)
+            elif mean.stride() == parameter.stride():
+                parameter.grad = mean
             else:
-                parameter.grad = torch.empty_like(parameter).copy_(view)
+                parameter.grad = torch.empty_like(parameter).copy_(mean)
 
 
-def whole_blocks(length: int) -> int:
-    return length + -length % BLOCK
+def find_parts(spans: dict[int, tuple[int, int]], begin: int, end: int) -> tuple[Part, ...]:
+    """Return the parts of a bucket, given where each gradient lies. Gaps never reach across the end of a block."""
+    inside = {index: span for index, span in spans.items() if max(span[0], begin) < min(span[1], end)}
+    _, *following = [*(first for first, _ in inside.values()), end]
+    parts = []
+    for (index, (first, last)), next_first in zip(inside.items(), following, strict=True):
+        last = min(last, end)
+        parts.append(Part(index, max(first, begin) - first, last - first, next_first - last))
+    return tuple(parts)
+
+
+def flat_view(gradient: Tensor) -> Tensor:
+    """Return the real numbers of a packed tensor in the order of its memory, without history or version counter."""
+    return as_real(gradient.data.as_strided([gradient.numel()], [1]))
+
+
+def has_strides_of(tensor: Tensor, slot: Slot) -> bool:
+    strides = tensor.stride()
+    if strides == slot.stride:
+        return True
+    return all(size == 1 or own == other for size, own, other in zip(slot.shape, strides, slot.stride, strict=True))
 
 
 def is_packed(tensor: Tensor) -> bool:
@@ -139,39 +231,3 @@ def is_packed(tensor: Tensor) -> bool:
     if tensor.layout != torch.strided:
         return False
     return tensor.is_contiguous() or torch.empty_like(tensor, device="meta").stride() == tensor.stride()
-
-
-def is_stored_alike(gradient: Tensor, view: Tensor) -> bool:
-    """Return whether a copy of the bytes of a gradient gives its values to a view of the same shape and device."""
-    if type(gradient) is not Tensor or gradient.layout != torch.strided or gradient.is_conj() or gradient.is_neg():
-        return False
-    return gradient.dtype == view.dtype and gradient.stride() == view.stride()
-
-
-def fingerprint(tensor: Tensor | None) -> Fingerprint:
-    """Return a fingerprint of the values of a tensor. Version counters would miss writes through `.data`."""
-    if tensor is None:
-        return -1
-    if not is_packed(tensor):
-        tensor = tensor.detach().to_dense().contiguous()
-    if tensor.is_cpu and (kernels := library()):
-        return int(kernels.fingerprint(address(tensor), ctypes.c_size_t(tensor.nbytes), None))
-    values = as_real(tensor.detach().as_strided([tensor.numel()], [1]).resolve_conj().resolve_neg())
-    words = values.view(torch.int32 if values.itemsize >= 4 else torch.int16)
-    whole = len(words) - len(words) % COLUMNS
-    sums = words[whole:]
-    if whole:
-        sums = torch.cat([sums, words[:whole].view(-1, COLUMNS).sum(0, dtype=torch.int64)])
-    # A plain sum would miss a new order, and the negation of values of which half are positive.
-    weights = torch.arange(3, 3 + 2 * len(sums), 2, device=words.device).pow_(5)
-    return (sums * weights).sum()
-
-
-def read_fingerprints(fingerprints: Sequence[Fingerprint]) -> list[int]:
-    """Return fingerprints as numbers. The host waits once for each GPU."""
-    by_device: dict[torch.device, list[Tensor]] = {}
-    for value in fingerprints:
-        if isinstance(value, Tensor):
-            by_device.setdefault(value.device, []).append(value)
-    numbers = {device: iter(torch.stack(values).tolist()) for device, values in by_device.items()}
-    return [next(numbers[value.device]) if isinstance(value, Tensor) else value for value in fingerprints]

@@ -7,7 +7,7 @@ computed by one rank and copied to the others, so all ranks get the same bits.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal, TypeAlias
 
 import torch
@@ -23,25 +23,37 @@ from hvd_gossip.comm.transport.group_average import Piece, group_average
 from hvd_gossip.comm.transport.mpi_backend import ChunkedBackend
 from hvd_gossip.comm.transport.packed_means import find_teams
 from hvd_gossip.comm.transport.staging import Staging
+from hvd_gossip.comm.transport.torch_group import TorchGroup
 from hvd_gossip.mean_gradients import four_bits
-from hvd_gossip.mean_gradients.four_bits import BLOCK, BLOCK_BYTES
+from hvd_gossip.mean_gradients.four_bits import BLOCK, BLOCK_BYTES, count_blocks
 from hvd_gossip.mean_gradients.stages import FIRST_DTYPE, factor_of, sum_of_rows
-from hvd_gossip.mixing.dtypes import INT4, sent_dtype
+from hvd_gossip.mixing.dtypes import INT4, accumulation_dtype, sent_dtype
 from hvd_gossip.mixing.kernels.clique_average import WireFormat
 from hvd_gossip.mixing.packed_means import stages
 from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.utils import accelerator
 
-__all__ = ["BucketMean", "Compression", "Network"]
+__all__ = ["BucketMean", "Compression", "Network", "RankNetwork"]
 
 SLICE_BYTES = 512 << 10
 """What an owner gets of a piece over MPI. Python's time per piece then hardly counts."""
+ALIGNED_BLOCKS = 8
+"""So many packed blocks fill a multiple of 16 bytes. NCCL copies other messages byte by byte."""
 
 Compression: TypeAlias = torch.dtype | Literal["auto"] | None
 """With "auto", the mean takes 4 bits between nodes. A dtype holds between all ranks, and None is exact."""
 
 
 class Network:
-    """This rank's groups, and what carries their messages. All ranks create it together.
+    """A rank's groups, and what carries their messages.
+
+    Args:
+        rank: this process.
+        nodes: the node of each rank.
+        compression: the format of the mean.
+        backend: carries the messages.
+        traffic: counts them.
+        graphs: has the communicators of MPI, if that is used.
 
     Attributes:
         teams: this rank's group in each stage, up to the first in which it owns no slice.
@@ -49,61 +61,112 @@ class Network:
         dtype: the 16-bit format of all stages, or None.
         is_local: whether all ranks are on one node, and the mean does not take 4 bits.
         packed_depth: the first stage that takes 4 bits, or None.
+        share: the number of this rank's slice among those that have sizes, and the number of these slices.
+        group: takes a mean without 4 bits by its own allreduce, or None.
     """
 
-    def __init__(self, world: World, choice: TransportChoice, compression: Compression, traffic: Traffic) -> None:
-        nodes = () if compression is INT4 else tuple(world.nodes())
-        plan = stages(world.size, nodes)
-        self.has_node_stage = 1 < len(set(nodes)) < world.size
+    group: TorchGroup | None = None
+
+    def __init__(
+        self,
+        rank: int,
+        nodes: Sequence[int],
+        compression: Compression,
+        backend: Backend,
+        traffic: Traffic,
+        graphs: DistGraphs | None = None,
+    ) -> None:
+        self.size = len(nodes)
+        nodes = () if compression is INT4 else tuple(nodes)
+        plan = stages(self.size, nodes)
+        self.has_node_stage = 1 < len(set(nodes)) < self.size
         is_packed = compression is INT4 or (compression == "auto" and len(set(nodes)) > 1)
         self.packed_depth = int(self.has_node_stage) if is_packed else None
         self.dtype = compression if isinstance(compression, torch.dtype) and not is_packed else None
         self.factors = list(map(factor_of, plan))
-        self.size = world.size
         self.is_local = len(set(nodes)) == 1
         self.traffic = traffic
+        self.backend = backend
+        self.teams = find_teams(plan, rank, self.size, graphs, backend.is_mpi)
+        self.share = [self.teams[0].group.place, self.teams[0].group.owners] if self.has_node_stage else [0, 1]
+        self.staging = Staging()
+
+
+class RankNetwork(Network):
+    """The network of the ranks of MPI, with the transport that they have chosen. All ranks create it together."""
+
+    def __init__(self, world: World, choice: TransportChoice, compression: Compression, traffic: Traffic) -> None:
         self.group = choice.group
         self.graphs = DistGraphs(world)
-        self.backend: Backend
+        backend: Backend
         if choice.group:
-            self.backend = BatchBackend(choice.group)
+            backend = BatchBackend(choice.group)
         else:
-            self.backend = ChunkedBackend(base.chunk_bytes(world), world.latency, choice.is_direct)
-        self.teams = find_teams(self.graphs, plan, self.backend.is_mpi)
-        self.staging = Staging()
+            backend = ChunkedBackend(base.chunk_bytes(world), world.latency, choice.is_direct)
+        super().__init__(world.rank, world.nodes(), compression, backend, traffic, self.graphs)
 
 
 class BucketMean:
     """Takes the mean of one bucket in each step, and keeps the sizes and the errors of this rank's slice.
 
-    `run` changes no state until `commit` is called, so a mean can be discarded and repeated.
+    `run` changes no state until `take` commits it, so a mean can be discarded and repeated.
     """
 
     def __init__(self, network: Network) -> None:
         self.network = network
         self.sizes: Tensor | None = None
         self.errors: dict[str, Tensor] = {}
+        self._has_sizes = False
+        self.discard()
+
+    def discard(self) -> None:
+        """Forget the last mean."""
         self.new_errors: dict[str, Tensor] = {}
         self.packed_means: list[tuple[Tensor, Tensor]] = []
         self._first_sizes: Tensor | None = None
-        self._has_sizes = False
+        self.values: Tensor | None = None
 
     def run(self, values: Tensor, has_sizes: bool) -> None:
-        """Replace a real vector of whole blocks by its mean. `has_sizes` is the same on all ranks."""
+        """Average a real vector, which may be overwritten. `has_sizes` is the same on all ranks."""
         network = self.network
-        self.new_errors = {}
-        self.packed_means = []
-        self._first_sizes = None
+        self.discard()
         self._has_sizes = has_sizes
+        is_staged = network.backend.needs_staging and accelerator.is_on_device(values)
+        # A mean that stays packed until it is taken needs an eighth of the memory, and one pass less.
+        if is_staged or not has_sizes or network.packed_depth != 0:
+            self.values = values
         if network.group and network.packed_depth is None:
             dtype = sent_dtype(values.dtype, network.dtype)
             finish(mean_steps(network.group, [values], [values], None if dtype == values.dtype else dtype))
             network.traffic.count_allreduce(torch.empty_like(values, dtype=dtype, device="meta"), network.size)
-        elif network.backend.needs_staging:
+        elif is_staged:
             with network.staging.staged(values) as staged:
                 self.average(0, staged)
         else:
             self.average(0, values)
+
+    def take(self, allocate: Callable[[], Tensor], age: int | None) -> Tensor:
+        """Return the last mean, once.
+
+        Args:
+            allocate: returns a vector for it, and is called if it is still packed.
+            age: as for `learn_sizes`, to let the sizes and the errors continue from this mean; or None.
+        """
+        mean = self.values
+        if mean is None:
+            mean = allocate()
+            begin = 0
+            for sizes, packed in self.packed_means:
+                four_bits.unpack(packed, sizes, mean[begin : begin + len(sizes)], age)
+                begin += len(sizes)
+        elif age is not None:
+            for sizes, packed in self.packed_means:
+                four_bits.learn_sizes(sizes, packed, age)
+        if age is not None:
+            self.errors = self.new_errors
+            self.sizes = self.sizes if self._has_sizes else self._first_sizes
+        self.discard()
+        return mean
 
     def average(self, depth: int, vector: Tensor, first_block: int = 0) -> None:
         """Replace a vector by its mean over the groups of this stage and of all later ones."""
@@ -130,13 +193,14 @@ class BucketMean:
         block_length = BLOCK_BYTES if vector.dtype == torch.uint8 else BLOCK
         block_bytes = BLOCK_BYTES if is_packed else BLOCK * dtype.itemsize
         slice_bytes = SLICE_BYTES if network.backend.is_mpi else network.backend.chunk_bytes
-        blocks = network.teams[depth].group.owners * max(1, slice_bytes // block_bytes)
+        unit = 1 if network.backend.is_mpi else ALIGNED_BLOCKS
+        blocks = network.teams[depth].group.owners * max(1, slice_bytes // block_bytes // unit) * unit
         if depth == 0 and network.has_node_stage:
             # Later stages run inside a piece, and have to see the whole slice.
             blocks = len(vector)
         for number, values in enumerate(vector.split(blocks * block_length)):
             begin = first_block + number * blocks
-            wire_format = FourBits(self, depth, begin) if is_packed else Floats(self, depth, dtype, values.dtype)
+            wire_format = FourBits(self, depth, begin, unit) if is_packed else Floats(self, depth, dtype, values.dtype)
             yield Piece(wire_format, values, values, (0, 0))
 
     def count(self, depth: int, sent: Tensor, own: Tensor) -> None:
@@ -155,14 +219,6 @@ class BucketMean:
         if errors is None or errors.shape != sizes.shape:
             errors = torch.zeros_like(sizes, dtype=torch.bfloat16)
         return errors.to(device), sizes
-
-    def commit(self, age: int) -> None:
-        """Continue from the last mean; `age` is as for `learn_sizes`."""
-        self.errors = self.new_errors
-        if not self._has_sizes:
-            self.sizes = self._first_sizes
-        while self.packed_means:
-            four_bits.learn_sizes(*self.packed_means.pop(), age)
 
     def state_dict(self) -> dict[str, Any]:
         return {"sizes": self.sizes, "errors": self.errors}
@@ -194,9 +250,14 @@ class Floats(WireFormat):
     def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
         network = self._bucket.network
         self._bucket.count(self._depth, self._sent, own)
-        rows = list(parts)
-        rows[network.teams[self._depth].group.place] = own
-        total = sum_of_rows(rows, network.factors[self._depth])
+        place = network.teams[self._depth].group.place
+        factor = network.factors[self._depth]
+        if parts.is_cpu:
+            total = sum_of_rows([*parts[:place], own, *parts[place + 1 :]], factor)
+        else:
+            # Only the owner computes a value, so a GPU may add in its own order, with one launch.
+            parts[place] = own
+            total = parts.sum(0, dtype=accumulation_dtype(parts.dtype)).mul_(factor)
         self._bucket.average(self._depth + 1, total)
         return own.copy_(total)
 
@@ -204,9 +265,8 @@ class Floats(WireFormat):
 class FourBits(WireFormat):
     """One piece that travels in 4 bits. The first such stage packs its values, and later ones get packed sums."""
 
-    unit = BLOCK_BYTES
-
-    def __init__(self, bucket: BucketMean, depth: int, first_block: int) -> None:
+    def __init__(self, bucket: BucketMean, depth: int, first_block: int, unit_blocks: int) -> None:
+        self.unit = unit_blocks * BLOCK_BYTES
         self._bucket = bucket
         self._depth = depth
         self._first_block = first_block
@@ -216,8 +276,9 @@ class FourBits(WireFormat):
         self._sent = values
         if self._packs:
             key = f"values from {self._first_block}"
-            errors, self._sizes = self._bucket.state_of(key, self._first_block, len(values) // BLOCK, values.device)
-            self._sent, self._bucket.new_errors[key] = four_bits.pack(values.float(), errors, self._sizes)
+            blocks = count_blocks(len(values))
+            errors, self._sizes = self._bucket.state_of(key, self._first_block, blocks, values.device)
+            self._sent, self._bucket.new_errors[key] = four_bits.pack(values, errors, self._sizes)
         return self._sent
 
     def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
@@ -226,7 +287,7 @@ class FourBits(WireFormat):
         if not len(own):
             return own
         group = bucket.network.teams[self._depth].group
-        first_block = self._first_block + len(self._sent) // BLOCK_BYTES * group.place // group.owners
+        first_block = self._first_block + (own.storage_offset() - self._sent.storage_offset()) // BLOCK_BYTES
         key = f"sum {self._depth} from {first_block}"
         errors, sizes = bucket.state_of(key, first_block, len(own) // BLOCK_BYTES, own.device)
         parts[group.place] = own
@@ -239,7 +300,5 @@ class FourBits(WireFormat):
             out.copy_(result)
             return
         self._bucket.packed_means.append((self._sizes, result))
-        if out.dtype == torch.float32:
+        if self._bucket.values is not None:
             four_bits.unpack(result, self._sizes, out)
-        else:
-            out.copy_(four_bits.unpack(result, self._sizes))

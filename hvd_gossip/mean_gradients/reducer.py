@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -19,16 +20,15 @@ from torch import Tensor
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.bit_vote import Vote
-from hvd_gossip.mean_gradients.buckets import Buckets, Fingerprint, fingerprint, read_fingerprints
-from hvd_gossip.mean_gradients.exchange import BucketMean, Network
+from hvd_gossip.mean_gradients.buckets import Buckets, Destination
+from hvd_gossip.mean_gradients.edits import SentGradients
+from hvd_gossip.mean_gradients.exchange import BucketMean, RankNetwork
 from hvd_gossip.mean_gradients.rounds import Rounds
 
 __all__ = ["Reducer"]
 
 BUCKET_PART = 0.2
 """The part of the gradients in a bucket. The last one travels after the backward pass."""
-UNCHECKED = -2
-"""The fingerprint of a copy that is sent at once. If the ranks have to vote again, it counts as outdated."""
 MAX_PAUSE = 256
 """The most rounds without overlap after one that had to be repeated."""
 REORDERED_EVERY = 128
@@ -44,27 +44,28 @@ class Reducer:
         network: carries the gradients.
 
     Attributes:
-        buckets: the copies of the gradients.
+        buckets: in which the gradients travel.
         rounds: sends them.
         loaded: a state for the next round.
     """
 
-    def __init__(self, world: World, parameters: Mapping[int, Tensor], network: Network) -> None:
+    def __init__(self, world: World, parameters: Mapping[int, Tensor], network: RankNetwork) -> None:
         self._place = [world.rank, world.size]
         self._network = network
         # Between the processors of one node, an exchange is only more computation.
         self._gains_by_overlap = not (network.is_local and all(p.is_cpu for p in parameters.values()))
         self.buckets = Buckets(list(parameters.values()), BUCKET_PART if self._gains_by_overlap else 1.0)
         self._positions = digest(list(parameters)) % 2**32
-        self.rounds = Rounds(world, network)
+        self.rounds = Rounds(world, network, self.buckets)
         self._means = [BucketMean(network) for _ in self.buckets.all]
         self._order = list(range(len(self._means)))
         self._indices = {id(parameter): index for index, parameter in enumerate(parameters.values())}
         self._passes: Counter[int] = Counter()
         self._last_passes: Counter[int] = Counter()
         self._arrivals: dict[int, None] = {}
-        self._copied: dict[int, Fingerprint] = {}
-        self._sent_buckets = 0
+        self._complete: set[int] = set()
+        self._sent = SentGradients(self.buckets.parameters)
+        self._is_outdated = False
         self._round_count = 0
         # The first step may still find that a loaded state continues with another method.
         self._paused_rounds = 1
@@ -85,16 +86,19 @@ class Reducer:
         self._arrivals[index] = None
         is_last = self._passes[index] == max(passes_per_step, self._last_passes[index])
         may_overlap = not self._paused_rounds and self.loaded is None and self.rounds.can_overlap
-        if not (is_last and may_overlap and self.buckets.fits(index)) or index in self._copied:
+        self._is_outdated |= index in self._sent
+        if not (is_last and may_overlap and self.buckets.fits(index)):
             return
         self._open()
-        self._copied[index] = self.buckets.copy_with_fingerprint(index)
-        while self._sent_buckets < len(self._order):
-            members = self.buckets.all[self._order[self._sent_buckets]].members
-            if not all(member in self._copied for member in members):
-                break
+        self._complete.add(index)
+        members = set()
+        while (bucket := self.rounds.next_bucket) and self._complete.issuperset(bucket.members):
             self.rounds.send_next()
-            self._sent_buckets += 1
+            members.update(bucket.members)
+        self.buckets.end_gathering()
+        for member in members:
+            if member not in self._sent:
+                self._sent.add(member)
 
     def _open(self, uses_sizes: bool = True) -> None:
         if self.rounds.is_open:
@@ -102,24 +106,17 @@ class Reducer:
         if self.loaded is not None:
             self._load(self.loaded)
             self.loaded = None
-        buckets = [(self._means[number], self.buckets.values_of(self.buckets.all[number])) for number in self._order]
+        buckets = [(self.buckets.all[number], self._means[number]) for number in self._order]
         self.rounds.open(buckets, self._tag if uses_sizes else None)
 
     def start(self) -> bool:
-        """Send the rest of the gradients. Return whether those that were copied earlier are still the same."""
-        earlier = dict(self._copied)
+        """Send the rest of the gradients. Return whether those that were sent earlier are still the same."""
         self._open()
-        self._copy_rest()
         self.rounds.send_rest()
-        now = [fingerprint(self.buckets.parameters[index].grad) for index in earlier]
-        numbers = read_fingerprints([*earlier.values(), *now])
-        return numbers[: len(now)] == numbers[len(now) :]
-
-    def _copy_rest(self) -> None:
-        for index in range(len(self.buckets.parameters)):
-            if index not in self._copied:
-                self.buckets.copy_in(index)
-                self._copied[index] = UNCHECKED
+        are_same = not self._is_outdated and self._sent.are_unchanged()
+        # Nothing watches the rest, so it counts as outdated if the ranks have to vote again.
+        self._is_outdated = self.rounds.has_begun
+        return are_same
 
     def finish(self, vote: Vote, ranks: CollectiveChecks, factor: float) -> None:
         """Replace the gradients by their mean times a factor, on all ranks together.
@@ -137,10 +134,7 @@ class Reducer:
         elif not self._paused_rounds:
             self._next_pause = max(1, self._next_pause // 2)
         self._paused_rounds = max(0, self._paused_rounds - 1)
-        self._commit(vote)
-        if factor != 1:
-            torch._foreach_mul_(self.buckets.buffers, factor)
-        self._write_mean(vote)
+        self._commit(vote, factor)
         if self._round_count % REORDERED_EVERY == 0 and len(self._order) > 1:
             self._reorder(ranks)
         self._round_count += 1
@@ -152,11 +146,15 @@ class Reducer:
         """Average means that the ranks have edited. A second rounding to 4 bits would mislead sizes and errors."""
         self._open(uses_sizes=False)
         self._complete_round()
-        self._write_mean(vote)
+        self._write_means(vote, age=None)
 
-    def _write_mean(self, vote: Vote) -> None:
+    def _write_means(self, vote: Vote, age: int | None, factor: float = 1) -> None:
         kinds = vote.any_bits()
-        self.buckets.write_mean(kinds[::2], kinds[1::2])
+        destination = Destination(self.buckets, kinds[::2], kinds[1::2])
+        for bucket, mean in zip(self.buckets.all, self._means, strict=True):
+            values = mean.take(partial(destination.memory_for, bucket), age)
+            destination.write(bucket, values if factor == 1 else values.mul_(factor))
+        destination.close()
 
     def drop_errors(self) -> None:
         """Forget what was rounded away, because it belongs to a discarded gradient or to another loss scale."""
@@ -174,23 +172,20 @@ class Reducer:
 
     def _complete_round(self) -> None:
         self._open()
-        self._copy_rest()
         self.rounds.finish()
-        self._copied = {}
-        self._sent_buckets = 0
+        self._complete = set()
+        self._sent.clear()
+        self._is_outdated = False
 
-    def _commit(self, vote: Vote) -> None:
-        if self._network.packed_depth is None:
-            return
-        for mean in self._means:
-            mean.commit(self._age)
+    def _commit(self, vote: Vote, factor: float) -> None:
+        """Write the means, and let the state continue from them."""
+        is_packed = self._network.packed_depth is not None
+        if is_packed and not self.rounds.has_sizes:
+            self._tag = first_tag([mean.values for mean in self._means if mean.values is not None])
+        self._write_means(vote, self._age, factor)
         self._age = self._age + 1 if self.rounds.has_sizes else 0
         if self.rounds.has_sizes:
             self._tag = zlib.crc32(vote.message.tobytes(), self._tag or 0)
-        elif all(bool(buffer.isfinite().all()) for buffer in self.buckets.buffers):
-            self._tag = digest(read_fingerprints(list(map(fingerprint, self.buckets.buffers)))) % 2**32
-        else:
-            self._tag = None
 
     def _reorder(self, ranks: CollectiveChecks) -> None:
         """Parameter groups and unused parameters may keep the last buckets of a buffer from being filled first."""
@@ -219,9 +214,8 @@ class Reducer:
 
     def _slice(self) -> list[int]:
         """Return numbers that identify the values for which this rank keeps sizes."""
-        group = self._network.teams[0].group
-        share = [group.place, group.owners] if self._network.has_node_stage else [0, 1]
-        return [self._positions, *share, *(number for bucket in self.buckets.all for number in bucket[:3])]
+        bounds = [number for bucket in self.buckets.all for number in bucket[:3]]
+        return [self._positions, *self._network.share, *bounds]
 
     def _load(self, state: Mapping[str, Any]) -> None:
         """Take a state. If it does not fit some rank, all ranks learn the sizes anew."""
@@ -231,3 +225,11 @@ class Reducer:
             self._age = state["age"]
             for mean, entry in zip(self._means, state["buckets"], strict=True):
                 mean.load_state_dict(entry, is_own=list(state["rank"]) == self._place)
+
+
+def first_tag(means: Sequence[Tensor]) -> int | None:
+    """Return the tag of the sizes that some means suggest, or None unless they are finite. This waits for a GPU."""
+    if not all(bool(mean.isfinite().all()) for mean in means):
+        return None
+    # Unlike fingerprints, these sums are the same on all devices.
+    return digest([int(mean.view(torch.int32).sum(dtype=torch.int32)) for mean in means]) % 2**32

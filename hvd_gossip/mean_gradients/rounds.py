@@ -22,8 +22,10 @@ from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.bit_vote import Vote
 from hvd_gossip.comm.transport.torch_group import is_only_group
-from hvd_gossip.mean_gradients.exchange import BucketMean, Network
+from hvd_gossip.mean_gradients.buckets import Bucket, Buckets
+from hvd_gossip.mean_gradients.exchange import BucketMean, RankNetwork
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.accelerator import Mark
 from hvd_gossip.utils.profiling import profile_range
 
 __all__ = ["Rounds"]
@@ -44,8 +46,9 @@ class Rounds:
         is_open: whether this rank has opened a round, and not finished it.
     """
 
-    def __init__(self, world: World, network: Network) -> None:
+    def __init__(self, world: World, network: RankNetwork, buckets: Buckets) -> None:
         self._network = network
+        self._buckets = buckets
         self._ranks = CollectiveChecks(world.duplicate())
         self._count = 0
         waiting = Waiting(None, "in the average of the gradients (optimizer.step)")
@@ -54,7 +57,7 @@ class Rounds:
         self._waiting_for.is_deferred = self._is_deferred
         self._waiting_for.last_wait = 0.0
         self.is_open = False
-        self._buckets: deque[tuple[BucketMean, Tensor]] = deque()
+        self._unsent: deque[tuple[Bucket, BucketMean]] = deque()
         self._tasks: list[concurrent.futures.Future] = []
         self._is_awaited = False
         self._has_left = False
@@ -76,15 +79,25 @@ class Rounds:
         """Whether all ranks had the same sizes in the last round."""
         return not (self._vote.any("lacks sizes") or self._vote.differs("sizes"))
 
-    def open(self, buckets: Sequence[tuple[BucketMean, Tensor]], tag: int | None) -> None:
+    @property
+    def next_bucket(self) -> Bucket | None:
+        """The bucket that is sent next in the open round, if any is left."""
+        return self._unsent[0][0] if self._unsent else None
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether copies of gradients have been handed to the second thread in the open round."""
+        return bool(self._tasks)
+
+    def open(self, buckets: Sequence[tuple[Bucket, BucketMean]], tag: int | None) -> None:
         """Vote for a round.
 
         Args:
-            buckets: each with its values, in an order that is the same on all ranks.
+            buckets: each with its mean, in an order that is the same on all ranks.
             tag: identifies this rank's sizes, or None if it has none.
         """
         self._cast_vote(tag, leaves=False)
-        self._buckets = deque(buckets)
+        self._unsent = deque(buckets)
         self._count += 1
         self.is_open = True
 
@@ -92,51 +105,56 @@ class Rounds:
         self._vote = Vote(self._ranks, {"leaves": leaves, "lacks sizes": tag is None}, {"sizes": tag})
 
     def send_next(self) -> None:
-        """Let the second thread average the next bucket, whose values are complete."""
+        """Let the second thread average a copy of the gradients of the next bucket."""
+        bucket, mean = self._unsent.popleft()
+        self._submit(mean, self._buckets.gather(bucket))
+
+    def _submit(self, mean: BucketMean, values: Tensor) -> None:
         assert self._thread is not None
-        bucket, values = self._buckets.popleft()
-        task = accelerator.handed_over(partial(self._average, bucket, values), [values])
+        task = accelerator.enqueued_beside(partial(self._average, mean, values), values)
         self._tasks.append(self._thread.submit(self._run_in_thread, task, self._tasks[-1:]))
 
     def send_rest(self) -> None:
         """Hand all other buckets to the second thread, if it has begun this round."""
-        while self._tasks and self._buckets:
+        while self.has_begun and self._unsent:
             self.send_next()
+        self._buckets.end_gathering()
 
     def rest(self) -> None:
         """Wait briefly for the second thread. Its calls of MPI also advance what the main thread has started."""
         concurrent.futures.wait(self._tasks[-1:], REST_SECONDS)
 
     def finish(self) -> None:
-        """Average the remaining buckets, and wait for all of them."""
+        """Average the remaining buckets. On a GPU, only the current stream waits for the results."""
         self.send_rest()
         self._is_awaited = True
         try:
             while self._tasks:
-                result_of(self._tasks[0])
+                accelerator.follow(result_of(self._tasks[0]))
                 del self._tasks[0]
-            while self._buckets:
-                self._average(*self._buckets.popleft())
+            while self._unsent:
+                bucket, mean = self._unsent.popleft()
+                self._average(mean, self._buckets.gather(bucket))
         finally:
             self._is_awaited = False
-            self._buckets.clear()
+            self._unsent.clear()
+            self._buckets.end_gathering()
         self.is_open = False
 
-    def _run_in_thread(self, task: Callable[[], None], previous: list[concurrent.futures.Future]) -> None:
+    def _run_in_thread(self, task: Callable[[], list[Mark]], previous: list[concurrent.futures.Future]) -> list[Mark]:
         # After an error, the messages of later buckets would be taken for those of the failed one.
         for future in previous:
             future.result()
         try:
-            task()
+            return task()
         finally:
             self._set_blocked(False)
 
-    @torch.no_grad()
-    def _average(self, bucket: BucketMean, values: Tensor) -> None:
-        with profile_range("exchange"), torch.inference_mode(False), self._waiting_for:
+    def _average(self, mean: BucketMean, values: Tensor) -> None:
+        with profile_range("exchange"), torch.inference_mode(False), torch.no_grad(), self._waiting_for:
             stall.wait(self._vote.is_done)
             if not self._vote.any("leaves"):
-                bucket.run(values, self.has_sizes)
+                mean.run(values, self.has_sizes)
 
     def _is_deferred(self) -> bool:
         """Return whether the script does not wait for the round yet, so that a long wait is no stall."""
@@ -159,8 +177,10 @@ class Rounds:
         if not self.is_open:
             self._cast_vote(None, leaves=True)
             return
-        while self._buckets:
-            self.send_next()
+        while self._unsent:
+            # No step uses this round, and the parameters may no longer fit their buckets.
+            bucket, mean = self._unsent.popleft()
+            self._submit(mean, self._buckets.memory_for(bucket).zero_())
         if self._network.group:
             # The group is closed next, without waiting for other ranks.
             concurrent.futures.wait(self._tasks, communicators.SWEEP_SECONDS)

@@ -10,6 +10,7 @@ from hvd_gossip.comm.collectives.process_set import add_process_sets, prepare_gl
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.progress_thread import is_allowed
 from hvd_gossip.comm.transport import horovod
+from hvd_gossip.comm.transport.torch_group import keep_launch_order
 from hvd_gossip.torch.engine.registry import finish_exchanges
 from hvd_gossip.torch.neighbor_ops.topology import operations, set_topology
 from hvd_gossip.torch.replacements import warn_of_variables
@@ -75,6 +76,7 @@ def init(
         world.start_on(ranks, on_failure)
     else:
         world.start(None if is_list else comm, on_failure)
+    keep_launch_order()
     prepare_global_set()
     if world.current().recovery is None:
         # All ranks are here now; later one may ask for its neighbors, or two may gossip, without the others.

@@ -11,7 +11,7 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, NamedTuple, TypeVar
 
 import torch
@@ -23,6 +23,7 @@ __all__ = [
     "Stopwatch",
     "beside",
     "current_device",
+    "enqueued_beside",
     "follow",
     "handed_over",
     "has_streams",
@@ -33,7 +34,9 @@ __all__ = [
     "marks",
     "to_device",
     "use",
+    "using",
     "wait",
+    "wait_for_all",
 ]
 
 T = TypeVar("T")
@@ -65,6 +68,11 @@ def use(device: torch.device) -> None:
         cuda.set_device(device)
 
 
+def using(device: torch.device) -> AbstractContextManager[Any]:
+    """Return a context in which a GPU is the current one."""
+    return cuda.device(device) if device.type == "cuda" else nullcontext()
+
+
 def current_device() -> torch.device:
     """Return the GPU of this thread, or the CPU where there is none."""
     return torch.device("cuda", cuda.current_device()) if cuda.is_available() else torch.device("cpu")
@@ -91,6 +99,12 @@ def wait(tensor: Tensor) -> None:
     """Wait until the current stream of a tensor's device has done its work."""
     if has_streams(tensor):
         cuda.current_stream(tensor.device).synchronize()
+
+
+def wait_for_all(device: torch.device) -> None:
+    """Wait until all streams of a GPU have done their work."""
+    if device.type == "cuda":
+        cuda.synchronize(device)
 
 
 @contextmanager
@@ -122,6 +136,23 @@ def handed_over(function: Callable[..., T], tensors: Sequence[Tensor]) -> Callab
             finally:
                 for device, _ in places:
                     cuda.current_stream(device).synchronize()
+
+    return run
+
+
+def enqueued_beside(function: Callable[[], object], tensor: Tensor) -> Callable[[], list[Mark]]:
+    """Return a function for any thread, which gives work on a tensor to a second stream, and never waits for the GPU.
+
+    It returns the places that a stream has to follow before it uses the results. The tensor may be freed at any time.
+    """
+    places = marks([tensor])
+
+    def run() -> list[Mark]:
+        with using(tensor.device), beside(places):
+            if tensor.is_cuda:
+                tensor.record_stream(cuda.current_stream(tensor.device))
+            function()
+            return marks([tensor])
 
     return run
 

@@ -165,9 +165,11 @@ if __name__ == "__main__":
     import importlib
     from functools import partial
 
+    # Dynamo would import Triton, which lists all that `keep_libraries` keeps as leaks.
+    sys.modules["triton"] = None
     for name in LIBRARIES:
         __import__(name)
-    others = {*sys.stdlib_module_names, "__main__"}
+    others = {*sys.stdlib_module_names, "__main__", "triton"}
     libraries = [name for name in sys.modules if name.partition(".")[0] not in others]
     skip_destructors()
     listener = socket.socket(fileno=int(sys.argv[1]))

@@ -60,6 +60,11 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     gc.freeze()
 
 
+def pytest_unconfigure() -> None:
+    # Triton would list all of its frozen objects as leaks when the process ends.
+    gc.unfreeze()
+
+
 def pytest_report_header() -> str:
     return f"ranks: {SIZE}, {MPI.Get_library_version().splitlines()[0].split(',')[0]}"
 

@@ -1,12 +1,14 @@
 """A pretended CUDA device: tensors compute on the CPU, but report a GPU and are held to PyTorch's rules for devices.
 
 A storage carries the number of its GPU, so views follow it. Values and MPI are real, and Gloo stands in for NCCL. The
-device notes every call that would make the host wait, and has a clock that only `Cuda.work` and transfers advance.
-`pretended_gpu` tests the order of streams. Neither has kernels, an allocator or cuDNN. The gradients that a
-custom autograd function receives are on the CPU.
+device notes every call that would make the host wait, and has a clock that only `Cuda.work` and transfers advance. It
+refuses operations of two NCCL communicators that could run in different orders on different ranks. `pretended_gpu`
+tests the order of streams. Neither has an allocator or cuDNN. The gradients that a custom autograd function receives
+are on the CPU.
 """
 
 import contextlib
+import os
 import sys
 import threading
 from collections import Counter
@@ -33,6 +35,7 @@ ACROSS_DEVICES = {"copy_", "_foreach_copy_", "__set__", "_has_compatible_shallow
 ACROSS_DEVICES |= {"backward", "grad", "view_as", "expand_as"}
 """Functions that take tensors of different devices."""
 UNTOUCHED = {"device", "_parse_to", "untyped_storage", "data_ptr", "numel", "dim", "size", "stride", "__len__"}
+UNTOUCHED |= {"_is_cow_tensor"}
 """Functions that neither compute nor return tensors."""
 
 
@@ -80,6 +83,7 @@ class Event:
         self._has_time = enable_timing
 
     def record(self, stream=None):
+        self.behind = Counter((stream or self._cuda.current_stream()).behind)
         self._cuda.enqueued += 1
         self._number = self._cuda.enqueued
         self._seconds = self._cuda.seconds
@@ -89,6 +93,7 @@ class Event:
         return not self._cuda.is_behind or self._number <= self._cuda.completed
 
     def synchronize(self):
+        self._cuda.ended |= self.behind
         if not self.query():
             self._cuda.wait("event", self._number)
 
@@ -96,6 +101,23 @@ class Event:
         assert self._has_time and end._has_time, "events without enable_timing"
         assert self.query() and end.query(), "an event that the GPU has not reached"
         return 1000 * (end._seconds - self._seconds)
+
+
+class Stream:
+    """Knows how many operations of each NCCL communicator have ended before its next work begins."""
+
+    def __init__(self, cuda):
+        self._cuda = cuda
+        self.behind = Counter()
+
+    def record_event(self):
+        return Event(self._cuda).record(self)
+
+    def wait_event(self, event):
+        self.behind |= event.behind
+
+    def synchronize(self):
+        self._cuda.wait("synchronize")
 
 
 class Cuda:
@@ -109,6 +131,9 @@ class Cuda:
         seconds: the clock of the GPU.
         transfer_seconds: the time of each batch or sum of NCCL.
         groups: the process groups that stand in for NCCL.
+        launches: the batches of all of them, in the order of the host, each with the number of its group.
+        ended: for each such number, how many operations the host knows to have ended.
+        keeps_order: whether NCCL has found that it shall keep the order of launches, which it reads only once.
     """
 
     def __init__(self):
@@ -119,6 +144,10 @@ class Cuda:
         self.seconds = 0.0
         self.transfer_seconds = 0.0
         self.groups = []
+        self.launches = []
+        self.ended = Counter()
+        self.keeps_order = None
+        self._default_stream = Stream(self)
         self._thread = threading.local()
 
     def work(self, seconds):
@@ -133,6 +162,46 @@ class Cuda:
         line = f"{Path(frame.f_code.co_filename).relative_to(PACKAGE)}:{frame.f_lineno}" if frame else "script"
         self.waits[f"{line} {reason}"] += 1
         self.completed = until or self.enqueued
+        if until is None:
+            self.ended |= self.current_stream().behind
+
+    def synchronize(self, device=None):
+        self.wait("synchronize")
+        self.ended |= Counter(number for number, _ in self.launches)
+
+    def launch(self, group):
+        """Note the newest batch of a group, unless NCCL could deadlock; return what has ended once it has."""
+        number = self.groups.index(group)
+        launched = Counter(other for other, _ in self.launches)
+        behind = self.current_stream().behind | self.ended
+        running = set(launched - behind) - {number}
+        assert self.keeps_order or not running, "two communicators at once, in an order that NCCL does not keep"
+        # The main thread waits for the one that starts a group.
+        is_in_order = threading.current_thread().name in ("MainThread", "hvd_gossip start")
+        assert is_in_order or sum(other.is_open for other in self.groups) == 1, "two communicators and a second thread"
+        self.launches.append((number, group.batches[-1]))
+        return behind | Counter({number: launched[number] + 1})
+
+    def current_stream(self, device=None):
+        return getattr(self._thread, "stream", self._default_stream)
+
+    @contextlib.contextmanager
+    def stream(self, stream):
+        before = self.current_stream()
+        self._thread.stream = stream
+        try:
+            yield
+        finally:
+            self._thread.stream = before
+
+    @contextlib.contextmanager
+    def device(self, device):
+        before = self.current_device()
+        self.set_device(device)
+        try:
+            yield
+        finally:
+            self.set_device(before)
 
     def current_device(self):
         return getattr(self._thread, "index", 0)
@@ -147,11 +216,6 @@ class Cuda:
 
     def functions(self):
         """Return what replaces the functions of `torch.cuda`."""
-        stream = SimpleNamespace(
-            record_event=lambda: Event(self).record(),
-            wait_event=lambda event: None,
-            synchronize=lambda: self.wait("synchronize"),
-        )
         return {
             "is_available": lambda: True,
             "device_count": lambda: GPUS,
@@ -160,10 +224,11 @@ class Cuda:
             "get_device_name": lambda device: "pretended",
             "get_device_properties": lambda device: SimpleNamespace(uuid=str(self.resolve(device))),
             "Event": lambda enable_timing=False: Event(self, enable_timing),
-            "Stream": lambda device, priority: stream,
-            "current_stream": lambda device=None: stream,
-            "stream": lambda stream: contextlib.nullcontext(),
-            "synchronize": lambda device=None: self.wait("synchronize"),
+            "Stream": lambda device, priority: Stream(self),
+            "current_stream": self.current_stream,
+            "stream": self.stream,
+            "device": self.device,
+            "synchronize": self.synchronize,
             "is_current_stream_capturing": lambda: False,
             "get_rng_state": lambda device="cuda": torch.get_rng_state(),
             "set_rng_state": lambda state, device="cuda": torch.set_rng_state(state),
@@ -193,9 +258,15 @@ class DeviceRules(TorchFunctionMode):
         if device is None:
             return function(*args, **kwargs)
         self._check(name, device, args, kwargs, tensors)
+        # The `foreach` kernels of a GPU write without asking for write access, which would end copy-on-write.
+        shared = [tensor for tensor in tensors if name.startswith("_foreach") and torch._C._is_cow_tensor(tensor)]
         result = function(*args, **kwargs)
+        for tensor in shared:
+            torch._lazy_clone(tensor.detach())
         is_in_place = name.endswith("_") and not name.endswith("__")
-        if is_in_place or name == "_group_tensors_by_device_and_dtype":
+        if name == "_group_tensors_by_device_and_dtype":
+            return {(device_of(group[0][0][0]), dtype): group for (_, dtype), group in result.items()}
+        if is_in_place:
             return result
         return place(result, device_of(args[0]) if name in ("view_as", "expand_as") else device)
 
@@ -280,6 +351,7 @@ class Nccl(StrictGroup):
 
     Attributes:
         held_back: the bytes of messages whose memory the caching allocator would not reuse until the GPU has caught up.
+        unaligned: the number of messages that do not begin at a multiple of 16 bytes.
     """
 
     def __init__(self, group, cuda, device):
@@ -287,6 +359,16 @@ class Nccl(StrictGroup):
         self._cuda = cuda
         self._device = device
         self.held_back = 0
+        self.unaligned = 0
+        self.is_open = True
+        cuda.groups.append(self)
+        if cuda.keeps_order is None:
+            cuda.keeps_order = os.environ.get(torch_group.LAUNCH_ORDER) == "1"
+
+    def shutdown(self):
+        super().shutdown()
+        self.is_open = False
+        self._cuda.ended |= Counter(number for number, _ in self._cuda.launches if self._cuda.groups[number] is self)
 
     def check(self, tensor):
         super().check(tensor)
@@ -295,6 +377,7 @@ class Nccl(StrictGroup):
     def message(self, kind, tensors, peer, tag):
         # The allocator ignores storages that do not own their memory, and only those cannot be resized.
         self.held_back += tensors[0].nbytes * storage_of(tensors[0]).resizable()
+        self.unaligned += tensors[0].data_ptr() % 16 != 0
         self._works.append(super().message(kind, tensors, peer, tag))
 
     def _start_coalescing(self, device):
@@ -309,9 +392,12 @@ class Nccl(StrictGroup):
         return self._as_one([super().allreduce(tensors)])
 
     def _as_one(self, works):
+        behind = self._cuda.launch(self)
+
         def wait():
             for work in works:
                 work.wait()
+            self._cuda.current_stream().behind |= behind
             self._cuda.work(self._cuda.transfer_seconds)
 
         return SimpleNamespace(wait=wait)
@@ -327,10 +413,7 @@ def pretended_cuda(monkeypatch):
 
     def create_group(backend, store, world, device):
         group = create("gloo", store, world, CPU)
-        if backend != "nccl":
-            return group
-        cuda.groups.append(Nccl(group, cuda, device))
-        return cuda.groups[-1]
+        return Nccl(group, cuda, device) if backend == "nccl" else group
 
     def index_storage(storage, index):
         part = torch._C.StorageBase.__getitem__(storage, index)
@@ -351,6 +434,7 @@ def pretended_cuda(monkeypatch):
         patch.setattr(Tensor, "device", property(device_of))
         patch.setattr(Tensor, "is_cuda", property(is_cuda))
         patch.setattr(Tensor, "is_cpu", property(lambda tensor: device_of(tensor) == CPU))
+        patch.setattr(Tensor, "record_stream", lambda tensor, stream: None)
         patch.setattr(torch.UntypedStorage, "__getitem__", index_storage)
         patch.setattr(accelerator, "lock_pages", lambda *_: None)
         patch.setattr(accelerator, "_own", threading.local())
@@ -364,6 +448,6 @@ def pretended_cuda(monkeypatch):
 
 
 def check_groups(world, cuda):
-    """Check that NCCL would have completed the batches of all ranks."""
-    for of_ranks in zip(*world.allgather([group.batches for group in cuda.groups]), strict=True):
-        check_batches(of_ranks)
+    """Check that NCCL would have completed the batches of all ranks, one after the other over all groups."""
+    own = [[(kind, peer, (number, nbytes)) for kind, peer, nbytes in batch] for number, batch in cuda.launches]
+    check_batches(world.allgather(own))

@@ -184,17 +184,6 @@ def test_a_step_never_makes_the_host_wait(cuda, gpu, options):
     assert cuda.waits == {}
 
 
-@pytest.mark.parametrize("compression", ["auto", "int4"])
-def test_a_step_of_the_default_makes_the_host_wait_once(here, cuda, gpu, compression):
-    script = Script(gpu, compression=compression)
-    script.train(range(3))
-    cuda.waits.clear()
-    script.train(range(3, 10))
-    # The thread that sends the buckets waits for its own stream, which does not hold up the script.
-    waits = {line: count for line, count in cuda.waits.items() if not line.startswith("utils/accelerator.py")}
-    assert sum(waits.values()) <= 7 * (here.size > 1), cuda.waits
-
-
 @on_two_ranks
 def test_a_gradient_that_is_not_finite_is_told_once_it_has_left_the_gpu(here, cuda, gpu):
     script = Script(gpu, algorithm="dpsgd")

@@ -5,8 +5,8 @@ import math
 import pytest
 import torch
 
-from hvd_gossip.mean_gradients import buckets, four_bits
-from hvd_gossip.mean_gradients.buckets import Buckets, fingerprint, read_fingerprints
+from hvd_gossip.mean_gradients import buckets
+from hvd_gossip.mean_gradients.buckets import Buckets, Destination
 from hvd_gossip.mean_gradients.simulated import FourBitMixer
 
 LENGTH = 64 * 11
@@ -14,41 +14,6 @@ LENGTH = 64 * 11
 
 def noise(seed, *shape):
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
-
-
-def awkward_values(seed):
-    """Return values of all magnitudes, with zeros, empty blocks, denormal numbers and some that are not finite."""
-    values = noise(seed, LENGTH) * 10 ** (4 * noise(0, LENGTH))
-    values[noise(seed + 1, LENGTH) > 0.5] = 0
-    values[:64] = 0
-    values[64:128] *= 1e-38
-    values[130] = 3e38
-    values[200 + seed :: 250] = (math.inf, -math.inf, math.nan)[seed % 3]
-    return values
-
-
-def take_means(seed):
-    sizes = four_bits.first_sizes(awkward_values(seed))
-    errors = [torch.zeros(LENGTH, dtype=torch.bfloat16)] * 4
-    results = []
-    for step in range(6):
-        packed = [four_bits.pack(awkward_values(seed + step + rank), errors[rank], sizes) for rank in range(3)]
-        parts = torch.stack([part for part, _ in packed])
-        total, error = four_bits.add_up(parts, 1 / 3, errors[3], sizes)
-        errors = [*(error for _, error in packed), error]
-        mean = four_bits.unpack(total, sizes)
-        four_bits.learn_sizes(sizes, total, 10 * step)
-        results += [parts, total, mean, sizes.clone(), *errors]
-    return results
-
-
-@pytest.mark.parametrize("seed", range(3))
-def test_the_kernels_and_the_operators_give_the_same_bits(seed, monkeypatch):
-    if four_bits.library() is None:
-        pytest.skip("the package was installed without a compiler")
-    compiled = take_means(seed)
-    monkeypatch.setattr(four_bits, "library", lambda: None)
-    torch.testing.assert_close(take_means(seed), compiled, rtol=0, atol=0, equal_nan=True)
 
 
 def mean_of(mixer, gradients):
@@ -148,49 +113,26 @@ def test_buckets_cover_each_value_once_and_wait_for_all_their_tensors(monkeypatc
     flat = Buckets(parameters, 0.2)
     for index, parameter in enumerate(parameters):
         parameter.grad = torch.full_like(parameter, index + 1)
-        flat.copy_in(index)
-    for bucket in flat.all:
-        values = flat.values_of(bucket)
+    copies = list(map(flat.gather, flat.all))
+    destination = Destination(flat, [True] * len(lengths), [False] * len(lengths))
+    for bucket, values in zip(flat.all, copies, strict=True):
         assert 0 < len(values) <= 512
         assert set(values.unique().tolist()) - {0} <= {index + 1 for index in bucket.members}
-        values *= 2
-    flat.write_mean([True] * len(lengths), [False] * len(lengths))
+        destination.write(bucket, torch.mul(values, 2, out=destination.memory_for(bucket)))
+    destination.close()
     assert all((parameter.grad == 2 * (index + 1)).all() for index, parameter in enumerate(parameters))
-
-
-@pytest.mark.parametrize("is_compiled", [True, False])
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.complex64])
-def test_a_fingerprint_notices_any_changed_value(dtype, is_compiled, monkeypatch):
-    if not is_compiled:
-        monkeypatch.setattr(buckets, "library", lambda: None)
-    values = (noise(0, 7, 11).abs() + 1).to(dtype).T
-    changed = [values.clone() for _ in range(values.numel())]
-    for index, other in enumerate(changed):
-        other[divmod(index, 7)] *= -1
-    tensors = [values, values.clone(), -values, None, *changed]
-    first, same, *others = read_fingerprints(list(map(fingerprint, tensors)))
-    assert first == same
-    assert first not in others
 
 
 @pytest.mark.parametrize("form", [torch.clone, torch.t, torch.conj, torch.Tensor.to_sparse, lambda values: None])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex64])
-def test_a_copy_has_the_values_and_the_fingerprint_of_its_gradient(form, dtype):
+def test_a_gradient_of_any_form_returns_from_its_bucket(form, dtype):
     parameter = torch.zeros(7, 7, dtype=dtype)
     parameter.grad = form(torch.randn(7, 7, dtype=dtype, generator=torch.Generator().manual_seed(0)))
-    plain, fused = Buckets([parameter], 1), Buckets([parameter], 1)
-    plain.copy_in(0)
-    assert fused.copy_with_fingerprint(0) == fingerprint(parameter.grad)
-    assert torch.equal(fused.buffers[0], plain.buffers[0])
-
-
-@pytest.mark.parametrize("is_compiled", [True, False])
-@pytest.mark.parametrize("length", [1, 50, 1021, 3000])
-def test_a_fingerprint_notices_edits_that_keep_the_sum_of_the_bits(length, is_compiled, monkeypatch):
-    if not is_compiled:
-        monkeypatch.setattr(buckets, "library", lambda: None)
-    row = noise(0, length + 1)
-    # The gradient of a classifier with two classes has this form.
-    values = torch.stack([row, -row])
-    edits = [values, -values, values.flip(1), values.roll(1)]
-    assert len(set(read_fingerprints(list(map(fingerprint, edits))))) == len(edits)
+    expected = torch.zeros_like(parameter) if parameter.grad is None else 2 * parameter.grad.to_dense()
+    flat = Buckets([parameter], 1)
+    (bucket,) = flat.all
+    values = flat.gather(bucket)
+    destination = Destination(flat, [True], [False])
+    destination.write(bucket, 2 * values)
+    destination.close()
+    assert torch.equal(parameter.grad, expected)

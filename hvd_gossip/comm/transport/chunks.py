@@ -34,13 +34,13 @@ class Edges(NamedTuple):
     """Neighbors without a communicator of their own, which all ranks would have to build together.
 
     Attributes:
-        comm: the ranks.
+        comm: the ranks, or None if another library than MPI carries the messages.
         sources: those that this rank receives from.
         destinations: those that it sends to.
         tag: of the messages.
     """
 
-    comm: Intracomm
+    comm: Intracomm | None
     sources: Sequence[int]
     destinations: Sequence[int]
     tag: int = 0
@@ -53,6 +53,7 @@ class Edges(NamedTuple):
     def start(self, sent: Sequence[Any], received: Sequence[Any]) -> Callable[[], bool]:
         """Start one message for each edge, and return a function that tells whether all are complete."""
         comm, tag = self.comm, self.tag
+        assert comm is not None
         # Receives are posted first: sends can then write directly into their memory.
         requests = [comm.Irecv(space, rank, tag) for space, rank in zip(received, self.sources, strict=True)]
         requests += [comm.Isend(values, rank, tag) for values, rank in zip(sent, self.destinations, strict=True)]

@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.comm.transport.torch_group import keep_launch_order
 
 __all__ = ["connecting_on_demand", "start_default_group"]
 
@@ -29,6 +30,7 @@ def start_default_group(world: World, backend: str) -> None:
     world.check_same("whether torch.distributed is initialized", dist.is_initialized())
     if dist.is_initialized():
         return
+    keep_launch_order()
     is_one_node = world.local_size == world.size
     host = "127.0.0.1" if is_one_node else world.run_collectively(own_address)
     if not is_one_node and any(world.allgather(host.startswith("127."))):

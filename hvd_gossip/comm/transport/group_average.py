@@ -74,7 +74,9 @@ class Piece:
         self._bounds += [length] * (group.size + 1 - group.owners)
         self._owned = slice(self._bounds[group.place], self._bounds[group.place + 1])
         self.own = encoded[self._owned]
-        self.received = encoded.new_empty(group.size, self.own.numel())
+        # Only the last slice may end within a unit, but each of its rows has to be aligned too.
+        self.received = encoded.new_empty(group.size, self.own.numel() + -self.own.numel() % unit)
+        self.received = self.received[:, : self.own.numel()] if self.own.numel() % unit else self.received
         return self._slices(encoded, group.destinations), rows(self.received, group.sources)
 
     def gather(self, group: Group, results: Tensor) -> tuple[Slices, Slices]:
@@ -104,7 +106,7 @@ class Piece:
 def rows(tensor: Tensor, places: Sequence[int]) -> Slices:
     """Return the rows of a matrix for the members at these places, or a whole vector for each of them."""
     length = tensor.shape[-1]
-    stride = 0 if tensor.dim() == 1 else length
+    stride = tensor.stride(0) if tensor.dim() > 1 and length else 0
     return Slices(tensor, [place * stride for place in places], [length] * len(places))
 
 

@@ -48,18 +48,17 @@ class Team(NamedTuple):
     weights: Sequence[float] | None
 
 
-def find_teams(graphs: DistGraphs, plan: Sequence[Stage], has_graphs: bool) -> list[Team]:
-    """Return this rank's groups, up to the first in which it owns no slice.
+def find_teams(plan: Sequence[Stage], rank: int, size: int, graphs: DistGraphs | None, has_graphs: bool) -> list[Team]:
+    """Return the groups of one of so many ranks, up to the first in which it owns no slice.
 
-    With `has_graphs`, all ranks build the graph communicator of each stage together.
+    With `has_graphs`, all ranks build the graph communicator of each stage together. Without `graphs`, MPI is not used.
     """
-    rank = graphs.world.rank
     teams = []
     # Each list has the ranks that hold one slice of all inputs of the stage.
-    holders = [list(range(graphs.world.size))]
+    holders = [list(range(size))]
     for depth, (groups, weights) in enumerate(plan):
         owners = min(map(len, groups))
-        labels = np.arange(graphs.world.size)
+        labels = np.arange(size)
         own = None
         for ranks in holders:
             for group in groups:
@@ -68,14 +67,14 @@ def find_teams(graphs: DistGraphs, plan: Sequence[Stage], has_graphs: bool) -> l
                 if rank in members:
                     own = members, weights and [weights[member] for member in group]
         graph = None
-        if has_graphs:
+        if graphs and has_graphs:
             graph = graphs[Partition(f"stage {depth} of a few-bit average", np.unique(labels, return_inverse=True)[1])]
         if own:
             members, own_weights = own
             sources = sorted(set(members) - {rank})
             destinations = sending_order(sources, rank)
             places = [list(map(members.index, others)) for others in (sources, destinations)]
-            peers = Edges(graphs.comm, sources, destinations, TAG) if graph is None else graph
+            peers = Edges(graphs and graphs.comm, sources, destinations, TAG) if graph is None else graph
             teams.append(Team(Group(len(members), owners, members.index(rank), *places), peers, sources, own_weights))
         holders = [[ranks[group[place]] for group in groups] for ranks in holders for place in range(owners)]
     return teams
@@ -167,9 +166,11 @@ class PackedTransport(Transport):
         """Return this rank's groups. The first call for a kind of vector is collective, and in the main thread."""
         key = packed.nodes, packed.is_equal_on_node
         if key not in self._teams:
-            plan = stages(self._graphs.world.size, *key)
+            world = self._graphs.world
+            plan = stages(world.size, *key)
             # Ranks start other means at different points of a step, where they cannot build communicators together.
-            self._teams[key] = find_teams(self._graphs, plan, self._backend.is_mpi and packed.is_equal_on_node)
+            has_graphs = self._backend.is_mpi and packed.is_equal_on_node
+            self._teams[key] = find_teams(plan, world.rank, world.size, self._graphs, has_graphs)
         return self._teams[key]
 
     def average(self, x: Buffers, out: Buffers, progress: BufferProgress | None = None) -> int:

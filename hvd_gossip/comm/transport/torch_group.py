@@ -5,6 +5,10 @@ the same order and sizes at both ends, nothing to oneself, and whatever must go 
 
 Neither says whom it waits for, and NCCL ends the process when that takes long. So ranks tell each other by MPI that
 they have come, and wait for this *notice*, with the reports of any other stall.
+
+Several communicators of NCCL on one GPU can deadlock unless all ranks run their operations in the same order. So while
+there is more than one, only the script's own thread launches any. With `NCCL_LAUNCH_ORDER_IMPLICIT=1` (NCCL 2.26), the
+GPU then keeps the order of the launches. Without it, each of our operations has to run alone.
 """
 
 from __future__ import annotations
@@ -38,8 +42,9 @@ from hvd_gossip.utils.torch_internals import (
     register_backend,
     start_batch,
 )
+from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["BACKENDS", "Messages", "TorchGroup", "is_only_group", "missing_support", "rendezvous"]
+__all__ = ["BACKENDS", "Messages", "TorchGroup", "is_only_group", "keep_launch_order", "missing_support", "rendezvous"]
 
 T = TypeVar("T")
 Messages = Sequence[tuple[int, Tensor]]
@@ -51,6 +56,7 @@ START_SECONDS = float(os.environ.get("HVD_GOSSIP_TRANSPORT_START_SECONDS", "120"
 TIMEOUT = timedelta(minutes=30)
 """Of a transfer that both ends have begun."""
 LOOK_SECONDS = 0.005
+LAUNCH_ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
 
 _retired: list[Any] = []
 """Groups of Gloo that stay until ranks meet again: closing one drops what slower ranks have yet to receive."""
@@ -61,6 +67,13 @@ _on_gpus: weakref.WeakSet[TorchGroup] = weakref.WeakSet()
 def is_only_group(group: TorchGroup) -> bool:
     """Return whether no other communicator of NCCL can be in use at the same time as a group."""
     return group.blocks_host or (len(_on_gpus) == 1 and not dist.is_initialized())
+
+
+def keep_launch_order() -> None:
+    """Let NCCL run the operations of all communicators in the order of their launches, unless that comes too late."""
+    # NCCL reads the variable only once.
+    if not (_on_gpus or (dist.is_available() and dist.is_initialized())):
+        os.environ.setdefault(LAUNCH_ORDER, "1")
 
 
 def missing_support(backend: str) -> str | None:
@@ -165,6 +178,11 @@ class TorchGroup:
         self.unfinished: list[Callable[[], object]] = []
         self._group: Any = None
         self._shut_down: Callable[[], object] = lambda: None
+        self._has_warned = False
+        if not self.blocks_host:
+            keep_launch_order()
+            if os.environ.get(LAUNCH_ORDER) != "1":
+                accelerator.wait_for_all(self.device)
 
         def connect(store: Any) -> None:
             self._group = create(backend, store, world, self.device)
@@ -185,6 +203,24 @@ class TorchGroup:
             _on_gpus.add(self)
             # Few scripts shut down, and NCCL complains of a group that is left at the end.
             self._shut_down = weakref.finalize(self, methodcaller("shutdown"), self._group)
+
+    @property
+    def must_run_alone(self) -> bool:
+        """Whether NCCL could deadlock if an operation of another communicator ran at the same time."""
+        return not is_only_group(self) and os.environ.get(LAUNCH_ORDER) != "1"
+
+    def _wait_for_turn(self) -> None:
+        """Wait until other communicators are idle, if that is needed."""
+        if not self.must_run_alone:
+            return
+        if self.rank == 0 and not self._has_warned:
+            self._has_warned = True
+            warn_user(
+                "Each exchange waits for the GPU and does not overlap, because it could deadlock with another NCCL "
+                f"communicator. Set {LAUNCH_ORDER}=1, or leave it unset and call hvd.init() before init_process_group.",
+                RuntimeWarning,
+            )
+        accelerator.wait_for_all(self.device)
 
     def _try_out(self) -> None:
         """Take a sum, which NCCL wants of all ranks before any message, and pass the ranks' numbers around a ring."""
@@ -211,6 +247,7 @@ class TorchGroup:
         )
         if not self.blocks_host:
             self.waited += stall.wait(notices)
+            self._wait_for_turn()
         works = self._post(sent, received) if peers else []
 
         return partial(self._arrive, notices, works, (sent, received))
@@ -234,6 +271,7 @@ class TorchGroup:
     def add_up(self, values: Tensor) -> Callable[[], None]:
         """Start to replace a real vector by its sum over all ranks; return a function as `batch` does."""
         self._ranks.wait(start_barrier(self._ranks.comm).Test, f"begin a sum of {len(values)} numbers over all ranks")
+        self._wait_for_turn()
         works = [self._group.allreduce([values])] if len(values) else []
         return lambda: self._complete(works)
 

@@ -24,7 +24,7 @@ class WireFormat(ABC):
     Attributes:
         is_in_place: whether `reduce` writes into the member's values, and the other slices arrive there too. This saves
             a copy. Otherwise an exchange that fails leaves each piece either averaged or unchanged.
-        unit: each slice of an encoded vector has a multiple of so many values.
+        unit: each slice of an encoded vector begins at a multiple of so many values.
     """
 
     is_in_place = False

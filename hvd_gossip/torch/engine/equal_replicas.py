@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from hvd_gossip.algorithms.kept_weights import find_tensors
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.broadcast import broadcast_
-from hvd_gossip.mean_gradients.buckets import fingerprint, read_fingerprints
+from hvd_gossip.mean_gradients.edits import CHECKED_EVERY, fingerprint, read_fingerprints
 from hvd_gossip.torch.checksums import checksum
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils.torch_internals import tree_map, version_of
@@ -24,8 +24,6 @@ __all__ = ["EqualReplicas", "copy_replica", "options_of"]
 
 FIRST_CHECKS = 2
 """Replicas may differ without a warning in so many steps. Optimizer states that differ show only after an update."""
-CHECKED_EVERY = 100
-"""The most steps between two comparisons of all values."""
 
 
 class EqualReplicas:

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.mean_gradients.agreement import Agreement, Step
-from hvd_gossip.mean_gradients.exchange import Compression, Network
+from hvd_gossip.mean_gradients.exchange import Compression, RankNetwork
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.equal_replicas import EqualReplicas, options_of
 from hvd_gossip.torch.engine.non_finite import correct_scaler, gradients_of, has_overflow, unscale
@@ -49,7 +49,7 @@ class MeanSteps:
     ) -> None:
         """Average the gradients of these parameters, by position, from now on. All ranks call this together."""
         self.disconnect()
-        network = Network(self._world, choice, compression, traffic)
+        network = RankNetwork(self._world, choice, compression, traffic)
         self.agreement = Agreement(self._world, parameters, network, self._factor)
         self.agreement.reducer.loaded = self._loaded
         self._loaded = None

@@ -1,4 +1,4 @@
-/* The kernels of four_bits.py, which describes the format. Each makes one pass over memory.
+/* The kernels of cpu.py. __init__.py describes the format. Each makes one pass over memory.
  *
  * They use only operations that IEEE 754 defines exactly, so all processors and PyTorch's operators give the same bits.
  * The vector types are an extension of GCC and Clang, which compile them for any processor.
@@ -244,7 +244,7 @@ pack(uint8_t *packed, words *new_errors, const floats *values, const words *erro
 
 CLONES void
 add_up(uint8_t *packed, words *new_errors, const uint8_t *parts, const words *errors, const words *sizes, size_t blocks,
-       size_t members, float factor)
+       size_t members, size_t stride, float factor)
 {
     for (size_t first = 0; first < blocks; first += GROUP) {
         const size_t count = blocks - first < GROUP ? blocks - first : GROUP;
@@ -254,7 +254,7 @@ add_up(uint8_t *packed, words *new_errors, const uint8_t *parts, const words *er
             uint8_t any[BLOCK / 2] = {0};
             prefetch_state(new_errors, errors, sizes, (first + b) * VECTORS + AHEAD);
             for (size_t member = 0; member < members; member++) {
-                const uint8_t *part = parts + (member * blocks + first + b) * BLOCK_BYTES;
+                const uint8_t *part = parts + member * stride + (first + b) * BLOCK_BYTES;
                 const floats step = step_of(part) * factor;
                 EACH(i, VECTORS) total[i] += values_of(codes_of(part, i), step);
                 *(ints *)any |= *(const ints *)part;
@@ -315,10 +315,9 @@ learn_sizes(int16_t *restrict sizes, const uint8_t *restrict packed, size_t bloc
     }
 }
 
-/* Return a number that changes with the bytes of a vector. The second sum of each lane notices their order.
- * The same pass writes them to `copy`, unless that is null. */
+/* Return a number that changes with the bytes of a vector. The second sum of each lane notices their order. */
 CLONES uint64_t
-fingerprint(const uint8_t *bytes, size_t length, uint8_t *copy)
+fingerprint(const uint8_t *bytes, size_t length)
 {
     typedef uint64_t quads __attribute__((vector_size(32), aligned(1), may_alias));
     quads sums = {0}, ordered = {0};
@@ -327,17 +326,11 @@ fingerprint(const uint8_t *bytes, size_t length, uint8_t *copy)
     for (; at + sizeof(quads) <= length; at += sizeof(quads)) {
         const quads next = *(const quads *)(bytes + at);
         __builtin_prefetch(bytes + at + 2048);
-        if (copy) {
-            __builtin_prefetch(copy + at + 2048, 1);
-            *(quads *)(copy + at) = next;
-        }
         /* Without the shift, changes of two signs in the highest bit would cancel. */
         sums += next ^ next >> 29;
         ordered += sums;
     }
     EACH(i, 4) result = ((result + sums[i]) * ODD + ordered[i]) * ODD;
-    if (copy && at < length)
-        memcpy(copy + at, bytes + at, length - at);
     for (; at < length; at++)
         result = (result + bytes[at]) * ODD;
     return result;

@@ -1,0 +1,185 @@
+"""The 4-bit format of gradients.
+
+Each value has a *size*, which is its usual magnitude relative to the other values of its block. All ranks learn the
+sizes from the means that they have all received, so sizes are never sent. A size is an integer that counts 1/256 of a
+doubling, and so is the same on all hardware.
+
+A value is divided by the *unit* that its size stands for, and rounded to one of 15 even levels. The largest value of
+a block of 64 sets the *step* between the levels. A block takes 34 bytes: 64 codes, and its step in bfloat16.
+The codes fill eight words of 32 bits. Word k holds those of the values k, k + 8, k + 16 and so on, from its lowest bit.
+
+- Code 0 marks a value without a gradient. It stays exactly zero, and its size does not change.
+- What is rounded away is kept as an *error* in bfloat16, and added to the next gradient.
+- A block with values that are not finite has an infinite step, and keeps only these values. It changes no size, and
+  leaves no error.
+
+Three sets of kernels give the same bits: `cpu` in C, `gpu` in Triton, and `reference` in PyTorch's operators.
+
+Sources: Seide et al., 1-Bit Stochastic Gradient Descent and its Application to Data-Parallel Distributed Training of
+Speech DNNs (2014), doi:10.21437/Interspeech.2014-274, for the errors; Jayant, Adaptive Quantization With a One-Word
+Memory (1973), doi:10.1002/j.1538-7305.1973.tb02008.x, for sizes that follow the codes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cache
+from importlib import import_module
+from importlib.util import find_spec
+from itertools import pairwise
+from types import ModuleType
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from hvd_gossip.mean_gradients.four_bits import cpu, reference
+from hvd_gossip.mean_gradients.four_bits.reference import BLOCK, BLOCK_BYTES
+from hvd_gossip.utils.user_warning import warn_user
+
+__all__ = ["BLOCK", "BLOCK_BYTES", "add_up", "count_blocks", "first_sizes", "learn_sizes", "pack", "unpack"]
+
+GROWTH = 3
+"""In each step, a size grows by this number times the square of its level, less the mean growth of its block."""
+EARLY_GROWTH = 30
+"""Sizes that are t steps old learn faster, by this number divided by t + 4."""
+PIECE_BLOCKS = 1 << 15
+"""Without Triton, so many blocks are handled at a time. The operators then need about 100 MB."""
+
+
+def count_blocks(length: int) -> int:
+    """Return the number of blocks for so many values. The last one may be incomplete, and is filled with zeros."""
+    return -(-length // BLOCK)
+
+
+def first_sizes(mean: Tensor) -> Tensor:
+    """Return the sizes that one mean gradient suggests."""
+    sizes = mean.new_empty(count_blocks(len(mean)) * BLOCK, dtype=torch.int16)
+    for at, _ in pieces(len(mean)):
+        reference.first_sizes(sizes[at], in_float32(mean[at]))
+    return sizes
+
+
+def pack(values: Tensor, errors: Tensor, sizes: Tensor) -> tuple[Tensor, Tensor]:
+    """Return a contiguous vector in 4 bits, and the errors for the next call.
+
+    Example:
+        >>> values = torch.logspace(-6, 6, 64)
+        >>> sizes = first_sizes(values)
+        >>> packed, errors = pack(values, torch.zeros(64, dtype=torch.bfloat16), sizes)
+        >>> len(packed), torch.allclose(unpack(packed, sizes) + errors, values, rtol=0.01, atol=0)
+        (34, True)
+    """
+    assert len(errors) == len(sizes) == count_blocks(len(values)) * BLOCK
+    packed, new_errors = allocate(errors)
+    if fused := triton_kernels(values.device):
+        fused.pack(packed, new_errors, values, errors, sizes)
+        return packed, new_errors
+    for at, place in pieces(len(values)):
+        plain_kernels(values).pack(packed[place], new_errors[at], in_float32(values[at]), errors[at], sizes[at])
+    return packed, new_errors
+
+
+def add_up(parts: Tensor, factor: float, errors: Tensor, sizes: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the packed sum of the packed rows of a matrix times a factor, and the errors for the next call."""
+    assert len(errors) == len(sizes) == parts.shape[1] // BLOCK_BYTES * BLOCK
+    packed, new_errors = allocate(errors)
+    if fused := triton_kernels(parts.device):
+        fused.add_up(packed, new_errors, parts, factor, errors, sizes)
+        return packed, new_errors
+    for at, place in pieces(len(sizes)):
+        plain_kernels(parts).add_up(packed[place], new_errors[at], parts[:, place], factor, errors[at], sizes[at])
+    return packed, new_errors
+
+
+def unpack(packed: Tensor, sizes: Tensor, out: Tensor | None = None, age: int | None = None) -> Tensor:
+    """Return the values of a packed vector, in `out` or in float32. With an `age`, also do `learn_sizes`."""
+    if out is None:
+        out = torch.empty_like(sizes, dtype=torch.float32)
+    assert len(sizes) == len(packed) // BLOCK_BYTES * BLOCK == count_blocks(len(out)) * BLOCK
+    if fused := triton_kernels(packed.device):
+        fused.unpack(out, packed, sizes, None if age is None else growth_at(age))
+        return out
+    kernels = plain_kernels(packed)
+    for at, place in pieces(len(out)):
+        target = out[at]
+        values = target if is_in_float32(target) else torch.empty_like(sizes[at], dtype=torch.float32)
+        kernels.unpack(values, packed[place], sizes[at])
+        if values is not target:
+            target.copy_(values[: len(target)])
+        if age is not None:
+            kernels.learn_sizes(sizes[at], packed[place], growth_at(age))
+    return out
+
+
+def learn_sizes(sizes: Tensor, packed: Tensor, age: int) -> None:
+    """Let sizes that have followed `age` packed means follow another one, in place.
+
+    They depend only on its codes. So they do not see the loss scale, and an outlier is no more than the highest level.
+    """
+    assert len(sizes) == len(packed) // BLOCK_BYTES * BLOCK
+    if fused := triton_kernels(packed.device):
+        fused.unpack(None, packed, sizes, growth_at(age))
+        return
+    for at, place in pieces(len(sizes)):
+        plain_kernels(packed).learn_sizes(sizes[at], packed[place], growth_at(age))
+
+
+def growth_at(age: int) -> int:
+    return GROWTH + EARLY_GROWTH // (age + 4)
+
+
+def allocate(errors: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the memory for a packed vector and its errors."""
+    return errors.new_empty(errors.numel() // BLOCK * BLOCK_BYTES, dtype=torch.uint8), torch.empty_like(errors)
+
+
+def pieces(length: int) -> Iterator[tuple[slice, slice]]:
+    """Yield the positions of each piece among the values and among the packed bytes."""
+    whole = length // BLOCK
+    # An incomplete block is a piece of its own, since it has to be copied.
+    bounds = sorted({*range(0, whole, PIECE_BLOCKS), whole, count_blocks(length)})
+    for begin, end in pairwise(bounds):
+        yield slice(begin * BLOCK, end * BLOCK), slice(begin * BLOCK_BYTES, end * BLOCK_BYTES)
+
+
+def is_in_float32(values: Tensor) -> bool:
+    """Return whether a vector consists of whole blocks of float32."""
+    return values.dtype == torch.float32 and len(values) % BLOCK == 0
+
+
+def in_float32(values: Tensor) -> Tensor:
+    if len(values) % BLOCK:
+        values = F.pad(values, (0, -len(values) % BLOCK))
+    return values.float()
+
+
+# The choice of kernels
+
+
+def plain_kernels(tensor: Tensor) -> ModuleType:
+    return cpu if tensor.is_cpu and cpu.library() else reference
+
+
+def has_triton() -> bool:
+    """Return whether Triton is installed, beside a build of PyTorch for GPUs."""
+    return bool(torch.version.cuda or torch.version.hip) and find_spec("triton") is not None
+
+
+@cache
+def triton_kernels(device: torch.device) -> ModuleType | None:
+    """Return the kernels in Triton if they work on a device. The first call tries them, and waits for the GPU."""
+    if device.type != "cuda" or not has_triton():
+        return None
+    try:
+        kernels = import_module(f"{__name__}.gpu")
+        kernels.try_out(device)
+    except Exception as error:
+        # Triton needs a C compiler, a writable cache and a recent GPU.
+        reason = " ".join(str(error).split())[-200:] or type(error).__name__
+        warn_user(
+            f"The 4-bit kernels in Triton do not work on {device} ({reason}), so slower operators are used instead.",
+            RuntimeWarning,
+        )
+        return None
+    return kernels

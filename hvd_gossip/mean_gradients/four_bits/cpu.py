@@ -1,0 +1,56 @@
+"""The kernels of `cpu.c`, with the arguments of those in `reference`. They are for main memory."""
+
+from __future__ import annotations
+
+import ctypes
+from functools import lru_cache
+from typing import Any
+
+from torch import Tensor
+
+from hvd_gossip.mean_gradients.four_bits.reference import BLOCK
+from hvd_gossip.mixing.kernels.packed_blocks import address
+from hvd_gossip.utils.compiled import load_library
+
+__all__ = ["add_up", "fingerprint", "learn_sizes", "library", "pack", "unpack"]
+
+
+@lru_cache(maxsize=1)
+def library() -> Any:
+    """Return the compiled functions, or None if the package was installed without a compiler."""
+    functions = load_library("hvd_gossip.mean_gradients.four_bits._cpu")
+    if functions:
+        functions.fingerprint.restype = ctypes.c_uint64
+    return functions
+
+
+def pack(packed: Tensor, new_errors: Tensor, values: Tensor, errors: Tensor, sizes: Tensor) -> None:
+    """Write values in 4 bits, and what is rounded away."""
+    library().pack(*map(address, (packed, new_errors, values, errors, sizes)), blocks_of(sizes))
+
+
+def add_up(packed: Tensor, new_errors: Tensor, parts: Tensor, factor: float, errors: Tensor, sizes: Tensor) -> None:
+    """Write the packed sum of the rows of a matrix times a factor, and what is rounded away."""
+    tensors = map(address, (packed, new_errors, parts, errors, sizes))
+    members = ctypes.c_size_t(len(parts))
+    stride = ctypes.c_size_t(parts.stride(0))
+    library().add_up(*tensors, blocks_of(sizes), members, stride, ctypes.c_float(factor))
+
+
+def unpack(values: Tensor, packed: Tensor, sizes: Tensor) -> None:
+    """Write the values of a packed vector."""
+    library().unpack(*map(address, (values, packed, sizes)), blocks_of(sizes))
+
+
+def learn_sizes(sizes: Tensor, packed: Tensor, growth: int) -> None:
+    """Let sizes follow the codes of a packed vector."""
+    library().learn_sizes(address(sizes), address(packed), blocks_of(sizes), ctypes.c_int32(growth))
+
+
+def fingerprint(tensor: Tensor) -> int:
+    """Return a number that changes with the bytes of a tensor, which fill one range of memory."""
+    return int(library().fingerprint(address(tensor), ctypes.c_size_t(tensor.nbytes)))
+
+
+def blocks_of(sizes: Tensor) -> ctypes.c_size_t:
+    return ctypes.c_size_t(sizes.numel() // BLOCK)

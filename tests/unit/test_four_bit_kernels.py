@@ -1,0 +1,172 @@
+"""The kernels of the 4-bit format and of fingerprints: C, Triton and PyTorch's operators give the same results.
+
+Triton's interpreter runs its kernels on the CPU, and its compiler builds them for GPUs that need not be there.
+"""
+
+import json
+import math
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from hvd_gossip.mean_gradients import edits, four_bits
+from hvd_gossip.mean_gradients.edits import fingerprint, read_fingerprints
+from hvd_gossip.mean_gradients.four_bits import cpu
+
+# The interpreter computes with NumPy, which warns of infinities.
+pytestmark = pytest.mark.filterwarnings("ignore:(overflow|invalid value|divide by zero) encountered")
+DTYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64]
+
+
+def triton_kernels():
+    pytest.importorskip("triton", reason="Triton is not installed")
+    from hvd_gossip.mean_gradients.four_bits import gpu
+
+    return gpu
+
+
+def use(name, monkeypatch):
+    """Let all tensors be handled by these kernels."""
+    if name == "triton":
+        kernels = triton_kernels()
+        for module in (four_bits, edits):
+            monkeypatch.setattr(module, "triton_kernels", lambda device: kernels)
+    if name != "c":
+        monkeypatch.setattr(cpu, "library", lambda: None)
+    elif cpu.library() is None:
+        pytest.skip("the package was installed without a compiler")
+
+
+def noise(seed, *shape):
+    return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
+
+
+def awkward_values(seed, length):
+    """Return values of all magnitudes, with zeros, empty blocks, denormal numbers and some that are not finite."""
+    values = noise(seed, length) * 10 ** (4 * noise(0, length))
+    values[noise(seed + 1, length) > 0.5] = 0
+    values[:64] = 0
+    values[64:128] *= 1e-38
+    values[130] = 3e38
+    values[200 + seed :: 450] = (math.inf, -math.inf, math.nan)[seed % 3]
+    return values
+
+
+def take_means(seed, length, dtype):
+    sizes = four_bits.first_sizes(awkward_values(seed, length).to(dtype))
+    errors = [torch.zeros_like(sizes, dtype=torch.bfloat16)] * 4
+    results = []
+    for step in range(3):
+        gradients = [awkward_values(seed + step + rank, length).to(dtype) for rank in range(3)]
+        packed = [four_bits.pack(gradients[rank], errors[rank], sizes) for rank in range(3)]
+        # The rows of a matrix may lie further apart than their length.
+        parts = torch.nn.functional.pad(torch.stack([part for part, _ in packed]), (0, 6))[:, :-6]
+        total, error = four_bits.add_up(parts, 1 / 3, errors[3], sizes)
+        errors = [*(error for _, error in packed), error]
+        memory = torch.full((length + 64,), 7, dtype=dtype)
+        four_bits.unpack(total, sizes, memory[:length], age=10 * step if step % 2 else None)
+        if not step % 2:
+            four_bits.learn_sizes(sizes, total, 10 * step)
+        results += [parts, total, memory, sizes.clone(), *errors]
+    return results
+
+
+@pytest.mark.parametrize("name", ["triton", "operators"])
+@pytest.mark.parametrize(
+    ("seed", "length", "dtype"), [(0, 64 * 19, DTYPES[0]), *((i + 1, 1100, d) for i, d in enumerate(DTYPES))], ids=str
+)
+def test_all_kernels_give_the_bits_of_those_in_c(name, seed, length, dtype, monkeypatch):
+    use("c", monkeypatch)
+    expected = take_means(seed, length, dtype)
+    use(name, monkeypatch)
+    torch.testing.assert_close(take_means(seed, length, dtype), expected, rtol=0, atol=0, equal_nan=True)
+
+
+@pytest.mark.parametrize("name", ["c", "operators"])
+def test_pieces_change_no_bit(name, monkeypatch):
+    use(name, monkeypatch)
+    expected = take_means(0, 1100, torch.float32)
+    monkeypatch.setattr(four_bits, "PIECE_BLOCKS", 3)
+    torch.testing.assert_close(take_means(0, 1100, torch.float32), expected, rtol=0, atol=0, equal_nan=True)
+
+
+def test_a_nan_with_all_bits_set_stays_one_in_bfloat16(monkeypatch):
+    use("triton", monkeypatch)
+    packed = torch.full((four_bits.BLOCK_BYTES,), 0xFF, dtype=torch.uint8)
+    packed[-1] = 0x7F
+    sizes = torch.zeros(64, dtype=torch.int16)
+    assert four_bits.unpack(packed, sizes, torch.zeros(64, dtype=torch.bfloat16)).isnan().all()
+
+
+@pytest.mark.parametrize("fault", ["error", "wrong result"])
+def test_kernels_that_do_not_work_on_a_gpu_give_way_to_operators(fault, monkeypatch):
+    kernels = triton_kernels()
+    try_out = kernels.try_out
+    try_out(torch.device("cpu"))
+
+    def unpack(*arguments):
+        if fault == "error":
+            raise RuntimeError("Failed to find C compiler")
+
+    monkeypatch.setattr(kernels, "unpack", unpack)
+    monkeypatch.setattr(kernels, "try_out", lambda device: try_out(torch.device("cpu")))
+    monkeypatch.setattr(four_bits, "has_triton", lambda: True)
+    reason = "Failed to find C compiler" if fault == "error" else "they gave other results"
+    with pytest.warns(RuntimeWarning, match=f"do not work on cuda:0 .{reason}"):
+        assert four_bits.triton_kernels.__wrapped__(torch.device("cuda", 0)) is None
+
+
+@pytest.mark.slow
+def test_every_kernel_compiles_for_gpus_with_exact_arithmetic(tmp_path):
+    triton_kernels()
+    environment = os.environ | {"TRITON_INTERPRET": "0", "TRITON_CACHE_DIR": str(tmp_path)}
+    command = [sys.executable, Path(__file__).with_name("scripts") / "compile_kernels.py"]
+    job = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert job.returncode == 0, job.stderr
+    builds = json.loads(job.stdout)
+    assert {build["target"] for build in builds} == {"sm_80", "sm_90", "gfx90a"}
+    for build in builds:
+        name, text = build["kernel"], build["text"]
+        if build["target"] == "gfx90a":
+            # A correctly rounded division consists of multiply-adds there, so the text is that of LLVM.
+            assert not re.search(
+                r"fmuladd|llvm\.fma|amdgcn\.rcp|fdiv\.fast|!fpmath| (contract|arcp|afn|fast) ", text
+            ), name
+            assert "preserve-sign" not in text and "preservesign" not in text, name
+            divisions = text.count(" fdiv ")
+        else:
+            assert not re.search(r"\b(fma|mad)\.\S*f32|\.approx|div\.full|\.ftz", text), name
+            # Without a rounding mode, the assembler would be free to fuse these.
+            assert not re.search(r"\b(add|sub|mul)\.f32", text), name
+            divisions = text.count("div.rn.f32")
+        assert bool(divisions) == (name in ("pack_kernel", "add_up_kernel")), name
+
+
+@pytest.mark.parametrize("name", ["c", "triton", "operators"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.complex64])
+def test_a_fingerprint_notices_any_changed_value(dtype, name, monkeypatch):
+    use(name, monkeypatch)
+    values = (noise(0, 3, 11).abs() + 1).to(dtype).T
+    changed = [values.clone() for _ in range(values.numel())]
+    for index, other in enumerate(changed):
+        other[divmod(index, 3)] *= -1
+    tensors = [values, values.clone(), -values, None, *changed]
+    first, same, *others = read_fingerprints(list(map(fingerprint, tensors)))
+    assert first == same
+    assert first not in others
+
+
+@pytest.mark.parametrize("name", ["c", "triton", "operators"])
+@pytest.mark.parametrize("length", [1, 50, 1021, 3000])
+def test_a_fingerprint_notices_edits_that_keep_the_sum_of_the_bits(length, name, monkeypatch):
+    use(name, monkeypatch)
+    row = noise(0, length + 1)
+    # The gradient of a classifier with two classes has this form.
+    values = torch.stack([row, -row])
+    changed = [values, -values, values.flip(1), values.roll(1), values.view(-1, 2).t()]
+    assert len(set(read_fingerprints(list(map(fingerprint, changed))))) == len(changed)

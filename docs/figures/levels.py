@@ -24,6 +24,7 @@ PURPOSES = {
     "mean_gradients": "the mean gradient in 4 bits",
     "comm": "MPI, Horovod, shared memory",
     "torch": "what a script imports",
+    "ddp": "hooks of DDP and FSDP2",
     "sim": "all replicas in one process",
     "tasks": "data, losses, metrics",
     "models": "networks for the tasks",

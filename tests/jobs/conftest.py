@@ -14,6 +14,7 @@ import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
 
+import nodes
 import pytest
 from harness import LIMIT, SCRIPTS, Job, finish, forked_python, start
 
@@ -47,6 +48,20 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, ...]
 def run(python: tuple[str, ...]) -> Callable[..., Job]:
     """Run `python ARGUMENTS…` on n ranks to its end, or without mpirun for n = 0."""
     return lambda n, *arguments, **environment: finish(start(n, *python, *arguments, **environment))
+
+
+@pytest.fixture(scope="session")
+def torchrun(python: tuple[str, ...]) -> Callable[..., Job]:
+    """Run `python ARGUMENTS…` on n ranks of torchrun. Its store listens on all interfaces, so it gets a network."""
+
+    def call(n: int, *arguments: object) -> Job:
+        if reason := nodes.why_not():
+            pytest.skip(reason)
+        launcher = ["-m", "torch.distributed.run", f"--nproc_per_node={n}", "--master_addr=127.0.0.1", "--no_python"]
+        with nodes.loopback_network():
+            return finish(start(0, *python, *launcher, *python, *arguments, GLOO_SOCKET_IFNAME="lo"))
+
+    return call
 
 
 @pytest.fixture(scope="session")

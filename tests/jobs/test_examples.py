@@ -18,11 +18,14 @@ from pydoc_data.topics import topics
 import pytest
 import slurm
 import torch
-from harness import ROOT, finish, records, start
+from harness import ROOT, Job, finish, records, start
 
 EXAMPLES = Path("mpi_scripts/examples")
 TESTED = (
     "ada_by_hand",
+    "ddp_hook",
+    "ddp_hook_in_accelerate",
+    "ddp_hook_in_lightning",
     "gan",
     "image_classification",
     "language_model",
@@ -46,13 +49,15 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def example(python: tuple[str, ...]) -> Callable[..., str]:
+def example(python: tuple[str, ...], torchrun: Callable[..., Job]) -> Callable[..., str]:
     """Run an example by the command in its docstring, and return what it prints."""
 
     def call(name: str, *packages: str, arguments: tuple[str, ...] = ()) -> str:
         if missing := [package for package in packages if importlib.util.find_spec(package) is None]:
             pytest.skip(f"{', '.join(missing)} is not installed")
         text = ast.get_docstring(ast.parse((EXAMPLES / f"{name}.py").read_text())) or ""
+        if command := re.search(r"^ {4}torchrun --nproc_per_node (\d+) (\S+)$", text, re.MULTILINE):
+            return torchrun(int(command[1]), command[2], *arguments).check().out
         command = re.search(r"^ {4}(mpirun -n \d+) python (\S+)$", text, re.MULTILINE)
         assert command, "the docstring has no command"
         return finish(start(0, *command[1].split(), *python, command[2], *arguments)).check().out
@@ -81,6 +86,24 @@ def test_image_classification(example):
     accuracies = numbers(example("image_classification"), "averaged model #%")
     assert len(accuracies) == 6 and accuracies[-1] > 90
     assert torch.load("runs/image_classification.pt", weights_only=True)
+
+
+def check_hook(text: str) -> None:
+    """The 115 steps would send 3,300 kB in float32."""
+    assert numbers(text, "accuracy #%")[0] > 90
+    assert 400 < numbers(text, "sent # kB")[0] < 500
+
+
+def test_ddp_hook(example):
+    check_hook(example("ddp_hook"))
+
+
+def test_ddp_hook_in_accelerate(example):
+    check_hook(example("ddp_hook_in_accelerate", "accelerate"))
+
+
+def test_ddp_hook_in_lightning(example):
+    check_hook(example("ddp_hook_in_lightning", "lightning"))
 
 
 @pytest.mark.exhaustive

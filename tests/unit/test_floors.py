@@ -21,7 +21,7 @@ FLOORS = {
     **dict.fromkeys(("", "compat", "graphs", "metrics", "utils"), 0),
     **dict.fromkeys(("mixing", "compression", "asynchronous"), 1),
     **dict.fromkeys(("algorithms", "comm", "mean_gradients"), 2),
-    **dict.fromkeys(("torch", "sim", "tasks", "models"), 3),
+    **dict.fromkeys(("torch", "ddp", "sim", "tasks", "models"), 3),
     "train": 4,
     **dict.fromkeys(("bench", "dbench"), 5),
     **dict.fromkeys(("cli", "__main__"), 6),
@@ -281,7 +281,9 @@ def test_checker_follows_imports_and_finds_libraries() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["hvd_gossip", "hvd_gossip.torch", "hvd_gossip.train.trainer", "hvd_gossip.cli.main"])
+@pytest.mark.parametrize(
+    "name", ["hvd_gossip", "hvd_gossip.ddp", "hvd_gossip.torch", "hvd_gossip.train.trainer", "hvd_gossip.cli.main"]
+)
 def test_importing_starts_neither_mpi_nor_horovod(name: str) -> None:
     code = f"import sys, json, {name}; print(json.dumps(sorted(sys.modules)))"
     shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=100, check=True).stdout

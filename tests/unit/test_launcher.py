@@ -96,7 +96,7 @@ def test_a_local_rank_that_differs_is_told_with_the_cause(found: int, launched: 
 
 def test_processes_of_torchrun_are_refused_unless_there_is_only_one() -> None:
     check_size(1, "MPICH", {"TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "1"})
-    with pytest.raises(RuntimeError, match="Start the script with `mpirun -n 4`"):
+    with pytest.raises(RuntimeError, match=r"Start the script with `mpirun -n 4`.*hvd_gossip\.ddp\.int4_hook"):
         check_size(1, "MPICH", {"TORCHELASTIC_RUN_ID": "none", "WORLD_SIZE": "4"})
 
 

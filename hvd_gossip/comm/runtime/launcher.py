@@ -175,7 +175,8 @@ def check_size(size: int, library: str, environment: Mapping[str, str] = os.envi
     if size == 1 and "TORCHELASTIC_RUN_ID" in environment and (size_of_torch := environment.get("WORLD_SIZE")) != "1":
         raise RuntimeError(
             f"torchrun started {size_of_torch} processes without MPI, so each would train alone. Start the script with "
-            f"`mpirun -n {size_of_torch}` instead."
+            f"`mpirun -n {size_of_torch}` instead, or keep DistributedDataParallel and register "
+            "hvd_gossip.ddp.int4_hook, which needs no MPI."
         )
     launched = read_variable(SIZE, environment)
     if size == 1 and launched is not None and launched[1] > 1:

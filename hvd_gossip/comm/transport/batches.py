@@ -20,6 +20,7 @@ from torch import Tensor
 from hvd_gossip.comm.transport.backend import TCP_PIECE_BYTES, Backend, Slices
 from hvd_gossip.comm.transport.base import Steps
 from hvd_gossip.comm.transport.chunks import Edges, Neighbors
+from hvd_gossip.comm.transport.script_group import ScriptGroup
 from hvd_gossip.comm.transport.torch_group import Messages, TorchGroup
 from hvd_gossip.graphs import Row
 from hvd_gossip.mixing.base import Buffers
@@ -53,7 +54,7 @@ class BatchBackend(Backend):
     average while it is enqueued for Gloo.
     """
 
-    def __init__(self, group: TorchGroup) -> None:
+    def __init__(self, group: TorchGroup | ScriptGroup) -> None:
         self._group = group
         is_tcp = group.blocks_host and group.spans_nodes
         self.piece_bytes = TCP_PIECE_BYTES if is_tcp else CHUNK_BYTES
@@ -97,7 +98,7 @@ def messages(ranks: Sequence[int], slices: Slices) -> Messages:
 
 
 def start_exchange(
-    group: TorchGroup, sources: Sequence[int], destinations: Sequence[int], key: int, vector: Tensor
+    group: TorchGroup | ScriptGroup, sources: Sequence[int], destinations: Sequence[int], key: int, vector: Tensor
 ) -> Callable[[], list[Tensor]]:
     """Send a vector to all destinations, and return a function that waits for the vectors of the sources."""
     sent = vector.to(group.device)
@@ -167,6 +168,8 @@ class Enqueued:
         with accelerator.beside(accelerator.marks(tensors)):
             while self._messages is None:
                 self._advance()
+        if group.must_run_alone:
+            self.wait(math.inf, math.inf)
 
     def _advance(self) -> None:
         place: tuple[float, float] = math.inf, math.inf

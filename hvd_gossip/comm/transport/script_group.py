@@ -1,0 +1,121 @@
+"""A process group of torch.distributed that the script has created. Using it needs no MPI."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.futures import Future
+
+from hvd_gossip.comm.transport.torch_group import Messages, hidden_from_allocator
+from hvd_gossip.utils import accelerator
+
+__all__ = ["ScriptGroup"]
+
+TAG = 0x4B175
+"""Keeps our messages apart from those of the script over Gloo. NCCL has no tags."""
+
+_thread = ThreadPoolExecutor(1, "hvd_gossip exchange")
+"""All groups share one thread, so their messages leave in the order of the script's calls, which all ranks share."""
+
+
+class ScriptGroup:
+    """Carries batches of messages, as `TorchGroup` does. All ranks of the group create it together.
+
+    Args:
+        group: the process group, or None for the default one.
+        device: of the tensors that travel.
+
+    Attributes:
+        blocks_host: whether a wait holds up the caller, as Gloo's does; NCCL's holds up the current stream.
+        nodes: the node of each rank, named by its first rank.
+    """
+
+    waited = 0.0
+
+    def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
+        self._group = group
+        self.device = device
+        self.rank = dist.get_rank(group)
+        self.size = dist.get_world_size(group)
+        self.blocks_host = f"{device.type}:nccl" not in dist.get_backend_config(group)
+        self._global_ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
+        # NCCL wants a collective of all ranks before any message.
+        names = self.allgather(name_node())
+        firsts: dict[object, int] = {}
+        self.nodes = [firsts.setdefault(name, rank) for rank, name in enumerate(names)]
+        self.spans_nodes = len(firsts) > 1
+
+    def allgather(self, value: Any) -> list[Any]:
+        """Return the values of all ranks. This waits for the GPU."""
+        values = [None] * self.size
+        with accelerator.using(self.device):
+            dist.all_gather_object(values, value, self._group)
+        return values
+
+    def start_mean(self, values: Tensor) -> Future[Tensor]:
+        """Start to replace a tensor by its exact mean, as DistributedDataParallel does without a hook."""
+        work = dist.all_reduce(values.div_(self.size), group=self._group, async_op=True)
+        return work.get_future().then(lambda future: future.value()[0])
+
+    def start(self, exchange: Callable[[], None], values: Tensor) -> Future[Tensor]:
+        """Start a function that calls `batch` and writes a tensor, beside the computation.
+
+        NCCL gets its calls from this thread, so that they keep their order among those of the script.
+        """
+        future: Future[Any] = Future(devices=[values.device] if values.is_cuda else None)
+
+        def run() -> None:
+            exchange()
+            future.set_result(values)
+
+        task = accelerator.enqueued_beside(run, values)
+        if not self.blocks_host:
+            task()
+            return future
+
+        def run_in_thread() -> None:
+            try:
+                task()
+            except Exception as error:
+                future.set_exception(error)
+
+        _thread.submit(run_in_thread)
+        # C++ would take an exception for the result, unless a callback raises it.
+        return future.then(lambda done: done.value())
+
+    def batch(self, sent: Messages, received: Messages, key: int = 0) -> Callable[[], None]:
+        """Start messages, and return a function that waits for them, to be called once."""
+        operations = [self._operation(dist.irecv, rank, vector) for rank, vector in received if len(vector)]
+        operations += [self._operation(dist.isend, rank, vector) for rank, vector in sent if len(vector)]
+        works = dist.batch_isend_irecv(operations) if operations else []
+        return partial(wait_for, works, (sent, received))
+
+    def _operation(self, function: Callable[..., Any], rank: int, vector: Tensor) -> dist.P2POp:
+        if not self.blocks_host:
+            vector = hidden_from_allocator(vector)
+        return dist.P2POp(function, vector.view(torch.uint8), self._global_ranks[rank], self._group, TAG)
+
+
+def wait_for(works: Sequence[Any], kept: object) -> None:
+    """Wait for a batch, whose vectors are kept alive until now."""
+    for work in works:
+        work.wait()
+
+
+def name_node() -> tuple[str | None, ...]:
+    """Return what tells this node from others. Containers on different machines may have the same host name."""
+    boot = None
+    with suppress(OSError):
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text()
+    # This is the number that torchrun has given to the node.
+    return socket.gethostname(), boot, os.environ.get("GROUP_RANK")

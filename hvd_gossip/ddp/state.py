@@ -1,0 +1,234 @@
+"""What the hooks keep from step to step: a mean for each bucket, which follows the buckets when they are rebuilt."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.futures import Future
+
+from hvd_gossip.comm.transport.batches import BatchBackend
+from hvd_gossip.comm.transport.script_group import ScriptGroup
+from hvd_gossip.mean_gradients.buckets import MAX_BUCKET_LENGTH
+from hvd_gossip.mean_gradients.exchange import BucketMean, Compression, Network
+from hvd_gossip.mixing.dtypes import INT4, as_real
+from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.utils.logs import get_logger
+from hvd_gossip.utils.torch_internals import sparse_entries
+from hvd_gossip.utils.user_warning import warn_user
+
+__all__ = ["Int4State"]
+
+logger = get_logger(__name__)
+
+FORMAT = 1
+COMPRESSIONS: dict[str, Compression] = {"auto": "auto", "int4": INT4}
+PIECE_LENGTH = 2 * MAX_BUCKET_LENGTH
+"""Longer buckets are averaged piece by piece, which bounds the memory. DDP's first one holds the whole model."""
+
+Members = tuple[int, ...]
+"""The parameters of a bucket, numbered in the order in which the hook has first seen them."""
+
+
+class VectorMean:
+    """Takes the mean of one bucket in each step.
+
+    Attributes:
+        age: the number of means in 4 bits so far, or None until a finite mean has shown the sizes.
+    """
+
+    def __init__(self, network: Network, length: int) -> None:
+        self.length = length
+        self.age: int | None = None
+        self.pieces = [BucketMean(network) for _ in range(0, length, PIECE_LENGTH)]
+
+    @torch.no_grad()
+    def run(self, vector: Tensor) -> None:
+        """Replace a vector by its mean."""
+        pieces = vector.split(PIECE_LENGTH)
+        for mean, values in zip(self.pieces, pieces, strict=False):
+            mean.run(values, has_sizes=self.age is not None)
+            mean.take(values.detach, self.age or 0)
+        if self.age is not None:
+            self.age += 1
+        elif all(bool(values.isfinite().all()) for values in pieces):
+            self.age = 0
+
+
+class Int4State:
+    """The state of `int4_hook` and `register_fsdp_hook`. It may be created before the process group is.
+
+    It can be saved with `state_dict`, or be pickled like PyTorch's `PowerSGDState`. A pickle omits the process group.
+
+    Args:
+        process_group: the ranks that average their gradients (default: all ranks).
+        compression: with "auto", the mean is exact within a node and takes 4 bits between nodes. With "int4", it takes
+            4 bits between all ranks.
+
+    Raises:
+        ValueError: If `compression` is unknown.
+    """
+
+    def __init__(self, process_group: dist.ProcessGroup | None = None, compression: str = "auto") -> None:
+        if compression not in COMPRESSIONS:
+            raise ValueError(f'compression must be "auto" or "int4", but got {compression!r}.')
+        if isinstance(process_group, str):
+            raise ValueError(f"process_group must be a process group. Did you mean compression={process_group!r}?")
+        self.process_group = process_group
+        self.compression = compression
+        self._traffic = Traffic()
+        self._connection: tuple[ScriptGroup, Network] | None = None
+        self._means: dict[Members, VectorMean] = {}
+        # Keeping the parameters keeps their ids from being reused.
+        self._numbers: dict[int, tuple[int, object]] = {}
+        self._first_buckets: set[Members] = set()
+        self._loaded: Mapping[str, Any] | None = {}
+
+    @property
+    def bytes_sent(self) -> int:
+        """The bytes of gradients that this rank has sent to other ranks."""
+        return self._traffic.bytes
+
+    def average(self, gradients: Tensor, parameters: Sequence[object]) -> Future[Tensor]:
+        """Start to replace the flat gradients of some parameters by their mean. All ranks call this in one order."""
+        if self._connection is None:
+            self._connection = self._connect(gradients.device)
+        group, network = self._connection
+        if self._loaded is not None:
+            self._load(self._loaded, group, network)
+            self._loaded = None
+        if network.packed_depth is None or group.size == 1 or gradients.is_sparse:
+            sent = sparse_entries(gradients)[1] if gradients.is_sparse else gradients
+            self._traffic.count_allreduce(sent, group.size)
+            return group.start_mean(gradients)
+        return group.start(self._prepare(as_real(gradients), parameters, network), gradients)
+
+    def _connect(self, device: torch.device) -> tuple[ScriptGroup, Network]:
+        group = ScriptGroup(self.process_group, device)
+        if len(set(group.allgather(self.compression))) > 1:
+            raise ValueError("The ranks have passed different values of `compression` to Int4State.")
+        backend = BatchBackend(group)
+        # Gloo cannot send from a GPU.
+        backend.needs_staging = group.blocks_host
+        network = Network(group.rank, group.nodes, COMPRESSIONS[self.compression], backend, self._traffic)
+        if dist.get_rank() == 0 and group.size > 1:
+            logger.info(describe(self.compression, len(set(group.nodes))))
+        return group, network
+
+    def _prepare(self, vector: Tensor, parameters: Sequence[Any], network: Network) -> Callable[[], None]:
+        """Return the function that averages a bucket."""
+        is_new = id(parameters[0]) not in self._numbers
+        members = tuple(self._numbers.setdefault(id(p), (len(self._numbers), p))[0] for p in parameters)
+        if is_new:
+            self._first_buckets.add(members)
+        if members in self._means and self._means[members].length == len(vector):
+            return partial(self._means[members].run, vector)
+        old = {key: mean for key, mean in self._means.items() if not set(members).isdisjoint(key)}
+        if members in self._first_buckets and (parts := find_parts(vector, parameters, members, old)):
+            return partial(average_parts, parts)
+        for key in old:
+            del self._means[key]
+        self._means[members] = VectorMean(network, len(vector))
+        return partial(self._means[members].run, vector)
+
+    # Checkpoints
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the sizes and the rounding errors of this rank's share of the gradients."""
+        if self._loaded is not None or self._connection is None:
+            return dict(self._loaded or {})
+        group, network = self._connection
+        buckets = []
+        for members, mean in sorted(self._means.items()):
+            pieces = [piece.state_dict() for piece in mean.pieces]
+            buckets.append({"members": list(members), "length": mean.length, "age": mean.age, "pieces": pieces})
+        return {"format": FORMAT, "rank": [group.rank, group.size], "share": network.share, "buckets": buckets}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from a state in the next backward pass. Once training has begun, all ranks must call this.
+
+        Resuming is exact if each rank loads its own state. Otherwise the ranks lose only their rounding errors, or
+        learn the sizes anew.
+
+        Raises:
+            ValueError: If this is not a state of `Int4State`, or one from a later release.
+        """
+        if state and (state.get("format") != FORMAT or not {"rank", "share", "buckets"} <= state.keys()):
+            raise ValueError(
+                f"Expected the result of Int4State.state_dict() in format {FORMAT}, but got a dictionary with the keys "
+                f"{list(state)[:4]} and the format {state.get('format')}."
+            )
+        self._loaded = state
+
+    def _load(self, state: Mapping[str, Any], group: ScriptGroup, network: Network) -> None:
+        """Take a state, on all ranks together. Ranks with different sizes would decode different means."""
+        buckets = state.get("buckets", []) if list(state.get("share", ())) == network.share else []
+        outline = repr([(bucket["members"], bucket["length"], bucket["age"]) for bucket in buckets])
+        reports = group.allgather((bool(state), outline, network.share[0], checksum_of_sizes(buckets)))
+        have_state, outlines, places, checksums = zip(*reports, strict=True)
+        self._means = {}
+        if len(set(outlines)) > 1 or len(set(zip(places, checksums, strict=True))) > len(set(places)):
+            buckets = []
+        if any(have_state) and not buckets and network.packed_depth is not None and dist.get_rank() == 0:
+            logger.info("the loaded state of the 4-bit hook does not fit all ranks, so they learn the sizes anew")
+        for bucket in buckets:
+            mean = VectorMean(network, bucket["length"])
+            mean.age = bucket["age"]
+            for piece, entry in zip(mean.pieces, bucket["pieces"], strict=True):
+                piece.load_state_dict(entry, is_own=list(state["rank"]) == [group.rank, group.size])
+            self._means[tuple(bucket["members"])] = mean
+
+    def __getstate__(self) -> dict[str, Any]:
+        has_own_group = self.process_group not in (None, dist.group.WORLD)
+        return {"compression": self.compression, "has_own_group": has_own_group, "state": self.state_dict()}
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        Int4State.__init__(self, compression=state["compression"])
+        self.load_state_dict(state["state"])
+        if state["has_own_group"]:
+            warn_user("A pickled Int4State has lost its process group. Set `state.process_group` before you use it.")
+
+
+def describe(compression: str, nodes: int) -> str:
+    if compression == "int4":
+        return "the hook averages gradients in 4 bits between all ranks"
+    if nodes == 1:
+        return 'the hook averages gradients exactly, since all ranks are on one node; compression="int4" forces 4 bits'
+    return f"the hook averages gradients exactly within each of {nodes} nodes, and in 4 bits between them"
+
+
+def checksum_of_sizes(buckets: Sequence[Mapping[str, Any]]) -> int:
+    checksum = 0
+    for piece in (piece for bucket in buckets for piece in bucket["pieces"]):
+        if piece["sizes"] is not None:
+            checksum = zlib.crc32(piece["sizes"].cpu().numpy().data, checksum)
+    return checksum
+
+
+def find_parts(
+    vector: Tensor, parameters: Sequence[Any], members: Members, means: Mapping[Members, VectorMean]
+) -> list[tuple[VectorMean, list[Tensor]]]:
+    """Return each mean with its gradients in a bucket, or nothing unless these means cover exactly that bucket.
+
+    A new DistributedDataParallel has other buckets in its first step than those that a loaded state belongs to.
+    """
+    if len(members) == 1 or sorted(member for key in means for member in key) != sorted(members):
+        return []
+    lengths = [parameter.numel() * (2 if parameter.is_complex() else 1) for parameter in parameters]
+    if sum(lengths) != len(vector):
+        return []
+    gradients = dict(zip(members, vector.split(lengths), strict=True))
+    parts = [(mean, [gradients[member] for member in key]) for key, mean in sorted(means.items())]
+    return parts if all(mean.length == sum(map(len, views)) for mean, views in parts) else []
+
+
+def average_parts(parts: Sequence[tuple[VectorMean, list[Tensor]]]) -> None:
+    for mean, views in parts:
+        vector = torch.cat(views)
+        mean.run(vector)
+        torch._foreach_copy_(views, vector.split(list(map(len, views))))

@@ -1,0 +1,20 @@
+"""The hooks for DistributedDataParallel and FSDP2, in jobs without MPI."""
+
+import pytest
+from harness import SCRIPTS
+
+CHECKS = [
+    ("simulator", "nodes", "bytes", "options", "dtypes", "unused", "join", "overflow"),
+    ("resuming", "stored", "groups", "hsdp", "mistakes"),
+]
+
+
+@pytest.mark.parametrize("checks", CHECKS, ids=lambda checks: checks[0])
+def test_the_hooks_train_as_ddp_does(torchrun, checks):
+    job = torchrun(4, SCRIPTS / "hooked_training.py", *checks).check()
+    assert job.out.splitlines() == [f"passed {check}" for check in checks]
+    if "nodes" in checks:
+        assert "exactly within each of 2 nodes, and in 4 bits between them" in job.err
+        assert "exactly, since all ranks are on one node" in job.err
+    else:
+        assert "does not fit all ranks, so they learn the sizes anew" in job.err

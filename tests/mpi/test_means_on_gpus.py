@@ -1,0 +1,352 @@
+"""The mean gradient on a pretended GPU: its costs, its waits, edits of gradients, and NCCL's rules."""
+
+import contextlib
+import os
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+from gpu_costs import counted_costs
+from mean_scripts import Script, assert_equal_on_all_ranks, pretend_nodes, sgd
+from pretended_cuda import check_groups, pretended_cuda
+from torch import nn
+from torch.nn.utils import clip_grad_norm_, clip_grad_value_
+
+from hvd_gossip import torch as hvd
+from hvd_gossip.comm.transport import script_group, torch_group
+from hvd_gossip.comm.transport.torch_group import LAUNCH_ORDER
+from hvd_gossip.ddp import Int4State, int4_hook
+from hvd_gossip.mean_gradients import buckets, edits, reducer
+from hvd_gossip.mean_gradients.simulated import FourBitMixer
+
+pytestmark = [
+    pytest.mark.ranks(2, 4, reason="one rank sends nothing"),
+    pytest.mark.filterwarnings("ignore:The gradients were changed before"),
+]
+BUCKETS = 12
+BUCKET_LENGTH = 2048
+PARAMETERS = BUCKETS * BUCKET_LENGTH
+
+
+@pytest.fixture
+def cuda(here, monkeypatch):
+    monkeypatch.setattr(buckets, "MIN_BUCKET_LENGTH", 64)
+    # The variable is set first, so that the end of the test removes it.
+    monkeypatch.setenv(LAUNCH_ORDER, "")
+    monkeypatch.delenv(LAUNCH_ORDER)
+    with pretended_cuda(monkeypatch) as cuda:
+        hvd.init()
+        torch.cuda.set_device(here.rank)
+        yield cuda
+        check_groups(here, cuda)
+        hvd.shutdown()
+
+
+def waits_of_package(cuda):
+    return {line: count for line, count in cuda.waits.items() if not line.startswith("script")}
+
+
+def connect(here):
+    """Return a communicator of the script's own."""
+    device = torch.device("cuda", here.rank)
+    return torch_group.rendezvous(here, lambda store: torch_group.create("nccl", store, here, device))
+
+
+# Costs
+
+
+def most_copies(ranks):
+    """With two ranks, the state alone takes 1.25 copies of the model. The bucket that is under way comes on top."""
+    return 1.25 if ranks > 2 else 1.25 + 1.5 / BUCKETS
+
+
+def costs_of_a_step(costs, wrap):
+    """Return the bytes per parameter, the launches and the peak in copies of the model of the third step."""
+    before = costs.allocated
+    # Each bucket has two tensors.
+    parameters = [nn.Parameter(torch.zeros(BUCKET_LENGTH // 2, device="cuda")) for _ in range(2 * BUCKETS)]
+    # This optimizer needs no temporary memory that could hide ours.
+    optimizer = wrap(torch.optim.AdamW(parameters, foreach=False))
+    for _ in range(3):
+        optimizer.zero_grad()
+        costs.reset()
+        sum((parameter - 1).square().sum() for parameter in parameters).backward()
+        optimizer.step()
+    kernels = sum(nbytes for name, nbytes in costs.bytes.items() if name.endswith("_kernel"))
+    return SimpleNamespace(
+        bytes=costs.bytes.total() / PARAMETERS,
+        kernel_bytes=kernels / PARAMETERS,
+        launches=costs.launches.total(),
+        copies=(costs.peak - before) / (4 * PARAMETERS),
+        optimizer=optimizer,
+    )
+
+
+@pytest.mark.parametrize("per_node", [1, 2])
+def test_the_costs_of_a_step(here, cuda, per_node, monkeypatch):
+    if per_node == here.size:
+        pytest.skip("4 bits need two nodes")
+    nodes = here.size // per_node
+    pretend_nodes(monkeypatch, [rank // per_node * per_node for rank in range(here.size)])
+    monkeypatch.setattr(reducer, "BUCKET_PART", 0.99 / BUCKETS)
+    with counted_costs(monkeypatch) as costs:
+        plain = costs_of_a_step(costs, lambda optimizer: optimizer)
+        ours = costs_of_a_step(costs, hvd.DistributedOptimizer)
+    [group] = cuda.groups
+    assert group.unaligned == 0
+    # DistributedDataParallel keeps one copy in its buckets.
+    assert ours.copies - (plain.copies + 1) <= most_copies(here.size)
+    if per_node == 1:
+        assert 35 < ours.bytes - plain.bytes <= 40
+        batches = 2 * BUCKETS
+        assert ours.launches - plain.launches + batches <= 12 * BUCKETS
+    # Between nodes, the sizes learn in a pass of their own.
+    passes = 19.6 if per_node == 1 else 22.2
+    assert ours.kernel_bytes == pytest.approx((passes + 6.5 / nodes) / per_node, rel=0.01)
+    state = ours.optimizer.state_dict()["hvd_gossip"]["mean_gradients"]["buckets"]
+    kept = sum(tensor.nbytes for bucket in state for tensor in (bucket["sizes"], *bucket["errors"].values()))
+    assert kept / PARAMETERS == pytest.approx((4 + 2 / nodes) / per_node)
+
+
+@contextlib.contextmanager
+def pretended_process_group(here, monkeypatch):
+    """Let torch.distributed stand for one communicator of NCCL, as far as the hook uses it."""
+    group = connect(here)
+
+    def batch_isend_irecv(operations):
+        group._start_coalescing(None)
+        for function, tensor, peer in operations:
+            (group.send if function is dist.isend else group.recv)([tensor], peer, 0)
+        return [group._end_coalescing(None)]
+
+    def all_gather_object(values, value, _):
+        values[:] = here.allgather(value)
+
+    functions = {
+        "get_rank": lambda _=None: here.rank,
+        "get_world_size": lambda _: here.size,
+        "get_backend_config": lambda _: "cpu:gloo,cuda:nccl",
+        "get_process_group_ranks": lambda _: list(range(here.size)),
+        "all_gather_object": all_gather_object,
+        "P2POp": lambda function, tensor, peer, *_: (function, tensor, peer),
+        "batch_isend_irecv": batch_isend_irecv,
+    }
+    with monkeypatch.context() as patch:
+        for name, function in functions.items():
+            patch.setattr(dist, name, function)
+        patch.setattr(script_group, "Future", lambda devices: torch.futures.Future())
+        yield group
+
+
+def test_the_costs_of_the_hook(here, cuda, monkeypatch):
+    # The last block is incomplete, so that the last slice is too.
+    length = BUCKET_LENGTH - 3
+    noise = torch.randn(3, BUCKETS, here.size, length, generator=torch.Generator().manual_seed(0))
+    mixer = FourBitMixer(here.size)
+    expected = noise.clone()
+    for rows in expected:
+        mixer.mix(list(rows))
+    with pretended_process_group(here, monkeypatch) as group, counted_costs(monkeypatch) as costs:
+        state = Int4State(compression="int4")
+        parameters = [object() for _ in range(BUCKETS)]
+        buffers = [torch.empty(length, device="cuda") for _ in parameters]
+        before = costs.allocated
+        for gradients in noise:
+            for buffer, values in zip(buffers, gradients, strict=True):
+                buffer.copy_(values[here.rank])
+            costs.reset()
+            cuda.waits.clear()
+            for buffer, parameter in zip(buffers, parameters, strict=True):
+                bucket = SimpleNamespace(buffer=lambda buffer=buffer: buffer, parameters=lambda p=parameter: [p])
+                assert int4_hook(state, bucket).value() is buffer
+        assert cuda.waits == {}
+        assert costs.bytes.total() / PARAMETERS <= 20 + 9 / here.size
+        assert costs.launches.total() + 2 * BUCKETS <= 7 * BUCKETS
+        assert (costs.peak - before) / (4 * PARAMETERS) <= most_copies(here.size)
+    assert (group.unaligned, group.held_back) == (0, 0)
+    assert torch.equal(torch.stack(buffers).cpu(), expected[-1, :, 0])
+
+
+# Waits and edits
+
+HABITS = {
+    "nothing": lambda script: None,
+    "reading": lambda script: torch.stack([p.grad.norm() for p in script.model.parameters()]),
+    "accumulation": lambda script: script.loss(99).backward(),
+    "clipping by norm": lambda script: clip_grad_norm_(script.model.parameters(), 0.5),
+    "clipping by value": lambda script: clip_grad_value_(script.model.parameters(), clip_value=0.5),
+    "synchronize and clipping": lambda script: (script.optimizer.synchronize(), HABITS["clipping by norm"](script)),
+}
+
+
+@pytest.mark.parametrize("compression", ["auto", "int4"])
+@pytest.mark.parametrize("habit", HABITS)
+def test_the_host_does_not_wait(cuda, habit, compression):
+    def before_step(script, step):
+        HABITS[habit](script)
+
+    script = Script(device="cuda", compression=compression)
+    script.train(range(2), before_step)
+    cuda.waits.clear()
+    cuda.is_behind = True
+    result = script.train(range(2, 6), before_step)
+    assert waits_of_package(cuda) == {}
+    cuda.is_behind = False
+    expected = Script(compression=compression).train(range(6), before_step)
+    torch.testing.assert_close(result, expected, rtol=0, atol=1e-6)
+
+
+EDITS = {
+    "in place": lambda parameter: parameter.grad.neg_(),
+    "data": lambda parameter: parameter.grad.data.neg_(),
+    "foreach": lambda parameter: torch._foreach_neg_([parameter.grad]),
+    "replaced": lambda parameter: setattr(parameter, "grad", -parameter.grad),
+    "replaced data": lambda parameter: setattr(parameter.grad, "data", -parameter.grad),
+    "transposed": lambda parameter: setattr(parameter, "grad", parameter.grad.t()),
+    "removed": lambda parameter: setattr(parameter, "grad", None),
+}
+
+
+@pytest.mark.parametrize("is_mean", [False, True], ids=["own", "mean"])
+@pytest.mark.parametrize("name", EDITS)
+def test_a_rare_edit_on_one_rank_counts(cuda, name, is_mean):
+    def edit(script, step):
+        if is_mean:
+            clip_grad_norm_(script.model.parameters(), 0.5)
+        if step == 3 and hvd.rank() == 1:
+            EDITS[name](script.model[2].weight)
+
+    result = Script(device="cuda", compression="int4").train(range(5), edit)
+    assert_equal_on_all_ranks(result)
+    assert torch.equal(result, Script(compression="int4").train(range(5), edit))
+
+
+@pytest.mark.parametrize("is_mean", [False, True], ids=["own", "mean"])
+def test_a_habit_that_breaks_no_seal_counts(cuda, is_mean):
+    def edit(script, step):
+        if is_mean:
+            script.optimizer.synchronize()
+        torch._foreach_mul_([p.grad.data for p in script.model.parameters()], 1 + hvd.rank())
+
+    result = Script(device="cuda", compression="int4").train(range(8), edit)
+    assert torch.equal(result, Script(compression="int4").train(range(8), edit))
+
+
+def test_a_late_habit_that_breaks_no_seal_is_found_by_the_next_comparison(cuda, monkeypatch):
+    def edit(script, step):
+        torch._foreach_zero_([p.grad.data for p in script.model.parameters()])
+
+    monkeypatch.setattr(edits, "CHECKED_EVERY", 3)
+    script = Script(device="cuda", kind=lambda parameters: torch.optim.SGD(parameters, lr=0.01))
+    script.train(range(2))
+    before = script.train(range(2, 4), edit)
+    assert torch.equal(script.train(range(4, 12), edit), before)
+
+
+def test_clipping_on_some_ranks_that_changes_nothing_costs_no_second_mean(cuda):
+    def measure(script, step):
+        script.optimizer.synchronize()
+        if hvd.rank() == 0:
+            clip_grad_norm_(script.model.parameters(), torch.inf)
+
+    result = Script(device="cuda", compression="int4").train(range(4), measure)
+    assert torch.equal(result, Script(compression="int4").train(range(4)))
+
+
+def test_a_write_that_changes_nothing_keeps_the_overlap(cuda):
+    def unscale_by_one(script, step):
+        torch._foreach_mul_([p.grad for p in script.model.parameters()], 1.0)
+
+    script = Script(device="cuda", compression="int4")
+    script.train(range(5), unscale_by_one)
+    alone = Script(compression="int4")
+    alone.train(range(5))
+    assert script.optimizer.gossip.traffic.bytes == alone.optimizer.gossip.traffic.bytes
+
+
+# Several communicators
+
+METHODS = {
+    "default": {"compression": "int4"},
+    "exact": {},
+    "gossip": {"algorithm": "gossip"},
+    "overlap": {"algorithm": "dpsgd:order=awc", "overlap": True},
+    "delay": {"algorithm": "diloco:period=2,delay=1"},
+}
+
+
+def build(method, device):
+    script = Script(is_alone=True, device=device)
+    script.ranks = [hvd.rank()]
+    options = METHODS[method] | {"overlap": script.model if "overlap" in METHODS[method] else None}
+    script.optimizer = hvd.DistributedOptimizer(sgd(script.model.parameters()), **options)
+    return script
+
+
+def add_sums(script, group, other):
+    """Let a script take sums of its own: as FSDP does, or one that is still under way during the step."""
+    stream = torch.cuda.Stream(None, priority=0)
+    pending = []
+
+    def sum_beside(*_):
+        stream.wait_event(torch.cuda.current_stream().record_event())
+        with torch.cuda.stream(stream):
+            group.allreduce([torch.ones(4, device="cuda")]).wait()
+        torch.cuda.current_stream().wait_event(stream.record_event())
+
+    if other == "fsdp":
+        for layer in script.model[::2]:
+            layer.register_forward_pre_hook(sum_beside)
+            layer.weight.register_hook(sum_beside)
+    else:
+        script.model[0].weight.register_hook(lambda _: pending.append(group.allreduce([torch.ones(4, device="cuda")])))
+    return pending
+
+
+@pytest.mark.parametrize("keeps_order", [True, False], ids=["ordered", "unordered"])
+@pytest.mark.parametrize("other", ["fsdp", "all_reduce", "optimizer"])
+@pytest.mark.parametrize("method", METHODS)
+def test_other_communicators_cannot_deadlock(here, cuda, method, other, keeps_order, monkeypatch, recwarn):
+    if not keeps_order:
+        monkeypatch.setenv(LAUNCH_ORDER, "0")
+    pending = []
+    scripts = [build(method, "cuda") for _ in range(1 + (other == "optimizer"))]
+    if other != "optimizer":
+        monkeypatch.setattr(dist, "is_initialized", lambda: True)
+        cuda.synchronize()
+        pending = add_sums(scripts[0], connect(here), other)
+    reference = build(method, "cpu")
+    for step in range(5):
+        if step == 3:
+            cuda.waits.clear()
+        for script in (*scripts, reference):
+            script.train([step])
+        while pending:
+            pending.pop().wait()
+    has_waited = any("accelerator" in line and "synchronize" in line for line in cuda.waits)
+    assert has_waited != keeps_order
+    told = sum(LAUNCH_ORDER in str(warning.message) for warning in recwarn)
+    assert bool(told) == (not keeps_order and here.rank == 0)
+    torch.testing.assert_close(scripts[0].values(), reference.values(), rtol=0, atol=1e-5)
+    for script in scripts:
+        script.optimizer.gossip.cancel_pending()
+    monkeypatch.setattr(dist, "is_initialized", lambda: False)
+
+
+def test_the_order_of_launches_is_not_requested_too_late(cuda, monkeypatch):
+    assert os.environ.pop(LAUNCH_ORDER) == "1"
+    with monkeypatch.context() as patch:
+        patch.setattr(dist, "is_initialized", lambda: True)
+        torch_group.keep_launch_order()
+    assert LAUNCH_ORDER not in os.environ
+
+
+def test_the_mock_refuses_two_communicators_at_once(here, cuda, monkeypatch):
+    monkeypatch.setenv(LAUNCH_ORDER, "0")
+    first, second = connect(here), connect(here)
+    work = first.allreduce([torch.ones(4, device="cuda")])
+    with pytest.raises(AssertionError, match="two communicators at once"):
+        cuda.launch(second)
+    work.wait()
+    second.allreduce([torch.ones(4, device="cuda")]).wait()

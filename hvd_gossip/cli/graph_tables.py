@@ -14,7 +14,7 @@ from rich.table import Table
 
 from hvd_gossip.graphs import Schedule, plots, registry, schedule, simulate_consensus
 from hvd_gossip.graphs.analysis.consensus import MAX_DECAY_ROUNDS
-from hvd_gossip.graphs.analysis.methods import DDP, GOSSIP, Method
+from hvd_gossip.graphs.analysis.methods import DDP, FOUR_BITS, GOSSIP, Method
 from hvd_gossip.graphs.analysis.recommend import OVERLAP, Choice, Recommendation
 from hvd_gossip.graphs.analysis.summary import Description
 from hvd_gossip.utils.plotting import counted
@@ -147,7 +147,14 @@ def plot_graphs(
 def recommendation_json(methods: list[Method], result: Recommendation, n: int, epsilon: float, assumptions: str) -> str:
     """Return one JSON object with the ranked methods and graphs, and the skipped graphs; infinite values are null."""
     ranked = [
-        {"method": method.name, "options": method.options, "seconds_per_step": method.seconds, "steps": method.steps}
+        {
+            "method": method.name,
+            "options": method.options,
+            "seconds_per_step": method.seconds,
+            "steps": method.steps,
+            "kernel_seconds_per_step": method.kernel_seconds,
+            "extra_copies": method.copies,
+        }
         for method in methods
     ]
     choices = [
@@ -176,6 +183,8 @@ def method_table(methods: list[Method]) -> Table:
         {
             "method": method.name,
             "ms/step": _format_number(1e3 * method.seconds),
+            "kernel ms": _format_number(1e3 * method.kernel_seconds),
+            "extra copies": "-" if method.copies is None else f"{method.copies:.1f}",
             "steps": f"{method.steps:.2f}",
             "time": f"{method.cost / allreduce:.2f}" if allreduce else "-",
             "options": method.options,
@@ -215,6 +224,9 @@ def recommended_command(methods: list[Method], result: Recommendation) -> str:
     lines = [f"best: hvd-gossip train {methods[0].options}".rstrip()]
     if methods[0].name == DDP:
         lines = ["best: PyTorch's DistributedDataParallel"]
+    elif methods[0].name == FOUR_BITS:
+        lines = ["best: hvd.DistributedOptimizer without arguments, or DDP with hvd_gossip.ddp.int4_hook"]
+        lines.append("  If step times vary between ranks, gossip can be faster.")
     elif methods[0].name != GOSSIP:
         lines.append("  Tune its learning rate, and train for as many more steps as the first table says.")
     lines.append(f"best fixed graph: hvd-gossip train --graph {shlex.quote(best.graph)} {best.options}".rstrip())

@@ -140,10 +140,11 @@ def graph_parser() -> Parser:
 
 def recommend_parser() -> Parser:
     """Return the parser of `recommend`."""
+    from hvd_gossip.graphs.analysis.methods import MEMORY_BANDWIDTH
     from hvd_gossip.graphs.analysis.recommend import MAX_STEPS
 
     parser = Parser(
-        description="Rank methods by their estimated time to the accuracy of allreduce. Adaptive gossip comes "
+        description="Rank methods by their estimated time to the accuracy of allreduce. The 4-bit mean or gossip comes "
         "first unless another method is clearly faster. A second table ranks fixed graphs by their time per step; "
         "those that need more than --max_steps steps to reach consensus are listed last. Given the results of an "
         "experiment, rank its implementations by their measured steps instead. The default links are assumptions, "
@@ -165,6 +166,12 @@ def recommend_parser() -> Parser:
         type=NonNegativeFloat | None,
         default=None,
         help="compute time per step in seconds, which communication can overlap with (default: 0)",
+    )
+    parser.add_option(
+        "--memory_bandwidth",
+        type=PositiveFloat,
+        default=MEMORY_BANDWIDTH,
+        help="bytes per second that the kernels of few-bit methods read and write on a device",
     )
     parser.add_option(
         "--max_steps", type=PositiveFloat, default=MAX_STEPS, help="maximum acceptable number of steps to consensus"

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from hvd_gossip.cli import graph_tables
 from hvd_gossip.graphs.analysis.machine import Machine, describe_links, parse_links
-from hvd_gossip.graphs.analysis.methods import rank_methods
+from hvd_gossip.graphs.analysis.methods import MEMORY_BANDWIDTH, rank_methods
 from hvd_gossip.graphs.analysis.recommend import MAX_STEPS, Training, recommend
 from hvd_gossip.graphs.analysis.step_time import HIDDEN
 from hvd_gossip.utils.tables import print_table, terminal_table
@@ -25,6 +25,7 @@ __all__ = ["run"]
 RESNET50_PARAMETERS = 25.6e6
 STEP_OPTIONS: dict[str, Any] = {
     "graphs": [], "plot": None, "bytes_per_parameter": 4, "epsilon": 1e-3, "max_steps": MAX_STEPS, "seed": 0,
+    "memory_bandwidth": MEMORY_BANDWIDTH,
 }  # fmt: skip
 """Options of the ranking by steps alone, with their defaults."""
 METHOD_OPTIONS = {"algorithm": "dpsgd", "compression": "none", "overlap": False, "group_size": None}
@@ -129,7 +130,7 @@ def rank_by_step(arguments: Any) -> None:
     result = recommend(
         ranks_per_node=ranks_per_node, links=links, graphs=tuple(arguments.graphs), max_steps=arguments.max_steps, **job
     )
-    methods = rank_methods(Training(machine=Machine(ranks_per_node, **links), **job))
+    methods = rank_methods(Training(machine=Machine(ranks_per_node, **links), **job), arguments.memory_bandwidth)
     if arguments.json:
         print(graph_tables.recommendation_json(methods, result, n, arguments.epsilon, assumptions(arguments)))
     else:
@@ -154,6 +155,8 @@ def assumptions(arguments: Any) -> str:
         f"one straggler that is {slowdown:g} times slower" if slowdown > 1 else "no straggler",
         "allreduce after the backward pass, but that of DDP during it",
         describe_links(arguments.ranks_per_node or 1, arguments.link),
+        f"few-bit kernels at {arguments.memory_bandwidth / 1e9:,.0f} GB/s"
+        + " (assumed: half of an A100's peak)" * (arguments.memory_bandwidth == MEMORY_BANDWIDTH),
         f"{arguments.parameters or RESNET50_PARAMETERS:,.0f} parameters"
         + " (assumed: ResNet50)" * (arguments.parameters is None),
     ]

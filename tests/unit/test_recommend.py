@@ -142,11 +142,10 @@ def test_the_command_says_what_it_assumes_and_names_the_default(capsys):
     main(["recommend", "-n", "16", "ring"])
     shown = capsys.readouterr().out
     assert "no computation at all (assumed" in shown and "between nodes (assumed)" in shown
-    main(
-        ["recommend", "-n", "16", "ring", "--compute", "1", "--parameters", "1e6", "--link", "inter_node:bandwidth=1e9"]
-    )
+    job = "--compute 0.001 --parameters 1e6 --link inter_node:bandwidth=1e9 --memory_bandwidth 2e12"
+    main(["recommend", "-n", "16", "ring", *job.split()])
     shown = capsys.readouterr().out
-    assert "assumed" not in shown and "best: hvd-gossip train\n" in shown
+    assert "assumed" not in shown and "best: hvd.DistributedOptimizer without arguments" in shown
 
 
 def ranked_methods(capsys, *arguments):
@@ -162,16 +161,18 @@ JOB = "--parameters 60000 --compute 0.4 --link inter_node:latency=1e-4,bandwidth
     [
         ("-n 1", "gossip"),
         ("-n 4 --ranks_per_node 4 --compute 0.1", "gossip"),
-        ("-n 1008 --ranks_per_node 6", "gossip"),
-        ("-n 16", "gossip"),
-        (f"-n 16 {JOB}1.25e6", "gossip"),
-        (f"-n 16 {JOB}1.25e5", "gossip"),
+        ("-n 1008 --ranks_per_node 6", "4-bit mean"),
+        ("-n 16", "4-bit mean"),
+        (f"-n 16 {JOB}6.25e5", "4-bit mean"),
+        (f"-n 16 {JOB}1.25e5", "4-bit mean"),
         (f"-n 16 {JOB}1.25e6 --slowdown 3", "AD-PSGD"),
-        (f"-n 16 {JOB}1.25e6 --slowdown 1.2", "gossip"),
+        (f"-n 16 {JOB}6.25e5 --slowdown 1.2", "4-bit mean"),
         # The link carries too few exchanges for AD-PSGD.
-        (f"-n 12 {JOB}1.25e5 --slowdown 3", "gossip"),
+        (f"-n 12 {JOB}1.25e5 --slowdown 3", "4-bit mean"),
         # The accuracy of the others has not been measured at this scale.
-        (f"-n 128 {JOB}1.25e5 --slowdown 3", "gossip"),
+        (f"-n 128 {JOB}1.25e5 --slowdown 3", "4-bit mean"),
+        # The exact mean hides behind the backward pass, and rounding would only cost time.
+        ("-n 16 --compute 0.1", "DDP"),
     ],
 )
 def test_the_default_comes_first_unless_another_method_reaches_the_same_accuracy_sooner(capsys, arguments, first):
@@ -182,9 +183,14 @@ def test_the_default_comes_first_unless_another_method_reaches_the_same_accuracy
         make_parser().parse_args(["train", *shlex.split(method["options"])])
 
 
-@pytest.mark.parametrize("bandwidth", ["1.25e5", "1.25e6", "1.25e9"])
-def test_the_default_needs_no_options_on_any_link(capsys, bandwidth):
-    assert ranked_methods(capsys, *f"-n 16 {JOB}{bandwidth}".split())[0]["options"] == ""
+@pytest.mark.parametrize("per_node", [1, 8])
+def test_the_kernels_of_few_bits_cost_time_and_memory(capsys, per_node):
+    job = f"-n {4 * per_node} --ranks_per_node {per_node} --parameters 1e9 --compute 100 --memory_bandwidth 2e12"
+    methods = {method["method"]: method for method in ranked_methods(capsys, *job.split())}
+    mean = methods["4-bit mean"]
+    assert mean["seconds_per_step"] - 100 == pytest.approx(0.012 / per_node) == mean["kernel_seconds_per_step"]
+    assert mean["extra_copies"] - methods["DDP"]["extra_copies"] == pytest.approx(1.125 / per_node)
+    assert methods["gossip"]["kernel_seconds_per_step"] == pytest.approx(0.5, rel=0.02)
 
 
 @pytest.mark.parametrize("bandwidth", ["1.25e5", "1.25e6", "1.25e7"])

@@ -6,19 +6,29 @@ so they come from the study of time to accuracy, and a method is ranked only und
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import NamedTuple
 
 from hvd_gossip.graphs.analysis.cost import ring_allreduce_cost, schedule_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.recommend import TIE, Training
 from hvd_gossip.graphs.registry import schedule
 
-__all__ = ["DDP", "GOSSIP", "Method", "rank_methods"]
+__all__ = ["DDP", "FOUR_BITS", "GOSSIP", "MEMORY_BANDWIDTH", "Method", "rank_methods"]
 
 DDP = "DDP"
 """The name of PyTorch's DistributedDataParallel, which no option of `hvd-gossip train` selects."""
 GOSSIP = "gossip"
 """The name of what `hvd-gossip train` runs without options."""
+FOUR_BITS = "4-bit mean"
+"""The name of what `DistributedOptimizer` runs between nodes without arguments, and of the hook for DDP."""
+MEMORY_BANDWIDTH = 1e12
+"""The bytes per second that kernels are assumed to read and write: half of the peak of an A100."""
+KERNEL_BYTES = {FOUR_BITS: 24, GOSSIP: 1011}
+"""The memory traffic of few bits per parameter and step, beyond that of DDP, as counted on a mock GPU."""
+GOSSIP_COPIES = 9.5
+"""The copies of the model that gossip with few bits adds at its peak, counted likewise."""
 STEPS = {GOSSIP: 1.05, "AD-PSGD": 1.49}
 """The steps to full accuracy relative to allreduce, on the task of the study on which a method needs the most."""
 FEW_BITS = 4.5
@@ -28,7 +38,7 @@ DELAYED_PART = 0.7
 MEASURED_REPLICAS = 16
 """Pairs and fixed graphs need more steps as they grow, so they are not ranked for more replicas than the study has."""
 MARGIN = 1.2
-"""Gossip needs no tuning, so another method comes first only if gossip takes this many times as long."""
+"""Gossip and the 4-bit mean need no tuning, so another method comes first only if they take so many times as long."""
 EXCHANGES_PER_STEP = 2
 """With fewer, AD-PSGD needs many more steps."""
 
@@ -41,12 +51,16 @@ class Method(NamedTuple):
         options: the options of `hvd-gossip train` that select it.
         seconds: the duration of a step.
         steps: the number of steps to full accuracy, relative to allreduce.
+        kernel_seconds: the part of a step that packs and unpacks few bits.
+        copies: the copies of the model that it adds to a rank's memory, or None if they have not been counted.
     """
 
     name: str
     options: str
     seconds: float
     steps: float
+    kernel_seconds: float = 0.0
+    copies: float | None = None
 
     @property
     def cost(self) -> float:
@@ -54,14 +68,36 @@ class Method(NamedTuple):
         return self.seconds * self.steps
 
 
-def rank_methods(training: Training) -> list[Method]:
+def rank_methods(training: Training, memory_bandwidth: float = MEMORY_BANDWIDTH) -> list[Method]:
     """Return the methods that are known to reach the accuracy of allreduce in a job like this one, best first."""
-    gossip = gossip_method(training)
+    gossip = gossip_method(training, memory_bandwidth)
     exchange = mean_seconds(training)
-    allreduce = Method("allreduce", "--algorithm allreduce", training.times.in_turn(exchange), 1.0)
-    ddp = Method(DDP, "", training.times.during_backward(exchange), 1.0)
+    allreduce = Method("allreduce", "--algorithm allreduce", training.times.in_turn(exchange), 1.0, copies=1)
+    ddp = Method(DDP, "", training.times.during_backward(exchange), 1.0, copies=1)
     methods = [gossip, allreduce, ddp, *specialized_methods(training)]
-    return sorted(methods, key=lambda method: method.cost / (MARGIN if method is gossip else 1))
+    preferred = [gossip]
+    if training.n > training.machine.ranks_per_node:
+        four_bits = four_bit_method(training, memory_bandwidth)
+        methods.append(four_bits)
+        # Rounding that gains no time is not worth its error.
+        if four_bits.cost < ddp.cost:
+            preferred.append(four_bits)
+    return sorted(methods, key=lambda method: method.cost / (MARGIN if method in preferred else 1))
+
+
+def four_bit_method(training: Training, memory_bandwidth: float) -> Method:
+    """Return the mean gradient that is exact within a node, whose ranks each pack one slice for the other nodes."""
+    machine = training.machine
+    nodes = math.ceil(training.n / machine.ranks_per_node)
+    within = ring_allreduce_cost(machine.ranks_per_node, training.parameters, machine, training.bytes_per_parameter)
+    between = ring_allreduce_cost(nodes, training.parameters, replace(machine, ranks_per_node=1), 4.25 / 8)
+    kernels = KERNEL_BYTES[FOUR_BITS] * training.parameters / machine.ranks_per_node / memory_bandwidth
+    seconds = training.times.during_backward(within.seconds + between.seconds) + kernels
+    # Besides the buckets, a rank keeps sizes and errors for its slice, and the errors of the sums that it owns.
+    copies = 1 + (4 + 2 / nodes) / machine.ranks_per_node / training.bytes_per_parameter
+    # The command line rounds between all ranks, which is the same only with one rank on each node.
+    options = "--algorithm allreduce --compression int4" if machine.ranks_per_node == 1 else ""
+    return Method(FOUR_BITS, options, seconds, 1.0, kernels, copies)
 
 
 def mean_seconds(training: Training, bytes_per_parameter: float | None = None) -> float:
@@ -71,14 +107,15 @@ def mean_seconds(training: Training, bytes_per_parameter: float | None = None) -
     return min(cost(training.n, training.parameters, training.machine, width).seconds for cost in costs)
 
 
-def gossip_method(training: Training) -> Method:
+def gossip_method(training: Training, memory_bandwidth: float) -> Method:
     """Return adaptive gossip: with few bits between nodes, and on one node with its largest groups."""
     times = training.times
     if training.n <= training.machine.ranks_per_node:
         return Method(GOSSIP, "", times.in_turn(mean_seconds(training)), STEPS[GOSSIP])
     exchange = mean_seconds(training, FEW_BITS / 8)
     seconds = DELAYED_PART * times.delayed(exchange) + (1 - DELAYED_PART) * times.in_turn(exchange)
-    return Method(GOSSIP, "", seconds, STEPS[GOSSIP])
+    kernels = KERNEL_BYTES[GOSSIP] * training.parameters / memory_bandwidth
+    return Method(GOSSIP, "", seconds + kernels, STEPS[GOSSIP], kernels, GOSSIP_COPIES)
 
 
 def specialized_methods(training: Training) -> Iterator[Method]:

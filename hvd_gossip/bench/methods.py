@@ -27,6 +27,7 @@ __all__ = [
     "Method",
     "Training",
     "alone",
+    "bf16_hook",
     "default",
     "is_rival",
     "orders_of_gossip",
@@ -184,6 +185,11 @@ def data_parallel(
     if hook:
         wrapped.register_comm_hook(state, hook)
     return Training(wrapped, local(model.parameters()))
+
+
+def bf16_hook(state: Any, bucket):  # type: ignore[no-untyped-def]  # noqa: ANN001, ANN201
+    """Call PyTorch's bf16 hook. DDP refuses that on CPUs by its name, and refuses annotations that are strings."""
+    return default_hooks.bf16_compress_hook(state, bucket)
 
 
 def power_sgd(model: nn.Module, local: MakeOptimizer, rank: int) -> Training:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import io
 import itertools
+import math
 import os
 import warnings
 from collections.abc import Callable, Iterator
@@ -22,8 +24,11 @@ from hvd_gossip.bench import methods
 from hvd_gossip.bench.measure import Candidate, measure
 from hvd_gossip.comm.runtime import world as worlds
 from hvd_gossip.comm.transport import staging, torch_group
+from hvd_gossip.ddp import Int4State, int4_hook
 from hvd_gossip.graphs import schedule
+from hvd_gossip.mean_gradients import four_bits
 from hvd_gossip.sim import Simulator
+from hvd_gossip.torch.checksums import checksum
 from hvd_gossip.train.backends import device as devices
 from hvd_gossip.utils import accelerator
 
@@ -100,12 +105,27 @@ class Check:
         # In 4 bits, the last digit of a gradient may decide on its level.
         for compression, tolerance in (("none", 1e-5), ("int4", 1e-3)):
             options: dict[str, Any] = {"graph": "auto", "compression": compression}
+            self.restart()
             expected = self.train(*self.training(torch.device("cpu"), transport="mpi", **options))
-            found = self.train(*self.training(self.device, **options))
+            model, optimizer = self.training(self.device, **options)
+            found = self.train(model, optimizer)
+            bits = optimizer.gossip.feedback.bits
+            yield f"bits of compression {compression}", bits == (4 if compression == "int4" else None), str(bits)
             error = float((found - expected).abs().max())
             yield f"mean gradient, compression {compression}", error < tolerance, f"error {error:.1e}"
             spread = float((found - self.world.bcast(found)).abs().max())
             yield f"equal replicas, compression {compression}", spread == 0, f"differs by {spread:.1e}"
+
+    def kernels(self) -> Verdicts:
+        """Compare the 4-bit kernels of this device with those of the CPU, bit for bit."""
+        if self.device.type == "cuda":
+            is_fused = four_bits.triton_kernels(self.device) is not None
+            yield "4-bit kernels in Triton", is_fused, "in use" if is_fused else "missing; operators are much slower"
+        for dtype in (torch.float32, torch.bfloat16, torch.float16):
+            results = zip(rounded_means(self.device, dtype), rounded_means(torch.device("cpu"), dtype), strict=True)
+            are_equal = torch.cat([torch.isclose(*pair, rtol=0, atol=0, equal_nan=True) for pair in results])
+            wrong = int((~are_equal).sum())
+            yield f"4-bit kernels give the CPU's bits in {dtype}", not wrong, f"{wrong} values differ"
 
     def algorithms(self) -> Verdicts:
         """Compare other methods with the same ones on CPUs, which the tests hold to dense references."""
@@ -123,6 +143,28 @@ class Check:
             optimizer.gossip.cancel_pending()
             error = float((hvd.allreduce(x.detach()) - (self.world.size - 1) / 2 + 10 * RATE).abs().max())
             yield f"{name} keeps the mean", error < 1e-4 * self.world.size, f"error {error:.1e}"
+
+    def few_bits(self) -> Verdicts:
+        """Compare gossip in few bits, which one node would not choose, with the same steps on CPUs."""
+        options: dict[str, Any] = {"graph": "auto", "algorithm": "adaptive_groups:bits=4"}
+        expected = self.train(*self.training(torch.device("cpu"), transport="mpi", **options))
+        model, optimizer = self.training(self.device, **options)
+        error = float((self.train(model, optimizer) - expected).abs().max())
+        bits = optimizer.gossip.feedback.bits
+        yield "gossip in few bits", error < 1e-3 and bits == 4, f"error {error:.1e} with {bits} bits"
+
+    def edits(self) -> Verdicts:
+        """Check that a step notices an edit of the gradients that is not counted, although it reads no values."""
+        self.restart()
+        model, optimizer = self.training(self.device, graph="auto", compression="int4")
+        self.train(model, optimizer)
+        optimizer.zero_grad()
+        model(torch.ones(1, 64, device=self.device)).sum().backward()
+        for parameter in model.parameters():
+            parameter.grad.data.zero_()
+        optimizer.step()
+        left = sum(int(parameter.grad.count_nonzero()) for parameter in model.parameters())
+        yield "edits through .grad.data count", not left, f"{left} values are left"
 
     def overlap(self) -> Verdicts:
         """Compare steps with and without overlap."""
@@ -167,28 +209,56 @@ class Check:
             yield "memory of averages on a ring", needed <= 256 << 20, f"{needed / 1e6:.0f} MB reserved"
 
     def waits(self) -> Verdicts:
-        """Count the calls of gossip steps by NCCL that PyTorch reports as waiting for the GPU."""
+        """Count the calls of steps by NCCL that PyTorch reports as waiting for the GPU."""
         if self.transport != "nccl":
             return
-        model, optimizer = self.training(self.device, algorithm="gossip", graph="auto")
-        self.train(model, optimizer)
         inputs = torch.randn(32, 64, device=self.device)
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            torch.cuda.set_sync_debug_mode("warn")
-            for _ in range(STEPS):
-                optimizer.zero_grad()
-                model(inputs).square().mean().backward()
-                optimizer.step()
-            torch.cuda.set_sync_debug_mode("default")
-        lines = [f"{w.filename}:{w.lineno}" for w in caught if "called a synchronizing" in str(w.message)]
-        yield "gossip steps do not wait for the GPU", not lines, ", ".join(sorted(set(lines))) or "no waits"
+        for name, options in (("gossip", {"algorithm": "gossip"}), ("4-bit", {"compression": "int4"})):
+            self.restart()
+            model, optimizer = self.training(self.device, graph="auto", **options)
+            self.train(model, optimizer)
+            with warnings.catch_warnings(record=True) as caught:
+                warnings.simplefilter("always")
+                torch.cuda.set_sync_debug_mode("warn")
+                for _ in range(STEPS):
+                    optimizer.zero_grad()
+                    model(inputs).square().mean().backward()
+                    optimizer.step()
+                torch.cuda.set_sync_debug_mode("default")
+            lines = [f"{w.filename}:{w.lineno}" for w in caught if "called a synchronizing" in str(w.message)]
+            yield f"{name} steps do not wait for the GPU", not lines, ", ".join(sorted(set(lines))) or "no waits"
 
     def run(self) -> None:
         """Print the verdicts of all ranks; on a GPU in a stream of the script's own."""
         with accelerator.beside(accelerator.marks([torch.empty(1, device=self.device)])):
-            for check in (self.values, self.means, self.algorithms, self.overlap, self.resume, self.memory, self.waits):
+            for check in (self.kernels, self.values, self.means, self.edits, self.few_bits, self.algorithms):
                 report(check())
+            for check in (self.overlap, self.resume, self.memory, self.waits):
+                report(check())
+
+    def restart(self) -> None:
+        """Free the communicators of all optimizers so far, because the default overlaps only beside no other."""
+        hvd.shutdown()
+        hvd.init()
+        self.world = worlds.current()
+
+
+def rounded_means(device: torch.device, dtype: torch.dtype) -> list[Tensor]:
+    """Return all that some 4-bit means compute, for values of all magnitudes with zeros, infinities and NaN."""
+    generator = torch.Generator().manual_seed(0)
+    scales = 10 ** (4 * torch.randn(100_003, generator=generator))
+    sizes = four_bits.first_sizes(scales).to(device)
+    errors = [torch.zeros_like(sizes, dtype=torch.bfloat16)] * 4
+    results = []
+    for step in range(STEPS):
+        rows = torch.randn(3, len(scales), generator=generator).relu() * scales
+        rows[step % 3, step::5000] = (math.inf, -math.inf, math.nan, 1e-40)[step]
+        packed = [four_bits.pack(row.to(device), errors[index], sizes) for index, row in enumerate(rows.to(dtype))]
+        total, error = four_bits.add_up(torch.stack([part for part, _ in packed]), 1 / 3, errors[3], sizes)
+        errors = [*(error for _, error in packed), error]
+        mean = four_bits.unpack(total, sizes, torch.empty_like(scales, dtype=dtype, device=device), step)
+        results += [tensor.to("cpu", torch.float64) for tensor in (total, mean, sizes, *errors)]
+    return results
 
 
 def report(verdicts: Verdicts) -> None:
@@ -281,8 +351,12 @@ def race(title: str, runs: dict[str, Callable[[], object]], like: Tensor) -> Non
     say(f"{title}: {timings[0].name} takes {1e3 * timings[0].median:.3g} ms")
     for timing in timings[1:]:
         ratio = timing.ratio(timings[0])
-        verdict = "FASTER" if ratio < 0.95 else "SLOWER" if ratio > 1.05 else "EQUAL"
-        say(f"{verdict} {title}, {timing.name}: {ratio:.2f} of {timings[0].name}")
+        say(f"{compare(ratio)} {title}, {timing.name}: {ratio:.2f} of {timings[0].name}")
+
+
+def compare(ratio: float) -> str:
+    """Return the verdict on a ratio of times."""
+    return "FASTER" if ratio < 0.95 else "SLOWER" if ratio > 1.05 else "EQUAL"
 
 
 def exchange(x: Tensor, **options: Any) -> Callable[[], None]:
@@ -299,9 +373,10 @@ def exchange(x: Tensor, **options: Any) -> Callable[[], None]:
     return run
 
 
-def speed(device: torch.device, backend: str) -> None:
-    """Time exchanges beside the backend's allreduce, and steps beside DistributedDataParallel."""
-    world, on_gpu, like = worlds.current(), device.type == "cuda", torch.zeros(1, device=device)
+def start_process_group(device: torch.device, backend: str) -> None:
+    """Start the default group of torch.distributed."""
+    world = worlds.current()
+    like = torch.zeros(1, device=device)
     if world.local_size == world.size:
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
 
@@ -310,7 +385,13 @@ def speed(device: torch.device, backend: str) -> None:
         dist.all_reduce(like)
 
     torch_group.rendezvous(world, accelerator.handed_over(start, [like]))
-    for megabytes in (1, 200) if on_gpu else (1,):
+
+
+def speed(device: torch.device, backend: str) -> None:
+    """Time exchanges beside the backend's allreduce."""
+    start_process_group(device, backend)
+    like = torch.zeros(1, device=device)
+    for megabytes in (1, 200) if like.is_cuda else (1,):
         x, one_peer = like.new_zeros(megabytes * 250_000), partial(exchange, graph="one_peer_exponential")
         runs = {
             f"{backend}'s allreduce": partial(dist.all_reduce, x),
@@ -319,28 +400,74 @@ def speed(device: torch.device, backend: str) -> None:
         runs["one peer"] = one_peer(x, transport=backend)
         runs["one peer, bf16"] = one_peer(x, transport=backend, compression=hvd.Compression.bf16)
         race(f"{megabytes} MB", runs | {"one peer by MPI": one_peer(x, transport="mpi")}, like)
-    gossip, width = partial(methods.gossip, transport=backend), 2048 if on_gpu else 128
-    ways: dict[str, methods.Method] = {
-        "DistributedDataParallel": methods.data_parallel,
-        "no communication": methods.alone,
-        "algorithm allreduce": partial(methods.gossip, algorithm="allreduce", allreduce_backend=backend),
+    dist.destroy_process_group()
+
+
+def cost_of_steps(way: methods.Method, device: torch.device, uses_ddp: bool, backend: str) -> tuple[float, float, bool]:
+    """Return the seconds of a step with AdamW, the peak memory in copies of the model, and whether replicas are equal.
+
+    The method runs alone, so that all memory is its own, and no other communicator keeps it from overlapping.
+    """
+    hvd.shutdown()
+    gc.collect()
+    hvd.init()
+    if uses_ddp:
+        start_process_group(device, backend)
+    width = 2048 if device.type == "cuda" else 128
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Sequential(nn.Linear(width, width), nn.Tanh()) for _ in range(16))).to(device)
+    batch = torch.randn(width, width, generator=torch.Generator().manual_seed(hvd.rank())).to(device)
+    training = way(model, partial(torch.optim.AdamW, lr=1e-4))
+    step = partial(training.step, nn.functional.mse_loss, batch, batch)
+    for _ in range(STEPS):
+        step()
+    if batch.is_cuda:
+        torch.cuda.reset_peak_memory_stats()
+    candidate = Candidate("step", step, wait=partial(accelerator.wait, batch))
+    (timing,) = measure(worlds.current(), [candidate], seconds=3 * batch.is_cuda)
+    peak = torch.cuda.max_memory_allocated() if batch.is_cuda else math.nan
+    training.finish()
+    are_equal = worlds.current().is_same(list(map(checksum, model.parameters())), "compare its parameters")
+    if uses_ddp:
+        dist.destroy_process_group()
+    return timing.median, peak / sum(parameter.nbytes for parameter in model.parameters()), are_equal
+
+
+def steps(device: torch.device, backend: str) -> None:
+    """Report the time and the peak memory of steps with AdamW, beside DistributedDataParallel with its bf16 hook."""
+    gossip = partial(methods.gossip, transport=backend)
+    with_ddp: dict[str, methods.Method] = {
+        "DDP with its bf16 hook": partial(methods.data_parallel, hook=methods.bf16_hook),
+        "DDP": methods.data_parallel,
+        "DDP with int4_hook": partial(methods.data_parallel, hook=int4_hook, state=Int4State(compression="int4")),
+    }
+    equal: dict[str, methods.Method] = {
         "default": partial(methods.default, transport=backend),
         "default, int4": partial(methods.default, transport=backend, compression="int4"),
-        "gossip": gossip,
-        "one peer, overlap": partial(gossip, graph="one_peer_exponential", algorithm="dpsgd:order=awc", overlap=True),
     }
-    batch, steps = torch.randn(width, width, device=device), dict[str, Callable[[], object]]()
-    for name, way in ways.items():
-        model = nn.Sequential(*(nn.Sequential(nn.Linear(width, width), nn.Tanh()) for _ in range(8))).to(device)
-        steps[name] = partial(way(model, partial(SGD, lr=1e-3)).step, nn.functional.mse_loss, batch, batch)
-    race(f"step of 8 layers of width {width}", steps, like)
-    dist.destroy_process_group()
+    others: dict[str, methods.Method] = {
+        "no communication": methods.alone,
+        "gossip": gossip,
+        "gossip, few bits": partial(gossip, algorithm="adaptive_groups:bits=auto,delay=true"),
+    }
+    ways = with_ddp | equal | others
+    rival, *_ = ways
+    rival_seconds = None
+    for name in list(ways):
+        # The hook's state must not outlive its run.
+        seconds, copies, are_equal = cost_of_steps(ways.pop(name), device, name in with_ddp, backend)
+        rival_seconds = rival_seconds or seconds
+        ratio = seconds / rival_seconds
+        memory = "no peak memory on a CPU" if math.isnan(copies) else f"peak memory {copies:.2f} copies of the model"
+        say(f"{compare(ratio)} step with AdamW, {name}: {1e3 * seconds:.3g} ms, {ratio:.2f} of {rival}, {memory}")
+        if name not in others:
+            say(f"{'PASS' if are_equal else 'FAIL'} equal replicas with {name}")
 
 
 def main() -> None:
     """Run the part that is named, or say why not."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("part", choices=["torch", "staged", "direct", "sharded", "speed"])
+    parser.add_argument("part", choices=["torch", "staged", "direct", "sharded", "speed", "steps"])
     part = parser.parse_args().part
     if part == "staged":
         os.environ[staging.VARIABLE] = "0"
@@ -356,12 +483,14 @@ def main() -> None:
         say("SKIP all: there is no GPU, or MPI is not aware of CUDA")
     elif part == "sharded" and (world.size < 4 or world.size % 2):
         say(f"SKIP all: sharded replicas need an even number of at least 4 ranks, but there are {world.size}")
-    elif part in ("torch", "sharded", "speed") and backend == "nccl" and len(set(used)) < len(used):
+    elif part in ("torch", "sharded", "speed", "steps") and backend == "nccl" and len(set(used)) < len(used):
         say("SKIP all: ranks share a GPU, which NCCL refuses")
     elif part == "sharded":
         sharded(device, backend)
     elif part == "speed":
         speed(device, backend)
+    elif part == "steps":
+        steps(device, backend)
     else:
         Check(device, backend if part == "torch" else "mpi").run()
     hvd.shutdown()

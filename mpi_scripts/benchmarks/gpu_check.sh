@@ -34,7 +34,8 @@ part machine 60 python -m hvd_gossip doctor
 part "torch.distributed" 150 python "$here/gpu_check.py" torch
 part "MPI" 100 python "$here/gpu_check.py" staged
 part "MPI in the memory of GPUs" 80 python "$here/gpu_check.py" direct
-part speed 170 python "$here/gpu_check.py" speed
+part speed 70 python "$here/gpu_check.py" speed
+part "training steps" 130 python "$here/gpu_check.py" steps
 # Two replicas of two ranks each can run on any number of cores.
 [ "$gpus" != 0 ] || read -r -a launcher <<<"${HVD_GOSSIP_LAUNCHER:-mpirun -n 4}"
 part "sharded replicas" 120 python "$here/gpu_check.py" sharded

@@ -19,7 +19,12 @@ def test_the_check_of_a_machine_gives_its_verdicts(tmp_path):
         assert len(re.findall(f"^PASS {verdict}", out, re.MULTILINE)) >= 2
     assert len(re.findall("^PASS (mean gradient|equal replicas), compression int4", out, re.MULTILINE)) >= 4
     assert re.search("by (gloo|nccl) ", out) and "by mpi" in out
-    assert re.search(r"^(FASTER|EQUAL|SLOWER) step .* of DistributedDataParallel", out, re.MULTILINE)
+    for verdict in ("4-bit kernels give the CPU's bits", "gossip in few bits", "edits through", "equal replicas with"):
+        assert len(re.findall(f"^PASS {verdict}", out, re.MULTILINE)) >= 2
+    for method in ("default, int4", "DDP with int4_hook"):
+        assert re.search(
+            f"^(FASTER|EQUAL|SLOWER) step with AdamW, {method}: .* of DDP with its bf16", out, re.MULTILINE
+        )
     if torch.cuda.device_count() in (0, 4, 8):
         for transport in ("(gloo|nccl)", "mpi"):
             assert re.search(f"^PASS sharded replicas with the default: .* by {transport}", out, re.MULTILINE)

@@ -1,5 +1,5 @@
 #!/usr/bin/env python
-"""Run a program by mpirun on hosts with slow links, all on this machine.
+"""Run a program by mpirun or torchrun on hosts with slow links, all on this machine.
 
     python mpi_scripts/benchmarks/slow_hosts.py --hosts 4 --mbit 100 hvd-gossip bench --sizes '[1MB]'
 
@@ -24,6 +24,10 @@ BURST_SECONDS = 0.005
 """An idle link sends at once what it carries in this time. More would let small models cross slow links for free."""
 MIN_BURST_BYTES = 3200
 MAX_BURST_BYTES = 65_536
+TORCHRUN = (
+    "exec torchrun --nnodes {hosts} --nproc_per_node {ranks_per_host} --node_rank $OMPI_COMM_WORLD_RANK "
+    '--master_addr 10.0.0.1 "$@"'
+)
 
 
 def shaping(mbit: float) -> str:
@@ -39,6 +43,7 @@ def main() -> None:
     parser.add_argument("--ranks_per_host", type=int, default=1)
     parser.add_argument("--mbit", type=float, default=100, help="of each link in each direction, per second")
     parser.add_argument("--slow_link", type=float, default=1, help="that of the first host is so many times slower")
+    parser.add_argument("--torchrun", action="store_true", help="start a Python script by torchrun on each host")
     parser.add_argument("program", nargs=argparse.REMAINDER)
     options = parser.parse_args()
     if not options.program or min(options.hosts, options.ranks_per_host, options.mbit, options.slow_link) <= 0:
@@ -54,7 +59,12 @@ def main() -> None:
                 subprocess.run([*where, *f"tc qdisc add dev {device} {limit}".split()], env=environment, check=True)
         hostfile = environment.pop("PRTE_MCA_prte_default_hostfile")
         ranks = Ranks(options.hosts * options.ranks_per_host, options.ranks_per_host, hostfile=hostfile)
-        words = command_line(options.program, ranks, environment, "mpirun")
+        program = options.program
+        if options.torchrun:
+            # mpirun only starts one torchrun on each host.
+            ranks = Ranks(options.hosts, 1, hostfile=hostfile)
+            program = ["sh", "-c", TORCHRUN.format(**vars(options)), "sh", *program]
+        words = command_line(program, ranks, environment, "mpirun")
         # All hosts would bind their first rank to the same core.
         environment |= {"PRTE_MCA_hwloc_default_binding_policy": "none", "GLOO_SOCKET_IFNAME": "eth0"}
         sys.exit(subprocess.run(words, env=environment, check=False).returncode)

@@ -19,6 +19,7 @@ ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 API = {
     "torch": "torch",
+    "ddp": "ddp",
     "graphs": "graphs",
     "algorithms": "algorithms",
     "compression": "compression",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -11,6 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
+from torch.nn import Module
 
 from hvd_gossip.comm.transport.batches import BatchBackend
 from hvd_gossip.comm.transport.script_group import ScriptGroup
@@ -18,8 +18,9 @@ from hvd_gossip.mean_gradients.buckets import MAX_BUCKET_LENGTH
 from hvd_gossip.mean_gradients.exchange import BucketMean, Compression, Network
 from hvd_gossip.mixing.dtypes import INT4, as_real
 from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.logs import get_logger
-from hvd_gossip.utils.torch_internals import sparse_entries
+from hvd_gossip.utils.torch_internals import local_tensor, sparse_entries
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["Int4State"]
@@ -28,8 +29,9 @@ logger = get_logger(__name__)
 
 FORMAT = 1
 COMPRESSIONS: dict[str, Compression] = {"auto": "auto", "int4": INT4}
+HINTS = {"str": " Did you mean `compression=`?", "DeviceMesh": " Use its method get_group()."}
 PIECE_LENGTH = 2 * MAX_BUCKET_LENGTH
-"""Longer buckets are averaged piece by piece, which bounds the memory. DDP's first one holds the whole model."""
+"""Longer buckets, such as DDP's first one, are averaged in pieces to bound the memory. This is part of the format."""
 
 Members = tuple[int, ...]
 """The parameters of a bucket, numbered in the order in which the hook has first seen them."""
@@ -40,11 +42,13 @@ class VectorMean:
 
     Attributes:
         age: the number of means in 4 bits so far, or None until a finite mean has shown the sizes.
+        is_loaded: whether its state comes from a checkpoint.
     """
 
     def __init__(self, network: Network, length: int) -> None:
         self.length = length
         self.age: int | None = None
+        self.is_loaded = False
         self.pieces = [BucketMean(network) for _ in range(0, length, PIECE_LENGTH)]
 
     @torch.no_grad()
@@ -71,14 +75,16 @@ class Int4State:
             4 bits between all ranks.
 
     Raises:
+        TypeError: If `process_group` is not a process group.
         ValueError: If `compression` is unknown.
     """
 
     def __init__(self, process_group: dist.ProcessGroup | None = None, compression: str = "auto") -> None:
         if compression not in COMPRESSIONS:
             raise ValueError(f'compression must be "auto" or "int4", but got {compression!r}.')
-        if isinstance(process_group, str):
-            raise ValueError(f"process_group must be a process group. Did you mean compression={process_group!r}?")
+        if not isinstance(process_group, dist.ProcessGroup | None):
+            hint = HINTS.get(type(process_group).__name__, "")
+            raise TypeError(f"process_group must be a process group, but got {type(process_group).__name__}.{hint}")
         self.process_group = process_group
         self.compression = compression
         self._traffic = Traffic()
@@ -88,6 +94,7 @@ class Int4State:
         self._numbers: dict[int, tuple[int, object]] = {}
         self._first_buckets: set[Members] = set()
         self._loaded: Mapping[str, Any] | None = {}
+        self._has_told = False
 
     @property
     def bytes_sent(self) -> int:
@@ -95,9 +102,9 @@ class Int4State:
         return self._traffic.bytes
 
     def average(self, gradients: Tensor, parameters: Sequence[object]) -> Future[Tensor]:
-        """Start to replace the flat gradients of some parameters by their mean. All ranks call this in one order."""
+        """Start to replace the flat gradients of some parameters, or of a module, by their mean, on all ranks."""
         if self._connection is None:
-            self._connection = self._connect(gradients.device)
+            self._connection = self._connect(gradients.device, parameters)
         group, network = self._connection
         if self._loaded is not None:
             self._load(self._loaded, group, network)
@@ -108,10 +115,16 @@ class Int4State:
             return group.start_mean(gradients)
         return group.start(self._prepare(as_real(gradients), parameters, network), gradients)
 
-    def _connect(self, device: torch.device) -> tuple[ScriptGroup, Network]:
+    def _connect(self, device: torch.device, parameters: Sequence[object]) -> tuple[ScriptGroup, Network]:
         group = ScriptGroup(self.process_group, device)
-        if len(set(group.allgather(self.compression))) > 1:
+        compressions, replicas = zip(*group.allgather((self.compression, checksums_of(parameters))), strict=True)
+        if len(set(compressions)) > 1:
             raise ValueError("The ranks have passed different values of `compression` to Int4State.")
+        if len(set(replicas)) > 1:
+            raise ValueError(
+                "The ranks of Int4State's process group have different parameters, so they are not replicas of one "
+                "model. Pass the group that DistributedDataParallel uses, or start all replicas from the same weights."
+            )
         backend = BatchBackend(group)
         # Gloo cannot send from a GPU.
         backend.needs_staging = group.blocks_host
@@ -131,6 +144,8 @@ class Int4State:
         old = {key: mean for key, mean in self._means.items() if not set(members).isdisjoint(key)}
         if members in self._first_buckets and (parts := find_parts(vector, parameters, members, old)):
             return partial(average_parts, parts)
+        if any(mean.is_loaded for mean in old.values()):
+            self._tell_of_misfit("this model's buckets")
         for key in old:
             del self._means[key]
         self._means[members] = VectorMean(network, len(vector))
@@ -156,32 +171,42 @@ class Int4State:
         learn the sizes anew.
 
         Raises:
-            ValueError: If this is not a state of `Int4State`, or one from a later release.
+            TypeError: If `state` is not a dictionary.
+            ValueError: If it is not a state of `Int4State`, or one from a later release.
         """
+        if not isinstance(state, Mapping):
+            raise TypeError(f"Expected the result of Int4State.state_dict(), but got {type(state).__name__}.")
         if state and (state.get("format") != FORMAT or not {"rank", "share", "buckets"} <= state.keys()):
             raise ValueError(
                 f"Expected the result of Int4State.state_dict() in format {FORMAT}, but got a dictionary with the keys "
                 f"{list(state)[:4]} and the format {state.get('format')}."
             )
         self._loaded = state
+        self._has_told = False
 
     def _load(self, state: Mapping[str, Any], group: ScriptGroup, network: Network) -> None:
         """Take a state, on all ranks together. Ranks with different sizes would decode different means."""
         buckets = state.get("buckets", []) if list(state.get("share", ())) == network.share else []
         outline = repr([(bucket["members"], bucket["length"], bucket["age"]) for bucket in buckets])
-        reports = group.allgather((bool(state), outline, network.share[0], checksum_of_sizes(buckets)))
+        reports = group.allgather((bool(state), outline, network.share[0], checksums_of_sizes(buckets)))
         have_state, outlines, places, checksums = zip(*reports, strict=True)
         self._means = {}
         if len(set(outlines)) > 1 or len(set(zip(places, checksums, strict=True))) > len(set(places)):
             buckets = []
-        if any(have_state) and not buckets and network.packed_depth is not None and dist.get_rank() == 0:
-            logger.info("the loaded state of the 4-bit hook does not fit all ranks, so they learn the sizes anew")
+        if any(have_state) and not buckets and network.packed_depth is not None:
+            self._tell_of_misfit("all ranks")
         for bucket in buckets:
             mean = VectorMean(network, bucket["length"])
             mean.age = bucket["age"]
+            mean.is_loaded = True
             for piece, entry in zip(mean.pieces, bucket["pieces"], strict=True):
                 piece.load_state_dict(entry, is_own=list(state["rank"]) == [group.rank, group.size])
             self._means[tuple(bucket["members"])] = mean
+
+    def _tell_of_misfit(self, what: str) -> None:
+        if dist.get_rank() == 0 and not self._has_told:
+            logger.info(f"the loaded state of the 4-bit hook does not fit {what}, so the sizes are learned anew")
+        self._has_told = True
 
     def __getstate__(self) -> dict[str, Any]:
         has_own_group = self.process_group not in (None, dist.group.WORLD)
@@ -202,12 +227,15 @@ def describe(compression: str, nodes: int) -> str:
     return f"the hook averages gradients exactly within each of {nodes} nodes, and in 4 bits between them"
 
 
-def checksum_of_sizes(buckets: Sequence[Mapping[str, Any]]) -> int:
-    checksum = 0
-    for piece in (piece for bucket in buckets for piece in bucket["pieces"]):
-        if piece["sizes"] is not None:
-            checksum = zlib.crc32(piece["sizes"].cpu().numpy().data, checksum)
-    return checksum
+def checksums_of(parameters: Sequence[Any]) -> tuple[int, ...]:
+    """Return checksums of some parameters, or of this rank's shards of the parameters of some modules."""
+    tensors = [p for entry in parameters for p in (entry.parameters() if isinstance(entry, Module) else [entry])]
+    return tuple(checksum(local_tensor(p) if hasattr(p, "device_mesh") else p) for p in tensors)
+
+
+def checksums_of_sizes(buckets: Sequence[Mapping[str, Any]]) -> tuple[int, ...]:
+    sizes = [piece["sizes"] for bucket in buckets for piece in bucket["pieces"]]
+    return tuple(checksum(tensor) for tensor in sizes if tensor is not None)
 
 
 def find_parts(

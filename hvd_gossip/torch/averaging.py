@@ -18,7 +18,6 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.torch import batch_norm
-from hvd_gossip.torch.checksums import checksum
 from hvd_gossip.torch.collective_ops.submission import describe, unexpanded
 from hvd_gossip.torch.engine.registry import (
     cancel_exchanges,
@@ -28,6 +27,7 @@ from hvd_gossip.torch.engine.registry import (
     replacing,
 )
 from hvd_gossip.torch.sharded.mesh import describe_sharding, find_sharding, is_sharded, local, reshard
+from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.torch_internals import non_persistent_buffers
 from hvd_gossip.utils.user_warning import warn_user
 

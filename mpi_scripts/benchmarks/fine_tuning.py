@@ -28,8 +28,8 @@ from hvd_gossip.bench.workload import rate_factor
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.ddp import Int4State, int4_hook
 from hvd_gossip.tasks.text import cross_entropy
-from hvd_gossip.torch.checksums import checksum
 from hvd_gossip.utils.allocator import keep_freed_memory
+from hvd_gossip.utils.checksums import checksum
 
 MODEL = "distilbert/distilgpt2"
 ALONE = "alone"

@@ -28,9 +28,9 @@ from hvd_gossip.ddp import Int4State, int4_hook
 from hvd_gossip.graphs import schedule
 from hvd_gossip.mean_gradients import four_bits
 from hvd_gossip.sim import Simulator
-from hvd_gossip.torch.checksums import checksum
 from hvd_gossip.train.backends import device as devices
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.checksums import checksum
 
 Verdicts = Iterator[tuple[str, bool, str]]
 """What was checked, whether it holds on this rank, and what was seen."""

@@ -264,9 +264,7 @@ class DeviceRules(TorchFunctionMode):
         for tensor in shared:
             torch._lazy_clone(tensor.detach())
         is_in_place = name.endswith("_") and not name.endswith("__")
-        if name == "_group_tensors_by_device_and_dtype":
-            return {(device_of(group[0][0][0]), dtype): group for (_, dtype), group in result.items()}
-        if is_in_place:
+        if is_in_place or name == "_group_tensors_by_device_and_dtype":
             return result
         return place(result, device_of(args[0]) if name in ("view_as", "expand_as") else device)
 
@@ -408,18 +406,22 @@ def pretended_cuda(monkeypatch):
     """Give this process GPUs, and yield their `Cuda`."""
     cuda = Cuda()
     create = torch_group.create
+    group = torch._C._group_tensors_by_device_and_dtype
     run_thread = threading.Thread.run
     run_backward = torch.autograd._engine_run_backward
 
     def create_group(backend, store, world, device):
-        group = create("gloo", store, world, CPU)
-        return Nccl(group, cuda, device) if backend == "nccl" else group
+        gloo = create("gloo", store, world, CPU)
+        return Nccl(gloo, cuda, device) if backend == "nccl" else gloo
 
     def index_storage(storage, index):
         part = torch._C.StorageBase.__getitem__(storage, index)
         if isinstance(index, slice):
             part.pretended_device = getattr(storage, "pretended_device", CPU)
         return part
+
+    def group_tensors(*arguments):
+        return {(device_of(lists[0][0]), dtype): (lists, at) for (_, dtype), (lists, at) in group(*arguments).items()}
 
     def with_rules(function):
         def call(*args, **kwargs):
@@ -435,6 +437,7 @@ def pretended_cuda(monkeypatch):
         patch.setattr(Tensor, "is_cuda", property(is_cuda))
         patch.setattr(Tensor, "is_cpu", property(lambda tensor: device_of(tensor) == CPU))
         patch.setattr(Tensor, "record_stream", lambda tensor, stream: None)
+        patch.setattr(torch._C, "_group_tensors_by_device_and_dtype", group_tensors)
         patch.setattr(torch.UntypedStorage, "__getitem__", index_storage)
         patch.setattr(accelerator, "lock_pages", lambda *_: None)
         patch.setattr(accelerator, "_own", threading.local())

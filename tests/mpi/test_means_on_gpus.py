@@ -139,6 +139,7 @@ def pretended_process_group(here, monkeypatch):
         yield group
 
 
+@pytest.mark.ranks(4, reason="the interpreter is slow")
 def test_the_costs_of_the_hook(here, cuda, monkeypatch):
     # The last block is incomplete, so that the last slice is too.
     length = BUCKET_LENGTH - 3
@@ -149,7 +150,7 @@ def test_the_costs_of_the_hook(here, cuda, monkeypatch):
         mixer.mix(list(rows))
     with pretended_process_group(here, monkeypatch) as group, counted_costs(monkeypatch) as costs:
         state = Int4State(compression="int4")
-        parameters = [object() for _ in range(BUCKETS)]
+        parameters = [torch.zeros(()) for _ in range(BUCKETS)]
         buffers = [torch.empty(length, device="cuda") for _ in parameters]
         before = costs.allocated
         for gradients in noise:
@@ -260,7 +261,7 @@ def test_a_write_that_changes_nothing_keeps_the_overlap(cuda):
 
     script = Script(device="cuda", compression="int4")
     script.train(range(5), unscale_by_one)
-    alone = Script(compression="int4")
+    alone = Script(device="cuda", compression="int4")
     alone.train(range(5))
     assert script.optimizer.gossip.traffic.bytes == alone.optimizer.gossip.traffic.bytes
 

@@ -12,8 +12,10 @@ from hvd_gossip.ddp import Int4State, int4_hook
 def test_unknown_arguments_are_refused():
     with pytest.raises(ValueError, match='compression must be "auto" or "int4", but got \'fp16\''):
         Int4State(compression="fp16")
-    with pytest.raises(ValueError, match="Did you mean compression='int4'"):
+    with pytest.raises(TypeError, match="but got str. Did you mean `compression=`"):
         Int4State("int4")
+    with pytest.raises(TypeError, match=r"Expected the result of Int4State.state_dict\(\), but got str"):
+        Int4State().load_state_dict("hook.pt")
 
 
 @pytest.mark.parametrize(

@@ -19,8 +19,8 @@ from hvd_gossip.comm.collectives.process_set import ProcessSet, coordinator_of
 from hvd_gossip.comm.runtime.progress_thread import result_of
 from hvd_gossip.torch.compression import compress
 from hvd_gossip.torch.sharded.mesh import is_sharded
-from hvd_gossip.torch.tensors import contiguous_values
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.tensors import contiguous_values
 
 __all__ = [
     "capture",

@@ -15,8 +15,8 @@ from hvd_gossip.algorithms.kept_weights import find_tensors
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.broadcast import broadcast_
 from hvd_gossip.mean_gradients.edits import CHECKED_EVERY, fingerprint, read_fingerprints
-from hvd_gossip.torch.checksums import checksum
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
+from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.torch_internals import tree_map, version_of
 from hvd_gossip.utils.user_warning import warn_user
 

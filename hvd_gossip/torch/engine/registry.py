@@ -21,12 +21,12 @@ from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.shutdown import takes_part
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.graphs import Schedule, Topology
-from hvd_gossip.torch.checksums import checksum
 from hvd_gossip.torch.engine.asynchronous import AsynchronousRunner
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
 from hvd_gossip.torch.engine.pending_work import finish_averages
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.surviving import SurvivingRunner
+from hvd_gossip.utils.checksums import checksum
 
 __all__ = [
     "are_parameters_averaged",

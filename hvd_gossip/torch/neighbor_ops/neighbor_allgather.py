@@ -17,7 +17,7 @@ from hvd_gossip.graphs import Row
 from hvd_gossip.torch.collective_ops.submission import check_dense, describe_rows
 from hvd_gossip.torch.neighbor_ops.topology import NeighborContext, fingerprint_of, operations, static_topology
 from hvd_gossip.torch.neighbor_ops.weights import parse_scales
-from hvd_gossip.torch.tensors import contiguous_values
+from hvd_gossip.utils.tensors import contiguous_values
 
 __all__ = ["neighbor_allgather", "neighbor_allgather_nonblocking"]
 

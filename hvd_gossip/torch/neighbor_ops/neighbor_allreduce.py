@@ -20,8 +20,8 @@ from hvd_gossip.torch.collective_ops.submission import check_dense, describe, ov
 from hvd_gossip.torch.neighbor_ops.topology import fingerprint_of, operations, static_topology
 from hvd_gossip.torch.neighbor_ops.weights import Scales, Weights, parse_rank, parse_scales, parse_weight, parse_weights
 from hvd_gossip.torch.replacements import refuses_keywords
-from hvd_gossip.torch.tensors import contiguous_values
 from hvd_gossip.utils.accelerator import handed_over
+from hvd_gossip.utils.tensors import contiguous_values
 
 __all__ = [
     "apply_to_vector",

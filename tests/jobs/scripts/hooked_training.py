@@ -232,6 +232,9 @@ def check_stored():
     assert_trained_alike(script.train(STEPS), Script().train(STEPS))
     ages = [[bucket["age"] for bucket in state["buckets"]] for state in (stored, script.state.state_dict())]
     assert [age + len(STEPS) for age in ages[0]] == ages[1] != []
+    for other in (Script(Int4State(), bucket_cap_mb=25), Script(Int4State(), nn.Linear(12, 1))):
+        other.state.load_state_dict(stored)
+        assert_equal_on_all_ranks(other.train(STEPS))
 
 
 def check_groups():
@@ -288,11 +291,21 @@ def check_hsdp():
     for model, group in ((shard(mesh), mesh.get_group("replicate")), (shard(mesh["shard"]), None)):
         with pytest.raises(ValueError, match="must not contain the ranks of other replicas"):
             register_fsdp_hook(model, Int4State(group))
+    model, _ = hooked()
+    model[2].weight.data.add_(rank // 2)
+    with pytest.raises(ValueError, match="have different parameters"):
+        train(model, [0])
+    with pytest.raises(TypeError, match=r"but got DeviceMesh. Use its method get_group"):
+        Int4State(mesh["replicate"])
     with pytest.raises(ValueError, match="needs a sharded model"):
         register_fsdp_hook(network(), Int4State())
 
 
 def check_mistakes():
+    group = [dist.new_group(ranks) for ranks in ([0, 1], [2, 3])][rank // 2]
+    torch.manual_seed(rank)
+    with pytest.raises(ValueError, match="have different parameters.*Pass the group"):
+        Script(Int4State(), nn.Linear(12, 1), process_group=group).train([0])
     with pytest.raises(ValueError, match="different values of `compression`"):
         Script(Int4State(compression="int4" if rank else "auto")).train([0])
     with pytest.raises(TypeError, match="must be an Int4State, but got ProcessGroup"):

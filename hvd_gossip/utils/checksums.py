@@ -7,7 +7,7 @@ import zlib
 import torch
 from torch import Tensor
 
-from hvd_gossip.torch.tensors import contiguous_values
+from hvd_gossip.utils.tensors import contiguous_values
 
 __all__ = ["checksum"]
 

@@ -53,6 +53,7 @@ def find_teams(plan: Sequence[Stage], rank: int, size: int, graphs: DistGraphs |
 
     With `has_graphs`, all ranks build the graph communicator of each stage together. Without `graphs`, MPI is not used.
     """
+    comm = graphs.comm if graphs else None
     teams = []
     # Each list has the ranks that hold one slice of all inputs of the stage.
     holders = [list(range(size))]
@@ -74,7 +75,7 @@ def find_teams(plan: Sequence[Stage], rank: int, size: int, graphs: DistGraphs |
             sources = sorted(set(members) - {rank})
             destinations = sending_order(sources, rank)
             places = [list(map(members.index, others)) for others in (sources, destinations)]
-            peers = Edges(graphs and graphs.comm, sources, destinations, TAG) if graph is None else graph
+            peers = Edges(comm, sources, destinations, TAG) if graph is None else graph
             teams.append(Team(Group(len(members), owners, members.index(rank), *places), peers, sources, own_weights))
         holders = [[ranks[group[place]] for group in groups] for ranks in holders for place in range(owners)]
     return teams

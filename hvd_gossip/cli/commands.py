@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 import shlex
@@ -41,6 +42,9 @@ def import_training() -> None:
     finally:
         gc.freeze()
         gc.enable()
+        if sys.modules.get("triton"):
+            # Triton, which PyTorch's builds for GPUs import, would list its frozen objects as leaks at the end.
+            atexit.register(gc.unfreeze)
 
 
 def train(arguments: Any) -> None:

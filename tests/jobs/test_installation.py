@@ -87,3 +87,10 @@ def test_the_quick_start_goes_on_without_horovod(tmp_path):
     assert done.returncode == 0, done.stderr
     assert "goes on with MPI's allreduce\nreason: Horovod cannot be imported (undefined symbol)" in done.stdout
     assert "--algorithm allreduce --allreduce_backend mpi" in done.stdout
+
+
+def test_triton_reports_no_leaks_when_a_command_ends(tmp_path):
+    pytest.importorskip("triton", reason="Triton is not installed")
+    done = call(tmp_path, *TRAIN)
+    assert done.returncode == 0
+    assert "leaked" not in done.stderr

@@ -27,16 +27,17 @@ def compile_launch(kernel, tiles, *arguments, **constants):
         builds.append({"kernel": kernel.__name__, "target": name, "text": compiled.asm[text]})
 
 
-gpu.launch = compile_launch
-packed = torch.zeros(BLOCK_BYTES, dtype=torch.uint8)
-errors = torch.zeros(64, dtype=torch.bfloat16)
-sizes = torch.zeros(64, dtype=torch.int16)
-for dtype in (torch.float32, torch.bfloat16):
-    gpu.pack(packed, errors, torch.zeros(64, dtype=dtype), errors, sizes)
-    gpu.unpack(torch.zeros(64, dtype=dtype), packed, sizes, 3)
-gpu.unpack(torch.zeros(64, dtype=torch.float16), packed, sizes, None)
-gpu.unpack(None, packed, sizes, 3)
-gpu.add_up(packed, errors, packed.expand(2, -1), 0.5, errors, sizes)
-gpu.fingerprint(sizes.int())
-assert {build["kernel"] for build in builds} == {name for name in vars(gpu) if name.endswith("_kernel")}
-print(json.dumps(builds))
+if __name__ == "__main__":
+    gpu.launch = compile_launch
+    packed = torch.zeros(BLOCK_BYTES, dtype=torch.uint8)
+    errors = torch.zeros(64, dtype=torch.bfloat16)
+    sizes = torch.zeros(64, dtype=torch.int16)
+    for dtype in (torch.float32, torch.bfloat16):
+        gpu.pack(packed, errors, torch.zeros(64, dtype=dtype), errors, sizes)
+        gpu.unpack(torch.zeros(64, dtype=dtype), packed, sizes, 3)
+    gpu.unpack(torch.zeros(64, dtype=torch.float16), packed, sizes, None)
+    gpu.unpack(None, packed, sizes, 3)
+    gpu.add_up(packed, errors, packed.expand(2, -1), 0.5, errors, sizes)
+    gpu.fingerprint(sizes.int())
+    assert {build["kernel"] for build in builds} == {name for name in vars(gpu) if name.endswith("_kernel")}
+    print(json.dumps(builds))

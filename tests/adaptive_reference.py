@@ -58,8 +58,8 @@ def mean_square(g):
     parts = []
     for part in g.split([math.prod(shape) for shape in SHAPES], dim=1):
         packed = pack_squares(nn.functional.pad(part, (0, BLOCK - part.shape[1])))
-        mean_of_packed_rows(PackedSquares([packed]))
-        parts.append(subtract_from_squares(g.new_zeros(BLOCK), packed[0])[: part.shape[1]])
+        (mean,) = mean_of_packed_rows(PackedSquares([packed]))
+        parts.append(subtract_from_squares(g.new_zeros(BLOCK), mean)[: part.shape[1]])
     return torch.cat(parts)
 
 

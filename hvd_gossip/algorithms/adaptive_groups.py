@@ -20,17 +20,20 @@ that becomes sparser during training; the feedback is our own.
 
 from __future__ import annotations
 
+import dataclasses
+import functools
+from collections.abc import Callable
 from typing import Any
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
 from hvd_gossip.algorithms.dpsgd import DPSGD
-from hvd_gossip.algorithms.feedback.anchor import AnchoredMixer
-from hvd_gossip.algorithms.feedback.bit_controller import BitController
-from hvd_gossip.algorithms.feedback.controller import Controller, Groups
-from hvd_gossip.algorithms.overridden_step import embed_step
+from hvd_gossip.algorithms.feedback.controller import Controller, Groups, Plan
+from hvd_gossip.algorithms.feedback.delays import Delays
+from hvd_gossip.algorithms.feedback.ladders import BitLadder, GroupLadder
+from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.graphs.registry import is_auto
-from hvd_gossip.mixing.base import Average, Buffers, Mixer, mix_early, mix_last, set_partition
+from hvd_gossip.mixing.base import Buffers, DelegatingMixer, IdentityMixer, Mixer
 from hvd_gossip.mixing.kernels.packed_differences import MAX_BITS
 from hvd_gossip.utils.option_checks import check_flag, check_integer, check_number
 
@@ -78,77 +81,68 @@ class AdaptiveGroups(DPSGD):
         self.capabilities = Capabilities(overlaps_forward=True, supports_groups=False, averages_every_step=True)
 
     def build_controller(self, mixer: Any, prefers_delay: bool = False) -> Controller:
-        may_delay = prefers_delay if self.delay is None else self.delay
-        return Controller(mixer.schedule.sizes, self.tolerance, self.max_period, may_delay)
+        delays = Delays(prefers_delay if self.delay is None else self.delay)
+        return Controller(GroupLadder(mixer.schedule.sizes, self.max_period, delays), self.tolerance)
 
     def build_bit_controller(self, mixer: Any, prefers_delay: bool = False) -> Controller:
         """Return the controller of few-bit averages.
 
         :meta private:
         """
-        may_delay = prefers_delay if self.delay is None else self.delay
+        delays = Delays(prefers_delay if self.delay is None else self.delay)
         bits = self.bits if isinstance(self.bits, int) else None
         cycle = mixer.schedule
-        return BitController(cycle.sizes, self.tolerance, self.max_period, may_delay, bits, cycle.nodes)
+        return Controller(BitLadder(cycle.sizes, self.max_period, delays, bits), self.tolerance, cycle.nodes)
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         feedback = local.feedback
         if feedback is None or feedback.controller is None:
             # Another algorithm has wrapped this one, and chooses the graph itself.
             return super().step(x, local, mixer, state)
-        controller = feedback.controller
-        anchored = None
-        if controller.bits:
-            feedback.anchor.begin_step(x)
-            mixer = anchored = AnchoredMixer(mixer, feedback.anchor, controller.bits, controller.nodes)
-
-        # 1. Take the averages of squares and parameters that the last step has delayed, and correct the momentum.
-        if feedback.has_delayed_squares:
-            feedback.take_delayed_squares(local.blocks())
-        if delayed := controller.delayed_groups:
-            feedback.prepare_delayed_average(local.blocks(), momentum_share(controller, delayed, feedback.size))
-            if anchored:
-                anchored.finish_delayed(x)
-            else:
-                set_partition(mixer, *delayed)
-                mixer.mix(x)
-            controller.end_delay()
-            local.when_averaged(feedback.correct_momentum)
-
-        # 2. Choose the groups. This comes before the update, which has to keep its result if a correction follows.
-        groups = controller.groups
-        if controller.averages:
-            set_partition(mixer, *groups)
-        averages_now = controller.averages_now
-        changes_x = averages_now or bool(controller.delays and anchored and anchored.has_exact_part)
-        feedback.prepare_average(momentum_share(controller, groups, feedback.size) if changes_x else 0.0)
-
-        # 3. Update. Around the optimizer's step, the loop shares the second moments, samples and applies the gain.
+        plan = begin_step(x, local, mixer, feedback)
+        # Around the optimizer's step, the loop shares the second moments, samples and applies the gain.
         local.update()
-
-        # 4. Average now or later. With a period above 1, some steps do neither. Delayed squares come last, so that
-        #    they do not hold up a blocking average.
-        if averages_now:
-            mix_last(mixer, x)
-        elif controller.delays:
-            # At the end of the step, `Controller.count_step` records these groups as `delayed_groups`.
-            mix_early(mixer, Average(x))
-        feedback.start_delayed_squares()
-
-        # 5. Correct the momentum. With overlap, the average arrives only in the next forward pass.
-        if changes_x:
-            local.when_averaged(feedback.correct_momentum)
-        if anchored:
-            feedback.anchor.end_step(x)
+        if plan.averages:
+            feedback.averages.start(x, plan, mixer)
+        end_step(x, local, mixer, feedback)
         return state
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         if cls.step is not AdaptiveGroups.step:
-            cls.step = embed_step(AdaptiveGroups.step, cls.step)  # type: ignore[method-assign]
+            cls.step = embed_step(cls.step)  # type: ignore[method-assign]
 
 
-def momentum_share(controller: Controller, groups: Groups, replicas: int) -> float:
+def begin_step(x: Buffers, local: LocalOptimizer, mixer: Mixer, feedback: Feedback) -> Plan:
+    """Take what the last step has delayed, prepare this step's average, and return the plan."""
+    controller = feedback.controller
+    assert controller
+    plan = controller.plan
+    averages = feedback.averages
+    averages.begin_step(x)
+    if feedback.second_moments.delayed:
+        feedback.second_moments.take_delayed(list(local.blocks()), mixer, controller.nodes)
+    if plan.arriving:
+        feedback.prepare_delayed_average(local.blocks(), momentum_share(plan.arriving, plan.period, feedback.size))
+        averages.finish(x, plan, mixer)
+        controller.end_delay()
+        local.when_averaged(feedback.correct_momentum)
+    # The update has to keep its result if a correction of the momentum follows.
+    changes_x = averages.prepare(plan, mixer)
+    feedback.prepare_average(momentum_share(plan.groups, plan.period, feedback.size) if changes_x else 0.0)
+    return plan
+
+
+def end_step(x: Buffers, local: LocalOptimizer, mixer: Mixer, feedback: Feedback) -> None:
+    """Do what follows the start of a step's average."""
+    # Delayed squares come last, so that they do not hold up a blocking average.
+    feedback.second_moments.start_delayed(mixer)
+    # With overlap, the average arrives only in the next forward pass.
+    local.when_averaged(feedback.correct_momentum)
+    feedback.averages.end_step(x)
+
+
+def momentum_share(groups: Groups, period: int, replicas: int) -> float:
     """Return the share of an average that is fed back into the momentum.
 
     With a share of 1 and a single group, all replicas get the momentum of allreduce. Small groups correct only a part
@@ -157,9 +151,45 @@ def momentum_share(controller: Controller, groups: Groups, replicas: int) -> flo
     if groups.round == 0:
         # The first average removes differences that the momentum has not caused.
         return 0.0
-    size = controller.size_of(groups.level)
-    share = 1.0 if size >= replicas else 0.85 - 1.1 / size
-    return share / controller.period
+    share = 1.0 if groups.size >= replicas else 0.85 - 1.1 / groups.size
+    return share / period
+
+
+class PlannedMixer(DelegatingMixer):
+    """A mixer whose `mix` is the blocking few-bit average of a plan."""
+
+    def __init__(self, mixer: Mixer, feedback: Feedback, plan: Plan) -> None:
+        super().__init__(mixer)
+        self._averages = feedback.averages
+        self._plan = plan
+
+    def mix(self, buffers: Buffers) -> None:
+        self._averages.start(buffers, self._plan, self._mixer)
+
+
+def embed_step(override: Callable[..., State]) -> Callable[..., State]:
+    """Return the step of a subclass, whose own `step` replaces only the update and a blocking average.
+
+    Up to release 0.2, the method `step` did no more than that, and the runner added the rest.
+    """
+
+    @functools.wraps(override)
+    def step(algorithm: Algorithm, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
+        feedback = local.feedback
+        if feedback is None or feedback.controller is None:
+            return override(algorithm, x, local, mixer, state)
+        plan = begin_step(x, local, mixer, feedback)
+        inner_mixer: Mixer = IdentityMixer(mixer.size, mixer.traffic)
+        if plan.averages_now:
+            inner_mixer = PlannedMixer(mixer, feedback, plan) if plan.bits else mixer
+        # Without the feedback loop, `super().step` is D-PSGD's.
+        state = override(algorithm, x, dataclasses.replace(local, feedback=None), inner_mixer, state)
+        if plan.is_delayed:
+            feedback.averages.start(x, plan, mixer)
+        end_step(x, local, mixer, feedback)
+        return state
+
+    return step
 
 
 def build_controllers(

@@ -30,7 +30,7 @@ from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign, copies
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.seeds import generator
-from hvd_gossip.mixing.base import Average, Buffers, Mixer, average_later, finish_later
+from hvd_gossip.mixing.base import Average, Buffers, Mixer, average_later, finish_later, overlaps
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, real_rows, round_to, sent_dtype
 from hvd_gossip.mixing.kernels.packed_differences import pack_differences, unpack_differences
 from hvd_gossip.mixing.packed_means import PackedDifferences
@@ -203,7 +203,8 @@ def start_packed_average(mixer: Mixer, state: State) -> None:
             a.copy_(theta + unpack_differences(mean, a.shape[-1], PACKED_BITS))
 
     changes = (pack_differences(a.sub_(theta), None, PACKED_BITS) for a, theta in pairs)
-    average_later(mixer, Average(PackedDifferences(changes, PACKED_BITS), is_global=True), add_outer)
+    in_background = overlaps(mixer, Average(state.pending_average))
+    mixer.start_packed(PackedDifferences(changes, PACKED_BITS), in_background).then(add_outer)
 
 
 class NoLoCo(OuterOptimizer):

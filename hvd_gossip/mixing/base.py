@@ -34,11 +34,12 @@ __all__ = [
     "copy_to",
     "finish_later",
     "mean_scalar",
-    "mix_early",
     "mix_last",
+    "overlaps",
     "require_asynchronous",
     "require_neighborhood",
     "set_partition",
+    "start_delayed",
 ]
 
 
@@ -56,11 +57,10 @@ def assign(x: Buffers, values: Buffers) -> None:
 def copy_to(out: Buffers | None, x: Buffers) -> Buffers:
     """Return the values of x in `out`, or in new buffers if that is None."""
     if out is None:
-        out = copies(x)
-    elif out is not x:
+        return copies(x)
+    if out is not x:
         assign(out, x)
-    # Only the list knows the format of packed buffers.
-    return x.with_buffers(out) if isinstance(x, Packed) else out
+    return out
 
 
 class Average(NamedTuple):
@@ -78,8 +78,8 @@ class Average(NamedTuple):
 class Mixer(Protocol):
     """Averages buffers with the neighbors of the current round.
 
-    `mix` and `allreduce_mean` always block, and `start` is the only way to average in the background. Sums are taken in
-    float32 or better and rounded once.
+    `mix` and `allreduce_mean` always block. To average in the background, call `start`. Sums are taken in float32 or
+    better and rounded once.
 
     Attributes:
         size: the number of replicas.
@@ -115,6 +115,13 @@ class Mixer(Protocol):
         result = copy_to(out, average.buffers)
         average_now(self, average._replace(buffers=result))
         return Work(result, result)
+
+    def start_packed(self, packed: Packed, in_background: bool = False) -> Work:
+        """Start the mean of packed vectors over all replicas. Its result has one packed vector for each of them.
+
+        :meta private:
+        """
+        raise ValueError(f"{type(self).__name__} cannot average in a few bits. Use exact averages instead.")
 
     def wait_all(self) -> None:
         """Wait for the averages that the algorithm has started for a later step. A rank may call this alone."""
@@ -210,10 +217,12 @@ def mix_last(mixer: Mixer, x: Buffers, is_global: bool = False) -> None:
         mixer.mix(x)
 
 
-def mix_early(mixer: Mixer, average: Average) -> None:
-    """Announce an average that the next step begins with, so that a mixer with `overlap` can start it now."""
-    if hasattr(mixer, "start_early"):
-        mixer.start_early([average])
+def start_delayed(mixer: Mixer, average: Average) -> Work | None:
+    """Start an average that the next step needs, if the mixer can run it in the background until then.
+
+    The mixer discards the work if the script replaces the parameters first.
+    """
+    return mixer.start_delayed(average) if hasattr(mixer, "start_delayed") else None
 
 
 def average_later(mixer: Mixer, average: Average, then: Callable[[Buffers], None]) -> None:
@@ -270,6 +279,9 @@ class DelegatingMixer(Mixer):
     def allreduce_mean(self, buffers: Buffers) -> None:
         self._mixer.allreduce_mean(buffers)
 
+    def start_packed(self, packed: Packed, in_background: bool = False) -> Work:
+        return self._mixer.start_packed(packed, in_background)
+
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
         return require_neighborhood(self._mixer).mix_compressed(buffers, compressor, seed)
 
@@ -300,6 +312,10 @@ class IdentityMixer(Mixer):
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         """Leave the buffers as they are."""
+
+    def start_packed(self, packed: Packed, in_background: bool = False) -> Work:
+        """Return the vectors as their own mean."""
+        return Work(packed.vectors, packed.vectors)
 
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
         """Return C(x) twice."""

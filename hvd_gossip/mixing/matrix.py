@@ -27,6 +27,7 @@ from hvd_gossip.mixing.kernels.weighted_average import WeightedMean, matrix_aver
 from hvd_gossip.mixing.packed_means import Packed, count_packed_mean, mean_of_packed_rows
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.volumes import volume
+from hvd_gossip.mixing.work import Work
 
 __all__ = ["ExactMeanMixer", "GroupedMixer", "MatrixMixer", "column_pieces", "mean_of_rows", "real_numbers"]
 
@@ -94,9 +95,6 @@ class MatrixMixer(Mixer):
             self._add(sent.bytes, sent.messages, int(sent.neighbors.sum()) if index == 0 else 0)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
-        if isinstance(buffers, Packed):
-            self._mean_of_packed(buffers)
-            return
         with self.traffic.timed():
             mean_of_rows(buffers)
         if self.size > 1:
@@ -105,12 +103,13 @@ class MatrixMixer(Mixer):
                 traffic.count_allreduce(buffer[0], self.size)
                 self._add(traffic.bytes, traffic.messages)
 
-    def _mean_of_packed(self, packed: Packed) -> None:
+    def start_packed(self, packed: Packed, in_background: bool = False) -> Work:
         with self.traffic.timed():
-            mean_of_packed_rows(packed)
+            means = mean_of_packed_rows(packed)
         traffic = Traffic()
         count_packed_mean(traffic, packed, self.size)
         self._add(traffic.bytes, traffic.messages, traffic.neighbors * self.size)
+        return Work(packed.vectors, means)
 
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
         with self.traffic.timed():
@@ -328,6 +327,9 @@ class GroupedMixer(Mixer):
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         self._replicas.allreduce_mean(buffers)
+
+    def start_packed(self, packed: Packed, in_background: bool = False) -> Work:
+        return self._replicas.start_packed(packed)
 
     def _mix_piece(self, piece: Tensor) -> None:
         """Mix some columns of all replicas, `[n, columns]`."""

@@ -8,7 +8,6 @@ rank has at most 31 peers in each stage, and sends about as much as in a ring al
 
 from __future__ import annotations
 
-import copy
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
@@ -41,8 +40,8 @@ Leftovers: TypeAlias = dict[tuple[int, ...], Tensor]
 """What was rounded away from the sums of this process, by their place in the mean."""
 
 
-class Packed(list[Tensor], ABC):
-    """Buffers of packed blocks. `allreduce_mean` and `start` of a mixer return their mean in the same format.
+class Packed(ABC):
+    """Vectors of packed blocks. `start_packed` of a mixer returns their mean in the same format.
 
     Args:
         buffers: vectors of bytes, or in the simulator matrices with a row for each replica.
@@ -51,23 +50,15 @@ class Packed(list[Tensor], ABC):
 
     Attributes:
         is_equal_on_node: whether the replicas of a node have the same buffers, which then need no sum.
-        needs_overlap: whether only a mixer with `overlap` takes their mean in the background.
     """
 
     description: ClassVar[str]
     is_equal_on_node = False
-    needs_overlap = False
 
     def __init__(self, buffers: Iterable[Tensor], bits: int, nodes: Nodes = ()) -> None:
-        super().__init__(buffers)
+        self.vectors = list(buffers)
         self.bits = bits
         self.nodes = nodes
-
-    def with_buffers(self, buffers: Iterable[Tensor]) -> Packed:
-        """Return other buffers in the same format."""
-        other = copy.copy(self)
-        other[:] = buffers
-        return other
 
     @abstractmethod
     def sum(self, parts: Tensor, weights: Sequence[float], place: tuple[int, ...]) -> Tensor:
@@ -101,7 +92,6 @@ class PackedDifferences(Packed):
     ) -> None:
         super().__init__(buffers, bits, nodes)
         self.is_equal_on_node = leftovers is not None
-        self.needs_overlap = leftovers is None
         self._leftovers = leftovers
 
     def sum(self, parts: Tensor, weights: Sequence[float], place: tuple[int, ...]) -> Tensor:
@@ -153,9 +143,10 @@ def stages(size: int, nodes: Nodes = (), is_equal_on_node: bool = False) -> list
     return result
 
 
-def mean_of_packed_rows(packed: Packed) -> None:
-    """Replace the packed vectors of all replicas, `[n, bytes]` each, by their mean."""
-    for index, rows in enumerate(packed):
+def mean_of_packed_rows(packed: Packed) -> list[Tensor]:
+    """Return the means of the packed vectors of all replicas, which are `[n, bytes]` each."""
+    means = []
+    for index, rows in enumerate(packed.vectors):
         inputs = list(rows)
         for depth, (groups, weights) in enumerate(stages(len(rows), packed.nodes, packed.is_equal_on_node)):
             sums = []
@@ -166,13 +157,14 @@ def mean_of_packed_rows(packed: Packed) -> None:
                 parts = torch.stack([inputs[member] for member in group])
                 sums.append(packed.sum(parts, [weights[member] for member in group], (index, depth, number)))
             inputs = sums
-        rows.copy_(inputs[0].clone().expand_as(rows))
+        means.append(inputs[0])
+    return means
 
 
 def count_packed_mean(traffic: Traffic, packed: Packed, size: int) -> None:
     """Add what a replica sends for such a mean."""
     peers = sum(len(stage.groups[0]) - 1 for stage in stages(size, packed.nodes))
-    for buffer in packed:
+    for buffer in packed.vectors:
         traffic.bytes += 2 * (size - 1) * buffer.shape[-1] // size
         traffic.messages += 2 * peers
     if packed.is_equal_on_node:

@@ -14,12 +14,14 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from hvd_gossip.mixing.base import Buffers, assign
+from hvd_gossip.mixing.base import Buffers, Mixer, assign, copies
 from hvd_gossip.mixing.dtypes import accumulation_dtype
 from hvd_gossip.mixing.layout import Slot
+from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.mixing.work import Work
 from hvd_gossip.utils import accelerator
 
-__all__ = ["Write", "WriteDetector", "has_same_bits"]
+__all__ = ["EarlyAverage", "Write", "WriteDetector", "has_same_bits", "repeat_average"]
 
 REPLACING_PART = 0.1
 """A write replaces a parameter, or all of them, if it moves them by more than this part of their norm."""
@@ -151,6 +153,49 @@ class WriteDetector:
         if state["left"]:
             self.memory = [left.to(buffer, copy=True) for left, buffer in zip(state["left"], x, strict=True)]
             self.is_watching = True
+
+
+class EarlyAverage:
+    """An average that was started before the step that needs it.
+
+    Args:
+        work: the running average.
+        slots: the places of the parameters, if `work` has started from a copy of them. The script cannot write to the
+            algorithm's own vectors.
+    """
+
+    def __init__(self, work: Work, slots: Sequence[Slot] | None = None) -> None:
+        self.work = work
+        self._detector = WriteDetector(slots=slots or ())
+        if slots is not None:
+            self._detector.watch(work.source)
+
+    def apply(self, x: Buffers, traffic: Traffic) -> None:
+        """Replace x by the result. What the script has written in the meantime counts as written after the average."""
+        with traffic.timed():
+            # Searching before the wait lets a slow link hide the search too.
+            write = self._detector.find(x)
+        result = self.work.wait()
+        with traffic.timed():
+            if write:
+                write.apply(result)
+            assign(x, result)
+
+
+def repeat_average(mixer: Mixer, x: Buffers, source: Buffers, slots: Sequence[Slot]) -> None:
+    """Give x the result of an `EarlyAverage` that has started from `source`, by a blocking average."""
+    write = None
+    # A checkpoint may have been saved for other parameters, or loaded on another device.
+    if [(kept.shape, kept.dtype) for kept in source] == [(buffer.shape, buffer.dtype) for buffer in x]:
+        source = [kept.to(buffer.device) for kept, buffer in zip(source, x, strict=True)]
+        detector = WriteDetector(slots=slots)
+        detector.watch(source)
+        write = detector.find(copies(x))
+    if write:
+        assign(x, source)
+    mixer.mix(x)
+    if write:
+        write.apply(x)
 
 
 def norms(tensors: Sequence[Tensor]) -> list[float]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import torch
@@ -151,7 +151,7 @@ class Simulator(Runner):
             method, self.mixer, spans_nodes=self._spans_nodes, overlap=self._overlap, is_automatic=self._is_automatic
         )
         feedback = Feedback(self.n, SimulatedMeans(self.n), method, controller, alternative)
-        feedback.anchor.gaps = cache(self.stack.layout.gaps)
+        feedback.averages.slots = self.stack.layout.slots
         return feedback
 
     @property

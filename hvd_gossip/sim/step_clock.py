@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from functools import lru_cache, partial
 from typing import Any
@@ -219,6 +219,17 @@ def latest_of_edges(destinations: np.ndarray, sources: np.ndarray, times: np.nda
     return latest
 
 
+class ClockedWork(Work):
+    """A finished average that a clock still counts as running in the background."""
+
+    def __init__(self, work: Work, clock: StepClock) -> None:
+        super().__init__(work.source, work.result, is_pending=True)
+        self._clock = clock
+
+    def _finish(self) -> None:
+        self._clock.wait_for_background()
+
+
 class ClockedMixer(DelegatingMixer):
     """A mixer that tells a clock about each average.
 
@@ -237,7 +248,7 @@ class ClockedMixer(DelegatingMixer):
         self._clock, self._compression = clock, compression
         self._graph_of: Callable[[Any], Topology] = lambda schedule: schedule(0, 0)
         self._scale, self._averages_later = scale, averages_later
-        self._early: Buffers | None = None
+        self._late: Work | None = None
 
     def set_round(self, round: int, epoch: int) -> None:
         super().set_round(round, epoch)
@@ -250,13 +261,16 @@ class ClockedMixer(DelegatingMixer):
     def can_overlap(self, average: Average) -> bool:
         return self._averages_later
 
-    def start_early(self, averages: Sequence[Average]) -> None:
-        """Let packed squares travel in the background; the `allreduce_mean` of the next step only waits for them."""
-        for buffers, _ in averages:
-            if self._averages_later and isinstance(buffers, Packed):
-                self._early = buffers
-                with self._clock.in_background():
-                    self._time_mean(buffers)
+    def start_packed(self, packed: Packed, in_background: bool = False) -> Work:
+        """Compute the mean at once; on the clock, a mean in the background is waited for when its result is used."""
+        work = super().start_packed(packed)
+        if not (in_background and self._averages_later):
+            self._time_mean(packed.vectors)
+            return work
+        with self._clock.in_background():
+            self._time_mean(packed.vectors)
+        self._late = ClockedWork(work, self._clock)
+        return self._late
 
     @keep_old_start
     def start(self, average: Average, out: Buffers | None = None) -> Work:
@@ -266,6 +280,8 @@ class ClockedMixer(DelegatingMixer):
 
     def wait_all(self) -> None:
         self._clock.wait_for_background()
+        if self._late:
+            self._late.wait()
 
     def mix(self, buffers: Buffers) -> None:
         super().mix(buffers)
@@ -279,10 +295,7 @@ class ClockedMixer(DelegatingMixer):
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         super().allreduce_mean(buffers)
-        if buffers is self._early:
-            self._clock.wait_for_background()
-        else:
-            self._time_mean(buffers)
+        self._time_mean(buffers)
 
     def _time_mean(self, buffers: Buffers) -> None:
         self._clock.allreduce(sum(self._timed_length(x) * x.dtype.to_real().itemsize for x in buffers))

@@ -57,7 +57,7 @@ class Script:
     def check_agreement(self):
         """Check that all ranks have chosen the same groups and gains."""
         if feedback := self.gossip.feedback:
-            own = repr((feedback.state, feedback.gains, feedback.controller.state))
+            own = repr((feedback.state, feedback.gains, feedback.controller.state_dict()))
             assert set(hvd.allgather_object(own)) == {own}
 
 

@@ -3,9 +3,9 @@
 import pytest
 import torch
 from adaptive_reference import OPTIMIZERS, batch, build_model, flat, loss
+from jobs.scripts.forced_plans import always_delay
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.sim import Simulator
 
@@ -24,7 +24,7 @@ def _started():
 @pytest.fixture
 def always(monkeypatch):
     """Delay every average but the first, whatever the excess loss."""
-    monkeypatch.setattr(Controller, "_max_run", property(lambda self: UNLIMITED_RUN * bool(self.state.round)))
+    always_delay(monkeypatch.setattr)
 
 
 def overlapped(name="adamw", **options):

@@ -5,12 +5,12 @@ from functools import partial
 import pytest
 import torch
 from adaptive_reference import OPTIMIZERS, batch, flat, loss
+from jobs.scripts.forced_plans import always_delay, never_delay
 from pretended_gpu import Streams, strict_groups
 from torch import nn
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.algorithms.feedback import bit_controller
-from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
+from hvd_gossip.algorithms.feedback import controller
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.mixing import packed_means
@@ -33,9 +33,11 @@ def _started():
 @pytest.fixture(params=["all delayed", "squares delayed"])
 def delays(request, monkeypatch):
     """From the second step on, delay both averages, or only that of the squares."""
-    run = UNLIMITED_RUN * (request.param == "all delayed")
-    monkeypatch.setattr(Controller, "_max_run", property(lambda c: run * bool(c.state.round and c.may_delay)))
-    monkeypatch.setattr(bit_controller, "BLOCKING_ROUNDS", 1)
+    if request.param == "all delayed":
+        always_delay(monkeypatch.setattr)
+    else:
+        never_delay(monkeypatch.setattr)
+    monkeypatch.setattr(controller, "BLOCKING_ROUNDS", 1)
 
 
 def place(monkeypatch, name):
@@ -67,7 +69,7 @@ class Script(adaptive.Script):
         self.optimizer.param_groups[0]["lr"] = rate
 
     def check_anchors(self):
-        anchors = hvd.allgather(self.feedback.anchor.vectors[0][None])
+        anchors = hvd.allgather(self.feedback.averages.vectors[0][None])
         assert anchors.isfinite().all()
         assert (anchors == anchors[0]).all()
 
@@ -178,8 +180,8 @@ def test_loaded_weights_are_not_rounded(algorithm, delays):
     script.set_rate(0.0)
     for step in range(25):
         torch.testing.assert_close(script.train([step]), flat(other), rtol=0, atol=1e-12)
-    assert not script.feedback.anchor.is_exact
-    torch.testing.assert_close(script.feedback.anchor.vectors[0], script.optimizer.gossip.buffers[0])
+    assert not script.feedback.averages.is_exact
+    torch.testing.assert_close(script.feedback.averages.vectors[0], script.optimizer.gossip.buffers[0])
 
 
 @SEVERAL
@@ -212,7 +214,7 @@ def test_clamping_after_each_step_needs_no_exact_average(delays):
         with torch.no_grad():
             script.model[0].weight.clamp_(-0.3, 0.3)
         script.train([step])
-    assert script.feedback.anchor.restarts == 1
+    assert script.feedback.averages.restarts == 1
 
 
 @SEVERAL

@@ -9,11 +9,11 @@ from itertools import accumulate, pairwise
 import pytest
 import script_actions as actions
 import torch
+from jobs.scripts.forced_plans import always_delay
 from script_actions import Script
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms import ALGORITHMS, LocalOptimizer, algorithm
-from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.comm.transport import binding
 from hvd_gossip.mixing.base import IdentityMixer
 from hvd_gossip.mixing.layout import Slot
@@ -63,7 +63,7 @@ def case(request, here, monkeypatch):
     if path == "slices":
         monkeypatch.setattr(binding, "MIN_SLICED_BYTES", {True: 0, False: 0})
     if "delay" in path:
-        monkeypatch.setattr(Controller, "_max_run", property(lambda self: UNLIMITED_RUN * bool(self.state.round)))
+        always_delay(monkeypatch.setattr)
     method, seed = algorithm(spec), zlib.crc32(f"{request.node.name} {here.size}".encode())
     may_keep_weights = "equal_data" in request.node.name and is_like_plain(spec)
     script = Script(seed, not method.capabilities.has_own_momentum, may_keep_weights)

@@ -5,10 +5,10 @@ import math
 
 import pytest
 import torch
+from jobs.scripts.forced_plans import always_delay
 from linear_scripts import distribute, line, train
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 
 pytestmark = pytest.mark.filterwarnings("ignore:rank .*not finite")
 
@@ -45,7 +45,7 @@ def test_an_asynchronous_exchange_leaves_nan_on_its_rank(here, monkeypatch, way,
 @pytest.mark.parametrize("later_steps", [0, 1])
 def test_loading_only_the_weights_is_enough_for_sgd_without_momentum(here, monkeypatch, way, later_steps):
     """The weights are loaded soon after they were saved, which is a small write on ranks that are still finite."""
-    monkeypatch.setattr(Controller, "_max_run", property(lambda self: UNLIMITED_RUN * bool(self.state.round)))
+    always_delay(monkeypatch.setattr)
     model = line(1.0)
     overlap = {"overlap": model} if "delay=true" in way else {}
     optimizer = distribute(torch.optim.SGD(model.parameters(), lr=0.001), way, **overlap)

@@ -36,10 +36,8 @@ def test_ranks_take_the_mean_of_the_simulator_in_any_number_of_stages(backend, m
     for blocks in (1, 50):
         rows = pack_squares(torch.randn(ranks.size, 64 * blocks, generator=torch.Generator().manual_seed(blocks)))
         own = packed_means.PackedSquares([rows[ranks.rank].clone()])
-        if ranks.size > 1:
-            mixer.allreduce_mean(own)
-        packed_means.mean_of_packed_rows(packed_means.PackedSquares([rows]))
-        assert torch.equal(own[0], rows[0])
+        (mean,) = mixer.start_packed(own).wait() if ranks.size > 1 else own.vectors
+        assert torch.equal(mean, packed_means.mean_of_packed_rows(packed_means.PackedSquares([rows]))[0])
 
 
 @pytest.mark.parametrize("algorithm", ["adaptive_groups:tolerance=1e9", "adaptive_groups:tolerance=1e9,delay=true"])

@@ -8,6 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from jobs.scripts.forced_plans import always_delay
 from pretended_gpu import Streams, strict_groups
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_model_state_dict, get_state_dict, set_state_dict
@@ -15,7 +16,6 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor, Shard
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.sim import Simulator
 
 pytestmark = [pytest.mark.filterwarnings("ignore:torch.distributed is"), pytest.mark.usefixtures("process_group")]
@@ -152,7 +152,7 @@ def test_sharded_replicas_of_the_default_are_equal_and_follow_allreduce(here, me
 
 @pytest.mark.usefixtures("replicated")
 def test_sharded_replicas_delay_few_bit_averages_and_resume_exactly(here, mesh, monkeypatch):
-    monkeypatch.setattr(Controller, "_max_run", property(lambda self: UNLIMITED_RUN * bool(self.state.round)))
+    always_delay(monkeypatch.setattr)
     model, optimizer = distributed(mesh, algorithm="adaptive_groups:bits=8,delay=true")
     train(here, model, optimizer, range(7))
     assert optimizer.gossip.pending.count == 1

@@ -15,6 +15,8 @@ from torch import nn, optim
 
 from hvd_gossip.algorithms import algorithm
 from hvd_gossip.algorithms.feedback.controller import Controller
+from hvd_gossip.algorithms.feedback.delays import Delays
+from hvd_gossip.algorithms.feedback.ladders import GroupLadder
 from hvd_gossip.algorithms.feedback.statistics import Sampler
 from hvd_gossip.algorithms.notices import describe_method
 from hvd_gossip.cli.main import main
@@ -258,13 +260,13 @@ def test_a_warm_restart_does_not_throw_the_replicas_apart():
 
 
 def test_the_controller_follows_the_excess_loss_in_both_directions():
-    controller = Controller([2, 4, 8, 16, 64], tolerance=0.01)
+    controller = Controller(GroupLadder([2, 4, 8, 16, 64], 1, Delays(False)), tolerance=0.01)
     controller.count_step()
 
     def settle(excess_of_pairs):
         for _ in range(40):
-            controller.observe(controller.level, excess_of_pairs / (controller.group_size - 1), 5.0, 1)
-        return controller.group_size
+            controller.observe(controller.rung, excess_of_pairs / (controller.plan.groups.size - 1), 5.0, 1)
+        return controller.plan.groups.size
 
     assert [settle(excess) for excess in (0.008, 0.05, -0.03, 1e9, 0.02, 0.0)] == [2, 8, 16, 64, 4, 2]
 

@@ -6,11 +6,14 @@ from itertools import pairwise
 import pytest
 import torch
 from adaptive_reference import OPTIMIZERS, batch, build_model, flat, gradients, loss
+from jobs.scripts.forced_plans import always_delay, stay_on_rung
 from torch import nn
 
 from hvd_gossip.algorithms import Algorithm, Capabilities
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
-from hvd_gossip.algorithms.feedback.controller import DELAY_WEIGHT, SHORT_RUN, UNLIMITED_RUN, Controller
+from hvd_gossip.algorithms.feedback.controller import Controller
+from hvd_gossip.algorithms.feedback.delays import DELAY_WEIGHT, SHORT_RUN, Delays
+from hvd_gossip.algorithms.feedback.ladders import GroupLadder
 from hvd_gossip.cli.main import main
 from hvd_gossip.sim import Simulator
 from hvd_gossip.train.records import log
@@ -19,8 +22,8 @@ TOLERANCE = 0.01
 
 
 def test_a_delayed_step_follows_its_equation_and_measures_the_point_of_its_gradient(monkeypatch):
-    monkeypatch.setattr(Controller, "_max_run", property(lambda self: UNLIMITED_RUN * bool(self.state.round)))
-    monkeypatch.setattr(Controller, "level", 1)
+    always_delay(monkeypatch.setattr)
+    stay_on_rung(1, monkeypatch.setattr)
     sim = Simulator(build_model(), 4, OPTIMIZERS["sgd"], loss, algorithm="adaptive_groups:delay=true")
     x = flat(build_model()).repeat(4, 1)
     m = torch.zeros_like(x)
@@ -41,8 +44,8 @@ def drive(controller, excess_of, steps):
     """Return the run before each step, where each step is measured and the result is used four steps later."""
     taken = []
     for step in range(steps):
-        run = controller.state.run
-        taken.append((controller.level, TOLERANCE * excess_of(run, controller.group_size), run))
+        run = controller.delays.run
+        taken.append((controller.rung, TOLERANCE * excess_of(run, controller.plan.groups.size), run))
         controller.count_step()
         if step >= 4:
             level, excess, run = taken[step - 4]
@@ -51,7 +54,7 @@ def drive(controller, excess_of, steps):
 
 
 def new_controller(sizes=(2, 4, 8, 16)):
-    return Controller(sizes, TOLERANCE, may_delay=True)
+    return Controller(GroupLadder(sizes, 1, Delays(True)), TOLERANCE)
 
 
 @pytest.mark.parametrize("sizes", [(2,), (2, 4, 8, 16), (16, 32)])
@@ -75,15 +78,15 @@ def test_an_unlimited_run_ends_when_the_excess_loss_rises(factor, max_run):
     controller = new_controller()
     drive(controller, lambda run, size: 2.0 * bool(run), 200)
     controller.state.window = []
-    while controller.state.max_run >= UNLIMITED_RUN:
-        controller.observe(controller.level, factor * DELAY_WEIGHT * TOLERANCE, 5.0, 1, run=99)
-    assert (controller.state.max_run, controller.group_size) == (max_run, 16)
+    while controller.delays.are_unlimited:
+        controller.observe(controller.rung, factor * DELAY_WEIGHT * TOLERANCE, 5.0, 1, run=99)
+    assert (controller.delays.max_run, controller.plan.groups.size) == (max_run, 16)
 
 
 def test_groups_shrink_during_an_unlimited_run():
     controller = new_controller()
     drive(controller, lambda run, size: 0.1, 300)
-    assert controller.delays and controller.group_size == 2
+    assert controller.plan.is_delayed and controller.plan.groups.size == 2
 
 
 @pytest.mark.sampled(2)

@@ -6,12 +6,13 @@ from functools import partial
 import pytest
 import torch
 from adaptive_reference import batch, loss
+from jobs.scripts.forced_plans import always_delay, never_delay
 from torch import nn
 
 from hvd_gossip.algorithms import algorithm
-from hvd_gossip.algorithms.feedback.anchor import AnchoredMixer
-from hvd_gossip.algorithms.feedback.bit_controller import BLOCKING_ROUNDS, LADDER, BitController
-from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
+from hvd_gossip.algorithms.feedback.controller import BLOCKING_ROUNDS, Controller
+from hvd_gossip.algorithms.feedback.delays import UNLIMITED_RUN, Delays
+from hvd_gossip.algorithms.feedback.ladders import AUTOMATIC_BITS, BitLadder
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.mixing.kernels.packed_differences import hadamard, signs
 from hvd_gossip.mixing.packed_means import stages
@@ -41,8 +42,10 @@ def final_loss(sim):
 
 @pytest.fixture(params=[False, True], ids=["blocking", "delayed"])
 def is_delayed(request, monkeypatch):
-    run = UNLIMITED_RUN * request.param
-    monkeypatch.setattr(Controller, "_max_run", property(lambda self: run * bool(self.state.round)))
+    if request.param:
+        always_delay(monkeypatch.setattr)
+    else:
+        never_delay(monkeypatch.setattr)
     return request.param
 
 
@@ -51,16 +54,20 @@ def test_the_mean_of_the_replicas_is_kept_up_to_the_leftovers(nodes, is_delayed)
     n = len(nodes)
     plain = partial(torch.optim.SGD, lr=0.05)
     sim = Simulator(
-        nn.Linear(64, 2, bias=False).double(), n, plain, graph=GroupCycle(nodes), algorithm="adaptive_groups:bits=2"
+        nn.Linear(64, 2, bias=False).double(),
+        n,
+        plain,
+        graph=GroupCycle(nodes),
+        algorithm="adaptive_groups:bits=2,delay=true",
     )
     generator = torch.Generator().manual_seed(0)
     expected = sim.buffers[0].mean(0)
     for _ in range(20):
         sim.step((torch.randn(n, 3, 64, generator=generator).double(), torch.randint(2, (n, 3), generator=generator)))
         expected -= 0.05 * sim.gradients.values[0].mean(0)
-    anchor = sim.feedback.anchor
+    anchor = sim.feedback.averages
     assert bool(anchor.delayed) == is_delayed
-    AnchoredMixer(sim.mixer, anchor, 2, ()).finish_delayed(sim.buffers)
+    anchor.finish(sim.buffers, sim.feedback.controller.plan, sim.mixer)
     rotated = sum(anchor.leftovers.values()).view(-1, 64)
     leftover = (hadamard(rotated) * signs(rotated.device) / 64).flatten()
     assert leftover.abs().max() > 1e-4
@@ -91,7 +98,9 @@ def test_few_bits_train_the_model_of_allreduce_with_a_quarter_of_its_bytes(optim
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_a_run_resumes_exactly(dtype, is_delayed):
     whole, resumed = (
-        Simulator(build_model(dtype=dtype), 5, torch.optim.AdamW, loss, algorithm="adaptive_groups:bits=auto")
+        Simulator(
+            build_model(dtype=dtype), 5, torch.optim.AdamW, loss, algorithm="adaptive_groups:bits=auto,delay=true"
+        )
         for _ in "ab"
     )
     for step in range(14):
@@ -103,7 +112,7 @@ def test_a_run_resumes_exactly(dtype, is_delayed):
 
 
 def test_a_script_that_always_jumps_gets_exact_averages(is_delayed):
-    sim = trained(4, 5, algorithm="adaptive_groups:bits=2")
+    sim = trained(4, 5, algorithm="adaptive_groups:bits=2,delay=true")
     for step in range(5, 40):
         sim.buffers[0].neg_()
         sim.step(batch(step, 4))
@@ -119,36 +128,36 @@ def test_between_nodes_the_default_is_the_algorithm_with_the_option():
 
 
 def test_the_bits_follow_the_excess_loss():
-    controller = BitController([16], tolerance=0.01)
+    controller = Controller(BitLadder([16], 1, Delays(False)), tolerance=0.01)
     controller.count_step()
-    for excess_with_two_bits, expected in [(0.001, 2), (0.03, 3), (10.0, LADDER[-1]), (0.1, 4), (0.001, 2)]:
+    for excess_with_two_bits, expected in [(0.001, 2), (0.03, 3), (10.0, AUTOMATIC_BITS[-1]), (0.1, 4), (0.001, 2)]:
         for _ in range(20):
-            controller.observe(controller.level, excess_with_two_bits * 4.0 ** (2 - controller.bits), 5.0, 1)
-        assert controller.bits == expected
+            controller.observe(controller.rung, excess_with_two_bits * 4.0 ** (2 - controller.plan.bits), 5.0, 1)
+        assert controller.plan.bits == expected
 
 
 @pytest.mark.parametrize(("bits", "expected"), [(None, [2, 1, 1, 2]), (2, [2, 2, 2, 2])])
 def test_one_bit_needs_an_unlimited_run_far_below_the_limit(bits, expected):
-    controller = BitController([16], tolerance=0.01, may_delay=True, bits=bits)
+    controller = Controller(BitLadder([16], 1, Delays(True), bits), tolerance=0.01)
     controller.count_step()
-    controller.state.max_run = UNLIMITED_RUN
+    controller.delays.max_run = UNLIMITED_RUN
     found = []
     for excess in (0.005, 0.002, 0.005, 0.02):
         for _ in range(4):
-            controller.observe(controller.level, excess, 5.0, 1, run=20)
-        found.append(controller.bits)
+            controller.observe(controller.rung, excess, 5.0, 1, run=20)
+        found.append(controller.plan.bits)
     assert found == expected
-    assert controller.delays
+    assert controller.plan.is_delayed
 
 
 @pytest.mark.parametrize("delay", [False, True])
 def test_blocking_steps_delay_their_squares_after_the_first_ones(delay, monkeypatch):
-    monkeypatch.setattr(Controller, "_max_run", 0)
+    never_delay(monkeypatch.setattr)
     sim = Simulator(build_model(), 4, torch.optim.AdamW, loss, algorithm=f"adaptive_groups:bits=4,delay={delay}")
     for step in range(BLOCKING_ROUNDS + 5):
         sim.step(batch(step, 4))
-        assert sim.feedback.has_delayed_squares == (delay and step >= BLOCKING_ROUNDS)
-    sim.feedback.take_delayed_squares(sim.optimizers.blocks())
+        assert bool(sim.feedback.second_moments.delayed) == (delay and step >= BLOCKING_ROUNDS)
+    sim.feedback.second_moments.take_delayed(list(sim.optimizers.blocks()), sim.mixer, ())
     for state in sim.optimizer.state.values():
         moments = state["exp_avg_sq"]
         torch.testing.assert_close(moments, moments.mean(0).expand_as(moments), rtol=0.1, atol=0)

@@ -6,9 +6,9 @@ from functools import partial
 import pytest
 import torch
 from adaptive_reference import batch, build_model, loss
+from jobs.scripts.forced_plans import always_delay
 from torch import optim
 
-from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.mixing import packed_means
 from hvd_gossip.mixing.kernels import packed_squares
 from hvd_gossip.mixing.kernels.packed_squares import MIN_SQUARE, pack_squares, subtract_from_squares, sum_squares
@@ -69,9 +69,8 @@ def test_the_compiled_functions_give_the_bits_of_pytorchs(bits, monkeypatch):
 def test_the_mean_of_any_number_of_replicas_keeps_the_sum(replicas):
     values = heavy_tailed(replicas, 256)
     packed = pack_squares(values)
-    packed_means.mean_of_packed_rows(packed_means.PackedSquares([packed]))
-    assert (packed == packed[0]).all()
-    assert unpacked(packed[0]).sum().item() == pytest.approx(values.square().mean(0).sum().item(), rel=0.01)
+    (mean,) = packed_means.mean_of_packed_rows(packed_means.PackedSquares([packed]))
+    assert unpacked(mean).sum().item() == pytest.approx(values.square().mean(0).sum().item(), rel=0.01)
 
 
 def states(sim, name):
@@ -107,7 +106,7 @@ def test_the_correction_keeps_the_sum_of_the_momenta():
 
 
 def test_a_run_resumes_exactly_while_its_squares_are_delayed(monkeypatch):
-    monkeypatch.setattr(Controller, "_max_run", property(lambda self: UNLIMITED_RUN * bool(self.state.round)))
+    always_delay(monkeypatch.setattr)
     whole, resumed = (
         Simulator(build_model(), 4, optim.AdamW, loss, algorithm="adaptive_groups:delay=true") for _ in "ab"
     )

@@ -16,21 +16,23 @@ Source: Koloskova et al., Decentralized Stochastic Optimization and Gossip Algor
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from hvd_gossip.algorithms.feedback.averages import Averages
+from hvd_gossip.algorithms.feedback.controller import Plan
 from hvd_gossip.graphs.families.group_cycle import ALL_RANKS, WITHIN_NODES
-from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer, Mixer, finish_later, set_partition
+from hvd_gossip.mixing.base import Buffers, Mixer, set_partition
 from hvd_gossip.mixing.dtypes import accumulation_dtype, real_rows
 from hvd_gossip.mixing.kernels.packed_blocks import BLOCK
 from hvd_gossip.mixing.kernels.packed_differences import apply_differences, pack_differences
 from hvd_gossip.mixing.packed_means import Leftovers, PackedDifferences
 from hvd_gossip.mixing.work import Work
 
-__all__ = ["Anchor", "AnchoredMixer"]
+__all__ = ["AnchoredAverages"]
 
 JUMP = 10.0
 """A write is a jump if it moves a value so many times further than the last step has moved it, or a typical value."""
@@ -44,8 +46,11 @@ class Delayed(NamedTuple):
     work: Work
 
 
-class Anchor:
-    """What few-bit averages remember between steps.
+class AnchoredAverages(Averages):
+    """Few-bit averages of all replicas.
+
+    Args:
+        nodes: the node of each replica, or nothing if each replica counts as a node.
 
     Attributes:
         vectors: a, for each buffer. They are equal on all ranks, and empty until the first exact average.
@@ -54,26 +59,34 @@ class Anchor:
         delayed: the average that the last step has left to the next one, or None.
         has_jumped: for each local replica, whether it stays out of the averages until the next exact one.
         wants_exact: whether the last measurement has reported a jump.
-        gaps: returns the positions between the parameters in each buffer. A checkpoint omits them, so they have to
-            stay zero.
     """
 
     has_jumped: Tensor
 
-    def __init__(self) -> None:
-        self.gaps: Callable[[], Sequence[Tensor]] = tuple
+    def __init__(self, nodes: tuple[int, ...]) -> None:
+        self._nodes = nodes
         self.restarts = 0
+        self.delayed: Delayed | None = None
         self.reset()
 
     def reset(self) -> None:
-        """Make the next average an exact one. All ranks do this in the same step, or before they meet."""
+        if self.delayed:
+            self.delayed.work.discard()
+        self.delayed = None
         self.vectors: list[Tensor] = []
         self.leftovers: Leftovers = {}
-        self.delayed: Delayed | None = None
         self.wants_exact = False
         self._samples: list[Tensor] = []
         self._limits: list[Tensor] = []
         self._jumps: Tensor | None = None
+
+    @property
+    def checksum(self) -> int:
+        return self.is_exact
+
+    @property
+    def has_rounded(self) -> bool:
+        return bool(self.vectors)
 
     @property
     def is_exact(self) -> bool:
@@ -118,15 +131,60 @@ class Anchor:
         # This step's measurement still reports `has_jumped`, so that averages stay exact while the jumps go on.
         self._jumps = None
 
-    def state_dict(self) -> dict[str, Any] | None:
-        """Return this process's state, after waiting for a delayed average. A rank may call this alone."""
+    def finish(self, x: Buffers, plan: Plan, mixer: Mixer) -> None:
+        # The last average may have been an exact one, or may have been lost.
+        if delayed := self.delayed:
+            self.delayed = None
+            self._apply(x, delayed)
+
+    def prepare(self, plan: Plan, mixer: Mixer) -> bool:
+        has_exact_part = plan.averages and (self.is_exact or bool(self._nodes))
+        if has_exact_part:
+            set_partition(mixer, 0, ALL_RANKS if self.is_exact else WITHIN_NODES)
+        return has_exact_part or plan.averages_now
+
+    def start(self, x: Buffers, plan: Plan, mixer: Mixer) -> None:
+        assert plan.bits
+        if self.is_exact or self._nodes:
+            mixer.mix(x)
+        if self.is_exact:
+            self.restart(x)
+            return
+        own = [pack_differences(real_rows(buffer), a, plan.bits) for buffer, a in zip(x, self.vectors, strict=True)]
+        for vector in own:
+            vector.mul_(~self.has_jumped.to(vector.device)[..., None])
+        packed = PackedDifferences(own, plan.bits, self._nodes, self.leftovers)
+        average = Delayed(own, plan.bits, mixer.start_packed(packed, plan.is_delayed))
+        if plan.is_delayed:
+            self.delayed = average
+        else:
+            self._apply(x, average)
+
+    def _apply(self, x: Buffers, average: Delayed) -> None:
+        for buffer, vector, sent, mean in zip(x, self.vectors, average.own, average.work.wait(), strict=True):
+            device = buffer.device
+            takes_part = ~self.has_jumped.to(device)
+            apply_differences(real_rows(buffer), vector, sent.to(device), mean.to(device), average.bits, takes_part)
+        # A checkpoint omits the gaps between the parameters, so they have to stay zero.
+        slots = sorted(set(self.slots))
+        for slot, following in zip(slots, [*slots[1:], None], strict=True):
+            end = following.offset if following and following.buffer == slot.buffer else None
+            x[slot.buffer][..., slot.end : end] = 0
+
+    def report(self, step: int) -> Tensor:
+        return self.has_jumped.sum()
+
+    def receive(self, step: int, mean: float) -> None:
+        self.wants_exact = bool(mean > 0)
+
+    def state_dict(self) -> dict[str, Any]:
         if not self.vectors:
-            return None
+            return {"anchor": None}
         delayed = None
         if self.delayed:
             own, bits, work = self.delayed
             delayed = {"own": list(own), "bits": bits, "mean": list(work.wait())}
-        return {
+        anchor = {
             "vectors": [vector.clone() for vector in self.vectors],
             "restarts": self.restarts,
             "leftovers": [[list(place), values.clone()] for place, values in self.leftovers.items()],
@@ -136,94 +194,21 @@ class Anchor:
             "limits": list(self._limits),
             "jumps": self._jumps,
         }
+        return {"anchor": anchor}
 
-    def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
-        """Continue where `state_dict` was taken."""
-        self.reset()
-        self.restarts = state["restarts"] if state else 0
-        if not state:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if not (anchor := state.get("anchor")):
             return
-        self.vectors = [vector.clone() for vector in state["vectors"]]
-        self.leftovers = {tuple(place): values.clone() for place, values in state["leftovers"]}
-        if delayed := state["delayed"]:
-            self.delayed = Delayed(delayed["own"], delayed["bits"], Work(delayed["own"], delayed["mean"]))
-        self.wants_exact = state["wants_exact"]
-        self._samples = list(state["samples"])
-        self._limits = list(state["limits"])
-        self._jumps = state["jumps"]
-
-
-class AnchoredMixer(DelegatingMixer):
-    """The mixer of one step, whose averages of the parameters are few-bit averages of all replicas.
-
-    Args:
-        mixer: carries the averages. Its schedule is a `GroupCycle`.
-        anchor: the state.
-        bits: of each difference that this step sends.
-        nodes: the node of each replica, or nothing if each replica counts as a node.
-
-    Attributes:
-        has_exact_part: whether even a delayed average begins with an exact one, of a node or of all replicas.
-    """
-
-    def __init__(self, mixer: Mixer, anchor: Anchor, bits: int, nodes: tuple[int, ...]) -> None:
-        super().__init__(mixer)
-        self._anchor = anchor
-        self._bits = bits
-        self._nodes = nodes
-        self._is_exact = anchor.is_exact
-        self.has_exact_part = self._is_exact or bool(nodes)
-
-    def set_partition(self, round: int, level: int) -> None:
-        if self.has_exact_part:
-            set_partition(self._mixer, 0, ALL_RANKS if self._is_exact else WITHIN_NODES)
-
-    def mix(self, buffers: Buffers) -> None:
-        if packed := self._begin(buffers):
-            # The mean replaces the packed vectors.
-            own = [vector.clone() for vector in packed]
-            self._mixer.allreduce_mean(packed)
-            self._apply(buffers, own, packed, self._bits)
-
-    def start_early(self, averages: Sequence[Average]) -> None:
-        """Start the average that the next step's `finish_delayed` completes."""
-        for average in averages:
-            if packed := self._begin(average.buffers):
-                work = self._mixer.start(Average(packed, is_global=True), [torch.empty_like(v) for v in packed])
-                self._anchor.delayed = Delayed(packed, self._bits, work)
-
-    def finish_delayed(self, x: Buffers) -> None:
-        """Apply the average that the last step has started, unless that was exact or has been lost."""
-        if self._anchor.delayed:
-            own, bits, work = self._anchor.delayed
-            self._anchor.delayed = None
-            finish_later(self._mixer)
-            self._apply(x, own, work.wait(), bits)
-
-    def _begin(self, x: Buffers) -> PackedDifferences | None:
-        """Take the exact part of an average, and return the differences that remain to be averaged."""
-        anchor = self._anchor
-        if self.has_exact_part:
-            self._mixer.mix(x)
-        if self._is_exact:
-            anchor.restart(x)
-            return None
-        packed = [
-            pack_differences(real_rows(buffer), a, self._bits) for buffer, a in zip(x, anchor.vectors, strict=True)
-        ]
-        for vector in packed:
-            vector.mul_(~anchor.has_jumped.to(vector.device)[..., None])
-        return PackedDifferences(packed, self._bits, self._nodes, anchor.leftovers)
-
-    def _apply(self, x: Buffers, own: Buffers, means: Buffers, bits: int) -> None:
-        anchor = self._anchor
-        for buffer, vector, sent, mean in zip(x, anchor.vectors, own, means, strict=True):
-            device = buffer.device
-            common = mean if mean.dim() == 1 else mean[0]
-            takes_part = ~anchor.has_jumped.to(device)
-            apply_differences(real_rows(buffer), vector, sent.to(device), common.to(device), bits, takes_part)
-        for buffer, gaps in zip(x, anchor.gaps(), strict=False):
-            buffer.index_fill_(-1, gaps, 0)
+        self.restarts = anchor["restarts"]
+        self.vectors = [vector.clone() for vector in anchor["vectors"]]
+        self.leftovers = {tuple(place): values.clone() for place, values in anchor["leftovers"]}
+        if delayed := anchor["delayed"]:
+            means = [mean if mean.dim() == 1 else mean[0] for mean in delayed["mean"]]
+            self.delayed = Delayed(delayed["own"], delayed["bits"], Work(delayed["own"], means))
+        self.wants_exact = anchor["wants_exact"]
+        self._samples = list(anchor["samples"])
+        self._limits = list(anchor["limits"])
+        self._jumps = anchor["jumps"]
 
 
 def anchor_dtype(buffer: Tensor) -> torch.dtype:

@@ -1,26 +1,20 @@
-"""The size of the groups, the period between averages and their delay, as a function of the excess loss.
-
-A delayed average leaves the replicas a whole local step apart. Along sharp directions of the loss, that distance can
-grow several times in each step, faster than a measurement comes back. So delays begin like TCP's slow start: a blocking
-average ends each *run* of delayed ones, and runs get longer only while the excess loss at their end is small.
-"""
+"""The controller turns measurements of the excess loss into a plan for each step."""
 
 from __future__ import annotations
 
 import copy
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from typing import Any, NamedTuple
 
-from hvd_gossip.mixing.kernels import packed_squares
+from hvd_gossip.algorithms.feedback.delays import ALARM, DELAY_WEIGHT
+from hvd_gossip.algorithms.feedback.ladders import BitLadder, Ladder
 
-__all__ = ["Controller", "ControllerState", "Groups"]
+__all__ = ["SQUARE_BITS", "Controller", "Groups", "Plan"]
 
 WINDOW = 4
 """Measurements that a decision is based on."""
-ALARM = 4.0
-"""A single measurement of this many times the limit enlarges the groups without waiting for the others."""
 DRIFT_WEIGHT = 4.0
 """With non-IID data each replica fits its own shard, which subtracts from the estimate of the excess loss. A negative
 estimate is what remains after that drift has hidden all of the excess, so its magnitude counts this many times."""
@@ -34,23 +28,63 @@ LOSS_DECAY = 0.8
 """Per step, of the running mean of the loss."""
 PROGRESS_DECAY = 0.995
 """Per step. The decrease of the loss is summed over about 200 steps, so that gradient noise cannot add up forever."""
-DELAY_WEIGHT = 4.0
-"""Averages stay delayed up to this many times the limit, since a blocking step costs far more than a larger group."""
-DELAY_SPREAD = 0.7
-"""What a delay adds to the excess loss, where pairs without a delay have 1."""
-UNLIMITED_RUN = 16
-"""Once runs may be this long, no blocking average ends them."""
-REACTION_STEPS = 12
-"""The most steps that an unlimited run goes on before a rise of the excess loss is measured and acted on."""
-SHORT_RUN = 4
-"""The length of runs after an unlimited one has slightly exceeded its limit."""
+LAG = 2
+"""Steps from a measurement to its use."""
+DELAYED_LAG = 4
+"""The same where ranks may be more than a step apart, since the sum advances only inside MPI."""
+SQUARE_BITS = 2
+MAX_BITS_FOR_ONE = 2
+"""If the parameters travel in at most so many bits, the squared gradients travel in one bit instead of two."""
+EARLY_ROUNDS = 200
+"""In so many averages they have two bits in any case. Gradients differ most in size early in training, and one bit cost
+schedules of about 100 steps 2 % of their loss."""
+BLOCKING_ROUNDS = 30
+"""After so many few-bit averages, one step weighs little in a second moment, and blocking steps delay their squares."""
 
 
 class Groups(NamedTuple):
-    """The groups of one average, as the arguments of `GroupCycle.partition`."""
+    """The groups of one average.
+
+    Attributes:
+        round: the number of earlier averages.
+        level: selects the size of the groups in `GroupCycle.partition`.
+        size: the number of ranks in the largest group.
+    """
 
     round: int
     level: int
+    size: int
+
+
+class Plan(NamedTuple):
+    """What all replicas do in one step.
+
+    Attributes:
+        arriving: the groups of the average that the last step has left to this one, or None.
+        groups: those of the next average.
+        period: the number of steps from one average to the next.
+        bits: of each value in the next average, or None if it is exact.
+        square_bits: of each squared gradient.
+        averages: whether this step starts the next average.
+        is_delayed: whether it leaves that average to the next step.
+        delays_squares: whether it leaves the mean of its squared gradients to the next step, if the optimizer allows.
+        ends_run: whether its gradient is the last of a run of delays, where the replicas are furthest apart.
+    """
+
+    arriving: Groups | None
+    groups: Groups
+    period: int
+    bits: int | None
+    square_bits: int
+    averages: bool
+    is_delayed: bool
+    delays_squares: bool
+    ends_run: bool
+
+    @property
+    def averages_now(self) -> bool:
+        """Whether this step ends with an average that is not delayed."""
+        return self.averages and not self.is_delayed
 
 
 @dataclass
@@ -58,18 +92,14 @@ class ControllerState:
     """What a controller remembers; it is the same on all ranks.
 
     Attributes:
-        level: 0 for pairs, and one more for each doubling of the groups; -1, -2, … for each doubling of the period.
+        level: the rung of the ladder, under the name that checkpoints have for it.
         round: the number of averages so far.
         local_steps: the number of steps since the last average.
         window: the measured excess losses since the last decision.
         progress: the recent decrease of the loss.
         loss_scale: the largest progress so far.
-        delayed: the round and the level of the average that the last step has left to the next one, or None.
-        run: the number of delayed averages since the last blocking one.
-        max_run: the most that may be delayed in a row.
-        first_ratio: the last excess loss after a single delayed average, as a multiple of the limit.
+        delayed: the round and the group level of the average that the last step has left to the next one, or None.
         loss: the recent magnitude of the loss, or 0 if it is not known.
-        has_one_bit: whether the few-bit averages of an unlimited run send a single bit.
     """
 
     level: int = 0
@@ -79,11 +109,7 @@ class ControllerState:
     progress: float = 0.0
     loss_scale: float = 0.0
     delayed: tuple[int, int] | None = None
-    run: int = 0
-    max_run: int = 0
-    first_ratio: float = 0.0
     loss: float = 0.0
-    has_one_bit: bool = False
 
 
 class Controller:
@@ -94,232 +120,166 @@ class Controller:
     loss itself is known, the limit also shrinks with it, which protects losses that end far below their start.
 
     Args:
-        sizes: the group size of each level from 0 on.
+        ladder: the settings to choose from, with the policy for delays.
         tolerance: in units of the loss.
-        max_period: the most steps from one average to the next.
-        may_delay: whether an average may arrive after the next gradient has been computed.
+        nodes: the node of each replica, or nothing if each replica counts as a node.
 
     Attributes:
-        rounds: whether the averages are few-bit averages.
-        nodes: for those, the node of each replica, or nothing if each replica counts as a node.
+        plan: for the current step.
 
     Example:
-        >>> controller = Controller([2, 4, 8], tolerance=0.01)
+        >>> from hvd_gossip.algorithms.feedback.delays import Delays
+        >>> from hvd_gossip.algorithms.feedback.ladders import GroupLadder
+        >>> controller = Controller(GroupLadder([2, 4, 8], 1, Delays(False)), tolerance=0.01)
         >>> controller.count_step()
         >>> for _ in range(4):
-        ...     controller.observe(level=0, excess=0.015, decrease=5.0, steps=1)
-        >>> controller.state.level
-        1
+        ...     controller.observe(rung=0, excess=0.015, decrease=5.0, steps=1)
+        >>> controller.plan.groups
+        Groups(round=1, level=1, size=4)
     """
 
-    rounds = False
-    nodes: tuple[int, ...] = ()
-
-    def __init__(self, sizes: Sequence[int], tolerance: float, max_period: int = 1, may_delay: bool = False) -> None:
-        self.sizes = sizes
-        self.may_delay = may_delay
-        self._tolerance = tolerance
-        self._max_period = max_period
-        self._lowest = -(max_period - 1).bit_length()
+    def __init__(self, ladder: Ladder, tolerance: float, nodes: tuple[int, ...] = ()) -> None:
+        self.delays = ladder.delays
+        self.rounds = isinstance(ladder, BitLadder)
         self.state = ControllerState()
+        self._ladder = ladder
+        self._tolerance = tolerance
+        self.resize(ladder.sizes, nodes)
+
+    def resize(self, sizes: Sequence[int], nodes: tuple[int, ...]) -> None:
+        """Go on with other replicas, which can form groups of these sizes."""
+        self._ladder.sizes = sizes
+        # Only few-bit averages take the mean of each node first.
+        self.nodes = nodes if self.rounds else ()
+        self._make_plan()
 
     @property
-    def _highest(self) -> int:
-        return len(self.sizes) - 1
+    def rung(self) -> int:
+        """The rung of this step. A loaded state may come from a job that had another ladder."""
+        ladder = self._ladder
+        if not self.state.round:
+            # The first average includes all replicas, since a script may start them from different parameters.
+            return ladder.highest
+        return min(max(self.state.level, ladder.lowest), ladder.highest)
+
+    def _make_plan(self) -> None:
+        state = self.state
+        setting = self._ladder.setting(self.rung)
+        averages = state.local_steps + 1 >= setting.period
+        is_delayed = averages and self.delays.includes_next
+        arriving = None
+        if state.delayed:
+            arriving = Groups(*state.delayed, self._ladder.setting(state.delayed[1]).group_size)
+        has_one_bit_squares = bool(setting.bits and setting.bits <= MAX_BITS_FOR_ONE and state.round >= EARLY_ROUNDS)
+        has_settled = self.rounds and self.delays.is_allowed and state.round >= BLOCKING_ROUNDS
+        self.plan = Plan(
+            arriving=arriving,
+            groups=Groups(state.round, setting.group_level, setting.group_size),
+            period=setting.period,
+            bits=setting.bits,
+            square_bits=1 if has_one_bit_squares else SQUARE_BITS,
+            averages=averages,
+            is_delayed=is_delayed,
+            delays_squares=is_delayed or has_settled,
+            ends_run=averages and not is_delayed and self.delays.run > 0,
+        )
 
     @property
-    def bits(self) -> int | None:
-        """The number of bits of this step's average, or None if it is no few-bit average."""
-        return None
-
-    @property
-    def square_bits(self) -> int:
-        """The number of bits of this step's squared gradients."""
-        return packed_squares.BITS
-
-    @property
-    def delays_squares(self) -> bool:
-        """Whether this step leaves the mean of its squared gradients to the next step, if the optimizer allows it."""
-        return self.delays
-
-    @property
-    def level(self) -> int:
-        """The level of this step; a loaded state may come from a job that had other levels."""
-        highest = self._highest
-        # The first average includes all replicas, since a script may start them from different parameters.
-        return min(max(self.state.level, self._lowest), highest) if self.state.round else highest
-
-    @property
-    def group_size(self) -> int:
-        """The number of ranks in the largest group."""
-        return self.size_of(self.level)
-
-    def size_of(self, level: int) -> int:
-        """Return the number of ranks in the largest group of a level."""
-        return self.sizes[min(max(0, level), len(self.sizes) - 1)]
-
-    @property
-    def period(self) -> int:
-        """The number of steps from one average to the next."""
-        return self._period_of(self.level)
-
-    def _period_of(self, level: int) -> int:
-        return min(self._max_period, 1 << max(0, -level))
-
-    def _spread(self, level: int) -> float:
-        """Return a number that the excess loss of a level is roughly proportional to."""
-        return self._period_of(level) / max(1, self.size_of(level) - 1) + DELAY_SPREAD * bool(self._max_run)
-
-    @property
-    def averages(self) -> bool:
-        """Whether this step ends with an average."""
-        return self.state.local_steps + 1 >= self.period
-
-    @property
-    def _max_run(self) -> int:
-        # A loaded state may come from a job that delayed its averages.
-        return self.state.max_run if self.may_delay else 0
-
-    @property
-    def lets_ranks_drift(self) -> bool:
-        """Whether ranks may be more than a step apart, so that measurements need longer to arrive."""
-        return self.may_delay
-
-    @property
-    def delays(self) -> bool:
-        """Whether this step leaves its average to the next step."""
-        return self.averages and (self.state.run < self._max_run or self._max_run >= UNLIMITED_RUN)
-
-    @property
-    def averages_now(self) -> bool:
-        """Whether this step ends with an average that is not delayed."""
-        return self.averages and not self.delays
-
-    @property
-    def ends_run(self) -> bool:
-        """Whether this step's gradient is the last of a run, where the replicas are furthest apart."""
-        return self.state.run > 0 and self.averages_now
-
-    @property
-    def groups(self) -> Groups:
-        """The groups of this step's average."""
-        return Groups(self.state.round, max(0, self.level))
-
-    @property
-    def delayed_groups(self) -> Groups | None:
-        """The groups of the average that the last step has left to this one, or None."""
-        return Groups(*self.state.delayed) if self.state.delayed else None
-
-    def end_delay(self) -> None:
-        """Note that the delayed average has been applied."""
-        self.state.delayed = None
+    def lag(self) -> int:
+        """The number of steps from a measurement to its use."""
+        lets_ranks_drift = self.delays.are_unlimited if self.rounds else self.delays.is_allowed
+        return DELAYED_LAG if lets_ranks_drift else LAG
 
     @property
     def unaveraged_steps(self) -> int:
         """The most steps that no average has followed yet."""
-        return self._max_period if self.state.delayed else self.state.local_steps
+        return self._ladder.max_period if self.state.delayed else self.state.local_steps
+
+    def end_delay(self) -> None:
+        """Note that the delayed average has been applied, so that a step which fails later does not apply it again."""
+        self.state.delayed = None
+        self.plan = self.plan._replace(arriving=None)
 
     def count_step(self) -> None:
         """Advance to the next step."""
+        state = self.state
+        groups = self.plan.groups
         # Checkpoints hold plain tuples.
-        self.state.delayed = (*self.groups,) if self.delays else None
-        if self.averages:
-            self.state.run = self.state.run + 1 if self.state.delayed else 0
-            self.state.round += 1
-            self.state.local_steps = 0
+        state.delayed = (groups.round, groups.level) if self.plan.is_delayed else None
+        if self.plan.averages:
+            self.delays.count_average()
+            state.round += 1
+            state.local_steps = 0
         else:
-            self.state.local_steps += 1
+            state.local_steps += 1
+        self._make_plan()
 
-    def observe(self, level: int, excess: float, decrease: float, steps: int, run: int = 0, loss: float = 0.0) -> None:
-        """Take a measurement into account, and change the level if it calls for that.
+    def observe(self, rung: int, excess: float, decrease: float, steps: int, run: int = 0, loss: float = 0.0) -> None:
+        """Take a measurement into account, and change the plan if it calls for that.
 
         Args:
-            level: of the step that was measured.
+            rung: of the step that was measured.
             excess: the excess loss in that step.
             decrease: of the loss of the mean model in that step, to first order.
             steps: the number of steps that the measurement stands for.
             run: the number of delayed averages that preceded that step.
             loss: the mean magnitude of the replicas' losses in that step, or 0 if it is not known.
         """
+        limit = self._update_limit(decrease, steps, loss)
+        delays = self.delays
+        if delays.have_begun and not delays.are_unlimited:
+            delays.adjust(run, ratio_of([excess], limit))
+        elif rung == self.rung and bool(run) == delays.have_begun:
+            self.state.window.append(excess)
+            self._decide(ratio_of(self.state.window, limit))
+        self._make_plan()
+
+    def _update_limit(self, decrease: float, steps: int, loss: float) -> float:
         state = self.state
         state.progress = PROGRESS_DECAY**steps * state.progress + steps * decrease
         state.loss_scale = max(state.loss_scale, abs(state.progress))
         limit = self._tolerance * min(1.0, state.loss_scale / USUAL_PROGRESS)
-        if loss:
-            state.loss += (loss - state.loss) * (1 - LOSS_DECAY**steps if state.loss else 1.0)
-            limit = min(limit, self._tolerance * (state.loss / USUAL_LOSS) ** LOSS_EXPONENT)
-        if 0 < self._max_run < UNLIMITED_RUN:
-            self._adjust_run(run, ratio_of([excess], limit))
-            return
-        if level != self.level or bool(run) != bool(self._max_run):
-            return
-        state.window.append(excess)
-        ratio = ratio_of(state.window, limit)
-        alarm = ALARM * (DELAY_WEIGHT if self._max_run else 1)
-        if len(state.window) < WINDOW * math.ceil(self.period / WINDOW) and ratio * len(state.window) <= alarm:
+        if not loss:
+            return limit
+        state.loss += (loss - state.loss) * (1 - LOSS_DECAY**steps if state.loss else 1.0)
+        return min(limit, self._tolerance * (state.loss / USUAL_LOSS) ** LOSS_EXPONENT)
+
+    def _decide(self, ratio: float) -> None:
+        """Change the delays or the rung, once the window is full or its excess loss is alarming."""
+        state = self.state
+        ladder = self._ladder
+        alarm = ALARM * (DELAY_WEIGHT if self.delays.have_begun else 1)
+        is_full = len(state.window) >= WINDOW * math.ceil(self.plan.period / WINDOW)
+        if not is_full and ratio * len(state.window) <= alarm:
             return
         state.window = []
-        if not (self.may_delay and self._switch_delay(ratio)):
-            self._adjust_level(ratio)
-
-    def _adjust_level(self, ratio: float) -> None:
-        """Choose the next level, given the excess loss over the limit."""
-        level = self.level
-        if ratio > 1:
-            highest = self._highest
-            enough = (up for up in range(level + 1, highest) if ratio * self._spread(up) <= self._spread(level))
-            self.state.level = next(enough, highest)
-        elif ratio < 0.5:
-            self.state.level = max(self._lowest, level - 1)
-
-    def _switch_delay(self, ratio: float) -> bool:
-        """Begin with delays, or end an unlimited run, if the excess loss calls for it; return whether it does."""
-        highest = self._highest
-        if self._max_run:
-            with_all_ranks = ratio * self._spread(highest) / self._spread(self.level)
-            if with_all_ranks <= DELAY_WEIGHT:
-                return False
-            self.state.max_run = SHORT_RUN if with_all_ranks < 2 * DELAY_WEIGHT else 0
+        ladder.observe(self.rung, ratio)
+        with_delays = ladder.predict_delays(self.rung, ratio)
+        if with_delays is not None and self.delays.switch(with_delays):
+            state.level = ladder.delayed_rung
         else:
-            # A single group has no excess loss from which that of a delay could be predicted.
-            is_predicted = self.level < highest or not highest
-            if not is_predicted or ratio * DELAY_SPREAD > DELAY_WEIGHT * self._spread(self.level):
-                return False
-            self.state.max_run = 1
-        self.state.level = highest
-        return True
-
-    def _adjust_run(self, run: int, ratio: float) -> None:
-        """Let runs be longer than a measured one whose excess loss was small, and else make them shorter."""
-        state = self.state
-        if not run:
-            return
-        if run == 1:
-            state.first_ratio = ratio
-        if ratio > DELAY_WEIGHT:
-            state.max_run = min(state.max_run, run - 1 if ratio < 2 * DELAY_WEIGHT else 0)
-            return
-        longer = run + 1 + run // 2
-        added = longer - run if longer < UNLIMITED_RUN else REACTION_STEPS
-        # With little gradient noise, the excess loss can be tiny and yet grow exponentially along a run.
-        growth = ratio / state.first_ratio if state.first_ratio else 1.0
-        if ratio * min(growth, 1e12) ** (added / max(1, run - 1)) <= ALARM * DELAY_WEIGHT:
-            state.max_run = max(state.max_run, longer)
+            state.level = ladder.next_rung(self.rung, ratio)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state."""
-        return asdict(self.state) | ({"rounds": True} if self.rounds else {})
+        state = asdict(self.state) | self.delays.state_dict() | {"has_one_bit": self._ladder.has_one_bit}
+        return state | ({"rounds": True} if self.rounds else {})
 
     def continues(self, state: Mapping[str, Any] | None) -> bool:
-        """Return whether a state was saved before the first average, or by this kind of controller."""
+        """Return whether a state was saved before the first average, or with the same kind of averages."""
         return not state or not state["round"] or state.get("rounds", False) == self.rounds
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
-        """Continue where `state_dict` was taken. After another kind of controller, begin at the highest level."""
-        self.state = ControllerState(**{k: copy.deepcopy(v) for k, v in (state or {}).items() if k != "rounds"})
+        """Continue where `state_dict` was taken. After the other kind of averages, begin on the highest rung."""
+        state = state or {}
+        names = state.keys() & {entry.name for entry in fields(ControllerState)}
+        self.state = ControllerState(**{name: copy.deepcopy(state[name]) for name in names})
+        self.delays.load_state_dict(state)
+        self._ladder.has_one_bit = state.get("has_one_bit", False)
         if not self.continues(state):
-            self.state.level = self._highest
+            self.state.level = self._ladder.highest
             self.state.window = []
+        self._make_plan()
 
 
 def ratio_of(excesses: Sequence[float], limit: float) -> float:

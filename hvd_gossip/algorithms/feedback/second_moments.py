@@ -18,12 +18,14 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
+from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.local_update import Block, Trained, effective_gradients, positioned_parameters
 from hvd_gossip.algorithms.feedback.squares import Squares, real, squares_for
-from hvd_gossip.mixing.base import Average, Mixer, mix_early
+from hvd_gossip.mixing.base import Mixer
 from hvd_gossip.mixing.kernels.packed_blocks import block_bytes
 from hvd_gossip.mixing.kernels.packed_squares import BITS, Difference
 from hvd_gossip.mixing.packed_means import PackedSquares
+from hvd_gossip.mixing.work import Work
 
 __all__ = ["SecondMoments"]
 
@@ -51,15 +53,12 @@ class SecondMoments:
 
     Attributes:
         delayed: the positions of the parameters and the packed squares, while their mean is left to the next step.
-        bits: of the squares that are sent next.
-        nodes: the node of each replica, if the squares of a node shall be summed first.
     """
 
     def __init__(self, size: int) -> None:
         self.size = size
         self.delayed: tuple[list[int], PackedSquares] | None = None
-        self.bits = BITS
-        self.nodes: tuple[int, ...] = ()
+        self._work: Work | None = None
         self._squares: Squares | None = None
         self._layout: object = None
         self._added: list[Addition] = []
@@ -74,7 +73,12 @@ class SecondMoments:
         return self._squares
 
     def share(
-        self, blocks: Sequence[Block], trained: Sequence[Sequence[Trained]], mixer: Mixer, delays: bool, skips: bool
+        self,
+        blocks: Sequence[Block],
+        trained: Sequence[Sequence[Trained]],
+        mixer: Mixer,
+        controller: Controller | None,
+        skips: bool,
     ) -> None:
         """Before the optimizers' steps, average the squared gradients and put the mean in place of the own squares.
 
@@ -82,20 +86,22 @@ class SecondMoments:
             blocks: the optimizers.
             trained: the parameters of each optimizer, which are the same on all replicas.
             mixer: takes the mean.
-            delays: whether the mean is left to `start_delayed`, and to `take_delayed` in the next step.
+            controller: may leave the mean to `start_delayed`, and to `take_delayed` in the next step.
             skips: whether this replica takes no step, because its gradients have overflowed.
         """
         squares = self._squares_for(blocks, [[t.parameter for t in members] for members in trained])
         values = [values_to_square(b.optimizer, members, skips) for b, members in zip(blocks, trained, strict=True)]
-        squares.bits = self.bits
-        packed = PackedSquares([squares.pack(values)], self.bits, self.nodes)
+        squares.bits = controller.plan.square_bits if controller else BITS
+        packed = PackedSquares([squares.pack(values)], squares.bits, controller.nodes if controller else ())
+        delays = bool(controller and controller.plan.delays_squares)
+        delays = delays and optimizer_kinds.may_delay_second_moments(blocks[0].optimizer)
         margin = max(MARGINS[t.parameter.dtype.to_real()] for t in trained[0])
         if delays:
             self.delayed = [t.position for t in trained[0]], packed
             differences = squares.differences(None, max(KEPT_PART / self.size, margin))
         else:
-            mixer.allreduce_mean(packed)
-            differences = squares.differences(packed[0], margin)
+            (mean,) = mixer.start_packed(packed).wait()
+            differences = squares.differences(mean.expand_as(packed.vectors[0]).contiguous(), margin)
 
         self._added = []
         for index, ((optimizer, _), members, terms) in enumerate(zip(blocks, trained, differences, strict=True)):
@@ -130,9 +136,9 @@ class SecondMoments:
     def start_delayed(self, mixer: Mixer) -> None:
         """Start the mean that this step leaves to the next one, if there is one."""
         if self.delayed is not None:
-            mix_early(mixer, Average(self.delayed[1], is_global=True))
+            self._work = mixer.start_packed(self.delayed[1], in_background=True)
 
-    def take_delayed(self, blocks: Sequence[Block], mixer: Mixer) -> None:
+    def take_delayed(self, blocks: Sequence[Block], mixer: Mixer, nodes: tuple[int, ...]) -> None:
         """Add the mean square that the last step has left to this one."""
         if self.delayed is None:
             return
@@ -140,28 +146,34 @@ class SecondMoments:
         members = [[positioned_parameters(optimizer)[index] for index in positions] for optimizer, _ in blocks]
         squares = self._squares_for(blocks, [[t.parameter for t in trained] for trained in members])
         # A checkpoint may have been loaded on another device, or saved for another shard.
-        packed[0] = packed[0].to(members[0][0].parameter.device)
-        packed.nodes = self.nodes
+        packed.vectors[0] = packed.vectors[0].to(members[0][0].parameter.device)
+        packed.nodes = nodes
         squares.bits = packed.bits
-        if packed[0].numel() == squares.blocks * block_bytes(packed.bits):
-            mixer.allreduce_mean(packed)
+        if packed.vectors[0].numel() == squares.blocks * block_bytes(packed.bits):
+            (mean,) = (self._work or mixer.start_packed(packed)).wait()
             additions = []
-            for (optimizer, _), trained, terms in zip(blocks, members, squares.unpack(packed[0]), strict=True):
+            for (optimizer, _), trained, terms in zip(
+                blocks, members, squares.unpack(mean.expand_as(packed.vectors[0]).contiguous()), strict=True
+            ):
                 for member, term in zip(trained, terms, strict=True):
                     group = optimizer.param_groups[member.group_index]
                     additions.append(Addition(optimizer, group, member.parameter, term))
             add_differences(additions)
         self.delayed = None
+        self._work = None
 
     def state_dict(self) -> dict[str, Any] | None:
         """Return this process's part of a delayed mean, which a resumed job takes again."""
         if self.delayed is None:
             return None
         positions, packed = self.delayed
-        return {"positions": list(positions), "packed": packed[0].clone(), "bits": packed.bits}
+        return {"positions": list(positions), "packed": packed.vectors[0].clone(), "bits": packed.bits}
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
         """Continue where `state_dict` was taken."""
+        if self._work:
+            self._work.discard()
+        self._work = None
         self.delayed = None
         if state:
             self.delayed = list(state["positions"]), PackedSquares([state["packed"].clone()], state.get("bits", BITS))

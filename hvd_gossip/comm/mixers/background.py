@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any
 
-from hvd_gossip.comm.runtime.progress_thread import BufferProgress, delegated, result_of
-from hvd_gossip.comm.transport.base import Transport
+from hvd_gossip.comm.runtime.progress_thread import BufferProgress, ProgressThread, delegated, result_of
+from hvd_gossip.comm.transport.base import Steps, Transport
 from hvd_gossip.comm.transport.batches import Enqueued
+from hvd_gossip.comm.transport.torch_group import TorchGroup
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.work import Work
+from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.profiling import profiled
 
 __all__ = ["BackgroundAverage"]
@@ -53,6 +58,16 @@ class BackgroundAverage(Work):
         self._traffic = traffic
         self._release = release
         self._complete = complete
+
+    def enqueue(self, group: TorchGroup, steps: Steps, waiting_for: AbstractContextManager[Any]) -> None:
+        """Run the steps of the average without a second thread, which NCCL and Gloo do not allow."""
+        with self._traffic.timed():
+            self.future = self.progress = Enqueued(group, steps, self.source, waiting_for)
+
+    def submit(self, thread: ProgressThread, run: Callable[[BufferProgress], int]) -> None:
+        """Let a thread run the average; `run` reports its progress, and returns the number of messages."""
+        self.progress = progress = BufferProgress()
+        self.future = thread.submit(progress.run, accelerator.handed_over(partial(run, progress), self.source))
 
     @profiled("wait")
     def wait_until(self, buffer: int, length: int) -> bool:

@@ -15,19 +15,18 @@ from torch import Tensor
 
 from hvd_gossip.comm.mixers.background import BackgroundAverage
 from hvd_gossip.comm.mixers.base import RankMixer, check_schedule
+from hvd_gossip.comm.mixers.packed import PackedMeans
 from hvd_gossip.comm.runtime import progress_thread
-from hvd_gossip.comm.runtime.failures import create_side_lock
 from hvd_gossip.comm.runtime.progress_thread import BufferProgress, ProgressThread, result_of
-from hvd_gossip.comm.runtime.stall import StallContext, Waiting
+from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce, base
 from hvd_gossip.comm.transport.base import Transport
-from hvd_gossip.comm.transport.batches import Enqueued, exchange_now, mean_by, mean_steps
+from hvd_gossip.comm.transport.batches import exchange_now, mean_by, mean_steps
 from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
 from hvd_gossip.comm.transport.messages import CompressedAverage, NeighborAverage
-from hvd_gossip.comm.transport.packed_means import PackedTransport
 from hvd_gossip.comm.transport.routes import Routes, create_backend, direct_transport
 from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.graphs import Row, Schedule, Topology
@@ -42,7 +41,6 @@ from hvd_gossip.mixing.packed_means import Packed, count_packed_mean
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.mixing.volumes import volume
 from hvd_gossip.mixing.work import Work
-from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.profiling import profile_range, profiled
 
 if TYPE_CHECKING:
@@ -142,10 +140,12 @@ class NeighborMixer(RankMixer):
         self._node = (node or world.node) if shared and not groups else None
         self.graphs = DistGraphs(world)
         self.choice = choice or TransportChoice(world)
+        self.thread = ProgressThread() if progress_thread.is_allowed() else None
+        name = world.unique_name("mixer")
+        self._packed = PackedMeans(self.graphs, self.traffic, self.thread, f"{name} packed")
         self._follow_choice()
         self.unbind()
         self._overlap_routes: Routes | None = None
-        self.thread = ProgressThread() if progress_thread.is_allowed() else None
         self._connecting: Future | None = None
         # Schedules with a period use the same few graphs again and again.
         self._row_of = lru_cache(maxsize=CACHED_GRAPHS)(lambda topology: topology.row(world.rank))
@@ -155,13 +155,7 @@ class NeighborMixer(RankMixer):
         self._is_sliced = False
         self._round = 0
         self._rounds_begun = 0
-        name = world.unique_name("mixer")
         self._waiting_for = world.stall_reporter.context(name, lambda: self._rounds_begun, self._describe_wait)
-        self._packed_means = 0
-        self._waiting_for_packed = world.stall_reporter.context(
-            f"{name} packed", lambda: self._packed_means, self._describe_packed_wait
-        )
-        self._side_lock = create_side_lock() if world.may_lose_ranks else contextlib.nullcontext()
         self._sums: allreduce.Sums | None = None
         if overlap and self.thread and not world.may_lose_ranks:
             # Global averages get their own communicator, because the script may call allreduce in the meantime.
@@ -181,7 +175,7 @@ class NeighborMixer(RankMixer):
         direct = direct_transport(self.graphs, self._new_average(), group)
         self._vectors = Channel(direct, Routes(self.graphs, self._new_average(), group))
         backend = create_backend(self.world, self._chunk_bytes, group, self.choice.is_direct)
-        self._packed = PackedTransport(self.graphs, backend)
+        self._packed.use(backend, group)
 
     def bind(self, parameters: FlatParameters) -> None:
         if self.size == 1:
@@ -327,13 +321,6 @@ class NeighborMixer(RankMixer):
             self._connect_ahead(buffers)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
-        if isinstance(buffers, Packed):
-            self._wait_until_free(self._packed)
-            self._begin_packed(buffers)
-            with profile_range("exchange"), self.traffic.timed(), self._waiting_for_packed:
-                self._packed.average(buffers, buffers)
-            self._count_mean(buffers)
-            return
         self._wait_until_free(None)
         if self._sums is None or self.choice.group:
             self.wait_for_graph()
@@ -344,12 +331,14 @@ class NeighborMixer(RankMixer):
             self._run_mean(buffers, buffers)
         self._count_mean(buffers)
 
-    def _begin_packed(self, packed: Packed) -> None:
+    def start_packed(self, packed: Packed, in_background: bool = False) -> Work:
         self.world.check_in_use()
         if packed.is_equal_on_node:
+            # Its first mean builds communicators too.
             self.wait_for_graph()
-        self._packed.teams_of(packed)
-        self._packed_means += 1
+        work = self._packed.start(packed, in_background)
+        work.then(lambda _: self._count_packed(packed))
+        return work
 
     @profiled("exchange")
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:
@@ -377,17 +366,15 @@ class NeighborMixer(RankMixer):
     # Background averages
 
     def why_blocking(self, average: Average) -> str | None:
-        x = average.buffers
-        is_packed = isinstance(x, Packed)
-        if not self._overlap and (not isinstance(x, Packed) or x.needs_overlap):
+        if not self._overlap:
             return super().why_blocking(average)
-        if self.bound is None and not is_packed:
+        if self.bound is None:
             return "no parameters are bound to the mixer"
         if self.choice.group:
             return None
         if self.thread is None:
-            return "MPI was started without MPI_THREAD_MULTIPLE"
-        if average.is_global and self._sums is None and not is_packed:
+            return progress_thread.NOT_ALLOWED
+        if average.is_global and self._sums is None:
             return "an average over all ranks has to block with on_failure"
         return None
 
@@ -409,37 +396,27 @@ class NeighborMixer(RankMixer):
         else:
             source = x
         transport = None if average.is_global else self.transport_of(x)
-        if isinstance(x, Packed):
-            transport = self._packed
-            self._begin_packed(x)
         work = BackgroundAverage(x, source, out, transport, self.traffic, self._release, self._complete)
         self._submit(work)
         self._running.append(work)
         return work
 
     def _submit(self, work: BackgroundAverage) -> None:
-        # NCCL and Gloo allow no second thread.
         if group := self.choice.group:
             if work.transport:
                 steps = work.transport.steps(work.source, work.result)
             else:
                 steps = mean_steps(group, work.source, work.result)
-            with self.traffic.timed():
-                work.future = work.progress = Enqueued(group, steps, work.source, self._context_of(work.transport))
+            work.enqueue(group, steps, self._waiting_for)
             return
         assert self.thread
-        work.progress = progress = BufferProgress()
         if work.transport:
-            task = partial(self._run_average, work.transport, work.source, work.result, progress)
+            work.submit(self.thread, partial(self._run_average, work.transport, work.source, work.result))
         else:
-            task = partial(self._run_mean, work.source, work.result)
-        work.future = self.thread.submit(progress.run, accelerator.handed_over(task, work.source))
+            work.submit(self.thread, lambda _: self._run_mean(work.source, work.result))
 
     def _run_average(self, transport: Transport, x: Buffers, out: Buffers, progress: BufferProgress) -> int:
-        # Open MPI gets an agreement on failed ranks wrong if this thread calls it at the same time. Agreements can wait
-        # for packed averages, because all ranks start these within the same step.
-        lock = self._side_lock if isinstance(x, Packed) else contextlib.nullcontext()
-        with lock, profile_range("exchange"), self._context_of(transport):
+        with profile_range("exchange"), self._waiting_for:
             return transport.average(x, out, progress)
 
     @profiled("exchange")
@@ -452,10 +429,10 @@ class NeighborMixer(RankMixer):
     def _release(self, work: BackgroundAverage) -> bool:
         if work in self._running:
             self._running.remove(work)
-        return self.bound is not None or isinstance(work.buffers, Packed)
+        return self.bound is not None
 
     def _complete(self, work: BackgroundAverage, messages: int) -> None:
-        if work.transport and work.transport is not self._packed:
+        if work.transport:
             self._count_average(work.buffers, messages)
             if work.transport.has_connections:
                 self._connect_ahead(work.buffers)
@@ -495,12 +472,12 @@ class NeighborMixer(RankMixer):
         self.traffic.waited = self._waited()
 
     def _count_mean(self, buffers: Buffers) -> None:
-        if isinstance(buffers, Packed):
-            count_packed_mean(self.traffic, buffers, self.size)
-            self.traffic.waited = self._waited()
-            return
         for buffer in buffers:
             self.traffic.count_allreduce(buffer, self.size)
+
+    def _count_packed(self, packed: Packed) -> None:
+        count_packed_mean(self.traffic, packed, self.size)
+        self.traffic.waited = self._waited()
 
     def _waited(self) -> float:
         if self.choice.group:
@@ -512,13 +489,6 @@ class NeighborMixer(RankMixer):
         if self._overlap_routes:
             seconds += self._overlap_routes.waited
         return seconds
-
-    def _context_of(self, transport: Transport | None) -> StallContext:
-        return self._waiting_for_packed if transport is self._packed else self._waiting_for
-
-    def _describe_packed_wait(self) -> Waiting:
-        description, peers = self._packed.current
-        return Waiting(peers, f"in the average of {description} (optimizer.step)")
 
     def _describe_wait(self) -> Waiting:
         assert self._topology is not None

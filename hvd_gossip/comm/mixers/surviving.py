@@ -14,6 +14,7 @@ from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, DelegatingMixer, IdentityMixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
+from hvd_gossip.mixing.packed_means import Packed
 from hvd_gossip.mixing.work import Work
 
 __all__ = ["SurvivingMixer"]
@@ -110,4 +111,10 @@ class SurvivingMixer(DelegatingMixer, RankMixer):
         work = self.exchange(self._mixer.start, average, out)
         if work is None:
             return IdentityMixer(self.size, self.traffic).start(average, out)
+        return SurvivingWork(work, self._recovery)
+
+    def start_packed(self, packed: Packed, in_background: bool = False) -> Work:
+        work = self.exchange(self._mixer.start_packed, packed, in_background)
+        if work is None:
+            return IdentityMixer(self.size, self.traffic).start_packed(packed)
         return SurvivingWork(work, self._recovery)

@@ -15,6 +15,7 @@ from weakref import WeakSet
 from hvd_gossip.comm.runtime import mpi as MPI
 
 __all__ = [
+    "NOT_ALLOWED",
     "BufferProgress",
     "ProgressThread",
     "StandIn",
@@ -36,6 +37,9 @@ _has_other_callers = False
 
 class StandIn(threading.Thread):
     """A thread that speaks for the main thread while that is blocked in another library."""
+
+
+NOT_ALLOWED = "MPI was started without MPI_THREAD_MULTIPLE"
 
 
 def is_allowed() -> bool:

@@ -10,14 +10,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.runtime.progress_thread import BufferProgress
 from hvd_gossip.comm.transport.backend import Backend
-from hvd_gossip.comm.transport.base import Steps, Transport
+from hvd_gossip.comm.transport.base import Steps
 from hvd_gossip.comm.transport.batches import finish
 from hvd_gossip.comm.transport.chunks import Edges, Neighbors
 from hvd_gossip.comm.transport.dist_graph import DistGraphs, sending_order
 from hvd_gossip.comm.transport.group_average import Group, cut, group_average
-from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.graphs.topologies.derived import Partition
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.kernels.clique_average import WireFormat
@@ -139,7 +137,7 @@ class StageMean(WireFormat):
             yield padded
 
 
-class PackedTransport(Transport):
+class PackedTransport:
     """Takes the mean of packed vectors over all ranks, one at a time and whatever the graph of the round.
 
     Args:
@@ -158,13 +156,11 @@ class PackedTransport(Transport):
 
     @property
     def waited(self) -> float:
+        """Seconds spent waiting for other ranks so far."""
         return self._backend.waited
 
-    def prepare(self, topology: Topology, row: Row) -> None:
-        """Do nothing: the groups depend only on the nodes."""
-
-    def teams_of(self, packed: Packed) -> list[Team]:
-        """Return this rank's groups. The first call for a kind of vector is collective, and in the main thread."""
+    def _teams_of(self, packed: Packed) -> list[Team]:
+        """Return this rank's groups. The first call for a kind of vector is collective."""
         key = packed.nodes, packed.is_equal_on_node
         if key not in self._teams:
             world = self._graphs.world
@@ -174,14 +170,13 @@ class PackedTransport(Transport):
             self._teams[key] = find_teams(plan, world.rank, world.size, self._graphs, has_graphs)
         return self._teams[key]
 
-    def average(self, x: Buffers, out: Buffers, progress: BufferProgress | None = None) -> int:
-        return finish(self._mean(x).steps(x, out))
+    def steps(self, packed: Packed, out: Buffers, is_enqueued: bool = False) -> Steps:
+        """Return the steps that write the mean. Call this in the main thread; any thread may then take the steps."""
+        teams = self._teams_of(packed)
 
-    def steps(self, x: Buffers, out: Buffers) -> Steps:
-        return self._mean(x).steps(x, out, self._backend.starts_all)
+        def run() -> Steps:
+            self.current = packed.description, [rank for team in teams for rank in team.ranks]
+            starts_all = is_enqueued and self._backend.starts_all
+            return (yield from StageMean(self._backend, teams, packed).steps(packed.vectors, out, starts_all))
 
-    def _mean(self, x: Buffers) -> StageMean:
-        assert isinstance(x, Packed)
-        teams = self.teams_of(x)
-        self.current = x.description, [rank for team in teams for rank in team.ranks]
-        return StageMean(self._backend, teams, x)
+        return run()

@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import torch
@@ -23,7 +23,6 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.background_means import Guard, RankMeans
 from hvd_gossip.comm.transport.votes import Votes
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
-from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.torch.engine.missing_gradients import MissingGradients
 from hvd_gossip.torch.engine.non_finite import gradients_of, loss_scale
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
@@ -68,7 +67,6 @@ class RankFeedback(Feedback):
         self._world = world
         super().__init__(world.size, self._connect(guard), algorithm, controller, alternative)
         self._loaded: Mapping[str, Any] | None = None
-        self._source: Buffers = ()
         self._detector = ClippingDetector()
         self._norm_before: Tensor | None = None
         self._norms: Tensor | None = None
@@ -92,17 +90,11 @@ class RankFeedback(Feedback):
     def follow(self, parameters: OptimizerParameters) -> None:
         """Work on these parameters, which have just been moved into new buffers."""
         self.trained_ids = parameters.ids
-        self.anchor.gaps = cache(parameters.flat.gaps)
-
-    def drop_anchor(self) -> bool:
-        """Make the next average an exact one, and return whether few-bit averages have left the replicas apart."""
-        has_rounded = bool(self.anchor.vectors)
-        self.anchor.reset()
-        return has_rounded
+        self.averages.slots = parameters.flat.slots_of(parameters.flat.parameters)
 
     def agree(self) -> bool:
         """Before a step, let loaded states take effect if all ranks have one; return whether they do."""
-        if self.is_asynchronous:
+        if self.measurements.is_asynchronous:
             return False
         is_unanimous = self._guard(partial(self._votes.is_unanimous, self._wants_meeting, self._checksum()))
         if is_unanimous is None or (is_unanimous and not self._guard(self._meet)):
@@ -114,11 +106,12 @@ class RankFeedback(Feedback):
 
     def _checksum(self) -> int:
         """Return a hash of what decides which messages this step sends; integers hash alike in all processes."""
-        numbers = [self.state.step, self.state.due, len(self._pending), self.has_delayed_squares]
+        numbers = [self.state.step, self.state.due, len(self.measurements.pending), bool(self.second_moments.delayed)]
         if self.controller:
             state = self.controller.state
-            numbers += [state.level, state.round, state.local_steps, state.run, state.max_run, *(state.delayed or ())]
-            numbers += [self.controller.bits or 0, self.anchor.is_exact]
+            delays = self.controller.delays
+            numbers += [state.level, state.round, state.local_steps, delays.run, delays.max_run, *(state.delayed or ())]
+            numbers += [self.bits or 0, self.averages.checksum]
         return hash(tuple(numbers))
 
     def _meet(self) -> bool:
@@ -130,14 +123,7 @@ class RankFeedback(Feedback):
             common = {**state, "pending": [], "squares": None, "anchor": None, "source": None}
             state = self._votes.ranks.bcast(common, root=steps.index(max(steps)))
         self._restore(state)
-        self._source = (state.get("source") if self.is_delayed else None) or ()
         return True
-
-    def take_source(self) -> Buffers:
-        """Return the values from which the delayed average of the loaded state had started, if it had."""
-        source = self._source
-        self._source = ()
-        return source
 
     def _restore(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
@@ -153,8 +139,8 @@ class RankFeedback(Feedback):
         """Continue where `state_dict` was taken, or anew after an empty state; a rank may call it alone."""
         # The optimizer's counts of its steps have changed, even if this state is left unused.
         self._updates = {}
-        state = {"rank": self._world.rank, "detector": {}, "source": None, **(state or self.initial_state())}
-        if self.is_asynchronous:
+        state = {"rank": self._world.rank, "detector": {}, **(state or self.initial_state())}
+        if self.measurements.is_asynchronous:
             self._restore({**state, "partial": None})
         else:
             self._loaded = state
@@ -269,7 +255,7 @@ class RankFeedback(Feedback):
             with inner_hooks(optimizer, begin, partial(advance, 0)):
                 result = step() if closure is None else step(evaluate)
         except BaseException:
-            self._second_moments.after_error()
+            self.second_moments.after_error()
             self._update_of(0).restore_options()
             self._missing.remove()
             raise

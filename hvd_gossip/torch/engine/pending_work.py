@@ -1,8 +1,8 @@
 """The owner of an optimizer's background averages. Each one is a `Work`, and is one of four kinds.
 
 - A *deferred* average ends a step and runs in place. It is awaited when the parameters are next used.
-- An *early* average starts from a copy, in the forward pass or at the end of a step. The `mix` of the next step takes
-  its result. If the parameters are replaced first, it is discarded.
+- An *early* average starts from a copy, in the forward pass or at the end of a step, and the next step takes its
+  result. If the parameters are replaced first, it is discarded.
 - A *late* average belongs to the state of the algorithm, which waits for it some steps later.
 - A *partial* average of `fit_to_link` is added to the parameters in the first step after it completes.
 """
@@ -19,14 +19,16 @@ from torch import Tensor
 from hvd_gossip.algorithms.base import AfterAverage
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.streaming import StreamingMixer
+from hvd_gossip.comm.runtime import progress_thread
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.compat.attributes import keep_old_start
-from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer, copies
+from hvd_gossip.mixing.base import Average, Buffers, DelegatingMixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
-from hvd_gossip.mixing.packed_means import PackedDifferences
+from hvd_gossip.mixing.packed_means import Packed
 from hvd_gossip.mixing.work import Work
+from hvd_gossip.mixing.writes import EarlyAverage
 from hvd_gossip.torch.engine.overlap import STEPS_BEFORE_WARNING, ParameterGuard, warn_of_blocking
-from hvd_gossip.torch.engine.writes import EarlyAverage, WatchedPartialAverage, repeat_average
+from hvd_gossip.torch.engine.writes import WatchedPartialAverage
 from hvd_gossip.utils.torch_internals import outside_transforms
 
 __all__ = ["PendingWork", "finish_averages"]
@@ -52,8 +54,6 @@ class PendingWork(DelegatingMixer):
     Attributes:
         guard: protects the parameters during a deferred average. Without one, no average is deferred.
         may_defer: False if the parameters have to be final at the end of this step.
-        lost_source: the values from which an early average of the parameters had started, before it was discarded or
-            the job was restarted. The next `mix` repeats that average, so that later writes still count as later.
     """
 
     _mixer: RankMixer
@@ -76,10 +76,10 @@ class PendingWork(DelegatingMixer):
         super().__init__(mixer)
         self._end_deferred()
         self._early: list[tuple[Average, EarlyAverage]] = []
+        self._delayed: Work | None = None
         self._late: list[tuple[Average, Work]] = []
         self._partial: WatchedPartialAverage | None = None
         self._bound: FlatParameters | None = None
-        self.lost_source: Buffers = ()
         self._round = (0, 0)
 
     def bind(self, parameters: FlatParameters) -> None:
@@ -91,13 +91,13 @@ class PendingWork(DelegatingMixer):
 
     def release(self) -> None:
         """Let go of the parameters of an optimizer that is gone, unless an average still uses them."""
-        if not (self._deferred or self._early):
+        if not (self._deferred or self._early or (self._delayed and self._delayed.is_pending)):
             self._mixer.unbind()
 
     @property
     def count(self) -> int:
         """The number of averages that are pending."""
-        works = [self._deferred, self._partial.work if self._partial else None]
+        works = [self._deferred, self._delayed, self._partial.work if self._partial else None]
         works += [early.work for _, early in self._early]
         works += [work for _, work in self._late]
         return sum(work is not None and work.is_pending for work in works)
@@ -154,7 +154,16 @@ class PendingWork(DelegatingMixer):
             return self._defer(average, out)
         if not self.can_overlap(average):
             return super().start(average, out)
-        work = self._mixer.start(average, out)
+        return self._add_late(average, self._mixer.start(average, out))
+
+    def start_packed(self, packed: Packed, in_background: bool = False) -> Work:
+        self._has_packed |= packed.is_equal_on_node
+        work = self._mixer.start_packed(packed, in_background)
+        if in_background and not work.is_pending and not progress_thread.is_allowed():
+            self._warn_once(progress_thread.NOT_ALLOWED)
+        return self._add_late(Average(packed.vectors, is_global=True), work)
+
+    def _add_late(self, average: Average, work: Work) -> Work:
         self._late = [entry for entry in self._late if entry[1].is_pending]
         self._late.append((average, work))
         return work
@@ -168,13 +177,14 @@ class PendingWork(DelegatingMixer):
     def cancel(self) -> None:
         """Discard the early averages and complete all others, because the parameters are about to change."""
         self.finish_deferred()
-        self.lost_source = ()
-        early = self._early
+        works = [early.work for _, early in self._early]
+        works += [self._delayed] if self._delayed else []
         self._early = []
+        self._delayed = None
         # All of them are awaited even if one fails, since the thread may still be writing.
         with ExitStack() as stack:
-            for _, average in reversed(early):
-                stack.callback(average.work.discard)
+            for work in reversed(works):
+                stack.callback(work.discard)
         self.wait_all()
         self._finish_partial()
 
@@ -239,11 +249,11 @@ class PendingWork(DelegatingMixer):
         """Whether the averages of the next step have been started."""
         return bool(self._early)
 
-    def copy_source(self) -> Buffers:
-        """Return the values from which the next step's average of the parameters has started, if it has."""
-        sources = [early.work.source for average, early in self._early if self._is_bound(average.buffers)]
-        # Nothing writes to `lost_source`, which is a copy already.
-        return copies(sources[0]) if sources else self.lost_source
+    def start_delayed(self, average: Average) -> Work | None:
+        """Start an early average whose owner awaits it in the next step, or return None if it would block."""
+        self._blocking_mixes = 0
+        self._delayed = self._mixer.start(average) if self.can_overlap(average) else None
+        return self._delayed
 
     def start_early(self, averages: Sequence[Average]) -> None:
         """Start averages that the next step will ask for by `mix` or `allreduce_mean`."""
@@ -260,10 +270,6 @@ class PendingWork(DelegatingMixer):
     def mix(self, buffers: Buffers) -> None:
         if self._take_early(buffers, is_global=False):
             return
-        if self.lost_source and self._is_bound(buffers):
-            repeat_average(self._mixer, buffers, self.lost_source, self._slots)
-            self.lost_source = ()
-            return
         self._mixer.mix(buffers)
         # A few-bit average begins with blocking ones, and needs no guard for the rest.
         if self.guard and self._is_bound(buffers) and not self._has_packed:
@@ -272,7 +278,6 @@ class PendingWork(DelegatingMixer):
                 self._warn_once(f"algorithm {self._algorithm_name!r} ends its step with mixer.mix. Use mix_last")
 
     def allreduce_mean(self, buffers: Buffers) -> None:
-        self._has_packed |= isinstance(buffers, PackedDifferences)
         if not self._take_early(buffers, is_global=True):
             self._mixer.allreduce_mean(buffers)
 

@@ -197,10 +197,8 @@ class OptimizerRunner(Runner):
             scaler = unscale(self.user_optimizer)
             if scaler.present and self.feedback:
                 self.feedback.unscale_norm(self.user_optimizer)
-            if self.feedback and self.feedback.agree() and self.algorithm.chooses_groups:
-                # A loaded state has taken effect, so a delayed average is no longer the right one.
-                self.pending.cancel()
-                self.pending.lost_source = self.feedback.take_source()
+            if self.feedback:
+                self.feedback.agree()
             if self.names_method:
                 self._name_method()
             self.parameters.trained.begin_step(self.optimizer)
@@ -490,7 +488,8 @@ class OptimizerRunner(Runner):
         """Continue with other parameters. The algorithm's state is reset, unless it can be carried over."""
         with torch.no_grad(), self.parameters.updating_converted():
             self.cancel_pending()
-            if self._rank_feedback and self._rank_feedback.drop_anchor():
+            if self._rank_feedback and self._rank_feedback.averages.has_rounded:
+                self._rank_feedback.averages.reset()
                 # A frozen parameter would keep what rounding has left of the replicas' differences.
                 with self.parameters.following_average(), self.flat as x:
                     self.mixer.allreduce_mean(x)
@@ -504,15 +503,15 @@ class OptimizerRunner(Runner):
         """Let the parameters among these tensors count as replaced, whatever their values."""
         slots = self.flat.slots_of(tensors)
         self._state.writes.declare(slots)
-        if slots:
-            self.pending.lost_source = ()
+        if slots and self._rank_feedback:
+            self._rank_feedback.averages.accept_replaced()
 
     def set_schedule(self, schedule: Schedule) -> None:
         """Follow another schedule from the next step on, on all ranks alike."""
         if self.may_delay:
             self.pending.cancel()
         if self._rank_feedback:
-            self._rank_feedback.drop_anchor()
+            self._rank_feedback.averages.reset()
         old = self.mixer.schedule
         self.mixer.set_schedule(schedule)
         self.follow_default()
@@ -578,13 +577,10 @@ class OptimizerRunner(Runner):
     def cancel_pending(self) -> None:
         """Complete what past steps have started, and discard what was started for the next one."""
         self.finish()
-        source = self._copy_delayed_source()
+        if self.feedback:
+            self.feedback.averages.suspend()
         with self.parameters.following_average():
             self.pending.cancel()
-        self.pending.lost_source = source
-
-    def _copy_delayed_source(self) -> Buffers:
-        return self.pending.copy_source() if self.feedback and self.feedback.is_delayed else ()
 
     # Checkpoints
 
@@ -608,14 +604,11 @@ class OptimizerRunner(Runner):
             state["feedback"] = self._rank_feedback.state_dict()
             if is_of_mean:
                 state["feedback"]["source"] = None
-            elif source := self._copy_delayed_source():
-                # A loaded state that has yet to take effect keeps its own.
-                state["feedback"].setdefault("source", source)
         return state | self.parameters.state_dict() | self._mean.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken. A rank may call this alone."""
-        if self.feedback and (self.feedback.is_delayed or self.feedback.has_delayed_squares):
+        if self.feedback and (self.feedback.is_delayed or self.feedback.second_moments.delayed):
             # The other ranks would not repeat this average. It is discarded once all of them have loaded a state.
             self.finish()
         elif self.waits_for_neighbors:

@@ -14,9 +14,11 @@ from torch import Tensor
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.feedback import statistics
 from hvd_gossip.algorithms.feedback.controller import Controller
+from hvd_gossip.algorithms.feedback.measurements import Measurements
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.background_means import Guard
+from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.flat_buffers import FlatGradients
 from hvd_gossip.torch.engine.feedback import RankFeedback
 from hvd_gossip.torch.engine.loaded_state import without_own_state
@@ -30,15 +32,15 @@ from hvd_gossip.utils.user_warning import warn_user
 __all__ = ["ShardedRunner"]
 
 
-class ShardedFeedback(RankFeedback):
+class ShardedMeasurements(Measurements):
     """Measures whole replicas, so that all shards get the same gains and the same groups.
 
     Each rank samples those coordinates of the whole parameters that lie in its shards, and leaves zeros for the others.
     A sum over the replica then gives each of its ranks the samples that an unsharded replica would have taken.
     """
 
-    def __init__(self, sharding: Sharding, guard: Guard, algorithm: Algorithm, *controllers: Controller | None) -> None:
-        super().__init__(sharding.peers, guard, algorithm, *controllers)
+    def __init__(self, sharding: Sharding, means: BackgroundMeans, is_asynchronous: bool) -> None:
+        super().__init__(means, is_asynchronous)
         self._mesh = sharding.mesh
 
     def _take(
@@ -75,6 +77,17 @@ class ShardedFeedback(RankFeedback):
         dist.all_reduce(samples, group=self._mesh.get_group())
         return samples
 
+
+class ShardedFeedback(RankFeedback):
+    """The feedback loop of a rank that holds a shard."""
+
+    def __init__(self, sharding: Sharding, guard: Guard, algorithm: Algorithm, *controllers: Controller | None) -> None:
+        self._sharding = sharding
+        super().__init__(sharding.peers, guard, algorithm, *controllers)
+
+    def _new_measurements(self, means: BackgroundMeans, is_asynchronous: bool) -> Measurements:
+        return ShardedMeasurements(self._sharding, means, is_asynchronous)
+
     @torch.no_grad()
     def _gradient_norm(self, optimizer: torch.optim.Optimizer) -> Tensor | None:
         parameters = [p for p in parameters_of(optimizer) if isinstance(p, Shard)]
@@ -82,7 +95,7 @@ class ShardedFeedback(RankFeedback):
         if not gradients:
             return None
         square = torch.nn.utils.get_total_norm(gradients).float().square()
-        dist.all_reduce(square, group=self._mesh.get_group())
+        dist.all_reduce(square, group=self._sharding.mesh.get_group())
         return square.sqrt()
 
 

@@ -9,9 +9,9 @@ import signal
 import sys
 
 import torch
+from forced_plans import always_delay
 
 import hvd_gossip.torch as hvd
-from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.cli.main import main
 from hvd_gossip.comm.runtime import recovery, world
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
@@ -48,7 +48,7 @@ def train(target, width=3, overlap=False, **options):
     """Print the least and the largest bias of the mean model, which each rank draws to its own target."""
     if "delay=true" in options.get("algorithm", ""):
         # The first rank dies before the controller would have begun to delay.
-        Controller._max_run = property(lambda self: UNLIMITED_RUN * bool(self.state.round))
+        always_delay()
     model = torch.nn.Linear(width, 4)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.25)
     hvd.DistributedOptimizer(optimizer, overlap=model if overlap else None, **options)

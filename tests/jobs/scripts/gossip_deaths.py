@@ -12,10 +12,10 @@ import time
 from pathlib import Path
 
 import torch
+from forced_plans import always_delay, stay_on_rung
 
 import hvd_gossip.torch as hvd
 from hvd_gossip.algorithms.feedback import anchor, loop
-from hvd_gossip.algorithms.feedback.controller import UNLIMITED_RUN, Controller
 from hvd_gossip.comm.mixers.background import BackgroundAverage
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import failures, world
@@ -52,7 +52,7 @@ POINTS = {
     "during the background average": (BackgroundAverage, "_finish"),
 }
 AFTER_A_RECOVERY = {
-    "before the anchor restarts": (anchor.Anchor, "restart"),
+    "before the anchor restarts": (anchor.AnchoredAverages, "restart"),
     "before connecting": (votes.Votes, "__init__"),
     "while connecting": (background_means.RankMeans, "__init__"),
     "before the meeting": (RankFeedback, "_meet"),
@@ -105,7 +105,7 @@ def agree_and_record(feedback, agree=RankFeedback.agree):
     if has_met:
         first_step = runner.step_count
     if not runner.mixer.is_alone and not world.current().recovery.has_failed:
-        anchors = [vector.tolist() for vector in feedback.anchor.vectors]
+        anchors = [vector.tolist() for vector in getattr(feedback.averages, "vectors", ())]
         shared = [shared_part(feedback.state_dict()), anchors]
         if not world.current().recovery.has_failed:
             states[f"step {runner.step_count} of {hvd.size()} ranks"] = digest(shared)
@@ -118,9 +118,9 @@ loop.MAX_GAP = 1
 # In small groups, most ranks do not need the one that dies in the same step.
 level = options.pop("level", 0)
 derived.MAX_CLIQUE = options.pop("max_clique", derived.MAX_CLIQUE)
-Controller.level = property(lambda self: level)
+stay_on_rung(level)
 if "delay=true" in options.get("algorithm", ""):
-    Controller._max_run = property(lambda self: UNLIMITED_RUN * bool(self.state.round))
+    always_delay()
 RankFeedback.agree = agree_and_record
 hvd.init(on_failure="continue")
 number, states, first_step = hvd.rank(), {}, 10**9

@@ -1,0 +1,219 @@
+"""Measurements of the replicas: samples of their gradients, parameters and updates, and the sums of these samples.
+
+The samples are summed over all replicas in the background. Every rank uses a sum a fixed number of steps later, so all
+ranks take the same decisions without waiting for each other in the current step.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hvd_gossip.algorithms.feedback import statistics
+from hvd_gossip.algorithms.feedback.local_update import whole_of
+from hvd_gossip.mixing.background_means import BackgroundMeans, PendingMean
+from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.utils import accelerator
+
+__all__ = ["Measurement", "Measurements", "lengths_of"]
+
+
+class Measurement(NamedTuple):
+    """What is needed to read a sum of samples. Checkpoints store these fields by name.
+
+    Attributes:
+        step: in which it was taken.
+        level: the controller's rung in that step.
+        lengths: of the sampled tensors.
+        positions: of the same tensors.
+        epsilons: what the optimizer adds to the size of each one's gradient; empty if it needs no gain.
+        by_update: whether each one's update has a fixed length, so that the gain follows from the updates.
+        run: the number of delayed averages that preceded that step.
+        reports_jumps: whether the last value is the report of the averages.
+    """
+
+    step: int
+    level: int
+    lengths: tuple[int, ...]
+    positions: list[int]
+    epsilons: list[float]
+    by_update: list[bool]
+    run: int = 0
+    reports_jumps: bool = False
+
+
+class Sampling(NamedTuple):
+    """A sample that is completed after the update.
+
+    Attributes:
+        measurement: what it belongs to.
+        take: returns the sample of one tensor for each parameter, `[replicas, samples]`.
+        parameters: the sampled tensors.
+        gradients: their sample.
+        before: that of the parameters before the update.
+    """
+
+    measurement: Measurement
+    take: Callable[[Sequence[Tensor | None]], Tensor]
+    parameters: list[Tensor]
+    gradients: Tensor
+    before: Tensor
+
+
+class Measurements:
+    """Takes the samples of each optimizer, which the simulator calls a block, and owns the sums that are under way.
+
+    Args:
+        means: averages the samples across replicas.
+        is_asynchronous: whether the replicas step at their own pace. A sum is then used when it arrives.
+
+    Attributes:
+        pending: the measurements whose sums have not been used yet.
+    """
+
+    def __init__(self, means: BackgroundMeans, is_asynchronous: bool) -> None:
+        self.is_asynchronous = is_asynchronous
+        self.pending: deque[tuple[Measurement, PendingMean]] = deque()
+        self._samples: dict[int, Tensor] = {}
+        self._before_average: dict[int, Tensor] = {}
+        self._sampling: Sampling | None = None
+        self._measurement: Measurement | None = None
+        self.restart(means)
+
+    def restart(self, means: BackgroundMeans) -> None:
+        """Go on with other replicas, and drop the sums that are under way."""
+        self._means = means
+        self.pending.clear()
+        self._started = 0
+
+    def _choose_sample(
+        self, parameters: list[Tensor], rows: int, step: int
+    ) -> Callable[[Sequence[Tensor | None]], Tensor]:
+        # Asynchronous replicas agree on the number of the measurement, but not on that of the step.
+        seed = self._started if self.is_asynchronous else step
+        coordinates = statistics.sampler(lengths_of(parameters, rows)).coordinates(seed)
+        is_double = parameters[0].dtype.to_real() == torch.float64
+        like = parameters[0].new_empty(0, dtype=torch.float64 if is_double else torch.float32)
+        return lambda tensors: self._take(tensors, parameters, coordinates, rows, like)
+
+    def _take(
+        self,
+        tensors: Sequence[Tensor | None],
+        parameters: Sequence[Tensor],
+        coordinates: Sequence[slice],
+        rows: int,
+        like: Tensor,
+    ) -> Tensor:
+        """Return samples of the parameters, or of their gradients, as `statistics.take` does."""
+        return statistics.take(tensors, coordinates, rows, like)
+
+    def _complete_samples(self, samples: Tensor) -> Tensor:
+        """Return the samples of whole replicas; a rank that holds a shard has taken only a part of them."""
+        return samples
+
+    def before_average(self, block: int, parameters: list[Tensor], rows: int, step: int) -> None:
+        """Sample the parameters at which the gradient was computed, before a delayed average moves them."""
+        self._before_average[block] = self._choose_sample(parameters, rows, step)(parameters)
+
+    def before_update(
+        self, measurement: Measurement, parameters: list[Tensor], gradients: Sequence[Tensor | None], rows: int
+    ) -> None:
+        """Begin the sample of an optimizer."""
+        take = self._choose_sample(parameters, rows, measurement.step)
+        self._sampling = Sampling(measurement, take, parameters, take(gradients), take(parameters))
+
+    def after_update(self, block: int) -> None:
+        """Complete the sample of an optimizer, if one has been begun."""
+        if not self._sampling:
+            return
+        self._measurement, take, parameters, gradients, before = self._sampling
+        self._sampling = None
+        updated = take(parameters)
+        if (x := self._before_average.pop(block, None)) is not None:
+            # The excess loss belongs to the point of the gradient, and the average is no part of the update.
+            updated += x - before
+            before = x
+        self._samples[block] = self._complete_samples(torch.stack([gradients, before, updated]))
+
+    def complete(self, blocks: int) -> Measurement | None:
+        """Return the current measurement once so many optimizers have given their samples."""
+        return self._measurement if len(self._samples) >= blocks else None
+
+    def start_sum(
+        self, numbers: Sequence[Tensor | None], shrinkage: Callable[[], float], size: int, traffic: Traffic
+    ) -> None:
+        """Start the sum of a complete measurement.
+
+        Args:
+            numbers: are summed behind the samples; None stands for zero.
+            shrinkage: returns the factor by which the gradients were clipped.
+            size: the number of replicas.
+            traffic: counts what a rank sends.
+        """
+        assert self._measurement
+        stacked = torch.cat([self._samples[block] for block in sorted(self._samples)], dim=1)
+        traffic.time_on([stacked])
+        present = [stacked.new_zeros(1) if number is None else number.to(stacked).view(1) for number in numbers]
+        copies = list(map(accelerator.HostCopy, present))
+        # This copy comes last, because its arrival tells that the others have arrived too.
+        samples = accelerator.HostCopy(stacked)
+        sampler = statistics.sampler(self._measurement.lengths)
+        traffic.bytes += 2 * (size - 1) * sampler.length * stacked.element_size() // size
+        traffic.messages += (size - 1).bit_length()
+
+        def contribution() -> np.ndarray:
+            g, x, updated = samples.values().numpy()
+            values = sampler.contribution(g, x, updated, shrinkage())
+            return np.concatenate([values, *(number.values().numpy() for number in copies)])
+
+        self.pending.append((self._measurement, self._means.start(contribution, samples.has_arrived)))
+        self._samples = {}
+        self._measurement = None
+        self._started += 1
+
+    def take_due(self, last_step: Callable[[], int], traffic: Traffic) -> Iterator[tuple[Measurement, np.ndarray]]:
+        """Yield the measurements up to a step, or those that have arrived, with their means over all replicas."""
+        self._means.progress()
+        while self.pending:
+            measurement, pending = self.pending[0]
+            if not (pending.is_done() if self.is_asynchronous else measurement.step <= last_step()):
+                return
+            self.pending.popleft()
+            with traffic.timed():
+                mean = pending.wait()
+            yield measurement, mean
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state. Sums that are under way are saved as this process's part, so that nobody has to wait."""
+        pending = [
+            {**measurement._asdict(), "values": torch.tensor(mean.contribution(), device="cpu")}
+            for measurement, mean in ([] if self.is_asynchronous else self.pending)
+        ]
+        current = self._measurement and self._measurement._asdict()
+        return {
+            "pending": pending,
+            "partial": {"number": self._started, "measurement": current, "samples": dict(self._samples)},
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue where `state_dict` was taken, and start its sums again."""
+        if partial := state["partial"]:
+            self._started = partial["number"]
+            self._measurement = partial["measurement"] and Measurement(**partial["measurement"])
+            self._samples = dict(partial.get("samples", {}))
+        if self.is_asynchronous:
+            return
+        self.pending.clear()
+        for saved in state["pending"]:
+            measurement = Measurement(**{name: value for name, value in saved.items() if name != "values"})
+            self.pending.append((measurement, self._means.start(saved["values"].cpu().numpy().copy)))
+
+
+def lengths_of(parameters: Sequence[Tensor], rows: int) -> tuple[int, ...]:
+    """Return the number of real values that each parameter has in one whole replica."""
+    return tuple(statistics.real_length(whole_of(parameter)) // rows for parameter in parameters)

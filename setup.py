@@ -38,8 +38,8 @@ DIFFERENCES = Extension(
 )
 # Rounds gradients to 4 bits and adds them up, likewise.
 FOUR_BITS = Extension(
-    "hvd_gossip.mean_gradients.four_bits._cpu",
-    ["hvd_gossip/mean_gradients/four_bits/cpu.c"],
+    "hvd_gossip.compression.four_bits._cpu",
+    ["hvd_gossip/compression/four_bits/cpu.c"],
     extra_compile_args=ARITHMETIC,
     optional=True,
 )

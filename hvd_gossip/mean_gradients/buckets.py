@@ -9,7 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hvd_gossip.mean_gradients.four_bits import BLOCK, count_blocks
+from hvd_gossip.compression.four_bits import BLOCK, count_blocks
 from hvd_gossip.mixing.dtypes import as_real
 from hvd_gossip.mixing.layout import Layout, Slot
 

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime.collective_checks import digest
+from hvd_gossip.compression.four_bits import cpu, triton_kernels
 from hvd_gossip.mean_gradients.buckets import is_packed
-from hvd_gossip.mean_gradients.four_bits import cpu, triton_kernels
 from hvd_gossip.mixing.dtypes import as_real
 from hvd_gossip.utils.torch_internals import read_seal, set_seal
 

@@ -24,8 +24,8 @@ from hvd_gossip.comm.transport.mpi_backend import ChunkedBackend
 from hvd_gossip.comm.transport.packed_means import find_teams
 from hvd_gossip.comm.transport.staging import Staging
 from hvd_gossip.comm.transport.torch_group import TorchGroup
-from hvd_gossip.mean_gradients import four_bits
-from hvd_gossip.mean_gradients.four_bits import BLOCK, BLOCK_BYTES, count_blocks
+from hvd_gossip.compression import four_bits
+from hvd_gossip.compression.four_bits import BLOCK, BLOCK_BYTES, count_blocks
 from hvd_gossip.mean_gradients.stages import FIRST_DTYPE, factor_of, sum_of_rows
 from hvd_gossip.mixing.dtypes import INT4, accumulation_dtype, sent_dtype
 from hvd_gossip.mixing.kernels.clique_average import WireFormat

@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from hvd_gossip.mean_gradients import four_bits
+from hvd_gossip.compression import four_bits
 from hvd_gossip.mean_gradients.stages import FIRST_DTYPE, factor_of, sum_of_rows
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import real_rows

@@ -14,12 +14,12 @@ from torch import Tensor
 
 from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.compat.attributes import keep_old_start
+from hvd_gossip.compression.four_bits import BLOCK, BLOCK_BYTES
 from hvd_gossip.graphs import Topology
 from hvd_gossip.graphs.analysis.cost import edge_cost, group_cost, ring_allreduce_cost, tree_allreduce_cost
 from hvd_gossip.graphs.analysis.machine import Machine
 from hvd_gossip.graphs.analysis.step_time import overlap_overhead
 from hvd_gossip.graphs.topologies.derived import GroupMeans
-from hvd_gossip.mean_gradients.four_bits import BLOCK, BLOCK_BYTES
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, DelegatingMixer, Mixer
 from hvd_gossip.mixing.dtypes import INT4, sent_dtype
 from hvd_gossip.mixing.matrix import GroupedMixer, MatrixMixer, real_numbers

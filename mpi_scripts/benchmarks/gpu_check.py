@@ -24,9 +24,9 @@ from hvd_gossip.bench import methods
 from hvd_gossip.bench.measure import Candidate, measure
 from hvd_gossip.comm.runtime import world as worlds
 from hvd_gossip.comm.transport import staging, torch_group
+from hvd_gossip.compression import four_bits
 from hvd_gossip.ddp import Int4State, int4_hook
 from hvd_gossip.graphs import schedule
-from hvd_gossip.mean_gradients import four_bits
 from hvd_gossip.sim import Simulator
 from hvd_gossip.train.backends import device as devices
 from hvd_gossip.utils import accelerator

@@ -13,7 +13,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hvd_gossip.mean_gradients import four_bits
+from hvd_gossip.compression import four_bits
 from hvd_gossip.mixing.kernels.packed_differences import apply_differences, pack_differences, sum_differences
 
 MEMBERS = 4

@@ -11,7 +11,8 @@ import torch
 from pretended_cuda import tensors_in
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
-from hvd_gossip.mean_gradients import edits, four_bits
+from hvd_gossip.compression import four_bits
+from hvd_gossip.mean_gradients import edits
 
 WITHOUT_WORK = ("empty", "detach", "set_", "_lazy_clone", "lift_fresh", "_unsafe_view", "resize_")
 WITHOUT_READING = ("copy_", "_foreach_copy_", "zero_", "fill_", "new_zeros", "zeros_like")
@@ -106,7 +107,7 @@ class Counting(TorchDispatchMode):
 def counted_costs(monkeypatch):
     """Let the pretended GPU run the kernels in Triton, and yield its `Costs`."""
     pytest.importorskip("triton", reason="Triton is not installed")
-    from hvd_gossip.mean_gradients.four_bits import gpu
+    from hvd_gossip.compression.four_bits import gpu
 
     costs = Costs()
     launch = gpu.launch

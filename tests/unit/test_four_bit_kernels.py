@@ -14,9 +14,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from hvd_gossip.mean_gradients import edits, four_bits
+from hvd_gossip.compression import four_bits
+from hvd_gossip.compression.four_bits import cpu
+from hvd_gossip.mean_gradients import edits
 from hvd_gossip.mean_gradients.edits import fingerprint, read_fingerprints
-from hvd_gossip.mean_gradients.four_bits import cpu
 
 # The interpreter computes with NumPy, which warns of infinities.
 pytestmark = pytest.mark.filterwarnings("ignore:(overflow|invalid value|divide by zero) encountered")
@@ -25,7 +26,7 @@ DTYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64]
 
 def triton_kernels():
     pytest.importorskip("triton", reason="Triton is not installed")
-    from hvd_gossip.mean_gradients.four_bits import gpu
+    from hvd_gossip.compression.four_bits import gpu
 
     return gpu
 

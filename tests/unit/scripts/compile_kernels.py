@@ -8,7 +8,7 @@ from triton.backends.compiler import GPUTarget
 from triton.compiler import ASTSource
 from triton.runtime.jit import mangle_type
 
-from hvd_gossip.mean_gradients.four_bits import BLOCK_BYTES, gpu
+from hvd_gossip.compression.four_bits import BLOCK_BYTES, gpu
 
 TARGETS = {
     "sm_80": (GPUTarget("cuda", 80, 32), "ptx", "cubin"),

@@ -33,8 +33,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from hvd_gossip.mean_gradients.four_bits import cpu, reference
-from hvd_gossip.mean_gradients.four_bits.reference import BLOCK, BLOCK_BYTES
+from hvd_gossip.compression.four_bits import cpu, reference
+from hvd_gossip.compression.four_bits.reference import BLOCK, BLOCK_BYTES
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["BLOCK", "BLOCK_BYTES", "add_up", "count_blocks", "first_sizes", "learn_sizes", "pack", "unpack"]

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from hvd_gossip.mean_gradients.four_bits.reference import BLOCK
+from hvd_gossip.compression.four_bits.reference import BLOCK
 from hvd_gossip.mixing.kernels.packed_blocks import address
 from hvd_gossip.utils.compiled import load_library
 
@@ -18,7 +18,7 @@ __all__ = ["add_up", "fingerprint", "learn_sizes", "library", "pack", "unpack"]
 @lru_cache(maxsize=1)
 def library() -> Any:
     """Return the compiled functions, or None if the package was installed without a compiler."""
-    functions = load_library("hvd_gossip.mean_gradients.four_bits._cpu")
+    functions = load_library("hvd_gossip.compression.four_bits._cpu")
     if functions:
         functions.fingerprint.restype = ctypes.c_uint64
     return functions

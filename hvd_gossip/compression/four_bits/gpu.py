@@ -16,7 +16,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from hvd_gossip.mean_gradients.four_bits import reference
+from hvd_gossip.compression.four_bits import reference
 from hvd_gossip.utils import accelerator
 
 __all__ = ["OPTIONS", "add_up", "fingerprint", "pack", "try_out", "unpack"]

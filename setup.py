@@ -20,29 +20,21 @@ MEAN = Extension(
     extra_compile_args=ARITHMETIC,
     optional=True,
 )
-# Packs squared gradients in one pass; without a compiler PyTorch's functions give the same bits.
-SQUARES = Extension(
-    "hvd_gossip.mixing.kernels._squares",
-    ["hvd_gossip/mixing/kernels/squares.c"],
-    depends=["hvd_gossip/mixing/kernels/blocks.h"],
-    extra_compile_args=ARITHMETIC,
-    optional=True,
-)
-# Packs the differences of few-bit averages, likewise.
-DIFFERENCES = Extension(
-    "hvd_gossip.mixing.kernels._differences",
-    ["hvd_gossip/mixing/kernels/differences.c"],
-    depends=["hvd_gossip/mixing/kernels/blocks.h"],
-    extra_compile_args=ARITHMETIC,
-    optional=True,
-)
-# Rounds gradients to 4 bits and adds them up, likewise.
-FOUR_BITS = Extension(
-    "hvd_gossip.compression.four_bits._cpu",
-    ["hvd_gossip/compression/four_bits/cpu.c"],
-    extra_compile_args=ARITHMETIC,
-    optional=True,
-)
+# These three pack and update tensors in one pass; without a compiler PyTorch's operators give the same results.
+BLOCK_KERNELS = [
+    Extension(
+        f"hvd_gossip.{folder}._{name}".replace("/", "."),
+        [f"hvd_gossip/{folder}/{name}.c"],
+        depends=["hvd_gossip/mixing/kernels/blocks.h"],
+        extra_compile_args=ARITHMETIC,
+        optional=True,
+    )
+    for folder, name in [
+        ("compression/four_bits", "cpu"),
+        ("compression/few_bits", "cpu"),
+        ("mixing/kernels", "updates"),
+    ]
+]
 # The graph of a random round in microseconds; without a compiler NumPy draws the same one.
 PERMUTATION = Extension("hvd_gossip.graphs._permutation", ["hvd_gossip/graphs/permutation.c"], optional=True)
 # Ranks of a node wait for each other in shared memory; without a compiler Python's own loop does it.
@@ -95,6 +87,6 @@ class SourcesWithCommit(sdist):
 
 setup(
     version=VERSION["version"](),
-    ext_modules=[MEAN, SQUARES, DIFFERENCES, FOUR_BITS, PERMUTATION, FLAGS, PAIRWISE, FATAL_ERRORS, GUARD],
+    ext_modules=[MEAN, *BLOCK_KERNELS, PERMUTATION, FLAGS, PAIRWISE, FATAL_ERRORS, GUARD],
     cmdclass={"build_py": BuildWithCommit, "sdist": SourcesWithCommit},
 )

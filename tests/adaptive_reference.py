@@ -5,10 +5,9 @@ import math
 import torch
 from torch import nn
 
+from hvd_gossip.compression import few_bits
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
-from hvd_gossip.mixing.kernels.packed_blocks import BLOCK
-from hvd_gossip.mixing.kernels.packed_squares import pack_squares, subtract_from_squares
-from hvd_gossip.mixing.packed_means import PackedSquares, mean_of_packed_rows
+from hvd_gossip.mixing.packed_means import mean_of_packed_rows
 
 SHAPES = ((4, 5), (4,), (2, 4), (2,))
 """No tensor has more values than are sampled, so the package's statistics are exact too."""
@@ -53,14 +52,17 @@ def per_tensor(values):
     return torch.cat([part.mean().expand(len(part)) for part in values.split([math.prod(s) for s in SHAPES])])
 
 
-def mean_square(g):
+def mean_square(g, sizes):
     """The mean of the replicas' squared gradients, as it arrives in two bits. Each tensor has a block of its own."""
+    form = few_bits.Format(2, is_square=True)
     parts = []
-    for part in g.split([math.prod(shape) for shape in SHAPES], dim=1):
-        packed = pack_squares(nn.functional.pad(part, (0, BLOCK - part.shape[1])))
-        (mean,) = mean_of_packed_rows(PackedSquares([packed]))
-        parts.append(subtract_from_squares(g.new_zeros(BLOCK), mean)[: part.shape[1]])
-    return torch.cat(parts)
+    for part, own_sizes in zip(g.split([math.prod(shape) for shape in SHAPES], dim=1), sizes, strict=True):
+        packed = few_bits.new_packed(len(g), own_sizes, form)
+        few_bits.pack([few_bits.Source(part, packed, own_sizes)], form)
+        (mean,) = mean_of_packed_rows(few_bits.PackedVectors([packed], form, [own_sizes]))
+        parts.append(few_bits.unpack(mean[None], own_sizes, form)[0, : part.shape[1]])
+        few_bits.learn_sizes(own_sizes, mean, form)
+    return torch.cat(parts).double()
 
 
 def mean_loss(x, step):
@@ -78,6 +80,7 @@ def reference(name, nodes, steps, tolerance):
     x = flat(build_model()).repeat(n, 1)
     m, v = torch.zeros_like(x), torch.zeros_like(x)
     gain = 1.0
+    square_sizes = [few_bits.new_sizes(1, x.device) for _ in SHAPES]
     local = mean = progress = scale = level = recent = 0
     measured, window, sizes = [], [], []
     for t in range(steps):
@@ -88,7 +91,8 @@ def reference(name, nodes, steps, tolerance):
             step_size, decayed = 0.05, x
         else:
             m = 0.9 * m + 0.1 * g
-            v = 0.999 * v + 0.001 * (mean_square(g) if n > 1 else g * g)
+            v = 0.999 * v + 0.001 * (mean_square(g, square_sizes) if n > 1 else g * g)
+            v = torch.maximum(v, 0.001 * g * g / n)
             # The first step still divides by the own gradient.
             root = (v / (1 - 0.999 ** (t + 1))).sqrt() if t else g.abs()
             step_size, decayed = 0.03 * gain / (1 - 0.9 ** (t + 1)) / root, x * (1 - 0.03 * 0.1)

@@ -90,5 +90,5 @@ def own_squares(monkeypatch):
     For replicas with equal gradients, this is the mean square without rounding and without a delay.
     """
     package = "hvd_gossip.algorithms.feedback"
-    monkeypatch.setattr(f"{package}.second_moments.add_differences", lambda *_, **__: None)
+    monkeypatch.setattr("hvd_gossip.compression.few_bits.replace_squares", lambda *_, **__: None)
     monkeypatch.setattr(f"{package}.optimizer_kinds.may_delay_second_moments", lambda optimizer: False)

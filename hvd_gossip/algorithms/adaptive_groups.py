@@ -32,9 +32,9 @@ from hvd_gossip.algorithms.feedback.delays import Delays
 from hvd_gossip.algorithms.feedback.ladders import BitLadder, GroupLadder
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.algorithms.requirements import Capabilities
+from hvd_gossip.compression.few_bits import MAX_BITS
 from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mixing.base import Buffers, DelegatingMixer, IdentityMixer, Mixer
-from hvd_gossip.mixing.kernels.packed_differences import MAX_BITS
 from hvd_gossip.utils.option_checks import check_flag, check_integer, check_number
 
 __all__ = ["FEW_BITS", "AdaptiveGroups", "build_controllers"]
@@ -135,8 +135,9 @@ def begin_step(x: Buffers, local: LocalOptimizer, mixer: Mixer, feedback: Feedba
 
 def end_step(x: Buffers, local: LocalOptimizer, mixer: Mixer, feedback: Feedback) -> None:
     """Do what follows the start of a step's average."""
+    assert feedback.controller
     # Delayed squares come last, so that they do not hold up a blocking average.
-    feedback.second_moments.start_delayed(mixer)
+    feedback.second_moments.start_delayed(mixer, feedback.controller.nodes)
     # With overlap, the average arrives only in the next forward pass.
     local.when_averaged(feedback.correct_momentum)
     feedback.averages.end_step(x)

@@ -25,6 +25,7 @@ from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, copies
 from hvd_gossip.algorithms.learning_rates import max_rate
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.mixing.base import Buffers, Mixer, mean_scalar
+from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.utils.option_checks import check_integer, check_range
 
 __all__ = ["AdaptivePeriod"]
@@ -82,7 +83,7 @@ class AdaptivePeriod(Algorithm):
             return state._replace(steps_since_average=state.steps_since_average + 1)
         before = copies(x)
         mixer.allreduce_mean(x)
-        squares = [squared_norm(b - old).to(x[0].device) for b, old in zip(x, before, strict=True)]
+        squares = [squared_norm(subtract(b, old)).to(x[0].device) for b, old in zip(x, before, strict=True)]
         distance = mean_scalar(mixer, torch.stack(squares).sum(dim=0))
         rate = max_rate(local.learning_rates())
         return self._adapt(state._replace(steps_since_average=0), distance, rate, local.step_index)

@@ -22,6 +22,7 @@ from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign
 from hvd_gossip.algorithms.requirements import Capabilities, Requirements
 from hvd_gossip.compression import Compressor, compressor as build_compressor
 from hvd_gossip.mixing.base import Buffers, Mixer, require_neighborhood
+from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.utils.option_checks import check_range
 
 __all__ = ["Choco"]
@@ -76,11 +77,12 @@ class Choco(Algorithm):
             assign(state.neighbor_average, x)
             mixer.mix(state.neighbor_average)
         local.update()
-        differences = [b - v for b, v in zip(x, state.public, strict=True)]
+        # An infinite parameter, such as a masked logit, would spoil all values that a compressor combines with it.
+        differences = [subtract(b, v).masked_fill_(b.isinf(), 0) for b, v in zip(x, state.public, strict=True)]
         seed = local.step_index * len(x)
         sent, mixed = require_neighborhood(mixer).mix_compressed(differences, self.compressor, seed)
         for b, v, s, q, wq in zip(x, *state, sent, mixed, strict=True):
             v.add_(q)
             s.add_(wq.to(s.dtype))
-            b.add_(s - v, alpha=self.gamma)
+            b.add_(subtract(s, v), alpha=self.gamma)
         return state

@@ -22,6 +22,7 @@ from hvd_gossip.algorithms.requirements import Capabilities, Requirements
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.analysis.spectral import smallest_eigenvalue
 from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.writes import Write
 
 __all__ = ["D2"]
@@ -70,7 +71,7 @@ class D2(Algorithm):
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:
         if local.is_replaced():
             assign(state.updated, x)
-        corrections = [b - last for b, last in zip(x, state.updated, strict=True)]
+        corrections = [subtract(b, last) for b, last in zip(x, state.updated, strict=True)]
         local.update()
         assign(state.updated, x)
         for b, correction in zip(x, corrections, strict=True):

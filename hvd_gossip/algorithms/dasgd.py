@@ -23,6 +23,7 @@ from torch import Tensor
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign, copies
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, average_later, finish_later
+from hvd_gossip.mixing.kernels.updates import lerp
 from hvd_gossip.mixing.writes import Write
 from hvd_gossip.utils.option_checks import check_integer, check_range
 
@@ -84,6 +85,6 @@ class DaSGD(Algorithm):
         if state.pending_average and steps % self.period == self.delay:
             finish_later(mixer)
             for b, m in zip(x, state.pending_average, strict=True):
-                b.lerp_(m, 1 - self.xi)
+                lerp(b, m, 1 - self.xi, out=b)
             state = State([])
         return state

@@ -19,6 +19,7 @@ from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, State
 from hvd_gossip.algorithms.learning_rates import divide_by_rate
 from hvd_gossip.algorithms.requirements import Capabilities, Requirements
 from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.kernels.updates import subtract
 
 __all__ = ["DecentLaM"]
 
@@ -35,7 +36,7 @@ class DecentLaM(Algorithm):
         mixed = [b - rate * d for b, d, rate in zip(x, g, rates, strict=True)]
         mixer.mix(mixed)
         for b, d, m, rate in zip(x, g, mixed, rates, strict=True):
-            d.copy_(divide_by_rate(b - m, rate, d))
+            d.copy_(divide_by_rate(subtract(b, m), rate, d))
         return state
 
     def step(self, x: Buffers, local: LocalOptimizer, mixer: Mixer, state: State) -> State:

@@ -18,6 +18,7 @@ from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, copies
 from hvd_gossip.algorithms.learning_rates import max_rate
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.kernels.updates import lerp
 from hvd_gossip.utils.option_checks import check_range
 
 __all__ = ["DSGDAC"]
@@ -60,5 +61,5 @@ class DSGDAC(Algorithm):
         updated = copies(x)
         mixer.mix(x)
         for b, h in zip(x, updated, strict=True):
-            b.copy_(h.lerp_(b, part))
+            lerp(h, b, part, out=b)
         return State(highest)

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.overwrites import tracing
+from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.writes import norms
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -97,7 +98,7 @@ class KeptWeights:
         due = [pair for pair in self._pairs if arrived is None or id(pair[0]) in arrived]
         self._pairs = [pair for pair in self._pairs if arrived is not None and id(pair[0]) not in arrived]
         for parameter, weights in due:
-            weights.add_(parameter.to(weights) - self._before[id(parameter)].to(weights))
+            weights.add_(subtract(parameter.to(weights), self._before[id(parameter)].to(weights)))
 
     @contextmanager
     def following(self, optimizer: torch.optim.Optimizer | None) -> Iterator[None]:

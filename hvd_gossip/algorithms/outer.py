@@ -28,19 +28,20 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, assign, copies
 from hvd_gossip.algorithms.requirements import Capabilities
+from hvd_gossip.compression import few_bits
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.seeds import generator
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, average_later, finish_later, overlaps
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES, real_rows, round_to, sent_dtype
-from hvd_gossip.mixing.kernels.packed_differences import pack_differences, unpack_differences
-from hvd_gossip.mixing.packed_means import PackedDifferences
+from hvd_gossip.mixing.kernels.segments import BLOCK, count_blocks
+from hvd_gossip.mixing.kernels.updates import lerp, subtract
 from hvd_gossip.mixing.writes import Write
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.option_checks import check_integer, check_number, check_range
 
 __all__ = ["DiLoCo", "NoLoCo"]
 
-PACKED_BITS = 4
+PACKED = few_bits.Format(4, is_square=False)
 CHECKSUMS = 32_749
 """A prime that is small enough for exact sums of squares."""
 TRIED_ROUNDS, MAX_GROWTH = 200, 2.0
@@ -54,11 +55,13 @@ class State(NamedTuple):
         outer: theta.
         momentum: m.
         pending_average: a until it is applied, else nothing.
+        sizes: those of the 4-bit format, once it has been used.
     """
 
     outer: list[Tensor]
     momentum: list[Tensor]
     pending_average: list[Tensor]
+    sizes: list[Tensor]
 
 
 class OuterOptimizer(Algorithm):
@@ -98,7 +101,7 @@ class OuterOptimizer(Algorithm):
         return self.round_of(step_count) * self.period
 
     def init(self, x: Buffers) -> State:
-        return State(copies(x), [torch.zeros_like(b) for b in x], [])
+        return State(copies(x), [torch.zeros_like(b) for b in x], [], [])
 
     def keeps_parameters(self, state: State) -> bool:
         return True
@@ -121,11 +124,11 @@ class OuterOptimizer(Algorithm):
         if not state.pending_average or steps % self.period != self.delay:
             return state
         finish_later(mixer)
-        for b, theta, m, a in zip(x, *state, strict=True):
-            d = torch.sub(theta, a, out=a)
+        for b, theta, m, a in zip(x, state.outer, state.momentum, state.pending_average, strict=True):
+            d = subtract(theta, a, out=a)
             m.mul_(mu).add_(d)
             theta.sub_(d.add_(m, alpha=mu) if self.is_global else m, alpha=self.outer_lr)
-            b.lerp_(theta, 1 - self.xi)
+            lerp(b, theta, 1 - self.xi, out=b)
         return state._replace(pending_average=[])
 
     def _start_average(self, mixer: Mixer, state: State) -> None:
@@ -164,8 +167,10 @@ class DiLoCo(OuterOptimizer):
         self.compression = compression
 
     def _start_average(self, mixer: Mixer, state: State) -> None:
-        if self.compression != "none":
-            equalize(mixer, [*state.outer, *state.momentum])
+        if self.compression != "none" and differ(mixer, [*state.outer, *state.momentum], state.sizes):
+            # A mean of changes would never repair that.
+            mixer.allreduce_mean([*state.outer, *state.momentum])
+            state.sizes.clear()
         if self.compression == "int4":
             start_packed_average(mixer, state)
             return
@@ -177,34 +182,45 @@ class DiLoCo(OuterOptimizer):
             for a, theta, mean in zip(state.pending_average, state.outer, means, strict=True):
                 torch.add(theta, mean, out=a)
 
-        changes = (a.sub_(theta) for a, theta in zip(state.pending_average, state.outer, strict=True))
+        changes = (subtract(a, theta, out=a) for a, theta in zip(state.pending_average, state.outer, strict=True))
         rounded = [d if d.is_complex() else round_to(d, sent_dtype(d.dtype, dtype)) for d in changes]
         average_later(mixer, Average(rounded, is_global=True), add_outer)
 
 
-def equalize(mixer: Mixer, vectors: Buffers) -> None:
-    """Replace vectors by their means if they differ between replicas, which a mean of changes would never repair."""
-    sums = [real_rows(vector).view(torch.int32).sum(-1, dtype=torch.int32).cpu() for vector in vectors]
-    checksum = (torch.stack(sums).sum(0) % CHECKSUMS).double()
+def differ(mixer: Mixer, vectors: Buffers, sizes: Buffers) -> bool:
+    """Return whether vectors or sizes differ between replicas. Those of a simulator share their sizes."""
+    sums = [real_rows(vector).view(torch.int32).sum(-1, dtype=torch.int32).cpu() for vector in (*vectors, *sizes)]
+    checksum = (torch.stack(torch.broadcast_tensors(*sums)).sum(0) % CHECKSUMS).double()
     moments = torch.stack([checksum, checksum.square()], dim=-1)
     mixer.allreduce_mean([moments])
     mean, mean_square = moments.flatten()[:2].tolist()
     # The variance of integers that differ is at least about 1/n.
-    if mean_square - mean**2 > 0.25 / mixer.size:
-        mixer.allreduce_mean(vectors)
+    return bool(mean_square - mean**2 > 0.25 / mixer.size)
 
 
 def start_packed_average(mixer: Mixer, state: State) -> None:
-    """Start DiLoCo's average in the format of few-bit averages, with theta as the anchor."""
+    """Start DiLoCo's average in the format of few-bit averages. The first one begins with an exact mean."""
     pairs = [(real_rows(a), real_rows(theta)) for a, theta in zip(state.pending_average, state.outer, strict=True)]
+    changes = [subtract(a, theta, out=a) for a, theta in pairs]
+    # Sizes that were carried over to other buffers have the dtype of the parameters, and are measured again.
+    expected = [(count_blocks(change.shape[-1]) * BLOCK, torch.int16) for change in changes]
+    if [(len(sizes), sizes.dtype) for sizes in state.sizes] != expected:
+        # What is rounded away is lost here, so the sizes have to be right from the start.
+        magnitudes = [change.abs() for change in changes]
+        mixer.allreduce_mean(magnitudes)
+        state.sizes[:] = [few_bits.first_sizes(torch.atleast_2d(vector)[0]) for vector in magnitudes]
+    sources = []
+    for change, sizes in zip(map(torch.atleast_2d, changes), state.sizes, strict=True):
+        sources.append(few_bits.Source(change, few_bits.new_packed(len(change), sizes, PACKED), sizes))
+    few_bits.pack(sources, PACKED)
 
     def add_outer(means: Buffers) -> None:
-        for (a, theta), mean in zip(pairs, means, strict=True):
-            a.copy_(theta + unpack_differences(mean, a.shape[-1], PACKED_BITS))
+        for (a, theta), mean, sizes in zip(pairs, means, state.sizes, strict=True):
+            a.copy_(theta + few_bits.unpack(mean[None], sizes, PACKED)[0, : a.shape[-1]])
+            few_bits.learn_sizes(sizes, mean, PACKED)
 
-    changes = (pack_differences(a.sub_(theta), None, PACKED_BITS) for a, theta in pairs)
-    in_background = overlaps(mixer, Average(state.pending_average))
-    mixer.start_packed(PackedDifferences(changes, PACKED_BITS), in_background).then(add_outer)
+    packed = few_bits.PackedVectors([source.packed.squeeze(0) for source in sources], PACKED, state.sizes)
+    mixer.start_packed(packed, in_background=overlaps(mixer, Average(state.pending_average))).then(add_outer)
 
 
 class NoLoCo(OuterOptimizer):

@@ -24,6 +24,7 @@ from hvd_gossip.algorithms.base import Algorithm, LocalOptimizer, copies
 from hvd_gossip.algorithms.learning_rates import divide_by_rate
 from hvd_gossip.algorithms.requirements import Capabilities
 from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.utils.option_checks import check_flag, check_range
 
 __all__ = ["QuasiGlobal"]
@@ -76,5 +77,5 @@ class QuasiGlobal(Algorithm):
         local.update()
         mixer.mix(x)
         for b, old, v, rate in zip(x, before, state.velocity, local.learning_rates(), strict=True):
-            v.lerp_(divide_by_rate(old - b, rate, v), 1 - self.decay)
+            v.lerp_(divide_by_rate(subtract(old, b), rate, v), 1 - self.decay)
         return state

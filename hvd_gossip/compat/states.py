@@ -18,6 +18,8 @@ FIELDS = {
     "push_sum": {"arriving": "in_flight"},
 }
 """Old and new fields of the `State` in each module of `hvd_gossip.algorithms`."""
+OUTER_FIELDS = {"outer", "momentum", "pending_average"}
+"""Those of DiLoCo and NoLoCo, before they had sizes."""
 
 
 def upgrade_counters(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -31,6 +33,8 @@ def upgrade_fields(packed: Any, fields: Collection[str]) -> Any:
     The expected fields decide, because the state of a user's algorithm may use the old words as its own.
     """
     if isinstance(packed, dict):
+        if packed.keys() == OUTER_FIELDS and set(fields) == {*OUTER_FIELDS, "sizes"}:
+            return {**packed, "sizes": []}
         for names in FIELDS.values():
             renamed = {names.get(key, key): value for key, value in packed.items()}
             if renamed.keys() == set(fields):

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.comm.runtime.collective_checks import digest
-from hvd_gossip.compression.four_bits import cpu, triton_kernels
+from hvd_gossip.compression.four_bits import KERNELS, cpu
 from hvd_gossip.mean_gradients.buckets import is_packed
 from hvd_gossip.mixing.dtypes import as_real
 from hvd_gossip.utils.torch_internals import read_seal, set_seal
@@ -174,7 +174,7 @@ def fingerprint_of_memory(tensor: Tensor) -> Fingerprint:
         return cpu.fingerprint(tensor)
     values = as_real(tensor.as_strided([tensor.numel()], [1]))
     words = values.view(torch.int32 if values.itemsize >= 4 else torch.int16)
-    if fused := triton_kernels(words.device):
+    if fused := KERNELS.triton(words.device):
         return fused.fingerprint(words)
     whole = len(words) - len(words) % COLUMNS
     sums = words[whole:]

@@ -23,6 +23,7 @@ from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to, sent_dtype
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
 from hvd_gossip.mixing.kernels.partition_means import partition_means
+from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.kernels.weighted_average import WeightedMean, matrix_average
 from hvd_gossip.mixing.packed_means import Packed, count_packed_mean, mean_of_packed_rows
 from hvd_gossip.mixing.traffic import Traffic
@@ -183,7 +184,7 @@ class MatrixMixer(Mixer):
             piece.copy_(self._product(piece.to(dtype)))
         else:
             rounded = round_to(piece, compressed).to(dtype)
-            piece.copy_(piece.to(dtype) + (self._product(rounded) - rounded))
+            piece.copy_(piece.to(dtype) + subtract(self._product(rounded), rounded))
 
     def _count(self, sizes: list[int]) -> None:
         """Add that each out-neighbor received vectors of so many bytes."""

@@ -1,4 +1,4 @@
-"""The mean of packed vectors over all replicas: its formats and the order of its sums, for ranks and the simulator.
+"""The mean of packed vectors over all replicas: the order of its sums, for ranks and the simulator.
 
 The mean is taken in stages. In each group of a stage, each member sums one slice and packs the sum again. The owners of
 the same slice in different groups form the groups of the next stage, and the result returns the same way. The first
@@ -10,28 +10,16 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
-from typing import ClassVar, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
 
-from hvd_gossip.mixing.kernels import packed_squares
-from hvd_gossip.mixing.kernels.packed_blocks import BLOCK, block_bytes
-from hvd_gossip.mixing.kernels.packed_differences import sum_differences
 from hvd_gossip.mixing.traffic import Traffic
 
-__all__ = [
-    "Leftovers",
-    "Packed",
-    "PackedDifferences",
-    "PackedSquares",
-    "Stage",
-    "count_packed_mean",
-    "mean_of_packed_rows",
-    "stages",
-]
+__all__ = ["Leftovers", "Packed", "Place", "Stage", "count_packed_mean", "mean_of_packed_rows", "stages"]
 
 MAX_GROUP = 32
 Nodes: TypeAlias = tuple[int, ...]
@@ -40,69 +28,43 @@ Leftovers: TypeAlias = dict[tuple[int, ...], Tensor]
 """What was rounded away from the sums of this process, by their place in the mean."""
 
 
+class Place(NamedTuple):
+    """The place of a sum in a mean.
+
+    Attributes:
+        vector: the index of the packed vector.
+        first_block: where the slice begins in that vector.
+        key: identifies the sum from mean to mean.
+    """
+
+    vector: int
+    first_block: int
+    key: tuple[int, ...]
+
+
 class Packed(ABC):
     """Vectors of packed blocks. `start_packed` of a mixer returns their mean in the same format.
 
     Args:
-        buffers: vectors of bytes, or in the simulator matrices with a row for each replica.
-        bits: of each value.
+        vectors: of bytes; in the simulator, these are matrices with a row for each replica.
+        block_bytes: the size of a packed block.
+        description: of the values, for stall reports.
         nodes: the node of each replica, if the ranks of a node shall form the first groups.
-
-    Attributes:
-        is_equal_on_node: whether the replicas of a node have the same buffers, which then need no sum.
+        is_equal_on_node: whether the replicas of a node have the same vectors, which then need no sum.
     """
-
-    description: ClassVar[str]
-    is_equal_on_node = False
-
-    def __init__(self, buffers: Iterable[Tensor], bits: int, nodes: Nodes = ()) -> None:
-        self.vectors = list(buffers)
-        self.bits = bits
-        self.nodes = nodes
-
-    @abstractmethod
-    def sum(self, parts: Tensor, weights: Sequence[float], place: tuple[int, ...]) -> Tensor:
-        """Return the packed, weighted sum of the rows of a matrix; `place` identifies the slice from mean to mean."""
-
-
-class PackedSquares(Packed):
-    """Squared gradients."""
-
-    description = "the second moments"
-
-    def __init__(self, buffers: Iterable[Tensor], bits: int = packed_squares.BITS, nodes: Nodes = ()) -> None:
-        super().__init__(buffers, bits, nodes)
-
-    def sum(self, parts: Tensor, weights: Sequence[float], place: tuple[int, ...]) -> Tensor:
-        return packed_squares.sum_squares(parts, weights, self.bits)
-
-
-class PackedDifferences(Packed):
-    """Differences from an anchor.
-
-    Args:
-        leftovers: for the error feedback of the sums, or None to drop their rounding errors. With them, the ranks of a
-            node must have the same buffers.
-    """
-
-    description = "the parameters"
 
     def __init__(
-        self, buffers: Iterable[Tensor], bits: int, nodes: Nodes = (), leftovers: Leftovers | None = None
+        self, vectors: Sequence[Tensor], block_bytes: int, description: str, nodes: Nodes, is_equal_on_node: bool
     ) -> None:
-        super().__init__(buffers, bits, nodes)
-        self.is_equal_on_node = leftovers is not None
-        self._leftovers = leftovers
+        self.vectors = vectors
+        self.block_bytes = block_bytes
+        self.description = description
+        self.nodes = nodes
+        self.is_equal_on_node = is_equal_on_node
 
-    def sum(self, parts: Tensor, weights: Sequence[float], place: tuple[int, ...]) -> Tensor:
-        length = parts.shape[1] // block_bytes(self.bits) * BLOCK
-        leftovers = {} if self._leftovers is None else self._leftovers
-        if place not in leftovers or len(leftovers[place]) != length:
-            with torch.inference_mode(False):
-                leftovers[place] = parts.new_zeros(length, dtype=torch.float32)
-        # A checkpoint may have been loaded on another device.
-        leftovers[place] = leftovers[place].to(parts.device)
-        return sum_differences(parts, weights, leftovers[place], self.bits)
+    @abstractmethod
+    def sum(self, parts: Tensor, weights: Sequence[float], place: Place) -> Tensor:
+        """Return the packed, weighted sum of the rows of a matrix."""
 
 
 class Stage(NamedTuple):
@@ -155,7 +117,8 @@ def mean_of_packed_rows(packed: Packed) -> list[Tensor]:
                     sums.append(inputs[group[0]])
                     continue
                 parts = torch.stack([inputs[member] for member in group])
-                sums.append(packed.sum(parts, [weights[member] for member in group], (index, depth, number)))
+                place = Place(index, 0, (index, depth, number))
+                sums.append(packed.sum(parts, [weights[member] for member in group], place))
             inputs = sums
         means.append(inputs[0])
     return means

@@ -13,6 +13,7 @@ from torch.func import functional_call, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from hvd_gossip.mixing.dtypes import accumulation_dtype, is_inexact
+from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.layout import Layout, Slot
 
 __all__ = ["Rows", "Stack", "recurrent_module"]
@@ -140,7 +141,8 @@ class Stack:
             dtype = torch.complex128 if buffer.is_complex() else torch.float64
             for piece in buffer.split(max(1, (1 << 20) // self.n), dim=1):
                 value = piece.to(dtype)
-                value = value - value[0]  # equal replicas are at distance 0, whatever their mean is rounded to
+                # Equal replicas are at distance 0, whatever their mean is rounded to.
+                value = subtract(value, value[0])
                 total += float((value - value.mean(dim=0)).abs().square().sum())
         return (total / self.n) ** 0.5
 

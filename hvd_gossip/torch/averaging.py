@@ -17,6 +17,7 @@ from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.mixing.dtypes import is_inexact
+from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.torch import batch_norm
 from hvd_gossip.torch.collective_ops.submission import describe, unexpanded
 from hvd_gossip.torch.engine.registry import (
@@ -283,7 +284,7 @@ def consensus_distance(model: nn.Module) -> float:
         peers = sharding.peers if sharding and is_sharded(parameter) else ranks
         dtype = torch.complex128 if parameter.is_complex() else torch.float64
         value = local(parameter).detach().to("cpu", dtype)
-        difference = value - allreduce.mean_(peers, value.clone())
+        difference = subtract(value, allreduce.mean_(peers, value.clone()))
         # The mean over all ranks below must add up the shards of a replica.
         square += difference.abs().square().sum() * (ranks.size // peers.size)
     return float(allreduce.mean_(ranks, square).sqrt())

@@ -24,9 +24,10 @@ from hvd_gossip.bench import methods
 from hvd_gossip.bench.measure import Candidate, measure
 from hvd_gossip.comm.runtime import world as worlds
 from hvd_gossip.comm.transport import staging, torch_group
-from hvd_gossip.compression import four_bits
+from hvd_gossip.compression import few_bits, four_bits
 from hvd_gossip.ddp import Int4State, int4_hook
 from hvd_gossip.graphs import schedule
+from hvd_gossip.mixing.kernels import updates
 from hvd_gossip.sim import Simulator
 from hvd_gossip.train.backends import device as devices
 from hvd_gossip.utils import accelerator
@@ -119,8 +120,9 @@ class Check:
     def kernels(self) -> Verdicts:
         """Compare the 4-bit kernels of this device with those of the CPU, bit for bit."""
         if self.device.type == "cuda":
-            is_fused = four_bits.triton_kernels(self.device) is not None
-            yield "4-bit kernels in Triton", is_fused, "in use" if is_fused else "missing; operators are much slower"
+            for name, job in (("4-bit means", four_bits), ("few-bit averages", few_bits), ("updates", updates)):
+                is_fused = job.KERNELS.triton(self.device) is not None
+                yield f"Triton kernels for {name}", is_fused, "in use" if is_fused else "operators are much slower"
         for dtype in (torch.float32, torch.bfloat16, torch.float16):
             results = zip(rounded_means(self.device, dtype), rounded_means(torch.device("cpu"), dtype), strict=True)
             are_equal = torch.cat([torch.isclose(*pair, rtol=0, atol=0, equal_nan=True) for pair in results])

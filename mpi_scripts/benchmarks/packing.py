@@ -13,8 +13,8 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hvd_gossip.compression import four_bits
-from hvd_gossip.mixing.kernels.packed_differences import apply_differences, pack_differences, sum_differences
+from hvd_gossip.compression import few_bits, four_bits
+from hvd_gossip.mixing.packed_means import Place
 
 MEMBERS = 4
 PIECE = 1 << 22
@@ -25,13 +25,15 @@ def operations(length: int, bits: int) -> dict[str, Callable[[], object]]:
     """Return the work of one average. A member sums `1/MEMBERS` of the values of each member."""
     anchor = torch.randn(length)
     values = anchor + 1e-3 * torch.randn(length)
-    packed = pack_differences(values, anchor, bits)
-    leftover = torch.zeros(length // MEMBERS)
+    form = few_bits.Format(bits, is_square=False)
+    sizes = few_bits.new_sizes(length, anchor.device)
+    source = few_bits.Source(values[None], few_bits.new_packed(1, sizes, form), sizes, anchor)
+    mean = few_bits.PackedVectors([], form, [sizes], leftovers={})
     return {
         "copy": partial(torch.zeros(length).copy_, values),
-        "pack": partial(pack_differences, values, anchor, bits),
-        "sum": partial(sum_differences, packed.view(MEMBERS, -1), [1 / MEMBERS] * MEMBERS, leftover, bits),
-        "apply": partial(apply_differences, values.clone(), anchor.clone(), packed, packed, bits, torch.tensor(True)),
+        "pack": partial(few_bits.pack, [source], form),
+        "sum": partial(mean.sum, source.packed.view(MEMBERS, -1), [1 / MEMBERS] * MEMBERS, Place(0, 0, ())),
+        "apply": partial(few_bits.apply_mean, source, source.packed[0], bits, torch.tensor([True])),
     }
 
 

@@ -24,10 +24,10 @@ from small_acoustic import VOICE
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.bench.pacing import paced_times
 from hvd_gossip.bench.workload import full_accuracy
+from hvd_gossip.compression.four_bits import BLOCK, BLOCK_BYTES
 from hvd_gossip.dbench.experiment import to_arguments
 from hvd_gossip.dbench.tuning import local_search
 from hvd_gossip.graphs.analysis.step_time import StepTimes
-from hvd_gossip.mixing.kernels.packed_blocks import BLOCK, block_bytes
 from hvd_gossip.models.tdnn import tdnn, tdnn_language_model
 from hvd_gossip.tasks import ACCURACY
 from hvd_gossip.tasks.text import PERPLEXITY
@@ -380,7 +380,7 @@ def modeled_step(run: Run, condition: str, overhead: float = 0.0) -> float:
         sizes = [int(factor) if 2 * factor < size else size for factor, size in zip(factors, sizes, strict=True)]
     width = 2 if options.get("fp16") or options.get("compression") else 4
     if options.get("compression") == "int4":
-        width = block_bytes(4) / BLOCK
+        width = BLOCK_BYTES / BLOCK
     exchange = 2 * (HOSTS - 1) / HOSTS * width * sum(sizes) * 8 / (mbit * 1e6)
     period = int(options.get("period", 1))
     times = StepTimes(HOSTS, slowest_seconds(period, slow_rank))

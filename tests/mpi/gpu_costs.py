@@ -4,6 +4,8 @@ import contextlib
 import threading
 import weakref
 from collections import Counter
+from functools import partial
+from importlib import import_module
 
 import numpy as np
 import pytest
@@ -11,9 +13,12 @@ import torch
 from pretended_cuda import tensors_in
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
-from hvd_gossip.compression import four_bits
-from hvd_gossip.mean_gradients import edits
+from hvd_gossip.mixing.kernels.segments import Kernels
 
+MODULES = [
+    f"hvd_gossip.{name}"
+    for name in ("compression.four_bits.gpu", "compression.few_bits.gpu", "mixing.kernels.gpu_updates")
+]
 WITHOUT_WORK = ("empty", "detach", "set_", "_lazy_clone", "lift_fresh", "_unsafe_view", "resize_")
 WITHOUT_READING = ("copy_", "_foreach_copy_", "zero_", "fill_", "new_zeros", "zeros_like")
 """These do not read their first argument."""
@@ -103,14 +108,15 @@ class Counting(TorchDispatchMode):
         return result
 
 
+def on_gpus(kernels, device):
+    return import_module(kernels._module) if device.type == "cuda" else None
+
+
 @contextlib.contextmanager
 def counted_costs(monkeypatch):
     """Let the pretended GPU run the kernels in Triton, and yield its `Costs`."""
     pytest.importorskip("triton", reason="Triton is not installed")
-    from hvd_gossip.compression.four_bits import gpu
-
     costs = Costs()
-    launch = gpu.launch
     run_thread = threading.Thread.run
 
     def run_counted(thread):
@@ -118,8 +124,8 @@ def counted_costs(monkeypatch):
             run_thread(thread)
 
     with monkeypatch.context() as patch, Counting(costs):
-        patch.setattr(gpu, "launch", lambda *arguments, **constants: costs.run_kernel(launch, *arguments, **constants))
-        for module in (four_bits, edits):
-            patch.setattr(module, "triton_kernels", lambda device: gpu if device.type == "cuda" else None)
+        for module in map(import_module, MODULES):
+            patch.setattr(module, "launch", partial(costs.run_kernel, module.launch))
+        patch.setattr(Kernels, "triton", on_gpus)
         patch.setattr(threading.Thread, "run", run_counted)
         yield costs

@@ -10,7 +10,6 @@ from pretended_gpu import Streams, strict_groups
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime import world
-from hvd_gossip.mixing.kernels import packed_squares
 from hvd_gossip.sim import Simulator
 
 TIGHT = "adaptive_groups:tolerance=0.002"
@@ -278,9 +277,9 @@ def test_adpsgd_has_the_gain_at_any_pace():
     assert hvd.size() == 1 or 1.1 < script.gossip.feedback.gain <= hvd.size() ** 0.5
 
 
-@pytest.mark.parametrize(("kind", "copies"), [(torch.optim.SGD, 0), (torch.optim.AdamW, 1)])
+@pytest.mark.parametrize(("kind", "copies"), [(torch.optim.SGD, 0), (torch.optim.AdamW, 1.5)])
 def test_gossip_keeps_few_copies_of_the_model(kind, copies):
-    """AdamW needs one for the parameters before their average, and without a compiler one for the squares."""
+    """AdamW needs one for the parameters before their average, and half of one for the sizes of the squares."""
 
     def live_bytes():
         gc.collect()
@@ -298,7 +297,6 @@ def test_gossip_keeps_few_copies_of_the_model(kind, copies):
         return (live_bytes() - before) / weight.nbytes
 
     kept = []
-    copies += bool(copies and packed_squares.library() is None)
     assert needed("gossip") - needed("dpsgd") == pytest.approx(copies * (hvd.size() > 1), abs=0.05)
 
 

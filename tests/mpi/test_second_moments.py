@@ -11,10 +11,10 @@ from hvd_gossip.algorithms.feedback import local_update
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport.choice import TransportChoice
+from hvd_gossip.compression import few_bits
 from hvd_gossip.graphs import schedule
 from hvd_gossip.mixing import packed_means
-from hvd_gossip.mixing.kernels import packed_squares
-from hvd_gossip.mixing.kernels.packed_squares import pack_squares
+from hvd_gossip.mixing.kernels import updates
 from hvd_gossip.sim import Simulator
 
 
@@ -33,11 +33,15 @@ def test_ranks_take_the_mean_of_the_simulator_in_any_number_of_stages(backend, m
     choice = TransportChoice(ranks, backend)
     choice.follow([torch.zeros(1)])
     mixer = NeighborMixer(ranks, schedule("complete", ranks.size), chunk_bytes=100, choice=choice)
+    form = few_bits.Format(2, is_square=True)
     for blocks in (1, 50):
-        rows = pack_squares(torch.randn(ranks.size, 64 * blocks, generator=torch.Generator().manual_seed(blocks)))
-        own = packed_means.PackedSquares([rows[ranks.rank].clone()])
+        generator = torch.Generator().manual_seed(blocks)
+        sizes = few_bits.first_sizes(torch.randn(64 * blocks, generator=generator).mul(4).exp())
+        rows = few_bits.new_packed(ranks.size, sizes, form)
+        few_bits.pack([few_bits.Source(torch.randn(ranks.size, len(sizes), generator=generator), rows, sizes)], form)
+        own = few_bits.PackedVectors([rows[ranks.rank].clone()], form, [sizes])
         (mean,) = mixer.start_packed(own).wait() if ranks.size > 1 else own.vectors
-        assert torch.equal(mean, packed_means.mean_of_packed_rows(packed_means.PackedSquares([rows]))[0])
+        assert torch.equal(mean, packed_means.mean_of_packed_rows(few_bits.PackedVectors([rows], form, [sizes]))[0])
 
 
 @pytest.mark.parametrize("algorithm", ["adaptive_groups:tolerance=1e9", "adaptive_groups:tolerance=1e9,delay=true"])
@@ -61,7 +65,8 @@ def test_the_shortcuts_for_large_tensors_on_a_cpu_change_nothing(kind, algorithm
         return torch.cat([parameter.detach().flatten() for parameter in parameters])
 
     fast = trained()
-    monkeypatch.setattr(packed_squares, "library", lambda: None)
+    for job in (few_bits, updates):
+        monkeypatch.setitem(vars(job.KERNELS), "library", None)
     monkeypatch.setattr(local_update, "MIN_OWN_GROUP_LENGTH", 1 << 30)
     torch.testing.assert_close(fast, trained(), rtol=0, atol=2e-5)
 

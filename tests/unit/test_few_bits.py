@@ -14,7 +14,6 @@ from hvd_gossip.algorithms.feedback.controller import BLOCKING_ROUNDS, Controlle
 from hvd_gossip.algorithms.feedback.delays import UNLIMITED_RUN, Delays
 from hvd_gossip.algorithms.feedback.ladders import AUTOMATIC_BITS, BitLadder
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
-from hvd_gossip.mixing.kernels.packed_differences import hadamard, signs
 from hvd_gossip.mixing.packed_means import stages
 from hvd_gossip.sim import Simulator
 
@@ -68,8 +67,7 @@ def test_the_mean_of_the_replicas_is_kept_up_to_the_leftovers(nodes, is_delayed)
     anchor = sim.feedback.averages
     assert bool(anchor.delayed) == is_delayed
     anchor.finish(sim.buffers, sim.feedback.controller.plan, sim.mixer)
-    rotated = sum(anchor.leftovers.values()).view(-1, 64)
-    leftover = (hadamard(rotated) * signs(rotated.device) / 64).flatten()
+    leftover = sum(anchor.leftovers.values())
     assert leftover.abs().max() > 1e-4
     torch.testing.assert_close(sim.buffers[0].mean(0) + leftover, expected, rtol=0, atol=1e-6)
 
@@ -168,7 +166,8 @@ def test_diloco_with_four_bits_trains_as_with_all_of_them():
     exact = trained(4, 80, algorithm=spec)
     rounded = trained(4, 80, algorithm=spec + ",compression=int4")
     assert final_loss(rounded) == pytest.approx(final_loss(exact), rel=0.01)
-    assert rounded.traffic.bytes == pytest.approx(exact.traffic.bytes * 4.25 / 64, rel=0.05)
+    # The first of the 20 averages begins with an exact mean.
+    assert rounded.traffic.bytes == pytest.approx(exact.traffic.bytes * (4.25 / 64 + 1 / 20), rel=0.05)
 
 
 @pytest.mark.parametrize("options", ["compression=int4", "compression=bf16", "compression=int4,delay=1"])

@@ -9,38 +9,28 @@ import os
 import re
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 import torch
+from kernel_choice import use_kernels
 
-from hvd_gossip.compression import four_bits
+from hvd_gossip.compression import few_bits, four_bits
 from hvd_gossip.compression.four_bits import cpu
-from hvd_gossip.mean_gradients import edits
 from hvd_gossip.mean_gradients.edits import fingerprint, read_fingerprints
+from hvd_gossip.mixing.kernels import segments, updates
 
 # The interpreter computes with NumPy, which warns of infinities.
 pytestmark = pytest.mark.filterwarnings("ignore:(overflow|invalid value|divide by zero) encountered")
 DTYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64]
 
 
-def triton_kernels():
-    pytest.importorskip("triton", reason="Triton is not installed")
-    from hvd_gossip.compression.four_bits import gpu
-
-    return gpu
-
-
 def use(name, monkeypatch):
     """Let all tensors be handled by these kernels."""
-    if name == "triton":
-        kernels = triton_kernels()
-        for module in (four_bits, edits):
-            monkeypatch.setattr(module, "triton_kernels", lambda device: kernels)
+    use_kernels(name, four_bits.KERNELS, monkeypatch)
     if name != "c":
         monkeypatch.setattr(cpu, "library", lambda: None)
-    elif cpu.library() is None:
-        pytest.skip("the package was installed without a compiler")
 
 
 def noise(seed, *shape):
@@ -92,7 +82,7 @@ def test_all_kernels_give_the_bits_of_those_in_c(name, seed, length, dtype, monk
 def test_pieces_change_no_bit(name, monkeypatch):
     use(name, monkeypatch)
     expected = take_means(0, 1100, torch.float32)
-    monkeypatch.setattr(four_bits, "PIECE_BLOCKS", 3)
+    monkeypatch.setattr(segments, "PIECE_BLOCKS", 3)
     torch.testing.assert_close(take_means(0, 1100, torch.float32), expected, rtol=0, atol=0, equal_nan=True)
 
 
@@ -104,27 +94,41 @@ def test_a_nan_with_all_bits_set_stays_one_in_bfloat16(monkeypatch):
     assert four_bits.unpack(packed, sizes, torch.zeros(64, dtype=torch.bfloat16)).isnan().all()
 
 
-@pytest.mark.parametrize("fault", ["error", "wrong result"])
+@pytest.mark.parametrize("fault", [None, "error", "wrong result"])
 def test_kernels_that_do_not_work_on_a_gpu_give_way_to_operators(fault, monkeypatch):
-    kernels = triton_kernels()
-    try_out = kernels.try_out
-    try_out(torch.device("cpu"))
+    pytest.importorskip("triton", reason="Triton is not installed")
 
-    def unpack(*arguments):
-        if fault == "error":
+    def example(device):
+        if device.type == "cuda" and fault == "error":
             raise RuntimeError("Failed to find C compiler")
+        return [torch.tensor(device.type == "cuda" and fault == "wrong result")]
 
-    monkeypatch.setattr(kernels, "unpack", unpack)
-    monkeypatch.setattr(kernels, "try_out", lambda device: try_out(torch.device("cpu")))
-    monkeypatch.setattr(four_bits, "has_triton", lambda: True)
+    kernels = segments.Kernels("", "hvd_gossip.compression.four_bits.gpu", example)
+    monkeypatch.setattr(segments, "has_triton", lambda device: True)
     reason = "Failed to find C compiler" if fault == "error" else "they gave other results"
-    with pytest.warns(RuntimeWarning, match=f"do not work on cuda:0 .{reason}"):
-        assert four_bits.triton_kernels.__wrapped__(torch.device("cuda", 0)) is None
+    with pytest.warns(RuntimeWarning, match=f"do not work on cuda:0 .{reason}") if fault else nullcontext():
+        assert (kernels.triton(torch.device("cuda", 0)) is None) == bool(fault)
+
+
+@pytest.mark.parametrize("job", [four_bits, few_bits, updates], ids=lambda job: job.__name__)
+def test_the_trial_on_a_gpu_runs_each_kernel_and_would_pass(job, monkeypatch):
+    expected = job.example(torch.device("cpu"))
+    module = use_kernels("triton", job.KERNELS, monkeypatch)
+    launched = set()
+    launch = module.launch
+
+    def note_launch(kernel, *arguments, **constants):
+        launched.add(kernel.__name__)
+        launch(kernel, *arguments, **constants)
+
+    monkeypatch.setattr(module, "launch", note_launch)
+    torch.testing.assert_close(job.example(torch.device("cpu")), expected, rtol=0, atol=0)
+    assert launched == {name for name in vars(module) if name.endswith("_kernel")} - {"fingerprint_kernel"}
 
 
 @pytest.mark.slow
 def test_every_kernel_compiles_for_gpus_with_exact_arithmetic(tmp_path):
-    triton_kernels()
+    pytest.importorskip("triton", reason="Triton is not installed")
     environment = os.environ | {"TRITON_INTERPRET": "0", "TRITON_CACHE_DIR": str(tmp_path)}
     command = [sys.executable, Path(__file__).with_name("scripts") / "compile_kernels.py"]
     job = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)

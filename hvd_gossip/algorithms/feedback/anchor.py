@@ -4,7 +4,7 @@
 
 What is rounded away from a difference stays in its replica, and e keeps what is rounded away from the mean. Both are
 sent later, so the mean of the replicas is preserved up to e. A delayed average needs only the packed q_i. The ranks of
-a node first take their exact mean, and then count as one replica.
+a node first take their exact mean, and then count as one replica. `hvd_gossip.compression.few_bits` has the format.
 
 Rounding errors are in proportion to the differences. So a replica whose parameters jump, because the script has loaded
 weights, stays out of the averages and reports the jump with its next measurement. All replicas then take exact
@@ -16,6 +16,7 @@ Source: Koloskova et al., Decentralized Stochastic Optimization and Gossip Algor
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -24,18 +25,21 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.feedback.averages import Averages
 from hvd_gossip.algorithms.feedback.controller import Plan
+from hvd_gossip.compat.few_bits import upgrade_anchor
+from hvd_gossip.compression import few_bits
+from hvd_gossip.compression.few_bits import Format, PackedVectors, Source
 from hvd_gossip.graphs.families.group_cycle import ALL_RANKS, WITHIN_NODES
-from hvd_gossip.mixing.base import Buffers, Mixer, set_partition
+from hvd_gossip.mixing.base import Buffers, Mixer, copies, set_partition
 from hvd_gossip.mixing.dtypes import accumulation_dtype, real_rows
-from hvd_gossip.mixing.kernels.packed_blocks import BLOCK
-from hvd_gossip.mixing.kernels.packed_differences import apply_differences, pack_differences
-from hvd_gossip.mixing.packed_means import Leftovers, PackedDifferences
+from hvd_gossip.mixing.kernels.updates import sum_blocks
+from hvd_gossip.mixing.packed_means import Leftovers
 from hvd_gossip.mixing.work import Work
+from hvd_gossip.utils.accelerator import HostCopy
 
 __all__ = ["AnchoredAverages"]
 
 JUMP = 10.0
-"""A write is a jump if it moves a value so many times further than the last step has moved it, or a typical value."""
+"""A write is a jump if it moves a block so many times further than the last step has moved it, or a typical block."""
 
 
 class Delayed(NamedTuple):
@@ -46,6 +50,48 @@ class Delayed(NamedTuple):
     work: Work
 
 
+class Jumps:
+    """Notices writes between two steps that are much larger than a step, without waiting for a GPU.
+
+    Attributes:
+        has_jumped: for each local replica, whether it had jumped when this step began.
+    """
+
+    has_jumped: Tensor
+
+    def __init__(self, state: Mapping[str, Any] | None = None) -> None:
+        self._sums: list[Tensor] = list(state["sums"]) if state else []
+        self._limits: list[Tensor] = list(state["limits"]) if state else []
+        self._jumps: Tensor | None = state["jumps"] if state else None
+
+    def begin_step(self, x: Buffers) -> None:
+        """Compare x with what the last step has left."""
+        sums = [sum_blocks(as_matrix(buffer)) for buffer in x]
+        jumps = sums[0].new_zeros(len(sums[0]), dtype=torch.bool)
+        if self._jumps is not None:
+            jumps |= self._jumps.to(jumps.device)
+        for now, before, limit in zip(sums, self._sums, self._limits, strict=False):
+            is_calm = (now - before.to(now.device)).abs_() <= limit.to(now.device)
+            jumps |= ~is_calm.all(dim=1).to(jumps.device)
+        self.has_jumped = self._jumps = jumps
+        self._sums = sums
+
+    def end_step(self, x: Buffers) -> None:
+        """Remember x as the step leaves it, and how far the step has moved it."""
+        sums = [sum_blocks(as_matrix(buffer)) for buffer in x]
+        moves = [(now - before).abs_() for now, before in zip(sums, self._sums, strict=True)]
+        self._limits = [JUMP * torch.maximum(move, move.mean(dim=1, keepdim=True)) for move in moves]
+        self._sums = sums
+
+    def forgive(self) -> None:
+        """Let all replicas take part from the next step on. This step still reports its jumps."""
+        self._jumps = None
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what the constructor takes."""
+        return {"sums": list(self._sums), "limits": list(self._limits), "jumps": self._jumps}
+
+
 class AnchoredAverages(Averages):
     """Few-bit averages of all replicas.
 
@@ -54,14 +100,11 @@ class AnchoredAverages(Averages):
 
     Attributes:
         vectors: a, for each buffer. They are equal on all ranks, and empty until the first exact average.
-        restarts: the number of exact averages, which tells whether loaded anchors belong together.
+        sizes: those of the format, likewise.
+        restarts: the number of exact averages.
         leftovers: e, for the slices that this process sums.
         delayed: the average that the last step has left to the next one, or None.
-        has_jumped: for each local replica, whether it stays out of the averages until the next exact one.
-        wants_exact: whether the last measurement has reported a jump.
     """
-
-    has_jumped: Tensor
 
     def __init__(self, nodes: tuple[int, ...]) -> None:
         self._nodes = nodes
@@ -74,15 +117,16 @@ class AnchoredAverages(Averages):
             self.delayed.work.discard()
         self.delayed = None
         self.vectors: list[Tensor] = []
+        self.sizes: list[Tensor] = []
         self.leftovers: Leftovers = {}
-        self.wants_exact = False
-        self._samples: list[Tensor] = []
-        self._limits: list[Tensor] = []
-        self._jumps: Tensor | None = None
+        self._wants_exact = False
+        self._jumps = Jumps()
+        self._checksum = 0
+        self._checksums: dict[int, list[HostCopy]] = {}
 
     @property
     def checksum(self) -> int:
-        return self.is_exact
+        return 2 * self._checksum + self.is_exact
 
     @property
     def has_rounded(self) -> bool:
@@ -91,45 +135,24 @@ class AnchoredAverages(Averages):
     @property
     def is_exact(self) -> bool:
         """Whether the next average is an exact one."""
-        return self.wants_exact or not self.vectors
-
-    def fits(self, x: Buffers) -> bool:
-        """Return whether there is an anchor for these buffers."""
-        return [(a.numel(), a.dtype) for a in self.vectors] == [(real_rows(b).shape[-1], anchor_dtype(b)) for b in x]
+        return self._wants_exact or not self.vectors
 
     def begin_step(self, x: Buffers) -> None:
-        """Look for jumps since the last step, in one value of each block. The host does not wait for the answer."""
-        if self.vectors and not self.fits(x):
+        kinds = [(as_matrix(buffer).shape[1], anchor_dtype(buffer)) for buffer in x]
+        if self.vectors and kinds != [(len(vector), vector.dtype) for vector in self.vectors]:
             self.reset()
-        # A checkpoint may have been loaded on another device.
-        self.vectors = [vector.to(buffer.device) for vector, buffer in zip(self.vectors, x, strict=False)]
-        samples = sample(x)
-        jumps = x[0].new_zeros(x[0].shape[:-1], dtype=torch.bool) if self._jumps is None else self._jumps
-        jumps = jumps.to(x[0].device)
-        for now, before, limit in zip(samples, self._samples, self._limits, strict=False):
-            is_calm = (now - before.to(now.device)).abs_() <= limit.to(now.device)
-            jumps = jumps | ~is_calm.all(dim=-1).to(jumps.device)
-        self.has_jumped = self._jumps = jumps
-        self._samples = samples
+        if self.vectors:
+            self._place(x)
+        self._jumps.begin_step(x)
+
+    def _place(self, x: Buffers) -> None:
+        """Create missing sizes, and move what a checkpoint has loaded on another device."""
+        self.vectors = [vector.to(buffer.device) for vector, buffer in zip(self.vectors, x, strict=True)]
+        sizes = self.sizes or [few_bits.new_sizes(len(vector), vector.device) for vector in self.vectors]
+        self.sizes = [vector.to(buffer.device) for vector, buffer in zip(sizes, x, strict=True)]
 
     def end_step(self, x: Buffers) -> None:
-        """Remember the values that the step leaves, and how far it has moved them."""
-        samples = sample(x)
-        moves = [(now - before).abs_() for now, before in zip(samples, self._samples, strict=True)]
-        self._limits = [JUMP * torch.maximum(move, move.mean(dim=-1, keepdim=True)) for move in moves]
-        self._samples = samples
-
-    def restart(self, x: Buffers) -> None:
-        """Take replicas that have just been averaged exactly as the anchor."""
-        self.vectors = []
-        for buffer in map(real_rows, x):
-            first = buffer if buffer.dim() == 1 else buffer[0]
-            with torch.inference_mode(False):
-                self.vectors.append(first.to(anchor_dtype(buffer), copy=True).nan_to_num_(0.0, 0.0, 0.0))
-        self.restarts += 1
-        self.leftovers = {}
-        # This step's measurement still reports `has_jumped`, so that averages stay exact while the jumps go on.
-        self._jumps = None
+        self._jumps.end_step(x)
 
     def finish(self, x: Buffers, plan: Plan, mixer: Mixer) -> None:
         # The last average may have been an exact one, or may have been lost.
@@ -150,32 +173,50 @@ class AnchoredAverages(Averages):
         if self.is_exact:
             self.restart(x)
             return
-        own = [pack_differences(real_rows(buffer), a, plan.bits) for buffer, a in zip(x, self.vectors, strict=True)]
-        for vector in own:
-            vector.mul_(~self.has_jumped.to(vector.device)[..., None])
-        packed = PackedDifferences(own, plan.bits, self._nodes, self.leftovers)
+        form = Format(plan.bits, is_square=False)
+        own = [few_bits.new_packed(len(as_matrix(x[0])), sizes, form) for sizes in self.sizes]
+        few_bits.pack(self._sources(x, own), form)
+        for matrix in own:
+            matrix.masked_fill_(self._jumps.has_jumped.to(matrix.device)[:, None], 0)
+        own = [matrix.squeeze(0) for matrix in own]
+        packed = PackedVectors(own, form, self.sizes, self._nodes, self.leftovers)
         average = Delayed(own, plan.bits, mixer.start_packed(packed, plan.is_delayed))
         if plan.is_delayed:
             self.delayed = average
         else:
             self._apply(x, average)
 
+    def restart(self, x: Buffers) -> None:
+        """Take replicas that have just been averaged exactly as the anchor."""
+        self.vectors = []
+        with torch.inference_mode(False):
+            for buffer in x:
+                vector = as_matrix(buffer)[0].to(anchor_dtype(buffer), copy=True)
+                self.vectors.append(vector.nan_to_num_(0.0, math.inf, -math.inf))
+        self._place(x)
+        self.restarts += 1
+        self.leftovers = {}
+        self._jumps.forgive()
+
+    def _sources(self, x: Buffers, own: Buffers) -> list[Source]:
+        tensors = zip(x, own, self.sizes, self.vectors, strict=True)
+        return [Source(as_matrix(buffer), as_matrix(sent.to(buffer.device)), *rest) for buffer, sent, *rest in tensors]
+
     def _apply(self, x: Buffers, average: Delayed) -> None:
-        for buffer, vector, sent, mean in zip(x, self.vectors, average.own, average.work.wait(), strict=True):
-            device = buffer.device
-            takes_part = ~self.has_jumped.to(device)
-            apply_differences(real_rows(buffer), vector, sent.to(device), mean.to(device), average.bits, takes_part)
-        # A checkpoint omits the gaps between the parameters, so they have to stay zero.
-        slots = sorted(set(self.slots))
-        for slot, following in zip(slots, [*slots[1:], None], strict=True):
-            end = following.offset if following and following.buffer == slot.buffer else None
-            x[slot.buffer][..., slot.end : end] = 0
+        means = average.work.wait()
+        for source, mean in zip(self._sources(x, average.own), means, strict=True):
+            takes_part = ~self._jumps.has_jumped.to(source.values.device)
+            few_bits.apply_mean(source, mean.to(takes_part.device), average.bits, takes_part)
 
     def report(self, step: int) -> Tensor:
-        return self.has_jumped.sum()
+        # The sums are read only when the measurement has arrived, so that the host need not wait for a GPU.
+        sums = [vector.view(torch.int32).sum(dtype=torch.int32) for vector in self.vectors]
+        self._checksums[step] = [HostCopy(total.view(1)) for total in sums]
+        return self._jumps.has_jumped.sum()
 
     def receive(self, step: int, mean: float) -> None:
-        self.wants_exact = bool(mean > 0)
+        self._wants_exact = bool(mean > 0)
+        self._checksum = sum(int(total.values()) for total in self._checksums.pop(step, ()))
 
     def state_dict(self) -> dict[str, Any]:
         if not self.vectors:
@@ -185,36 +226,34 @@ class AnchoredAverages(Averages):
             own, bits, work = self.delayed
             delayed = {"own": list(own), "bits": bits, "mean": list(work.wait())}
         anchor = {
-            "vectors": [vector.clone() for vector in self.vectors],
+            "format": few_bits.STORED_FORMAT,
+            "vectors": copies(self.vectors),
+            "sizes": copies(self.sizes),
             "restarts": self.restarts,
-            "leftovers": [[list(place), values.clone()] for place, values in self.leftovers.items()],
+            "leftovers": [[list(key), values.clone()] for key, values in self.leftovers.items()],
             "delayed": delayed,
-            "wants_exact": self.wants_exact,
-            "samples": list(self._samples),
-            "limits": list(self._limits),
-            "jumps": self._jumps,
+            "wants_exact": self._wants_exact,
         }
-        return {"anchor": anchor}
+        return {"anchor": anchor | self._jumps.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        if not (anchor := state.get("anchor")):
+        if not state.get("anchor"):
             return
+        anchor = upgrade_anchor(state["anchor"])
+        self.vectors = copies(anchor["vectors"])
+        self.sizes = copies(anchor["sizes"])
         self.restarts = anchor["restarts"]
-        self.vectors = [vector.clone() for vector in anchor["vectors"]]
-        self.leftovers = {tuple(place): values.clone() for place, values in anchor["leftovers"]}
+        self.leftovers = {tuple(key): values.clone() for key, values in anchor["leftovers"]}
         if delayed := anchor["delayed"]:
-            means = [mean if mean.dim() == 1 else mean[0] for mean in delayed["mean"]]
-            self.delayed = Delayed(delayed["own"], delayed["bits"], Work(delayed["own"], means))
-        self.wants_exact = anchor["wants_exact"]
-        self._samples = list(anchor["samples"])
-        self._limits = list(anchor["limits"])
-        self._jumps = anchor["jumps"]
+            self.delayed = Delayed(delayed["own"], delayed["bits"], Work(delayed["own"], delayed["mean"]))
+        self._wants_exact = anchor["wants_exact"]
+        self._jumps = Jumps(anchor)
 
 
 def anchor_dtype(buffer: Tensor) -> torch.dtype:
     return accumulation_dtype(buffer.dtype.to_real())
 
 
-def sample(x: Buffers) -> list[Tensor]:
-    """Return a copy of the first value of each block."""
-    return [real_rows(buffer)[..., ::BLOCK].to(anchor_dtype(buffer), copy=True) for buffer in x]
+def as_matrix(buffer: Tensor) -> Tensor:
+    """Return the real numbers of a buffer, with a row for each local replica."""
+    return torch.atleast_2d(real_rows(buffer))

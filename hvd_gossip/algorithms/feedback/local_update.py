@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
-from hvd_gossip.mixing.kernels import packed_squares
+from hvd_gossip.mixing.kernels.updates import Correction, Update, correct_momenta, scale_updates
 from hvd_gossip.utils import accelerator
 
 __all__ = [
@@ -23,8 +23,6 @@ __all__ = [
     "whole_of",
 ]
 
-MIN_SINGLE_LENGTH = 1 << 14
-"""Smaller tensors are corrected together, since a call would take longer than their arithmetic."""
 MIN_OWN_GROUP_LENGTH = 1 << 16
 """On a CPU, a parameter group of its own costs a tensor of this size less than a copy for its gain."""
 
@@ -94,22 +92,12 @@ def effective_gradients(optimizer: torch.optim.Optimizer, trained: Sequence[Trai
     return gradients
 
 
-class Correction(NamedTuple):
-    """`m <- m + factor sqrt(v) (before - x)`, due when the average of the parameter x has arrived."""
-
-    parameter: Tensor
-    before: Tensor
-    momentum: Tensor
-    squares: Tensor | None
-    factor: float
-
-
 class LocalUpdate:
     """Changes what one optimizer does to its parameters. The gain and the correction share one copy of them."""
 
     def __init__(self) -> None:
         self._copies: dict[int, Tensor] = {}
-        self._scaled: list[tuple[Tensor, Tensor, float]] = []
+        self._scaled: list[tuple[list[Update], float | Tensor]] = []
         self._corrections: list[Correction] = []
         self._device_steps: dict[int, float] = {}
         self._options: list[tuple[MutableMapping[str, Any], dict[str, Any]]] = []
@@ -141,7 +129,7 @@ class LocalUpdate:
         return copy
 
     def begin(self, block: Block, stepping: Sequence[Trained], gains: Sequence[float]) -> None:
-        """Before the optimizer's step, remember where weight decay alone would take the parameters."""
+        """Before the optimizer's step, remember the parameters whose update will be scaled."""
         optimizer = block.optimizer
         self._scaled = []
         may_regroup = block.rows == 1 and can_regroup(optimizer)
@@ -158,9 +146,9 @@ class LocalUpdate:
                 scaled = self._regroup(optimizer, group, scaled)
             if not scaled:
                 continue
-            copies = [self._copy_for(t) for t, _ in scaled]
-            copy_scaled(copies, [t.parameter for t, _ in scaled], decay)
-            self._scaled += [(t.parameter, copy, factor) for (t, factor), copy in zip(scaled, copies, strict=True)]
+            updates = [Update(t.parameter, self._copy_for(t), factor) for t, factor in scaled]
+            torch._foreach_copy_([update.copy for update in updates], [update.parameter for update in updates])
+            self._scaled.append((updates, 1.0 if decay is None else decay))
 
     def _gain_of(
         self, optimizer: torch.optim.Optimizer, trained: Trained, gains: Sequence[float], steps_ahead: int = 0
@@ -205,13 +193,14 @@ class LocalUpdate:
             options, originals = self._options.pop()
             options.update(originals)
 
-    def apply_gain(self) -> None:
-        """After the optimizer's step, multiply the rest of each update by its gain."""
+    def apply_gain(self) -> set[int]:
+        """After the optimizer's step, scale the updates, and return the ids of parameters whose copies are current."""
         self.restore_options()
-        if self._scaled:
-            parameters, copies, gains = zip(*self._scaled, strict=True)
-            torch._foreach_lerp_(parameters, copies, [1 - gain for gain in gains])
-            self._scaled = []
+        scaled = self._scaled
+        self._scaled = []
+        for updates, decay in scaled:
+            scale_updates(updates, decay)
+        return {id(update.parameter) for updates, _ in scaled for update in updates}
 
     def prepare_correction(
         self,
@@ -219,6 +208,7 @@ class LocalUpdate:
         stepping: Iterable[Trained],
         gains: Sequence[float],
         factors: Sequence[float],
+        copied: Collection[int] = (),
     ) -> None:
         """Remember the parameters before their average.
 
@@ -227,6 +217,7 @@ class LocalUpdate:
             stepping: the parameters that it has updated; the momentum of others would grow without decaying.
             gains: by position.
             factors: for each parameter group, the share of the average that is fed back, over the learning rate.
+            copied: what `apply_gain` has just returned.
         """
         self._corrections = []
         for trained in stepping:
@@ -241,26 +232,14 @@ class LocalUpdate:
                 self._corrections.append(
                     Correction(trained.parameter, self._copy_for(trained), momentum, squares, factor)
                 )
-        if self._corrections:
-            torch._foreach_copy_([c.before for c in self._corrections], [c.parameter for c in self._corrections])
+        if stale := [correction for correction in self._corrections if id(correction.parameter) not in copied]:
+            torch._foreach_copy_([c.before for c in stale], [c.parameter for c in stale])
 
     def correct_momentum(self, arrived: Collection[int] | None = None) -> None:
         """Feed the average back into the momentum: of the parameters with these ids, or of all that are left."""
         due = [c for c in self._corrections if arrived is None or id(c.parameter) in arrived]
         self._corrections = [c for c in self._corrections if arrived is not None and id(c.parameter) not in arrived]
-        together = []
-        for correction in due:
-            # A GPU wants few kernels. On a CPU, one large tensor at a time stays in the cache and needs less memory.
-            if correction.before.numel() < MIN_SINGLE_LENGTH or accelerator.is_on_device(correction.before):
-                together.append(correction)
-                continue
-            parameter, before, momentum, squares, factor = correction
-            if squares is None or not packed_squares.correct_momentum(momentum, before, parameter, squares, factor):
-                apply_corrections([correction])
-        # RAdam divides by second moments only after its first steps, and parameters can have taken different numbers.
-        for has_squares in (False, True):
-            if batch := [c for c in together if (c.squares is not None) == has_squares]:
-                apply_corrections(batch)
+        correct_momenta(due)
 
 
 def longer_steps(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], factor: float) -> dict[str, Any]:
@@ -283,27 +262,3 @@ def needs_longer_steps(optimizer: torch.optim.Optimizer, parameter: Tensor) -> b
     if parameter.dtype is not torch.bfloat16 or isinstance(optimizer, torch.optim.Adafactor):
         return False
     return optimizer_kinds.has_second_moments(optimizer)
-
-
-def copy_scaled(copies: list[Tensor], parameters: list[Tensor], factor: Any) -> None:
-    """Set `copy <- factor parameter`, in few kernels on a GPU and in one pass on a CPU; None stands for 1."""
-    if factor is None or accelerator.is_on_device(parameters[0]):
-        torch._foreach_copy_(copies, parameters)
-        if factor is not None:
-            torch._foreach_mul_(copies, factor)
-        return
-    for copy, parameter in zip(copies, parameters, strict=True):
-        torch.mul(parameter, factor, out=copy)
-
-
-def apply_corrections(batch: Sequence[Correction]) -> None:
-    """Apply corrections of one optimizer, which all have second moments or all have none."""
-    parameters, differences, momenta, squares, factors = zip(*batch, strict=True)
-    torch._foreach_sub_(differences, parameters)
-    if squares[0] is not None:
-        torch._foreach_addcmul_(momenta, differences, torch._foreach_sqrt(squares), factors)
-    elif len(set(factors)) == 1:
-        torch._foreach_add_(momenta, differences, alpha=factors[0])
-    else:
-        torch._foreach_mul_(differences, factors)
-        torch._foreach_add_(momenta, differences)

@@ -283,12 +283,13 @@ class Feedback:
         """Complete the step of an optimizer: apply the gain, and remember what the average will change."""
         update = self._update_of(block)
         update.count_step(self._stepping)
-        update.apply_gain()
+        copied = update.apply_gain()
         self.second_moments.after_update(block)
         self.measurements.after_update(block)
         if self.controller:
             factors = self._correction_factors(optimizer, self._share)
-            update.prepare_correction(optimizer, self._stepping if self._share else [], self.gains.values, factors)
+            corrected = self._stepping if self._share else []
+            update.prepare_correction(optimizer, corrected, self.gains.values, factors, copied)
         self._stepping = []
 
     def _correction_factors(self, optimizer: torch.optim.Optimizer, share: float) -> list[float]:

@@ -17,6 +17,7 @@ from torch import Tensor
 from hvd_gossip.algorithms.feedback import statistics
 from hvd_gossip.algorithms.feedback.local_update import whole_of
 from hvd_gossip.mixing.background_means import BackgroundMeans, PendingMean
+from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 
@@ -136,7 +137,7 @@ class Measurements:
         updated = take(parameters)
         if (x := self._before_average.pop(block, None)) is not None:
             # The excess loss belongs to the point of the gradient, and the average is no part of the update.
-            updated += x - before
+            updated += subtract(x, before)
             before = x
         self._samples[block] = self._complete_samples(torch.stack([gradients, before, updated]))
 

@@ -6,43 +6,70 @@ is no longer the update of the mean. So each replica's own square is replaced by
 update is then linear in the gradient, as that of SGD is, and averages keep both the mean model and the mean momentum.
 
 The optimizer's own step stays as it is. It adds `weight * own` to its second moment, and this module adds
-`weight * (mean - own)`, before that step if possible.
+`weight * (mean - own)`, before that step if possible. The squares travel in the format of
+`hvd_gossip.compression.few_bits`, in which each parameter begins a new block.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
-from hvd_gossip.algorithms.feedback.controller import Controller
+from hvd_gossip.algorithms.feedback.controller import SQUARE_BITS, Controller
 from hvd_gossip.algorithms.feedback.local_update import Block, Trained, effective_gradients, positioned_parameters
-from hvd_gossip.algorithms.feedback.squares import Squares, real, squares_for
+from hvd_gossip.algorithms.feedback.statistics import real_length
+from hvd_gossip.compat.few_bits import upgrade_squares
+from hvd_gossip.compression import few_bits
+from hvd_gossip.compression.few_bits import Format, PackedVectors, Replacement, Source
 from hvd_gossip.mixing.base import Mixer
-from hvd_gossip.mixing.kernels.packed_blocks import block_bytes
-from hvd_gossip.mixing.kernels.packed_squares import BITS, Difference
-from hvd_gossip.mixing.packed_means import PackedSquares
+from hvd_gossip.mixing.kernels.segments import BLOCK, count_blocks
 from hvd_gossip.mixing.work import Work
 
 __all__ = ["SecondMoments"]
 
-MARGINS = {torch.float64: 2.0**-48, torch.float32: 2.0**-20, torch.bfloat16: 2.0**-6}
-"""A replica keeps this part of its own square, so that rounding errors make no second moment negative."""
 KEPT_PART = 0.25
-"""Until a delayed mean arrives, a replica keeps this part of what it contributes to that mean. This bounds its steps if
-the mean is lost because a rank dies."""
+"""The mean square is at least 1/n of the own square, so a second moment is never less than that, however the mean is
+rounded. While the mean is delayed, it is never less than this part of that. This bounds the steps if it is lost."""
+MIN_KEPT_IN_16_BITS = 2.0**-6
+"""Of the own square, so that rounding errors make no second moment negative."""
+
+Values = Sequence[Sequence[Tensor | None]]
+"""For each optimizer and each of its parameters, the real values that it will square, with a row for each replica."""
 
 
-class Addition(NamedTuple):
-    """A difference of squares that has yet to be added to the second moment of a parameter."""
+class Delayed(NamedTuple):
+    """A mean that is left to the next step.
 
-    optimizer: torch.optim.Optimizer
-    group: Mapping[str, Any]
-    parameter: Tensor
-    difference: Tensor | Difference
+    Attributes:
+        positions: of the parameters.
+        own: this process's packed squares.
+        bits: of each of them.
+        work: takes the mean, or None if the next step has to.
+    """
+
+    positions: list[int]
+    own: Tensor
+    bits: int
+    work: Work | None = None
+
+
+class Share(NamedTuple):
+    """The squares of one parameter in one optimizer; the last three fields are those of `Replacement`."""
+
+    block: Block
+    member: Trained
+    mean: Tensor | None
+    sizes: Tensor
+    values: Tensor | None
+
+    @property
+    def group(self) -> Mapping[str, Any]:
+        """The parameter's group."""
+        return self.block.optimizer.param_groups[self.member.group_index]
 
 
 class SecondMoments:
@@ -52,25 +79,18 @@ class SecondMoments:
         size: the number of replicas.
 
     Attributes:
-        delayed: the positions of the parameters and the packed squares, while their mean is left to the next step.
+        delayed: the mean that the last step has left to the next one, or None.
+        sizes: those of the format, which are equal on all ranks, or None before the first mean.
     """
 
     def __init__(self, size: int) -> None:
         self.size = size
-        self.delayed: tuple[list[int], PackedSquares] | None = None
-        self._work: Work | None = None
-        self._squares: Squares | None = None
-        self._layout: object = None
-        self._added: list[Addition] = []
-        self._later: dict[int, list[Addition]] = {}
-
-    def _squares_for(self, blocks: Sequence[Block], parameters: Sequence[Sequence[Tensor]]) -> Squares:
-        rows = [block.rows for block in blocks]
-        layout = [rows, *((p.shape, p.dtype, p.device) for p in parameters[0])]
-        if self._squares is None or self._layout != layout:
-            self._squares = squares_for(rows, parameters)
-            self._layout = layout
-        return self._squares
+        self.delayed: Delayed | None = None
+        self.sizes: Tensor | None = None
+        self._layout: list[list[int]] = []
+        self._bits = SQUARE_BITS
+        self._replaced: list[Share] = []
+        self._later: dict[int, list[Share]] = {}
 
     def share(
         self,
@@ -89,98 +109,199 @@ class SecondMoments:
             controller: may leave the mean to `start_delayed`, and to `take_delayed` in the next step.
             skips: whether this replica takes no step, because its gradients have overflowed.
         """
-        squares = self._squares_for(blocks, [[t.parameter for t in members] for members in trained])
-        values = [values_to_square(b.optimizer, members, skips) for b, members in zip(blocks, trained, strict=True)]
-        squares.bits = controller.plan.square_bits if controller else BITS
-        packed = PackedSquares([squares.pack(values)], squares.bits, controller.nodes if controller else ())
+        values = [values_to_square(block, members, skips) for block, members in zip(blocks, trained, strict=True)]
+        self._bits = controller.plan.square_bits if controller else SQUARE_BITS
         delays = bool(controller and controller.plan.delays_squares)
-        delays = delays and optimizer_kinds.may_delay_second_moments(blocks[0].optimizer)
-        margin = max(MARGINS[t.parameter.dtype.to_real()] for t in trained[0])
-        if delays:
-            self.delayed = [t.position for t in trained[0]], packed
-            differences = squares.differences(None, max(KEPT_PART / self.size, margin))
+        mean: Tensor | None = None
+        if not self._fits(blocks[0], trained[0]):
+            self._restart(blocks[0], trained[0])
+        own = self._pack(blocks, values)
+        if delays and optimizer_kinds.may_delay_second_moments(blocks[0].optimizer):
+            self.delayed = Delayed([t.position for t in trained[0]], own, self._bits)
         else:
-            (mean,) = mixer.start_packed(packed).wait()
-            differences = squares.differences(mean.expand_as(packed.vectors[0]).contiguous(), margin)
+            (mean,) = self._start(own, mixer, controller.nodes if controller else ()).wait()
 
-        self._added = []
-        for index, ((optimizer, _), members, terms) in enumerate(zip(blocks, trained, differences, strict=True)):
-            later = self._later[index] = []
-            for member, term in zip(members, terms, strict=True):
-                if skips or member.parameter.grad is None:
-                    continue
-                group = optimizer.param_groups[member.group_index]
-                # An optimizer creates its state only in its first step.
-                is_now = not delays and optimizer_kinds.second_moment_decay(optimizer, group, member.parameter) > 0
-                (self._added if is_now else later).append(Addition(optimizer, group, member.parameter, term))
-        add_differences(self._added, is_before_update=True)
+        self._replaced = []
+        self._later = {index: [] for index in range(len(blocks))}
+        for index, share in self._shares(blocks, trained, mean, values):
+            if share.values is None:
+                continue
+            # An optimizer creates its state only in its first step.
+            decay = optimizer_kinds.second_moment_decay(share.block.optimizer, share.group, share.member.parameter)
+            if mean is not None and decay > 0:
+                self._replaced.append(share)
+            else:
+                self._later[index].append(share)
+        self._replace(self._replaced, is_before_update=True)
+        if mean is not None:
+            # The sizes are about to change.
+            for shares in self._later.values():
+                shares[:] = [share._replace(sizes=share.sizes.clone()) for share in shares]
+            self._learn(mean)
+
+    @property
+    def _format(self) -> Format:
+        return Format(self._bits, is_square=True)
+
+    def _fits(self, block: Block, trained: Sequence[Trained]) -> bool:
+        """Return whether there are sizes for these parameters, and move them to their device."""
+        if self.sizes is None or self._layout != layout_of(block, trained):
+            return False
+        # A checkpoint may have been loaded on another device.
+        self.sizes = self.sizes.to(trained[0].parameter.device)
+        return True
+
+    def _restart(self, block: Block, trained: Sequence[Trained]) -> None:
+        self._layout = layout_of(block, trained)
+        length = BLOCK * sum(count_blocks(length) for _, length in self._layout)
+        self.sizes = few_bits.new_sizes(length, trained[0].parameter.device)
+
+    def _split(self, vector: Tensor) -> Sequence[Tensor]:
+        """Return the part of each parameter in the last dimension of values, sizes or packed bytes."""
+        counts = [count_blocks(length) for _, length in self._layout]
+        per_block = vector.shape[-1] // max(1, sum(counts))
+        return vector.split([count * per_block for count in counts], dim=-1)
+
+    def _pack(self, blocks: Sequence[Block], values: Values) -> Tensor:
+        """Return the packed squares, with one row for each replica if there are several."""
+        assert self.sizes is not None
+        rows = [block.rows for block in blocks]
+        packed = few_bits.new_packed(sum(rows), self.sizes, self._format)
+        all_sizes = self._split(self.sizes)
+        sources = []
+        for matrix, tensors in zip(packed.split(rows), values, strict=True):
+            for part, sizes, tensor in zip(self._split(matrix), all_sizes, tensors, strict=True):
+                if tensor is not None:
+                    sources.append(Source(tensor.to(packed.device), part, sizes))
+        few_bits.pack(sources, self._format)
+        return packed.squeeze(0)
+
+    def _start(self, own: Tensor, mixer: Mixer, nodes: tuple[int, ...], is_delayed: bool = False) -> Work:
+        assert self.sizes is not None
+        packed = PackedVectors([own], self._format, [self.sizes], nodes)
+        return mixer.start_packed(packed, is_delayed)
+
+    def _learn(self, mean: Tensor) -> None:
+        assert self.sizes is not None
+        few_bits.learn_sizes(self.sizes, mean, self._format)
+
+    def _shares(
+        self, blocks: Sequence[Block], trained: Sequence[Sequence[Trained]], mean: Tensor | None, values: Values
+    ) -> Iterator[tuple[int, Share]]:
+        """Yield the share of each parameter, with the index of its optimizer."""
+        assert self.sizes is not None
+        all_sizes = self._split(self.sizes)
+        means = [None] * len(all_sizes) if mean is None else self._split(mean)
+        for index, block in enumerate(blocks):
+            for fields in zip(trained[index], means, all_sizes, values[index], strict=True):
+                yield index, Share(block, *fields)
+
+    def _replace(self, shares: Sequence[Share], is_before_update: bool = False) -> None:
+        if not shares:
+            return
+        replacements = []
+        floor = (KEPT_PART if shares[0].mean is None else 1) / self.size
+        for share in shares:
+            optimizer, rows = share.block
+            parameter = share.member.parameter
+            if parameter.dtype is torch.bfloat16:
+                floor = max(floor, MIN_KEPT_IN_16_BITS)
+            shape = real(parameter).shape
+            for moment, weight, dim in optimizer_kinds.second_moments(
+                optimizer, share.group, parameter, is_before_update
+            ):
+                replacements.append(Replacement(real(moment), weight, *share[2:], rows, shape, dim))
+        # Before the update, the optimizer has yet to add the own square.
+        few_bits.replace_squares(replacements, self._bits, floor - 1 if is_before_update else floor)
 
     def after_update(self, block: int) -> None:
         """Replace the squares that could not be replaced before the step of an optimizer."""
-        self._added = []
-        additions = self._later.pop(block, [])
-        add_differences(additions)
-        for optimizer, group, parameter, _ in additions:
-            if group.get("amsgrad") and (state := optimizer.state.get(parameter)):
+        self._replaced = []
+        shares = self._later.pop(block, [])
+        self._replace(shares)
+        for share in shares:
+            if share.group.get("amsgrad") and (state := share.block.optimizer.state.get(share.member.parameter)):
                 # This was the first step, whose maximum is the own square.
                 state["max_exp_avg_sq"].copy_(state["exp_avg_sq"])
 
     def after_error(self) -> None:
         """Leave valid second moments after an optimizer has raised an error before it added its own squares."""
-        for optimizer, group, parameter, _ in self._added:
-            for moment, _, _ in optimizer_kinds.second_moments(optimizer, group, parameter, True):
+        for share in self._replaced:
+            parameter = share.member.parameter
+            for moment, _, _ in optimizer_kinds.second_moments(share.block.optimizer, share.group, parameter, True):
                 real(moment).abs_()
-        self._added = []
+        self._replaced = []
         self._later = {}
 
-    def start_delayed(self, mixer: Mixer) -> None:
+    def start_delayed(self, mixer: Mixer, nodes: tuple[int, ...]) -> None:
         """Start the mean that this step leaves to the next one, if there is one."""
-        if self.delayed is not None:
-            self._work = mixer.start_packed(self.delayed[1], in_background=True)
+        if delayed := self.delayed:
+            self.delayed = delayed._replace(work=self._start(delayed.own, mixer, nodes, is_delayed=True))
 
     def take_delayed(self, blocks: Sequence[Block], mixer: Mixer, nodes: tuple[int, ...]) -> None:
         """Add the mean square that the last step has left to this one."""
-        if self.delayed is None:
-            return
-        positions, packed = self.delayed
-        members = [[positioned_parameters(optimizer)[index] for index in positions] for optimizer, _ in blocks]
-        squares = self._squares_for(blocks, [[t.parameter for t in trained] for trained in members])
-        # A checkpoint may have been loaded on another device, or saved for another shard.
-        packed.vectors[0] = packed.vectors[0].to(members[0][0].parameter.device)
-        packed.nodes = nodes
-        squares.bits = packed.bits
-        if packed.vectors[0].numel() == squares.blocks * block_bytes(packed.bits):
-            (mean,) = (self._work or mixer.start_packed(packed)).wait()
-            additions = []
-            for (optimizer, _), trained, terms in zip(
-                blocks, members, squares.unpack(mean.expand_as(packed.vectors[0]).contiguous()), strict=True
-            ):
-                for member, term in zip(trained, terms, strict=True):
-                    group = optimizer.param_groups[member.group_index]
-                    additions.append(Addition(optimizer, group, member.parameter, term))
-            add_differences(additions)
+        assert self.delayed
+        positions, own, self._bits, work = self.delayed
         self.delayed = None
-        self._work = None
+        trained = []
+        for optimizer, _ in blocks:
+            members = positioned_parameters(optimizer)
+            trained.append([members[position] for position in positions])
+        device = trained[0][0].parameter.device
+        if own.is_floating_point():
+            own = self._pack_again(own.to(device), blocks[0], trained[0])
+        if not self._fits(blocks[0], trained[0]):
+            # A checkpoint may have been saved for another shard.
+            return
+        (mean,) = (work or self._start(own.to(device), mixer, nodes)).wait()
+        without_values = [[None] * len(positions)] * len(blocks)
+        self._replace([share for _, share in self._shares(blocks, trained, mean, without_values)])
+        self._learn(mean)
+
+    def _pack_again(self, squares: Tensor, block: Block, trained: Sequence[Trained]) -> Tensor:
+        """Pack the squares that a checkpoint of the first format holds, and create their sizes if they fit."""
+        self._restart(block, trained)
+        if self.sizes is None or squares.shape[-1] != len(self.sizes):
+            self.sizes = None
+            return squares
+        roots = torch.atleast_2d(squares.sqrt())
+        packed = few_bits.new_packed(len(roots), self.sizes, self._format)
+        few_bits.pack([Source(roots, packed, self.sizes)], self._format)
+        return packed.squeeze(0)
 
     def state_dict(self) -> dict[str, Any] | None:
-        """Return this process's part of a delayed mean, which a resumed job takes again."""
-        if self.delayed is None:
+        """Return the sizes, and this process's part of a delayed mean, which a resumed job takes again."""
+        if self.sizes is None and not self.delayed:
             return None
-        positions, packed = self.delayed
-        return {"positions": list(positions), "packed": packed.vectors[0].clone(), "bits": packed.bits}
+        state: dict[str, Any] = {"format": few_bits.STORED_FORMAT, "layout": self._layout, "delayed": None}
+        state["sizes"] = None if self.sizes is None else self.sizes.clone()
+        if self.delayed:
+            state["delayed"] = self.delayed._replace(work=None)._asdict()
+        return state
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
         """Continue where `state_dict` was taken."""
-        if self._work:
-            self._work.discard()
-        self._work = None
-        self.delayed = None
-        if state:
-            self.delayed = list(state["positions"]), PackedSquares([state["packed"].clone()], state.get("bits", BITS))
+        if self.delayed and self.delayed.work:
+            self.delayed.work.discard()
+        state = upgrade_squares(state)
+        self._layout = state["layout"]
+        self.sizes = None if state["sizes"] is None else state["sizes"].clone()
+        self.delayed = Delayed(**state["delayed"]) if state["delayed"] else None
 
 
-def values_to_square(optimizer: torch.optim.Optimizer, trained: Sequence[Trained], skips: bool) -> list[Tensor | None]:
+def layout_of(block: Block, trained: Sequence[Trained]) -> list[list[int]]:
+    """Return the position of each parameter, and the number of its real values in one replica."""
+    return [[member.position, real_length(member.parameter) // block.rows] for member in trained]
+
+
+def real(tensor: Tensor) -> Tensor:
+    """Return a complex tensor as pairs of real numbers, which is how optimizers treat it."""
+    return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+
+
+def values_to_square(block: Block, trained: Sequence[Trained], skips: bool) -> list[Tensor | None]:
     """Return the values that an optimizer will square, or None where it has no gradient."""
+    optimizer, rows = block
     values: list[Tensor | None] = []
     for member, gradient in zip(trained, effective_gradients(optimizer, trained), strict=True):
         if gradient is None or skips:
@@ -188,23 +309,7 @@ def values_to_square(optimizer: torch.optim.Optimizer, trained: Sequence[Trained
             continue
         group = optimizer.param_groups[member.group_index]
         dense = gradient.to_dense() if gradient.is_sparse else gradient
-        values.append(real(optimizer_kinds.squared_value(optimizer, group, member.parameter, dense)))
+        matrix = real(optimizer_kinds.squared_value(optimizer, group, member.parameter, dense))
+        matrix = matrix.reshape(rows, matrix.numel() // rows)
+        values.append(matrix if matrix.stride(1) == 1 else matrix.contiguous())
     return values
-
-
-def add_differences(additions: Sequence[Addition], is_before_update: bool = False) -> None:
-    """Add differences of squares to second moments; on a GPU, this takes one operation for each weight."""
-    by_weight: dict[float, tuple[list[Tensor], list[Tensor]]] = {}
-    for optimizer, group, parameter, difference in additions:
-        for moment, weight, dim in optimizer_kinds.second_moments(optimizer, group, parameter, is_before_update):
-            if isinstance(difference, Difference) and dim is None and difference.can_add_to(moment):
-                difference.add_to(moment, weight)
-                continue
-            term = difference.compute() if isinstance(difference, Difference) else difference
-            if dim is not None:
-                term = term.mean(dim=dim, keepdim=True)
-            moments, terms = by_weight.setdefault(weight, ([], []))
-            moments.append(real(moment))
-            terms.append(term.to(moment.device))
-    for weight, (moments, terms) in by_weight.items():
-        torch._foreach_add_(moments, terms, alpha=weight)

@@ -20,6 +20,8 @@ __all__ = ["Estimates", "Sampler", "real_length", "sampler", "take"]
 
 MIN_SAMPLES = 32
 """Coordinates of a tensor, unless it has fewer."""
+MAX_PARAMETER = 1e18
+"""Larger parameters, such as masked logits, count as zero, since their sums and squares would overflow."""
 MIN_SHRINKAGE = 1e-6
 """Smaller factors of clipping are lost to rounding."""
 SAMPLED_PART, MAX_SAMPLES = 1 / 512, 16_384
@@ -89,6 +91,9 @@ class Sampler:
             updated: the parameters after the local update.
             shrinkage: the factor by which the gradients were clipped.
         """
+        is_masked = np.abs(x) > MAX_PARAMETER
+        x = np.where(is_masked, 0, x)
+        updated = np.where(is_masked, 0, updated)
         with np.errstate(all="ignore"):
             u = updated - x
             squares = [np.add.reduceat(np.square(values), self._firsts, axis=1) for values in (g, u)]

@@ -15,19 +15,20 @@ from hvd_gossip.comm.transport.base import Steps
 from hvd_gossip.comm.transport.batches import finish
 from hvd_gossip.comm.transport.chunks import Edges, Neighbors
 from hvd_gossip.comm.transport.dist_graph import DistGraphs, sending_order
-from hvd_gossip.comm.transport.group_average import Group, cut, group_average
+from hvd_gossip.comm.transport.group_average import Group, Piece, cut, group_average
 from hvd_gossip.graphs.topologies.derived import Partition
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.kernels.clique_average import WireFormat
-from hvd_gossip.mixing.kernels.packed_blocks import block_bytes
-from hvd_gossip.mixing.packed_means import Packed, Stage, stages
+from hvd_gossip.mixing.packed_means import Packed, Place, Stage, stages
 
 __all__ = ["PackedTransport"]
 
 TAG = 1
 """Keeps these messages apart from those of other averages, which may run in a second thread."""
-SLICE_BITS = 4
-"""Slices have as many blocks as fill a chunk with so many bits. Their leftovers then fit any number of bits."""
+SLICE_BLOCK_BYTES = 34
+"""Slices have as many blocks as fill a chunk with 4 bits. Their leftovers then fit any number of bits."""
+ALIGNED_BLOCKS = 8
+"""So many blocks fill a multiple of 16 bytes, without which NCCL copies more slowly."""
 
 
 class Team(NamedTuple):
@@ -80,61 +81,84 @@ def find_teams(plan: Sequence[Stage], rank: int, size: int, graphs: DistGraphs |
 
 
 class StageMean(WireFormat):
-    """One mean from some stage on. The owner of a slice sums it, and passes the sum on to the next stage.
+    """The mean of one vector from some stage on. The owner of a slice sums it, and passes the sum to the next stage.
 
     Args:
         backend: carries the slices.
         teams: this rank's groups from this stage on.
         packed: has the format.
-        place: identifies the vectors of this stage from mean to mean.
+        vector: this rank's bytes.
+        place: that of the vector; the key of each sum has one more number.
+        numbers: counts the sums of this stage.
     """
 
-    def __init__(self, backend: Backend, teams: Sequence[Team], packed: Packed, place: tuple[int, ...] = ()) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        teams: Sequence[Team],
+        packed: Packed,
+        vector: Tensor,
+        place: Place,
+        numbers: Iterator[int],
+    ) -> None:
         self._backend = backend
         self._team, *self._later_teams = teams
         self._packed = packed
         self._place = place
-        self._numbers = count()
+        self._numbers = numbers
+        self._unit_blocks = ALIGNED_BLOCKS if backend.max_pieces else 1
+        # This copy is where the backend can read it, and has a whole number of blocks for each owner.
+        unit = self._team.group.owners * self._unit_blocks * packed.block_bytes
+        device = torch.device("cpu") if backend.needs_staging else vector.device
+        self.padded = vector.new_zeros(-(-len(vector) // unit) * unit, device=device)
+        self.padded[: len(vector)] = vector
+
+    def pieces(self) -> Iterator[Piece]:
+        """Yield the pieces of the padded vector, which are averaged in place."""
+        blocks = max(1, self._backend.chunk_bytes // SLICE_BLOCK_BYTES // self._unit_blocks) * self._unit_blocks
+        length = self._team.group.owners * blocks * self._packed.block_bytes
+        return cut(self, 0, self.padded, self.padded, repeat(length))
 
     def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
         if not len(own):
             return own
-        place = (*self._place, next(self._numbers))
+        vector, first_block, key = self._place
+        first_block += int(own.storage_offset()) // self._packed.block_bytes
+        place = Place(vector, first_block, (*key, next(self._numbers)))
         if self._team.weights is None:
             total = own.clone()
         else:
             parts[self._team.group.place] = own
             total = self._packed.sum(parts, self._team.weights, place)
         if self._later_teams:
-            finish(StageMean(self._backend, self._later_teams, self._packed, place).steps([total], [total]))
+            finish(stage_steps(self._backend, self._later_teams, self._packed, [total], [total], [place]))
         return total
 
-    def steps(self, x: Buffers, out: Buffers, starts_all: bool = False) -> Steps:
-        """Write the sum over the ranks of this stage. If an exchange fails, `out` stays as it is."""
-        group = self._team.group
-        vectors = list(self._pad(x))
-        blocks = max(1, self._backend.chunk_bytes // block_bytes(SLICE_BITS))
-        lengths = repeat(group.owners * blocks * block_bytes(self._packed.bits))
-        pieces = chain(*(cut(self, 0, vector, vector, lengths) for vector in vectors))
-        if group.size > 1:
-            for _ in group_average(self._backend, self._team.peers, group, [pieces], starts_all):
-                yield 0, 0
-        else:
-            # This node has a single rank, but others have more.
-            for piece in pieces:
-                piece.out.copy_(self.reduce(piece.values, torch.empty_like(piece.values[None]), torch.uint8))
-        for result, vector in zip(out, vectors, strict=True):
-            result.copy_(vector[: len(result)])
-        return 0
 
-    def _pad(self, x: Buffers) -> Iterator[Tensor]:
-        """Yield copies where the backend can read them, with a whole number of blocks for each owner."""
-        unit = self._team.group.owners * block_bytes(self._packed.bits)
-        for vector in x:
-            device = torch.device("cpu") if self._backend.needs_staging else vector.device
-            padded = vector.new_zeros(-(-len(vector) // unit) * unit, device=device)
-            padded[: len(vector)] = vector
-            yield padded
+def stage_steps(
+    backend: Backend,
+    teams: Sequence[Team],
+    packed: Packed,
+    x: Buffers,
+    out: Buffers,
+    places: Sequence[Place],
+    starts_all: bool = False,
+) -> Steps:
+    """Write the sums over the ranks from one stage on. If an exchange fails, `out` stays as it is."""
+    numbers = count()
+    means = [StageMean(backend, teams, packed, vector, place, numbers) for vector, place in zip(x, places, strict=True)]
+    pieces = chain(*(mean.pieces() for mean in means))
+    team = teams[0]
+    if team.group.size > 1:
+        for _ in group_average(backend, team.peers, team.group, [pieces], starts_all):
+            yield 0, 0
+    else:
+        # This node has a single rank, but others have more.
+        for piece in pieces:
+            piece.out.copy_(piece.wire_format.reduce(piece.values, torch.empty_like(piece.values[None]), torch.uint8))
+    for result, mean in zip(out, means, strict=True):
+        result.copy_(mean.padded[: len(result)])
+    return 0
 
 
 class PackedTransport:
@@ -177,6 +201,7 @@ class PackedTransport:
         def run() -> Steps:
             self.current = packed.description, [rank for team in teams for rank in team.ranks]
             starts_all = is_enqueued and self._backend.starts_all
-            return (yield from StageMean(self._backend, teams, packed).steps(packed.vectors, out, starts_all))
+            places = [Place(index, 0, ()) for index in range(len(out))]
+            return (yield from stage_steps(self._backend, teams, packed, packed.vectors, out, places, starts_all))
 
         return run()

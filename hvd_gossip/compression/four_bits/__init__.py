@@ -22,11 +22,6 @@ Memory (1973), doi:10.1002/j.1538-7305.1973.tb02008.x, for sizes that follow the
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from functools import cache
-from importlib import import_module
-from importlib.util import find_spec
-from itertools import pairwise
 from types import ModuleType
 
 import torch
@@ -35,7 +30,7 @@ from torch import Tensor
 
 from hvd_gossip.compression.four_bits import cpu, reference
 from hvd_gossip.compression.four_bits.reference import BLOCK, BLOCK_BYTES
-from hvd_gossip.utils.user_warning import warn_user
+from hvd_gossip.mixing.kernels.segments import Kernels, count_blocks, pieces
 
 __all__ = ["BLOCK", "BLOCK_BYTES", "add_up", "count_blocks", "first_sizes", "learn_sizes", "pack", "unpack"]
 
@@ -43,19 +38,12 @@ GROWTH = 3
 """In each step, a size grows by this number times the square of its level, less the mean growth of its block."""
 EARLY_GROWTH = 30
 """Sizes that are t steps old learn faster, by this number divided by t + 4."""
-PIECE_BLOCKS = 1 << 15
-"""Without Triton, so many blocks are handled at a time. The operators then need about 100 MB."""
-
-
-def count_blocks(length: int) -> int:
-    """Return the number of blocks for so many values. The last one may be incomplete, and is filled with zeros."""
-    return -(-length // BLOCK)
 
 
 def first_sizes(mean: Tensor) -> Tensor:
     """Return the sizes that one mean gradient suggests."""
     sizes = mean.new_empty(count_blocks(len(mean)) * BLOCK, dtype=torch.int16)
-    for at, _ in pieces(len(mean)):
+    for at, _ in pieces(len(mean), BLOCK_BYTES):
         reference.first_sizes(sizes[at], in_float32(mean[at]))
     return sizes
 
@@ -72,10 +60,10 @@ def pack(values: Tensor, errors: Tensor, sizes: Tensor) -> tuple[Tensor, Tensor]
     """
     assert len(errors) == len(sizes) == count_blocks(len(values)) * BLOCK
     packed, new_errors = allocate(errors)
-    if fused := triton_kernels(values.device):
+    if fused := KERNELS.triton(values.device):
         fused.pack(packed, new_errors, values, errors, sizes)
         return packed, new_errors
-    for at, place in pieces(len(values)):
+    for at, place in pieces(len(values), BLOCK_BYTES):
         plain_kernels(values).pack(packed[place], new_errors[at], in_float32(values[at]), errors[at], sizes[at])
     return packed, new_errors
 
@@ -84,10 +72,10 @@ def add_up(parts: Tensor, factor: float, errors: Tensor, sizes: Tensor) -> tuple
     """Return the packed sum of the packed rows of a matrix times a factor, and the errors for the next call."""
     assert len(errors) == len(sizes) == parts.shape[1] // BLOCK_BYTES * BLOCK
     packed, new_errors = allocate(errors)
-    if fused := triton_kernels(parts.device):
+    if fused := KERNELS.triton(parts.device):
         fused.add_up(packed, new_errors, parts, factor, errors, sizes)
         return packed, new_errors
-    for at, place in pieces(len(sizes)):
+    for at, place in pieces(len(sizes), BLOCK_BYTES):
         plain_kernels(parts).add_up(packed[place], new_errors[at], parts[:, place], factor, errors[at], sizes[at])
     return packed, new_errors
 
@@ -97,11 +85,11 @@ def unpack(packed: Tensor, sizes: Tensor, out: Tensor | None = None, age: int | 
     if out is None:
         out = torch.empty_like(sizes, dtype=torch.float32)
     assert len(sizes) == len(packed) // BLOCK_BYTES * BLOCK == count_blocks(len(out)) * BLOCK
-    if fused := triton_kernels(packed.device):
+    if fused := KERNELS.triton(packed.device):
         fused.unpack(out, packed, sizes, None if age is None else growth_at(age))
         return out
     kernels = plain_kernels(packed)
-    for at, place in pieces(len(out)):
+    for at, place in pieces(len(out), BLOCK_BYTES):
         target = out[at]
         values = target if is_in_float32(target) else torch.empty_like(sizes[at], dtype=torch.float32)
         kernels.unpack(values, packed[place], sizes[at])
@@ -118,10 +106,10 @@ def learn_sizes(sizes: Tensor, packed: Tensor, age: int) -> None:
     They depend only on its codes. So they do not see the loss scale, and an outlier is no more than the highest level.
     """
     assert len(sizes) == len(packed) // BLOCK_BYTES * BLOCK
-    if fused := triton_kernels(packed.device):
+    if fused := KERNELS.triton(packed.device):
         fused.unpack(None, packed, sizes, growth_at(age))
         return
-    for at, place in pieces(len(sizes)):
+    for at, place in pieces(len(sizes), BLOCK_BYTES):
         plain_kernels(packed).learn_sizes(sizes[at], packed[place], growth_at(age))
 
 
@@ -132,15 +120,6 @@ def growth_at(age: int) -> int:
 def allocate(errors: Tensor) -> tuple[Tensor, Tensor]:
     """Return the memory for a packed vector and its errors."""
     return errors.new_empty(errors.numel() // BLOCK * BLOCK_BYTES, dtype=torch.uint8), torch.empty_like(errors)
-
-
-def pieces(length: int) -> Iterator[tuple[slice, slice]]:
-    """Yield the positions of each piece among the values and among the packed bytes."""
-    whole = length // BLOCK
-    # An incomplete block is a piece of its own, since it has to be copied.
-    bounds = sorted({*range(0, whole, PIECE_BLOCKS), whole, count_blocks(length)})
-    for begin, end in pairwise(bounds):
-        yield slice(begin * BLOCK, end * BLOCK), slice(begin * BLOCK_BYTES, end * BLOCK_BYTES)
 
 
 def is_in_float32(values: Tensor) -> bool:
@@ -161,25 +140,13 @@ def plain_kernels(tensor: Tensor) -> ModuleType:
     return cpu if tensor.is_cpu and cpu.library() else reference
 
 
-def has_triton() -> bool:
-    """Return whether Triton is installed, beside a build of PyTorch for GPUs."""
-    return bool(torch.version.cuda or torch.version.hip) and find_spec("triton") is not None
+def example(device: torch.device) -> list[Tensor]:
+    numbers = torch.arange(32 * BLOCK, dtype=torch.float32, device="cpu")
+    values = (numbers.cos() * (numbers % 5)).to(device)
+    sizes = (numbers * 5).to(device, torch.int16)
+    packed, errors = pack(values, numbers.sin().to(device, torch.bfloat16), sizes)
+    total, errors = add_up(packed.expand(3, -1), 1 / 3, errors, sizes)
+    return [unpack(total, sizes, age=100), errors, sizes]
 
 
-@cache
-def triton_kernels(device: torch.device) -> ModuleType | None:
-    """Return the kernels in Triton if they work on a device. The first call tries them, and waits for the GPU."""
-    if device.type != "cuda" or not has_triton():
-        return None
-    try:
-        kernels = import_module(f"{__name__}.gpu")
-        kernels.try_out(device)
-    except Exception as error:
-        # Triton needs a C compiler, a writable cache and a recent GPU.
-        reason = " ".join(str(error).split())[-200:] or type(error).__name__
-        warn_user(
-            f"The 4-bit kernels in Triton do not work on {device} ({reason}), so slower operators are used instead.",
-            RuntimeWarning,
-        )
-        return None
-    return kernels
+KERNELS = Kernels(f"{__name__}._cpu", f"{__name__}.gpu", example)

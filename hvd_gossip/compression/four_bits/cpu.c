@@ -1,33 +1,10 @@
 /* The kernels of cpu.py. __init__.py describes the format. Each makes one pass over memory.
  *
  * They use only operations that IEEE 754 defines exactly, so all processors and PyTorch's operators give the same bits.
- * The vector types are an extension of GCC and Clang, which compile them for any processor.
  */
 
-#include <stddef.h>
-#include <stdint.h>
-#include <string.h>
+#include "../../mixing/kernels/blocks.h"
 
-#if !defined(__x86_64__) || !defined(__GNUC__) || defined(__clang__) || !defined(__gnu_linux__)
-#define CLONES
-#elif __GNUC__ >= 12
-#define CLONES __attribute__((target_clones("arch=x86-64-v4", "avx2", "default")))
-#else
-#define CLONES __attribute__((target_clones("avx2", "default")))
-#endif
-#define INLINE static inline __attribute__((always_inline))
-#define EACH(i, count) _Pragma("GCC unroll 8") for (int i = 0; i < (count); i++)
-#ifdef __clang__
-#define SHUFFLE(vector, ...) __builtin_shufflevector(vector, vector, __VA_ARGS__)
-#else
-#define SHUFFLE(vector, ...) __builtin_shuffle(vector, (ints){__VA_ARGS__})
-#endif
-/* This warning is about passing vectors between functions, and all such functions are inlined. */
-#pragma GCC diagnostic ignored "-Wpsabi"
-
-#define BLOCK 64
-#define LANES 8
-#define VECTORS (BLOCK / LANES)
 #define BLOCK_BYTES (BLOCK / 2 + 2)
 /* So many blocks pass each phase together, since each phase of one block has to wait for its largest value. */
 #define GROUP 4
@@ -37,18 +14,7 @@
 #define ZERO 8
 #define MAX_SIZE (48 * 256)
 #define ERROR_LIMIT 0.5f
-#define MAGNITUDE 0x7fffffff
-#define INFINITE 0x7f800000
-#define SMALLEST 0x00800000
-#define ONE 0x3f800000
 #define ODD 0x9e3779b97f4a7c15
-/* Adding this number rounds a small float to the nearest integer, which then stands in the low bits of the sum. */
-#define ROUNDER 12582912.0f
-
-typedef float floats __attribute__((vector_size(4 * LANES), aligned(4), may_alias));
-typedef int32_t ints __attribute__((vector_size(4 * LANES), aligned(1), may_alias));
-typedef uint32_t naturals __attribute__((vector_size(4 * LANES)));
-typedef uint16_t words __attribute__((vector_size(2 * LANES), aligned(2), may_alias));
 
 /* Values in their units. `present` is -1 for those that have a gradient, and 0 for the others. */
 typedef struct {
@@ -58,74 +24,10 @@ typedef struct {
     ints top;
 } Block;
 
-/* Compilers turn these loops into single instructions. */
-INLINE ints
-maximum(ints a, ints b)
-{
-    int32_t result[LANES];
-    for (int i = 0; i < LANES; i++)
-        result[i] = a[i] > b[i] ? a[i] : b[i];
-    return *(ints *)result;
-}
-
-INLINE ints
-minimum(ints a, ints b)
-{
-    int32_t result[LANES];
-    for (int i = 0; i < LANES; i++)
-        result[i] = a[i] < b[i] ? a[i] : b[i];
-    return *(ints *)result;
-}
-
-INLINE ints
-widen(words narrow)
-{
-    return (ints){narrow[0], narrow[1], narrow[2], narrow[3], narrow[4], narrow[5], narrow[6], narrow[7]};
-}
-
-INLINE words
-narrow(ints wide)
-{
-    return __builtin_convertvector(wide, words);
-}
-
-/* Return the bits of the nearest bfloat16 in the low half of each lane. */
-INLINE ints
-to_bfloat16(floats values)
-{
-    const naturals bits = (naturals)values;
-    return (ints)((bits + 0x7fff + ((bits >> 16) & 1)) >> 16);
-}
-
-INLINE floats
-from_bfloat16(ints bits)
-{
-    return (floats)((naturals)bits << 16);
-}
-
 INLINE floats
 units_of(words sizes)
 {
     return (floats)((widen(sizes) << 15) + ONE);
-}
-
-/* Return the bits of the largest magnitude in all lanes. They are at least INFINITE unless all values are finite. */
-INLINE ints
-largest(const floats *values)
-{
-    ints top = {0};
-    EACH(i, VECTORS) top = maximum(top, (ints)values[i] & MAGNITUDE);
-    top = maximum(top, SHUFFLE(top, 4, 5, 6, 7, 0, 1, 2, 3));
-    top = maximum(top, SHUFFLE(top, 2, 3, 0, 1, 6, 7, 4, 5));
-    return maximum(top, SHUFFLE(top, 1, 0, 3, 2, 5, 4, 7, 6));
-}
-
-INLINE ints
-sum_of(ints lanes)
-{
-    lanes += SHUFFLE(lanes, 4, 5, 6, 7, 0, 1, 2, 3);
-    lanes += SHUFFLE(lanes, 2, 3, 0, 1, 6, 7, 4, 5);
-    return lanes + SHUFFLE(lanes, 1, 0, 3, 2, 5, 4, 7, 6);
 }
 
 /* Word k of a packed block holds the codes of lane k, that of the first vector in its lowest bits. */

@@ -9,7 +9,6 @@ from typing import Any
 from torch import Tensor
 
 from hvd_gossip.compression.four_bits.reference import BLOCK
-from hvd_gossip.mixing.kernels.packed_blocks import address
 from hvd_gossip.utils.compiled import load_library
 
 __all__ = ["add_up", "fingerprint", "learn_sizes", "library", "pack", "unpack"]
@@ -50,6 +49,10 @@ def learn_sizes(sizes: Tensor, packed: Tensor, growth: int) -> None:
 def fingerprint(tensor: Tensor) -> int:
     """Return a number that changes with the bytes of a tensor, which fill one range of memory."""
     return int(library().fingerprint(address(tensor), ctypes.c_size_t(tensor.nbytes)))
+
+
+def address(tensor: Tensor) -> ctypes.c_void_p:
+    return ctypes.c_void_p(tensor.data_ptr())
 
 
 def blocks_of(sizes: Tensor) -> ctypes.c_size_t:

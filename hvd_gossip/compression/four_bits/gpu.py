@@ -1,15 +1,10 @@
 """The kernels in Triton, for GPUs of NVIDIA and AMD. Each is one launch, and makes one pass over memory.
 
-They give the same bits as `reference`, because they divide by `div_rn`, round by integer arithmetic, and are compiled
-without fused multiply-adds. Values may have any floating-point dtype, and their last block may be incomplete.
-
-A program handles a tile of `ROWS` blocks. Packed blocks are aligned to only 2 bytes, so they are read as 16-bit words.
-Tensors in bfloat16 are passed as such words too.
+Values may have any floating-point dtype, and their last block may be incomplete. Packed blocks are aligned to only 2
+bytes, so they are read as 16-bit words. Tensors in bfloat16 are passed as such words too.
 """
 
 from __future__ import annotations
-
-from typing import Any
 
 import torch
 import triton
@@ -17,24 +12,30 @@ import triton.language as tl
 from torch import Tensor
 
 from hvd_gossip.compression.four_bits import reference
-from hvd_gossip.utils import accelerator
+from hvd_gossip.mixing.kernels.gpu_tiles import (
+    BLOCK,
+    INFINITE,
+    MAGNITUDE,
+    ONE,
+    ROUNDER,
+    ROWS,
+    bits_of,
+    float_of,
+    from_bfloat16,
+    launch,
+    magnitude_of,
+    to_bfloat16,
+    to_words,
+)
 
-__all__ = ["OPTIONS", "add_up", "fingerprint", "pack", "try_out", "unpack"]
+__all__ = ["add_up", "fingerprint", "pack", "unpack"]
 
-OPTIONS = {"num_warps": 4, "enable_fp_fusion": False}
-ROWS = tl.constexpr(16)
-BLOCK = tl.constexpr(reference.BLOCK)
 WORDS = tl.constexpr(reference.BLOCK_BYTES // 2)
 LEVELS = tl.constexpr(reference.LEVELS)
 ZERO = tl.constexpr(reference.ZERO)
 MAX_SIZE = tl.constexpr(reference.MAX_SIZE)
 ERROR_LIMIT = tl.constexpr(reference.ERROR_LIMIT)
-MAGNITUDE = tl.constexpr(0x7FFFFFFF)
-INFINITE = tl.constexpr(0x7F800000)
 SMALLEST = tl.constexpr(0x00800000)
-ONE = tl.constexpr(0x3F800000)
-ROUNDER = tl.constexpr(12582912.0)
-"""Adding this number rounds a small float to the nearest integer, which then stands in the low bits of the sum."""
 ODD = tl.constexpr(0x2545F4914F6CDD1D)
 FINGERPRINT_TILE = tl.constexpr(4096)
 
@@ -66,50 +67,12 @@ def fingerprint(words: Tensor) -> Tensor:
     return total
 
 
-def launch(kernel: Any, tiles: int, *arguments: Any, **constants: bool) -> None:
-    if tiles:
-        # Triton launches on the current device, wherever the tensors are.
-        with accelerator.using(arguments[0].device):
-            kernel[tiles,](*arguments, **constants, **OPTIONS)
-
-
 def count_tiles(sizes: Tensor) -> int:
     return triton.cdiv(len(sizes), ROWS.value * BLOCK.value)
 
 
 def as_words(tensor: Tensor) -> Tensor:
     return tensor.view(torch.int16) if tensor.dtype in (torch.uint8, torch.bfloat16) else tensor
-
-
-def try_out(device: torch.device) -> None:
-    """Run each kernel once.
-
-    Raises:
-        RuntimeError: the result differs from that of PyTorch's operators on the CPU.
-    """
-    length = 32 * reference.BLOCK
-    numbers = torch.arange(length, dtype=torch.float32, device="cpu")
-    inputs = (numbers.cos() * (numbers % 5), numbers.sin().bfloat16(), (numbers * 5).to(torch.int16))
-    results = []
-    for is_fused in (False, True):
-        values, errors, sizes = (tensor.to(device if is_fused else "cpu", copy=True) for tensor in inputs)
-        packed, total = values.new_empty(2, 32 * reference.BLOCK_BYTES, dtype=torch.uint8)
-        new_errors = torch.empty_like(errors)
-        if is_fused:
-            pack(packed, new_errors, values, errors, sizes)
-            add_up(total, errors, packed.expand(3, -1), 1 / 3, new_errors, sizes)
-            unpack(values, total, sizes, 3)
-        else:
-            reference.pack(packed, new_errors, values, errors, sizes)
-            reference.add_up(total, errors, packed.expand(3, -1), 1 / 3, new_errors, sizes)
-            reference.unpack(values, total, sizes)
-            reference.learn_sizes(sizes, total, 3)
-        results.append([tensor.cpu() for tensor in (values, errors, sizes)])
-    if not all(map(torch.equal, *results)):
-        raise RuntimeError("they gave other results than the CPU")
-
-
-# The kernels. Triton reads annotations as its own types, so only constants have one.
 
 
 @triton.jit
@@ -147,9 +110,7 @@ def unpack_kernel(values, packed, sizes, length, growth, writes: tl.constexpr, l
     if writes:
         numbers = values_of(codes, steps) * units_of(old_sizes)
         if values.dtype.element_ty == tl.int16:
-            # Rounding the bits of a NaN could turn it into zero.
-            words = tl.where(magnitude_of(numbers) > INFINITE, 0x7FC0, to_bfloat16(numbers))
-            tl.store(values + at, words.to(tl.int16), at < length)
+            tl.store(values + at, to_words(numbers), at < length)
         else:
             tl.store(values + at, numbers.to(values.dtype.element_ty), at < length)
     if learns:
@@ -229,31 +190,3 @@ def values_of(codes, steps):
 @triton.jit
 def units_of(sizes):
     return float_of((sizes.to(tl.int32) << 15) + ONE)
-
-
-@triton.jit
-def to_bfloat16(values):
-    """Return the bits of the nearest bfloat16, in the low half of a 32-bit integer."""
-    bits = bits_of(values)
-    return (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16
-
-
-@triton.jit
-def from_bfloat16(words):
-    return float_of(words.to(tl.int32) << 16)
-
-
-@triton.jit
-def magnitude_of(values):
-    """Return the bits without the sign. They are ordered as the magnitudes are, and at least INFINITE if not finite."""
-    return bits_of(values) & MAGNITUDE
-
-
-@triton.jit
-def bits_of(values):
-    return values.to(tl.int32, bitcast=True)
-
-
-@triton.jit
-def float_of(bits):
-    return bits.to(tl.float32, bitcast=True)

@@ -13,6 +13,7 @@ from hvd_gossip.graphs import Topology
 from hvd_gossip.graphs.topologies.derived import Partition
 from hvd_gossip.mixing.dtypes import accumulation_dtype, sent_dtype
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
+from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage, WeightedMean, rounded, weighted_average
 
 __all__ = ["CliqueAverage", "WireFormat", "returned_dtype"]
@@ -106,7 +107,7 @@ class CliqueAverage(WireFormat):
         self._mean.compute(mean, terms.unbind())
         if parts.dtype == dtype:
             return mean
-        corrections = torch.sub(mean, terms, out=terms)
+        corrections = subtract(mean, terms, out=terms)
         return rounded(corrections.view(-1), parts.dtype).view(parts.shape)
 
     def apply(self, out: Tensor, own: Tensor, result: Tensor) -> None:

@@ -15,6 +15,8 @@
 #define CLONES
 #endif
 #define INLINE static inline __attribute__((always_inline))
+/* Equal terms stay as they are even if they are infinite, as masked logits are. */
+#define MINUS(a, b) ((a) == (b) ? 0 : (a) - (b))
 
 /* Define a function that computes all rows, block by block. Where the outs are the terms of other rows, the results of
    a block wait in `space`, which stays in cache; otherwise that is NULL. */

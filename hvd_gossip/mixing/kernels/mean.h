@@ -17,11 +17,11 @@ MEAN_OF_BLOCK(REAL *out, void *const *terms, const double *fractions, size_t cou
         if (fractions[j] < 0.5)
 #pragma GCC ivdep
             for (size_t i = 0; i < length; i++)
-                next[i] = mean[i] + fraction * (term[i] - mean[i]);
+                next[i] = mean[i] + fraction * MINUS(term[i], mean[i]);
         else
 #pragma GCC ivdep
             for (size_t i = 0; i < length; i++)
-                next[i] = term[i] + rest * (term[i] - mean[i]);
+                next[i] = term[i] + rest * MINUS(term[i], mean[i]);
         mean = next;
     }
 }

@@ -14,6 +14,7 @@ from hvd_gossip.graphs.topologies.derived import Partition
 from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to, sent_dtype
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
+from hvd_gossip.mixing.kernels.updates import lerp, subtract
 
 __all__ = ["PartitionMeans", "partition_means"]
 
@@ -53,7 +54,7 @@ class PartitionMeans:
             x.copy_(self._means(x))
             return
         rounded = round_to(x, sent).to(x.dtype)
-        x.add_(round_to(self._means(rounded).sub_(rounded), sent))
+        x.add_(round_to(subtract(self._means(rounded), rounded), sent))
 
     def _means(self, x: Tensor) -> Tensor:
         """Return the mean of its group for each replica."""
@@ -66,5 +67,5 @@ class PartitionMeans:
             fractions = self._fractions.to(x.device, dtype)
             means = x[members[0]].to(dtype)
             for place in range(1, len(members)):
-                means.lerp_(x[members[place]].to(dtype), fractions[place, :, None])
+                lerp(means, x[members[place]].to(dtype), fractions[place, :, None], out=means)
         return means.index_select(0, self._labels.to(x.device))

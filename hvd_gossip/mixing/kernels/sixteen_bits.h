@@ -33,10 +33,10 @@ OF_TYPE(differences)(float *out, void *const *terms, const double *weights, size
         const float weight = (float)weights[j];
         if (are_rounded)
             for (size_t i = 0; i < length; i++)
-                total[i] += weight * (OF_TYPE(widen)(((const uint16_t *)terms[j])[begin + i]) - rounded[i]);
+                total[i] += weight * MINUS(OF_TYPE(widen)(((const uint16_t *)terms[j])[begin + i]), rounded[i]);
         else
             for (size_t i = 0; i < length; i++)
-                total[i] += weight * (OF_TYPE(widen)(OF_TYPE(narrow)(((const float *)terms[j])[begin + i])) - rounded[i]);
+                total[i] += weight * MINUS(OF_TYPE(widen)(OF_TYPE(narrow)(((const float *)terms[j])[begin + i])), rounded[i]);
     }
 #pragma GCC ivdep
     for (size_t i = 0; i < length; i++)
@@ -55,7 +55,7 @@ OF_TYPE(correction)(float *out, void *const *terms, const double *weights, size_
     for (size_t j = 1; j < count; j++) {
         const float weight = (float)weights[j];
         for (size_t i = 0; i < length; i++)
-            out[i] += weight * (OF_TYPE(widen)(((const uint16_t *)terms[j])[begin + i]) - own[i]);
+            out[i] += weight * MINUS(OF_TYPE(widen)(((const uint16_t *)terms[j])[begin + i]), own[i]);
     }
 }
 
@@ -80,7 +80,7 @@ OF_TYPE(in_place_as)(float *const *outs, const float *const *terms, const double
             float total[FLOATS] = {0};
             for (int64_t j = starts[row] + 1; j < starts[row + 1]; j++)
                 for (size_t i = 0; i < count; i++)
-                    total[i] += (float)weights[j] * (terms[j][i] - space[row * FLOATS + i]);
+                    total[i] += (float)weights[j] * MINUS(terms[j][i], space[row * FLOATS + i]);
             for (size_t i = 0; i < count; i++)
                 outs[row][begin + i] += total[i];
         }

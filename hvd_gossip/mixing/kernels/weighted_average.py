@@ -16,6 +16,7 @@ from hvd_gossip.graphs.topologies.derived import Shuffled
 from hvd_gossip.mixing.dtypes import accumulation_dtype, round_to, sent_dtype
 from hvd_gossip.mixing.kernels import compiled_mean
 from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
+from hvd_gossip.mixing.kernels.updates import lerp, subtract
 
 __all__ = ["MatrixAverage", "WeightedAverage", "WeightedMean", "matrix_average", "rounded", "weighted_average"]
 
@@ -98,9 +99,9 @@ class WeightedAverage:
         weights = self.weights[1:]
         sent = self._compression or own.dtype
         own_rounded = round_to(own, sent).to(dtype)
-        total = torch.mul(own_rounded, self.weights[0] + sum(weights) - 1)
+        total = own_rounded.nan_to_num(0.0, 0.0, 0.0).mul_(self.weights[0] + sum(weights) - 1)
         for weight, part in zip(weights, parts, strict=True):
-            total.add_(round_to(part, sent).to(dtype) - own_rounded, alpha=weight)
+            total.add_(subtract(round_to(part, sent).to(dtype), own_rounded), alpha=weight)
         return total
 
 
@@ -144,7 +145,7 @@ class WeightedMean:
         total = out if dtype == out.dtype else torch.empty_like(out, dtype=dtype)
         mean = terms[0]
         for fraction, term in zip(self.fractions[1:], terms[1:], strict=True):
-            mean = torch.lerp(mean.to(dtype), term.to(dtype), fraction, out=total)
+            mean = lerp(mean.to(dtype), term.to(dtype), fraction, out=total)
         if self.scaled:
             mean = torch.mul(mean.to(dtype), self._total, out=total)
         if mean is not out:

@@ -28,6 +28,7 @@ from hvd_gossip.torch.engine.non_finite import gradients_of, loss_scale
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.torch_internals import (
     backward_loss,
     call_before_clipping,
@@ -286,9 +287,12 @@ def shared_part(state: Mapping[str, Any]) -> list[Any]:
     """Return the entries of a saved state that later decisions depend on, and that all ranks therefore share."""
     loop = [state["loop"][name] for name in ("step", "due", "last_used")]
     pending = [measurement["step"] for measurement in state["pending"]]
-    anchor = state.get("anchor")
-    anchor = anchor and [anchor["restarts"], anchor["wants_exact"], [len(vector) for vector in anchor["vectors"]]]
-    return [loop, pending, state["controller"], state["gains"], state["clipping"], bool(state.get("squares")), anchor]
+    squares = state.get("squares") or {}
+    anchor = state.get("anchor") or {}
+    counters = [bool(squares.get("delayed") or "packed" in squares), anchor.get("restarts"), anchor.get("wants_exact")]
+    tensors = [squares.get("sizes"), *anchor.get("vectors", ()), *anchor.get("sizes", ())]
+    checksums = [checksum(tensor) for tensor in tensors if tensor is not None]
+    return [loop, pending, state["controller"], state["gains"], state["clipping"], counters, checksums]
 
 
 @contextmanager

@@ -23,9 +23,9 @@ from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.transport import allreduce, background_means, chunks, dist_graph, group_average, votes
 from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
+from hvd_gossip.compression import few_bits
 from hvd_gossip.graphs.topologies import derived
 from hvd_gossip.mixing.kernels.clique_average import CliqueAverage
-from hvd_gossip.mixing.packed_means import PackedDifferences
 from hvd_gossip.torch.engine.feedback import RankFeedback, shared_part
 
 STEPS_BETWEEN_DEATHS = 8
@@ -42,8 +42,8 @@ POINTS = {
     "before the scatter": (group_average.Piece, "scatter"),
     "before the gather": (group_average.Piece, "gather"),
     "after the gather": (CliqueAverage, "apply"),
-    "before the packed sum": (PackedDifferences, "sum"),
-    "before the anchor moves": (anchor, "apply_differences"),
+    "before the packed sum": (few_bits.PackedVectors, "sum"),
+    "before the anchor moves": (few_bits, "apply_mean"),
     "before the mean of all": (allreduce, "start_allreduce"),
     "during the mean of all": (allreduce, "divide"),
     "before posting": (SharedBuffers, "post_and_start"),

@@ -1,0 +1,85 @@
+"""The kernels of `updates.py` in Triton."""
+
+from __future__ import annotations
+
+import triton
+import triton.language as tl
+
+from hvd_gossip.mixing.kernels import updates
+from hvd_gossip.mixing.kernels.gpu_tiles import (
+    BLOCK,
+    INFINITE,
+    MAGNITUDE,
+    address_of,
+    bits_of,
+    factor_of,
+    find_segment,
+    float_of,
+    from_bfloat16,
+    launch,
+    length_of,
+    load_values,
+    magnitude_of,
+    rows_of,
+    store_values,
+    to_words,
+)
+
+__all__ = ["launch"]
+
+KNEE = tl.constexpr(updates.KNEE)
+SIGNS = tl.constexpr(updates.SIGNS)
+
+
+@triton.jit(do_not_specialize=["count"])
+def lerp_kernel(table, count, kind: tl.constexpr):
+    segment, length, _, at = find_segment(table, count)
+    weight = factor_of(segment)
+    for row in range(rows_of(segment)):
+        start = load_values(segment, 1, row, at, length, kind)
+        end = load_values(segment, 2, row, at, length, kind)
+        difference = tl.where(start == end, 0.0, end - start)
+        values = tl.where(weight < 0.5, start + weight * difference, end + (weight - 1) * difference)
+        store_values(segment, 0, row, at, length, values, kind)
+
+
+@triton.jit(do_not_specialize=["count"])
+def scale_updates_kernel(table, count, decay, kind: tl.constexpr):
+    segment, length, _, at = find_segment(table, count)
+    for row in range(rows_of(segment)):
+        values = load_values(segment, 0, row, at, length, kind)
+        before = decay * load_values(segment, 1, row, at, length, kind)
+        # The optimizer has rounded its weight decay too.
+        if kind == 1:
+            before = from_bfloat16(to_words(before))
+        elif kind == 2:
+            before = before.to(tl.float16).to(tl.float32)
+        values += factor_of(segment) * tl.where(before == values, 0.0, values - before)
+        store_values(segment, 0, row, at, length, values, kind)
+        store_values(segment, 1, row, at, length, values, kind)
+
+
+@triton.jit(do_not_specialize=["count"])
+def correct_momenta_kernel(table, count, kind: tl.constexpr):
+    segment, length, _, at = find_segment(table, count)
+    for row in range(rows_of(segment)):
+        before = load_values(segment, 1, row, at, length, kind)
+        after = load_values(segment, 2, row, at, length, kind)
+        roots = tl.where(
+            at < length_of(segment, 3, length), tl.sqrt_rn(load_values(segment, 3, row, at, length, kind)), 1.0
+        )
+        change = factor_of(segment) * tl.where(before == after, 0.0, before - after) * roots
+        store_values(segment, 0, row, at, length, load_values(segment, 0, row, at, length, kind) + change, kind)
+
+
+@triton.jit(do_not_specialize=["count"])
+def sum_blocks_kernel(table, count, kind: tl.constexpr):
+    segment, length, blocks, at = find_segment(table, count)
+    signs = (tl.full((1, BLOCK), SIGNS, tl.int64) >> tl.arange(0, BLOCK)[None, :]).to(tl.int32) << 31
+    for row in range(rows_of(segment)):
+        values = load_values(segment, 0, row, at, length, kind)
+        bits = magnitude_of(values)
+        bent = (bits - KNEE).to(tl.float32) * (1 / 8192) + 1024
+        bits = tl.where((bits > KNEE) & (bits <= INFINITE), bits_of(bent), bits)
+        terms = float_of(bits ^ (bits_of(values) & ~MAGNITUDE) ^ signs)
+        tl.store(address_of(segment, 1, row, tl.float32) + blocks, tl.sum(terms, 1)[:, None], blocks * BLOCK < length)

@@ -1,0 +1,150 @@
+"""Runs a kernel on many tensors in one call: in C for main memory, and in Triton for GPUs.
+
+The kernel gets a table with the addresses of the tensors. So a GPU needs one launch for a whole model, and no copy.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import struct
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property
+from importlib import import_module
+from importlib.util import find_spec
+from itertools import pairwise
+from types import ModuleType
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.compiled import load_library
+from hvd_gossip.utils.user_warning import warn_user
+
+__all__ = ["BLOCK", "TILE_BLOCKS", "Kernels", "Segment", "count_blocks", "pieces"]
+
+BLOCK = 64
+TILE_BLOCKS = 16
+"""One program of a GPU handles so many blocks."""
+PIECE_BLOCKS = 1 << 15
+"""PyTorch's operators handle so many blocks at a time, for which they need about 100 MB."""
+MAX_TENSORS = 6
+ENTRY = struct.Struct(f"qqqd{2 * MAX_TENSORS}q")
+"""`Segment` in `blocks.h`."""
+GPU_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
+
+
+class Segment(NamedTuple):
+    """The tensors that a kernel reads and writes together.
+
+    Attributes:
+        tensors: the first one has the dtype of the values. If there are several rows, each tensor is a matrix with
+            contiguous rows, or a vector that all rows share. Otherwise it only has to fill one range of memory.
+        length: the number of values in a row.
+        rows: their number.
+        factor: a number whose meaning depends on the kernel.
+    """
+
+    tensors: Sequence[Tensor | None]
+    length: int
+    rows: int = 1
+    factor: float = 0.0
+
+
+class Kernels:
+    """The kernels of one job, each of which has the same name and arguments in C and in Triton.
+
+    Args:
+        library: the name of the compiled module.
+        module: the name of the module in Triton.
+        example: uses all kernels on a device, and returns results that have to equal those of the CPU.
+    """
+
+    def __init__(self, library: str, module: str, example: Callable[[torch.device], Sequence[Tensor]]) -> None:
+        self._library = library
+        self._module = module
+        self._example = example
+        self._on_gpus: dict[torch.device, ModuleType | None] = {}
+
+    @cached_property
+    def library(self) -> ctypes.CDLL | None:
+        """The functions in C, or None if the package was installed without a compiler."""
+        return load_library(self._library)
+
+    def triton(self, device: torch.device) -> ModuleType | None:
+        """Return the kernels in Triton if they work on a device. The first call tries them, and waits for the GPU."""
+        if device not in self._on_gpus and has_triton(device):
+            try:
+                self._on_gpus[device] = import_module(self._module)
+                found = [result.cpu() for result in self._example(device)]
+                if not all(map(torch.equal, found, self._example(torch.device("cpu")))):
+                    raise RuntimeError("they gave other results than the CPU")
+            except Exception as error:
+                # Triton needs a C compiler, a writable cache and a recent GPU.
+                self._on_gpus[device] = None
+                reason = " ".join(str(error).split())[-200:] or type(error).__name__
+                warn_user(
+                    f"The kernels in Triton do not work on {device} ({reason}), so slower operators are used instead.",
+                    RuntimeWarning,
+                )
+        return self._on_gpus.setdefault(device, None)
+
+    def supports(self, values: Tensor) -> bool:
+        """Return whether there are kernels for the device and the dtype of these values."""
+        if self.triton(values.device):
+            return values.dtype in GPU_DTYPES
+        return values.is_cpu and values.dtype == torch.float32 and self.library is not None
+
+    def run(self, name: str, segments: Iterable[Segment], *scalars: float) -> None:
+        """Run a kernel on segments whose first tensors it supports."""
+        by_kind: dict[tuple[torch.device, torch.dtype], list[Segment]] = {}
+        for segment in segments:
+            values = segment.tensors[0]
+            assert values is not None
+            if segment.length:
+                by_kind.setdefault((values.device, values.dtype), []).append(segment)
+        for (device, dtype), group in by_kind.items():
+            table, tiles = build_table(group)
+            if module := self.triton(device):
+                entries = accelerator.to_device(torch.frombuffer(bytearray(table), dtype=torch.int64), device)
+                kernel = getattr(module, f"{name}_kernel")
+                module.launch(kernel, tiles, entries, len(group), *scalars, kind=GPU_DTYPES.index(dtype))
+            else:
+                arguments = [ctypes.c_float(scalar) if isinstance(scalar, float) else scalar for scalar in scalars]
+                getattr(self.library, name)(table, len(group), *arguments)
+
+
+def has_triton(device: torch.device) -> bool:
+    """Return whether a device is a GPU, and Triton is installed beside a build of PyTorch for GPUs."""
+    return device.type == "cuda" and bool(torch.version.cuda or torch.version.hip) and find_spec("triton") is not None
+
+
+def build_table(segments: Sequence[Segment]) -> tuple[bytes, int]:
+    """Return the table of some segments, and the number of their tiles."""
+    entries = []
+    tiles = 0
+    for tensors, length, rows, factor in segments:
+        places = [0] * (2 * MAX_TENSORS)
+        for index, tensor in enumerate(tensors):
+            if tensor is not None:
+                places[2 * index] = tensor.data_ptr()
+                if rows > 1 and tensor.dim() > 1:
+                    places[2 * index + 1] = tensor.stride(0) * tensor.itemsize
+        entries.append(ENTRY.pack(length, rows, tiles, factor, *places))
+        tiles += -(-length // (TILE_BLOCKS * BLOCK))
+    return b"".join(entries), tiles
+
+
+def count_blocks(length: int) -> int:
+    """Return the number of blocks for so many values. The last one may be incomplete, and is filled with zeros."""
+    return -(-length // BLOCK)
+
+
+def pieces(length: int, block_bytes: int) -> Iterator[tuple[slice, slice]]:
+    """Yield the positions of each piece among the values, and among packed blocks of so many bytes."""
+    whole = length // BLOCK
+    # An incomplete block is a piece of its own, since it has to be copied.
+    bounds = sorted({*range(0, whole, PIECE_BLOCKS), whole, count_blocks(length)})
+    for begin, end in pairwise(bounds):
+        yield slice(begin * BLOCK, end * BLOCK), slice(begin * block_bytes, end * block_bytes)

@@ -1,0 +1,61 @@
+/* The kernels of updates.py for main memory. */
+
+#include "blocks.h"
+
+#define KNEE 0x44800000
+#define SIGNS 0x2545f4914f6cdd1d
+
+#define EACH_ROW(segment, row) \
+    for (const Segment *segment = segments; segment < segments + count; segment++) \
+        for (int64_t row = 0; row < segment->rows; row++)
+
+CLONES void
+scale_updates(const Segment *segments, int count, float decay)
+{
+    EACH_ROW(segment, row) {
+        float *restrict x = ROW(float, segment, 0, row), *restrict copy = ROW(float, segment, 1, row);
+        const float weight = (float)segment->factor;
+        for (int64_t i = 0, length = segment->length; i < length; i++) {
+            const float before = decay * copy[i];
+            copy[i] = x[i] = x[i] + weight * (before == x[i] ? 0.0f : x[i] - before);
+        }
+    }
+}
+
+CLONES void
+correct_momenta(const Segment *segments, int count)
+{
+    EACH_ROW(segment, row) {
+        float *restrict momentum = ROW(float, segment, 0, row);
+        const float *before = ROW(float, segment, 1, row), *after = ROW(float, segment, 2, row);
+        const float *squares = segment->tensors[3].data ? ROW(float, segment, 3, row) : NULL;
+        const float factor = (float)segment->factor;
+        for (int64_t i = 0, length = segment->length; i < length; i++) {
+            const float change = factor * (before[i] == after[i] ? 0.0f : before[i] - after[i]);
+            momentum[i] += squares ? change * __builtin_sqrtf(squares[i]) : change;
+        }
+    }
+}
+
+CLONES void
+sum_blocks(const Segment *segments, int count)
+{
+    ints signs[VECTORS];
+    for (int i = 0; i < BLOCK; i++)
+        signs[i / LANES][i % LANES] = SIGNS >> i & 1 ? ~MAGNITUDE : 0;
+    EACH_ROW(segment, row) {
+        for (int64_t at = 0; at < segment->length; at += BLOCK) {
+            floats values[VECTORS], lanes = {0};
+            load_values(values, ROW(float, segment, 0, row) + at, segment->length - at);
+            EACH(i, VECTORS) {
+                const ints bits = (ints)values[i] & MAGNITUDE;
+                const floats bent = __builtin_convertvector(bits - KNEE, floats) / 8192 + 1024;
+                const floats magnitude = choose((bits > KNEE) & (bits <= INFINITE), bent, (floats)bits);
+                lanes += (floats)((ints)magnitude ^ ((ints)values[i] & ~MAGNITUDE) ^ signs[i]);
+            }
+            lanes += SHUFFLE(lanes, 4, 5, 6, 7, 0, 1, 2, 3);
+            lanes += SHUFFLE(lanes, 2, 3, 0, 1, 6, 7, 4, 5);
+            ROW(float, segment, 1, row)[at / BLOCK] = lanes[0] + lanes[1];
+        }
+    }
+}

@@ -14,7 +14,6 @@ from torch.nn import Module
 
 from hvd_gossip.comm.transport.batches import BatchBackend
 from hvd_gossip.comm.transport.script_group import ScriptGroup
-from hvd_gossip.mean_gradients.buckets import MAX_BUCKET_LENGTH
 from hvd_gossip.mean_gradients.exchange import BucketMean, Compression, Network
 from hvd_gossip.mixing.dtypes import INT4, as_real
 from hvd_gossip.mixing.traffic import Traffic
@@ -30,7 +29,7 @@ logger = get_logger(__name__)
 FORMAT = 1
 COMPRESSIONS: dict[str, Compression] = {"auto": "auto", "int4": INT4}
 HINTS = {"str": " Did you mean `compression=`?", "DeviceMesh": " Use its method get_group()."}
-PIECE_LENGTH = 2 * MAX_BUCKET_LENGTH
+PIECE_LENGTH = 12 << 20
 """Longer buckets, such as DDP's first one, are averaged in pieces to bound the memory. This is part of the format."""
 
 Members = tuple[int, ...]
@@ -142,7 +141,7 @@ class Int4State:
         if members in self._means and self._means[members].length == len(vector):
             return partial(self._means[members].run, vector)
         old = {key: mean for key, mean in self._means.items() if not set(members).isdisjoint(key)}
-        if members in self._first_buckets and (parts := find_parts(vector, parameters, members, old)):
+        if members in self._first_buckets and (parts := match_means(vector, parameters, members, old)):
             return partial(average_parts, parts)
         if any(mean.is_loaded for mean in old.values()):
             self._tell_of_misfit("this model's buckets")
@@ -238,7 +237,7 @@ def checksums_of_sizes(buckets: Sequence[Mapping[str, Any]]) -> tuple[int, ...]:
     return tuple(checksum(tensor) for tensor in sizes if tensor is not None)
 
 
-def find_parts(
+def match_means(
     vector: Tensor, parameters: Sequence[Any], members: Members, means: Mapping[Members, VectorMean]
 ) -> list[tuple[VectorMean, list[Tensor]]]:
     """Return each mean with its gradients in a bucket, or nothing unless these means cover exactly that bucket.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
-from hvd_gossip.comm.transport.torch_group import Messages, hidden_from_allocator
+from hvd_gossip.comm.transport.torch_group import Messages, as_bytes, wait_for
 from hvd_gossip.utils import accelerator
 
 __all__ = ["ScriptGroup"]
@@ -95,21 +95,15 @@ class ScriptGroup:
 
     def batch(self, sent: Messages, received: Messages, key: int = 0) -> Callable[[], None]:
         """Start messages, and return a function that waits for them, to be called once."""
-        operations = [self._operation(dist.irecv, rank, vector) for rank, vector in received if len(vector)]
-        operations += [self._operation(dist.isend, rank, vector) for rank, vector in sent if len(vector)]
+        operations = self._operations(dist.irecv, received) + self._operations(dist.isend, sent)
         works = dist.batch_isend_irecv(operations) if operations else []
         return partial(wait_for, works, (sent, received))
 
-    def _operation(self, function: Callable[..., Any], rank: int, vector: Tensor) -> dist.P2POp:
-        if not self.blocks_host:
-            vector = hidden_from_allocator(vector)
-        return dist.P2POp(function, vector.view(torch.uint8), self._global_ranks[rank], self._group, TAG)
-
-
-def wait_for(works: Sequence[Any], kept: object) -> None:
-    """Wait for a batch, whose vectors are kept alive until now."""
-    for work in works:
-        work.wait()
+    def _operations(self, function: Callable[..., Any], messages: Messages) -> list[dist.P2POp]:
+        return [
+            dist.P2POp(function, vector, self._global_ranks[rank], self._group, TAG)
+            for rank, vector in as_bytes(messages, self.blocks_host)
+        ]
 
 
 def name_node() -> tuple[str | None, ...]:

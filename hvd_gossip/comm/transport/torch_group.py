@@ -44,7 +44,17 @@ from hvd_gossip.utils.torch_internals import (
 )
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["BACKENDS", "Messages", "TorchGroup", "is_only_group", "keep_launch_order", "missing_support", "rendezvous"]
+__all__ = [
+    "BACKENDS",
+    "Messages",
+    "TorchGroup",
+    "as_bytes",
+    "is_only_group",
+    "keep_launch_order",
+    "missing_support",
+    "rendezvous",
+    "wait_for",
+]
 
 T = TypeVar("T")
 Messages = Sequence[tuple[int, Tensor]]
@@ -74,6 +84,11 @@ def keep_launch_order() -> None:
     # NCCL reads the variable only once.
     if not (_on_gpus or (dist.is_available() and dist.is_initialized())):
         os.environ.setdefault(LAUNCH_ORDER, "1")
+
+
+def has_launch_order() -> bool:
+    """Return whether NCCL runs the operations of all communicators in the order of their launches."""
+    return os.environ.get(LAUNCH_ORDER) == "1"
 
 
 def missing_support(backend: str) -> str | None:
@@ -153,6 +168,22 @@ def hidden_from_allocator(vector: Tensor) -> Tensor:
     return whole.as_strided(vector.shape, vector.stride(), vector.storage_offset())
 
 
+def as_bytes(messages: Messages, is_gloo: bool) -> Messages:
+    """Return the messages that are not empty as bytes, because NCCL lacks some dtypes."""
+    views = []
+    for rank, vector in messages:
+        if len(vector):
+            memory = vector if is_gloo else hidden_from_allocator(vector)
+            views.append((rank, memory.view(torch.uint8)))
+    return views
+
+
+def wait_for(works: Iterable[Any], kept: object = None) -> None:
+    """Wait for the works of an operation, whose vectors are kept alive until now."""
+    for work in works:
+        work.wait()
+
+
 class TorchGroup:
     """Batches of messages, and sums; all ranks create it together, and make their calls in one order.
 
@@ -181,7 +212,7 @@ class TorchGroup:
         self._has_warned = False
         if not self.blocks_host:
             keep_launch_order()
-            if os.environ.get(LAUNCH_ORDER) != "1":
+            if not has_launch_order():
                 accelerator.wait_for_all(self.device)
 
         def connect(store: Any) -> None:
@@ -207,7 +238,7 @@ class TorchGroup:
     @property
     def must_run_alone(self) -> bool:
         """Whether NCCL could deadlock if an operation of another communicator ran at the same time."""
-        return not is_only_group(self) and os.environ.get(LAUNCH_ORDER) != "1"
+        return not is_only_group(self) and not has_launch_order()
 
     def _wait_for_turn(self) -> None:
         """Wait until other communicators are idle, if that is needed."""
@@ -227,8 +258,9 @@ class TorchGroup:
         before, after = (self.rank - 1) % self.size, (self.rank + 1) % self.size
         total, own, received = (torch.full((1024,), float(n), device=self.device) for n in (1, self.rank, -1))
         self._group.allreduce([total]).wait()
-        for work in self._post([(after, own)], [(before, received)]):
-            work.wait()
+        sends = as_bytes([(after, own)], self.blocks_host)
+        receives = as_bytes([(before, received)], self.blocks_host)
+        wait_for(self._post(sends, receives))
         if (total.tolist(), received.tolist()) != ([self.size] * 1024, [before] * 1024):
             raise RuntimeError("a test exchange returned wrong values")
 
@@ -240,15 +272,16 @@ class TorchGroup:
             received: from other ranks.
             key: the same on ranks that exchange; those that have another one by mistake wait, and send nothing.
         """
-        sent, received = ([(rank, vector) for rank, vector in side if len(vector)] for side in (sent, received))
-        peers = sorted({rank for rank, _ in (*sent, *received)})
+        sends = as_bytes(sent, self.blocks_host)
+        receives = as_bytes(received, self.blocks_host)
+        peers = sorted({rank for rank, _ in (*sends, *receives)})
         notices = Edges(self._comm, peers, peers, key % NOTICE_TAG).start(
             [bytes(1)] * len(peers), [bytearray(1) for _ in peers]
         )
         if not self.blocks_host:
             self.waited += stall.wait(notices)
             self._wait_for_turn()
-        works = self._post(sent, received) if peers else []
+        works = self._post(sends, receives) if peers else []
 
         return partial(self._arrive, notices, works, (sent, received))
 
@@ -257,15 +290,13 @@ class TorchGroup:
         self.waited += stall.wait(notices)
         self._complete(works)
 
-    def _post(self, sent: Messages, received: Messages) -> list[Any]:
-        """Start one batch; as bytes, for NCCL lacks some dtypes."""
+    def _post(self, sends: Messages, receives: Messages) -> list[Any]:
+        """Start one batch of bytes."""
         group = self._group
         if not self.blocks_host:
-            sent = [(rank, hidden_from_allocator(vector)) for rank, vector in sent]
-            received = [(rank, hidden_from_allocator(vector)) for rank, vector in received]
             start_batch(group, self.device)
-        works = [group.recv([vector.view(torch.uint8)], rank, 0) for rank, vector in received]
-        works += [group.send([vector.view(torch.uint8)], rank, 0) for rank, vector in sent]
+        works = [group.recv([vector], rank, 0) for rank, vector in receives]
+        works += [group.send([vector], rank, 0) for rank, vector in sends]
         return works if self.blocks_host else [end_batch(group, self.device)]
 
     def add_up(self, values: Tensor) -> Callable[[], None]:
@@ -277,8 +308,7 @@ class TorchGroup:
 
     def _complete(self, works: Iterable[Any]) -> None:
         start = time.perf_counter()
-        for work in works:
-            work.wait()
+        wait_for(works)
         self.waited += time.perf_counter() - start
 
     def free(self) -> None:

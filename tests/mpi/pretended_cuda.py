@@ -3,8 +3,8 @@
 A storage carries the number of its GPU, so views follow it. Values and MPI are real, and Gloo stands in for NCCL. The
 device notes every call that would make the host wait, and has a clock that only `Cuda.work` and transfers advance. It
 refuses operations of two NCCL communicators that could run in different orders on different ranks. `pretended_gpu`
-tests the order of streams. Neither has an allocator or cuDNN. The gradients that a custom autograd function receives
-are on the CPU.
+tests the order of streams, and late ranks: here the host computes at once, so it has to wait for each transfer. Neither
+has an allocator or cuDNN. The gradients that a custom autograd function receives are on the CPU.
 """
 
 import contextlib
@@ -398,7 +398,7 @@ class Nccl(StrictGroup):
             self._cuda.current_stream().behind |= behind
             self._cuda.work(self._cuda.transfer_seconds)
 
-        return SimpleNamespace(wait=wait)
+        return SimpleNamespace(wait=wait, is_completed=lambda: all(work.is_completed() for work in works))
 
 
 @contextlib.contextmanager

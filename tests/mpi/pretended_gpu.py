@@ -85,6 +85,7 @@ class Streams(TorchDispatchMode):
     def __init__(self, monkeypatch):
         super().__init__()
         self.default, self.own, self.host, self.are_others_late = Stream(), threading.local(), {}, False
+        self.others = []
         monkeypatch.setattr(accelerator, "cuda", self)
         monkeypatch.setattr(accelerator, "_own", threading.local())
         monkeypatch.setattr(accelerator, "is_on_device", self.is_on_device)
@@ -102,7 +103,13 @@ class Streams(TorchDispatchMode):
 
     def Stream(self, device, priority):
         # Other threads are not in this mode, and compute at once.
-        return Stream(self.are_others_late and threading.current_thread() is threading.main_thread())
+        stream = Stream(self.are_others_late and threading.current_thread() is threading.main_thread())
+        self.others.append(stream)
+        return stream
+
+    def synchronize(self, device=None):
+        for stream in (*self.others, self.current_stream()):
+            stream.synchronize()
 
     def current_stream(self, device=None):
         return getattr(self.own, "stream", self.default)
@@ -194,7 +201,7 @@ class StrictGroup:
         self.stream.wait_event(self.streams.current_stream().record_event())
         self.stream.enqueue(lambda: [work.wait() for work in [start() for start in starts]])
         end = self.stream.record_event()
-        return SimpleNamespace(wait=lambda: self.streams.current_stream().wait_event(end))
+        return SimpleNamespace(wait=lambda: self.streams.current_stream().wait_event(end), is_completed=end.query)
 
     def shutdown(self):
         self.stream.synchronize()

@@ -28,6 +28,7 @@ __all__ = [
     "StallContext",
     "StallReporter",
     "Waiting",
+    "current_context",
     "describe",
     "limited",
     "monitor",
@@ -130,6 +131,11 @@ class _Contexts(threading.local):
 
 
 _thread = _Contexts()
+
+
+def current_context() -> StallContext:
+    """Return the operation that this thread is in, for a wait that takes place later."""
+    return _thread.contexts[-1]
 
 
 def describe(rank: int) -> str:

@@ -1,7 +1,8 @@
 """The backend of NCCL and Gloo: batches of messages of torch.distributed, whose values stay on their device.
 
 No second thread may use the group, so an average that runs behind the computation is *enqueued*. For NCCL all of its
-work goes to a second stream at once. For Gloo its messages are started, and the rest is done when the result is needed.
+work goes to a second stream at once, and the host waits for late ranks only when the result is needed. For Gloo its
+messages are started, and the rest is done when the result is needed.
 """
 
 from __future__ import annotations
@@ -161,13 +162,15 @@ class Enqueued:
         self._group, self._steps, self._tensors, self._waiting_for = group, steps, tensors, waiting_for
         self._written: list[tuple[tuple[float, float], list[accelerator.Mark]]] = []
         self._messages: int | None = None
+        self._operations = 0
         group.unfinished.append(self.result)
         if group.blocks_host:
             self._advance()
             return
-        with accelerator.beside(accelerator.marks(tensors)):
+        with group.in_background(), accelerator.beside(accelerator.marks(tensors)):
             while self._messages is None:
                 self._advance()
+        self._operations = group.started
         if group.must_run_alone:
             self.wait(math.inf, math.inf)
 
@@ -182,6 +185,8 @@ class Enqueued:
 
     def wait(self, buffer: float, length: float) -> bool:
         """Let what the caller does next find the first `length` values of a buffer written."""
+        # A stream that waits for a missing rank would block the host later, where no stall is reported.
+        self._group.wait_for_peers(self._operations)
         while self._written[-1][0] < (buffer, length):
             self._advance()
         accelerator.follow(next(marks for place, marks in self._written if place >= (buffer, length)))

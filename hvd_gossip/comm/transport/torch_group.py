@@ -3,8 +3,10 @@
 Both are used by NCCL's rules, so that Gloo tests what no machine without a GPU can run: one thread at a time, no tags,
 the same order and sizes at both ends, nothing to oneself, and whatever must go on together in one batch.
 
-Neither says whom it waits for, and NCCL ends the process when that takes long. So ranks tell each other by MPI that
-they have come, and wait for this *notice*, with the reports of any other stall.
+Neither says whom it waits for, or checks that both ends mean the same average. So a rank that starts an operation sends
+its peers a *notice* by MPI, and uses no result before their notices have arrived. That wait gives the usual stall
+reports. A blocking operation of NCCL waits for the notices before it is launched. A background operation is launched at
+once, which keeps its place in the order of launches, and the wait comes when its result is needed.
 
 Several communicators of NCCL on one GPU can deadlock unless all ranks run their operations in the same order. So while
 there is more than one, only the script's own thread launches any. With `NCCL_LAUNCH_ORDER_IMPLICIT=1` (NCCL 2.26), the
@@ -13,12 +15,16 @@ GPU then keeps the order of the launches. Without it, each of our operations has
 
 from __future__ import annotations
 
+import atexit
 import os
+import struct
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from operator import methodcaller
@@ -28,9 +34,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hvd_gossip.comm.runtime import stall
-from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
-from hvd_gossip.comm.runtime.communicators import NOTICE_TAG, start_barrier
+from hvd_gossip.comm.runtime import mpi as MPI, shutdown, stall
+from hvd_gossip.comm.runtime.communicators import start_barrier
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.chunks import Edges
 from hvd_gossip.mixing.layout import alias
@@ -59,12 +64,16 @@ __all__ = [
 T = TypeVar("T")
 Messages = Sequence[tuple[int, Tensor]]
 """Contiguous vectors, each with the rank at the other end."""
+Wait = Callable[[], float]
+"""Waits for the notices of an operation, and returns the seconds that it took."""
 
 BACKENDS = ("nccl", "gloo")
 START_SECONDS = float(os.environ.get("HVD_GOSSIP_TRANSPORT_START_SECONDS", "120"))
 """Time for all ranks to connect and to do a first exchange."""
-TIMEOUT = timedelta(minutes=30)
-"""Of a transfer that both ends have begun."""
+TRANSFER_SECONDS = 30 * 60
+"""Time for a transfer, in addition to the time for which a peer may be late."""
+MAX_TIMEOUT_SECONDS = 21 * 24 * 3600
+"""Stands for no timeout. In milliseconds, it still fits into 32 bits."""
 LOOK_SECONDS = 0.005
 LAUNCH_ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
 
@@ -144,13 +153,15 @@ def rendezvous(world: World, connect: Callable[[Any], T]) -> T:
 def create(backend: str, store: Any, world: World, device: torch.device) -> Any:
     """Return a process group that torch.distributed does not know of, so that a script may have a default one."""
     group: Any = dist.ProcessGroup(store, world.rank, world.size)
+    # The timeout counts from the launch, when a peer may still be missing. The stall limit has to expire first.
+    timeout = timedelta(seconds=min(stall.STALL_SHUTDOWN_TIME_SECONDS + TRANSFER_SECONDS, MAX_TIMEOUT_SECONDS))
     if backend == "nccl":
-        carrier = create_nccl(store, world.rank, world.size, TIMEOUT)
+        carrier = create_nccl(store, world.rank, world.size, timeout)
     elif world.local_size < world.size or "GLOO_SOCKET_IFNAME" in os.environ:
-        carrier = dist.ProcessGroupGloo(store, world.rank, world.size, TIMEOUT)
+        carrier = dist.ProcessGroupGloo(store, world.rank, world.size, timeout)
     else:
         # Gloo would listen at the address of this host's name, where other machines reach it.
-        carrier = create_gloo_on_loopback(store, world.rank, world.size, TIMEOUT)
+        carrier = create_gloo_on_loopback(store, world.rank, world.size, timeout)
     register_backend(group, backend, device, carrier)
     if backend == "nccl":
         carrier.eager_connect_single_device(device)
@@ -198,6 +209,7 @@ class TorchGroup:
         spans_nodes: whether the ranks do.
         waited: seconds for which the caller was held up so far.
         unfinished: each completes work whose messages are under way.
+        started: the number of operations so far that `wait_for_peers` can wait for.
 
     Raises:
         RuntimeError: on every rank, unless a first exchange gives the right values in time.
@@ -207,6 +219,12 @@ class TorchGroup:
         self.rank, self.size, self.device = world.rank, world.size, like.device
         self.blocks_host, self.spans_nodes, self.waited = backend == "gloo", world.local_size < world.size, 0.0
         self.unfinished: list[Callable[[], object]] = []
+        self.started = 0
+        self._awaited: deque[Wait] = deque()
+        self._connections: set[Hashable] = set()
+        self._is_in_background = False
+        self._sums = 0
+        self._barriers: list[Any] = []
         self._group: Any = None
         self._shut_down: Callable[[], object] = lambda: None
         self._has_warned = False
@@ -228,12 +246,15 @@ class TorchGroup:
             raise
         _retired.clear()
         self._comm = world.duplicate()
-        self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("group"))
+        self._reporter = stall.StallReporter(world.duplicate(), world.name and world.unique_name("group"))
+        # Stall reports compare this count between ranks, so it has to exist before the first sum.
+        self._sum_context(0)
         world.register_cleanup(self.free)
         if not self.blocks_host:
             _on_gpus.add(self)
             # Few scripts shut down, and NCCL complains of a group that is left at the end.
             self._shut_down = weakref.finalize(self, methodcaller("shutdown"), self._group)
+        atexit.register(self._wait_at_exit)
 
     @property
     def must_run_alone(self) -> bool:
@@ -264,31 +285,85 @@ class TorchGroup:
         if (total.tolist(), received.tolist()) != ([self.size] * 1024, [before] * 1024):
             raise RuntimeError("a test exchange returned wrong values")
 
+    @contextmanager
+    def in_background(self) -> Iterator[None]:
+        """Launch NCCL's operations without waiting for the peers. Call `wait_for_peers` before using their results."""
+        self._is_in_background = True
+        try:
+            yield
+        finally:
+            self._is_in_background = False
+
+    def wait_for_peers(self, count: int) -> None:
+        """Wait until the peers have started the first `count` operations, which run in order.
+
+        Raises:
+            RuntimeError: a peer has started another operation instead.
+        """
+        while self.started - len(self._awaited) < count:
+            wait = self._awaited.popleft()
+            self.waited += wait()
+
+    def _prepare_launch(self, wait: Wait, connections: set[Hashable]) -> None:
+        """Remember the wait for an operation's notices, and wait now if NCCL must not launch it without the peers."""
+        self._awaited.append(wait)
+        self.started += 1
+        if self.blocks_host:
+            return
+        # NCCL connects at first use, and blocks the host without any report until the peer does so too.
+        is_connected = connections <= self._connections
+        if not (self._is_in_background and is_connected) or self.must_run_alone:
+            self.wait_for_peers(self.started)
+        self._connections |= connections
+        self._wait_for_turn()
+
     def batch(self, sent: Messages, received: Messages, key: int = 0) -> Callable[[], None]:
         """Start messages, and return a function that waits for them, to be called once.
 
         Args:
             sent: to other ranks.
             received: from other ranks.
-            key: the same on ranks that exchange; those that have another one by mistake wait, and send nothing.
+            key: the same on ranks that exchange. If it differs, the wait for their notices raises a RuntimeError.
         """
         sends = as_bytes(sent, self.blocks_host)
         receives = as_bytes(received, self.blocks_host)
         peers = sorted({rank for rank, _ in (*sends, *receives)})
-        notices = Edges(self._comm, peers, peers, key % NOTICE_TAG).start(
-            [bytes(1)] * len(peers), [bytearray(1) for _ in peers]
-        )
+        if not peers:
+            return lambda: None
+        wait = self._send_notices(peers, key)
         if not self.blocks_host:
-            self.waited += stall.wait(notices)
-            self._wait_for_turn()
-        works = self._post(sends, receives) if peers else []
+            connections: set[Hashable] = {("to", rank) for rank, _ in sends}
+            connections |= {("from", rank) for rank, _ in receives}
+            self._prepare_launch(wait, connections)
+        works = self._post(sends, receives)
 
-        return partial(self._arrive, notices, works, (sent, received))
+        def arrive() -> None:
+            # Gloo's batches do not queue behind each other, so each waits only for its own peers.
+            if self.blocks_host:
+                self.waited += wait()
+            self._complete(works, (sent, received))
 
-    def _arrive(self, notices: Callable[[], bool], works: list[Any], kept: object) -> None:
-        """Wait for a batch, whose vectors are kept alive until now."""
-        self.waited += stall.wait(notices)
-        self._complete(works)
+        return arrive
+
+    def _send_notices(self, peers: Sequence[int], key: int) -> Wait:
+        """Tell the peers of a batch that this rank has started it."""
+        # Notices are matched by their order, as the messages are. A key in the tag would miss two swapped batches.
+        own = struct.pack("2Q", key, self._sums)
+        notices = [bytearray(len(own)) for _ in peers]
+        have_arrived = Edges(self._comm, peers, peers).start([own] * len(peers), notices)
+        context = stall.current_context()
+
+        def wait() -> float:
+            seconds = context.wait(have_arrived)
+            for peer, notice in zip(peers, notices, strict=True):
+                if notice != own:
+                    raise RuntimeError(
+                        f"Ranks {self.rank} and {peer} have started different averages. All ranks must take the same "
+                        "number of steps, and call the same operations in the same order."
+                    )
+            return seconds
+
+        return wait
 
     def _post(self, sends: Messages, receives: Messages) -> list[Any]:
         """Start one batch of bytes."""
@@ -301,18 +376,47 @@ class TorchGroup:
 
     def add_up(self, values: Tensor) -> Callable[[], None]:
         """Start to replace a real vector by its sum over all ranks; return a function as `batch` does."""
-        self._ranks.wait(start_barrier(self._ranks.comm).Test, f"begin a sum of {len(values)} numbers over all ranks")
-        self._wait_for_turn()
-        works = [self._group.allreduce([values])] if len(values) else []
-        return lambda: self._complete(works)
+        self._sums += 1
+        barrier = start_barrier(self._reporter.comm)
+        self._barriers = [request for request in (*self._barriers, barrier) if not request.Test()]
+        works: list[Any] = []
 
-    def _complete(self, works: Iterable[Any]) -> None:
+        def have_all_started() -> bool:
+            # A barrier advances only while the other ranks call MPI, which they do not while they compute.
+            return barrier.Test() or any(work.is_completed() for work in works)
+
+        wait = partial(self._sum_context(len(values)).wait, have_all_started)
+        # NCCL chooses its algorithm by size and dtype, and each algorithm has its own connections.
+        self._prepare_launch(wait, {(len(values), values.dtype)})
+        count = self.started
+        if len(values):
+            works.append(self._group.allreduce([values]))
+
+        def arrive() -> None:
+            if self.blocks_host:
+                self.wait_for_peers(count)
+            self._complete(works, values)
+
+        return arrive
+
+    def _sum_context(self, length: int) -> stall.StallContext:
+        waiting = stall.Waiting(None, f"to begin a sum of {length} numbers over all ranks")
+        return self._reporter.context("sum", lambda: self._sums, lambda: waiting)
+
+    def _complete(self, works: Iterable[Any], kept: object) -> None:
         start = time.perf_counter()
-        wait_for(works)
+        wait_for(works, kept)
         self.waited += time.perf_counter() - start
+
+    def _wait_at_exit(self) -> None:
+        """Report a peer that has never started the last operations: closing the group would wait for it silently."""
+        if shutdown.takes_part() and not MPI.Is_finalized():
+            with suppress(shutdown.RankEndsError):
+                self.wait_for_peers(self.started)
 
     def free(self) -> None:
         """Complete what is under way, and close the connections; calling it again does nothing."""
+        atexit.unregister(self._wait_at_exit)
         while self.unfinished:
             self.unfinished.pop(0)()
         self._shut_down()

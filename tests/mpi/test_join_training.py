@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import random
 
 import pytest
@@ -101,3 +102,61 @@ def test_an_allreduce_without_horovod_takes_part_with_zeros(here, options):
     expected, steps, _ = trained(here, batches, False, **options)
     x, count, _ = trained(here, batches, True, **options)
     assert count == steps and torch.equal(x, expected)
+
+
+@pytest.fixture(params=[True, False], ids=["thread", "no thread"])
+def with_and_without_thread(request, monkeypatch):
+    monkeypatch.setattr(process_set, "is_allowed", lambda: request.param)
+    hvd.shutdown()
+    hvd.init()
+    yield
+    hvd.shutdown()
+
+
+def take_steps(optimizer, count: int) -> list[int]:
+    """Take steps, and return how many ranks have taken part with data in an allreduce after each."""
+    active = []
+    for _ in range(count):
+        optimizer.step()
+        active.append(int(hvd.allreduce(torch.ones(1), op=hvd.Sum)))
+    return active
+
+
+def on_a_ring():
+    return hvd.DistributedOptimizer(torch.optim.SGD([torch.nn.Parameter(torch.ones(2))], lr=0.1), graph="ring")
+
+
+@pytest.mark.usefixtures("with_and_without_thread")
+def test_steps_and_operations_alternate(here):
+    optimizer = on_a_ring()
+    for batches in ([5, 0, 3, 1], [1, 2, 0, 6]):
+        counts = batches[: here.size]
+        expected = [sum(count > step for count in counts) for step in range(counts[here.rank])]
+        before = optimizer.gossip.step_count
+        assert take_steps(optimizer, counts[here.rank]) == expected
+        assert counts[hvd.join()] == max(counts) == optimizer.gossip.step_count - before
+
+
+@pytest.mark.usefixtures("with_and_without_thread")
+def test_no_rank_is_asked_for_steps_that_a_loaded_state_has_undone(here):
+    optimizer = on_a_ring()
+    take_steps(optimizer, 2)
+    saved = copy.deepcopy(optimizer.state_dict())
+    take_steps(optimizer, 4)
+    optimizer.load_state_dict(saved)
+    take_steps(optimizer, 1 if here.rank == 0 else 0)
+    hvd.join()
+    assert optimizer.gossip.step_count == 3
+
+
+@pytest.mark.ranks(2, 4, reason="one rank has to have data")
+@pytest.mark.usefixtures("with_and_without_thread")
+def test_a_rank_that_has_loaded_a_state_alone_may_join_at_once(here):
+    earlier = on_a_ring()
+    take_steps(earlier, 5)
+    optimizer = on_a_ring()
+    if here.rank == 0:
+        optimizer.load_state_dict(earlier.state_dict())
+    take_steps(optimizer, 2 if here.rank else 0)
+    hvd.join()
+    assert optimizer.gossip.step_count == 7

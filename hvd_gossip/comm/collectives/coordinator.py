@@ -35,26 +35,46 @@ SHUT_DOWN = "hvd_gossip has been shut down, or the process set has been removed"
 class InterruptibleChecks(CollectiveChecks):
     """Collective checks on a communicator of their own, in which a thread can be told to wait no longer."""
 
-    serve: Callable[[], None] | None = None
-    """What this rank does for others while it waits for them, once it has joined."""
+    has_joined = False
+    """Whether this rank has joined, so that the others may take any time to begin the next round."""
     _is_interrupted = False
+    _is_outside = False
+
+    @property
+    def calls(self) -> int:
+        return self._calls - self._is_outside
 
     def wait(self, done: Callable[[], bool], purpose: str) -> None:
-        if self.serve is None:
-            super().wait(lambda: self._is_interrupted or done(), purpose)
+        if self.has_joined:
+            self._wait_patiently(done)
         else:
-            self._calls, self._purpose = self._calls + 1, "join"
-            start, next_inspection = time.monotonic(), stall.INSPECT_SECONDS
-            # The others may go on for long: this is no stall.
-            while not self._is_interrupted and not done():
-                self.serve()
-                waited = time.monotonic() - start
-                if stall.monitor.inspect is not None and waited > next_inspection:
-                    next_inspection = waited + stall.INSPECT_INTERVAL
-                    stall.monitor.inspect(self._waiting_for, None, True)
-                time.sleep(min(max(stall.MIN_NAP_SECONDS, waited / 8), stall.MAX_NAP_SECONDS))
+            super().wait(lambda: self._is_interrupted or done(), purpose)
         if self._is_interrupted:
             raise HorovodInternalError(SHUT_DOWN)
+
+    def wait_outside(self, done: Callable[[], bool]) -> None:
+        """Wait between two rounds after joining. To the stall inspector, this rank is in the next round already."""
+        self._is_outside = True
+        try:
+            self._wait_patiently(done)
+        finally:
+            self._calls -= 1
+            self._is_outside = False
+        if self._is_interrupted:
+            raise HorovodInternalError(SHUT_DOWN)
+
+    def _wait_patiently(self, done: Callable[[], bool]) -> None:
+        """Wait without a stall report, because the other ranks may train for a long time."""
+        self._calls += 1
+        self._purpose = "join"
+        start = time.monotonic()
+        next_inspection = stall.INSPECT_SECONDS
+        while not self._is_interrupted and not done():
+            waited = time.monotonic() - start
+            if stall.monitor.inspect is not None and waited > next_inspection:
+                next_inspection = waited + stall.INSPECT_INTERVAL
+                stall.monitor.inspect(self._waiting_for, None, True)
+            time.sleep(stall.nap_after(waited))
 
     def interrupt(self) -> None:
         """Let waits for other ranks end with an error."""
@@ -67,14 +87,15 @@ class Coordinator:
     Args:
         ranks: the ranks; nobody else uses their communicator.
         has_thread: whether operations may take place in another thread; otherwise they do when they are waited for.
-        finish_steps: without that thread, called by all ranks before an operation when some have joined: what these do
-            for others must not need a rank that is in the operation already.
+
+    Attributes:
+        before_round: is called whenever this rank enters a round.
     """
 
-    def __init__(
-        self, ranks: CollectiveChecks, has_thread: bool, finish_steps: Callable[[], None] = lambda: None
-    ) -> None:
-        self._ranks, self._finish_steps = ranks, finish_steps
+    def __init__(self, ranks: CollectiveChecks, has_thread: bool) -> None:
+        self.ranks = ranks
+        self.has_thread = has_thread
+        self.before_round: Callable[[], None] = lambda: None
         self._thread = ProgressThread() if has_thread else None
         self._pending: dict[str, Operation] = {}
         self._unnamed = self._rounds_joined = self._steps = 0
@@ -144,48 +165,42 @@ class Coordinator:
         """Take part in the operations of the others until all ranks have called this; return the last one.
 
         Args:
-            serve: what else this rank does for the others meanwhile, called again and again.
+            serve: what else this rank does for the others meanwhile, called again and again. Without a thread, a round
+                follows each call, so it must return only when all ranks are going to meet in one.
             steps: how many steps this rank has taken since the last join.
         """
-        operation = self._submit_join(steps)
-        if isinstance(self._ranks, InterruptibleChecks):
-            self._ranks.serve = serve if self._thread is None else lambda: None
-        try:
-            if self._thread is not None:
-                self.start(operation)
-                while not operation.done():
-                    serve()
-                    with delegated():
-                        time.sleep(stall.MIN_NAP_SECONDS)
-            return int(self.wait(operation))
-        finally:
-            if isinstance(self._ranks, InterruptibleChecks):
-                self._ranks.serve = None
-
-    def join_between_rounds(self, wait_for_round: Callable[[], None], steps: int) -> int:
-        """Do `join` for a rank that needs the communicator for its steps too; there must be no thread.
-
-        Args:
-            wait_for_round: takes the steps of the others, and returns when all ranks are going to meet in a round.
-            steps: as for `join`.
-        """
-        operation = self._submit_join(steps)
-        try:
-            while not operation.done():
-                wait_for_round()
-                with self._leading:
-                    self._meet()
-        except Exception as error:
-            self._fail_all(error)
-        return int(self.wait(operation))
-
-    def _submit_join(self, steps: int) -> Operation:
         if JOIN in self._pending:
             raise ValueError("join() is already in progress in another thread. Call it only once.")
         self._rounds_joined = 0
         self._steps = steps
-        self._pending[JOIN] = Operation(JOIN, lambda: Plan(JOIN, lambda comm: None))
-        return self._pending[JOIN]
+        operation = self._pending[JOIN] = Operation(JOIN, lambda: Plan(JOIN, lambda comm: None))
+        if self.has_thread:
+            self._join_in_thread(operation, serve)
+        else:
+            self._join_between_rounds(operation, serve)
+        return int(self.wait(operation))
+
+    def _join_in_thread(self, operation: Operation, serve: Callable[[], None]) -> None:
+        if isinstance(self.ranks, InterruptibleChecks):
+            self.ranks.has_joined = True
+        try:
+            self.start(operation)
+            while not operation.done():
+                serve()
+                with delegated():
+                    time.sleep(stall.MIN_NAP_SECONDS)
+        finally:
+            if isinstance(self.ranks, InterruptibleChecks):
+                self.ranks.has_joined = False
+
+    def _join_between_rounds(self, operation: Operation, serve: Callable[[], None]) -> None:
+        try:
+            while not operation.done():
+                serve()
+                with self._leading:
+                    self._meet()
+        except Exception as error:
+            self._fail_all(error)
 
     def _lead(self, operation: Operation, blocking: bool = True) -> bool:
         """Take part in rounds until an operation is done; return False if another thread does so already."""
@@ -227,12 +242,12 @@ class Coordinator:
     def _describe_missing(self, operation: Operation) -> str:
         name = next((name for name, other in self._pending.items() if other is operation), "")
         first, count = self._missing.get(name, ([], 0))
-        ranks = f"rank{'s' * (count != 1)} {rank_list(job.translate(self._ranks.comm, first), count) or 'of the job'}"
+        ranks = f"rank{'s' * (count != 1)} {rank_list(job.translate(self.ranks.comm, first), count) or 'of the job'}"
         return f"{ranks} to begin {describe_request(name, operation.request)}"
 
     def _meet(self) -> bool:
         """Do what all ranks have submitted, and return whether there was anything."""
-        results = self._ranks.attempt(self._do_matching)
+        results = self.ranks.attempt(self._do_matching)
         for name, value, error in results:
             if operation := self._pending.pop(name, None):
                 if error is None:
@@ -247,12 +262,11 @@ class Coordinator:
         name, oldest = next(iter(self._pending.copy().items()))
         number = digest((name, oldest.request[:4]))
         purpose = f"begin {describe_request(name, oldest.request)}"
-        joined, total = self._ranks.allreduce_sum([JOIN in self._pending, number], purpose)
-        if not joined and total == number * self._ranks.size % 2**64:
+        self.before_round()
+        joined, total = self.ranks.allreduce_sum([JOIN in self._pending, number], purpose)
+        if not joined and total == number * self.ranks.size % 2**64:
             return [self._do(Match(name))]
-        if joined and self._thread is None:
-            self._finish_steps()
-        planned = tree.decide(self._ranks.comm, self._submitted(), plan_round)
+        planned = tree.decide(self.ranks.comm, self._submitted(), plan_round)
         self._missing = planned.missing
         results = [self._do(found) for found in planned.matches]
         if planned.last_joined is not None:
@@ -282,7 +296,7 @@ class Coordinator:
         assert act
         begin = time.monotonic()
         try:
-            value = act(self._ranks.comm)
+            value = act(self.ranks.comm)
         except CollectiveError as refused:
             # All ranks have it, so that the other operations under way can go on.
             return found.name, None, refused
@@ -296,8 +310,8 @@ class Coordinator:
         deadline = time.monotonic() + GRACE_SECONDS
         while self._thread is not None and not self._thread.is_idle and time.monotonic() < deadline:
             time.sleep(stall.MAX_NAP_SECONDS)
-        if isinstance(self._ranks, InterruptibleChecks):
-            self._ranks.interrupt()
+        if isinstance(self.ranks, InterruptibleChecks):
+            self.ranks.interrupt()
         if self._thread is not None:
             self._thread.free()
         self._fail_all(HorovodInternalError(SHUT_DOWN))

@@ -10,21 +10,23 @@ any other order it could wait for a neighbor in one optimizer while that neighbo
 A rank whose script has skipped `step` is behind the others. That does no harm until all ranks meet, for example to save
 a checkpoint. It then takes the steps that it is asked for in the same way, but no more than it has skipped.
 
-A job that continues when ranks die follows the protocol in `surviving_join` instead.
+If the coordinator has a thread, that thread takes part in the operations of the others. Otherwise a rank that has
+joined cannot wait inside an operation, where it would be of no use to a step. It waits outside, and enters a round of
+the coordinator only when another rank is in one, or when all ranks have joined. A job that continues when ranks die
+never has that thread.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Protocol
 
-from hvd_gossip.comm.collectives import surviving_join
-from hvd_gossip.comm.collectives.coordinator import Coordinator
-from hvd_gossip.comm.collectives.step_requests import StepRequests, steps_in_order
+from hvd_gossip.comm.collectives.coordinator import Coordinator, InterruptibleChecks
+from hvd_gossip.comm.collectives.step_requests import StepRequests
 from hvd_gossip.comm.runtime import stall, world
-from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
 from hvd_gossip.comm.runtime.stall import SKIPPING, StallContext
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod
@@ -33,13 +35,15 @@ from hvd_gossip.utils.user_warning import warn_user
 __all__ = [
     "Steps",
     "announce_step",
+    "forget_undone_steps",
     "prepare_requests",
     "register_steps",
     "serve_until_all_join",
-    "take_missing_steps",
     "taking_skipped_steps",
+    "tentative_step",
 ]
 
+TO_JOIN = StallContext(lambda rank: "the other ranks to take a step or to join")
 TO_MEET = StallContext(lambda rank: "the other ranks to arrive, after it has skipped optimizer.step")
 
 
@@ -48,6 +52,9 @@ class Steps(Protocol):
 
     step_count: int
     skipped_steps: int
+
+    @property
+    def awaits_first_step(self) -> bool: ...
 
     def step_without_gradients(self) -> None: ...
 
@@ -58,10 +65,12 @@ _world: World | None = None
 _requests: StepRequests | None = None
 
 
-def prepare_requests(ranks: World) -> None:
+def prepare_requests(ranks: World, coordinator: Coordinator) -> None:
     """Let ranks tell each other of their steps; all ranks call this."""
     global _requests
-    _requests = StepRequests(CollectiveChecks(ranks.duplicate()))
+    _requests = StepRequests(coordinator.ranks, tells_calls=not coordinator.has_thread)
+    if not coordinator.has_thread:
+        coordinator.before_round = _requests.announce_call
     stall.monitor.duties.append(_requests.look)
     ranks.register_cleanup(end_requests)
 
@@ -76,21 +85,49 @@ def end_requests() -> None:
 
 def serve_until_all_join(coordinator: Coordinator) -> int:
     """Take part in the operations and steps of the others until all ranks have called this; return the last one."""
-    protocol = surviving_join.current()
-    if protocol is not None:
-        return protocol.join(coordinator)
-    messages = _requests
-    steps = horovod.take_mean_count()
-    wait = horovod.join()
-    if messages is None:
-        return coordinator.join()
-    steps += messages.step_count
-    messages.announce_join()
-    last = coordinator.join(take_requested_steps, steps)
-    take_missing_steps()
-    messages.end_phase()
-    wait()
+    requests = _requests
+    assert requests is not None
+    requests.forget_untaken(step_counts())
+    steps = horovod.take_mean_count() + requests.step_count
+    wait_for_horovod = horovod.join()
+    requests.announce_join()
+    if coordinator.has_thread:
+        last = coordinator.join(partial(take_requested_steps, requests), steps)
+        # Notices of the last steps may still be on their way.
+        follow_others(requests, TO_JOIN.wait)
+    else:
+        ranks = coordinator.ranks
+        wait = ranks.wait_outside if isinstance(ranks, InterruptibleChecks) else wait_and_recover
+        last = coordinator.join(partial(follow_others, requests, wait), steps)
+    requests.end_phase()
+    wait_for_horovod()
     return last
+
+
+def follow_others(requests: StepRequests, wait: Callable[[Callable[[], bool]], object]) -> None:
+    """Take the steps of the other ranks until all have joined, or until this rank is needed in a round."""
+    while True:
+        wait(requests.has_work)
+        if requests.is_done():
+            return
+        take_requested_steps(requests)
+
+
+def wait_and_recover(done: Callable[[], bool]) -> None:
+    """Wait for the other ranks, and recover with them if one dies meanwhile."""
+    recovery = world.current().recovery
+    assert recovery is not None
+    while recovery.exchange(partial(TO_JOIN.wait, done)) is None or recovery.has_failed:
+        recovery.repair()
+
+
+def take_requested_steps(requests: StepRequests) -> None:
+    """Take the steps that other ranks have announced: this rank averages, and has no gradient."""
+    for number, step_count in requests.requested_steps():
+        steps = _optimizers[number]()
+        # Until the first step, a rank that has loaded a state alone has a higher count than the others.
+        while steps is not None and (steps.step_count < step_count or steps.awaits_first_step):
+            steps.step_without_gradients()
 
 
 @contextmanager
@@ -100,14 +137,14 @@ def taking_skipped_steps() -> Iterator[None]:
     Nothing is sent unless a rank has skipped a step.
     """
     requests = _requests
-    if requests is None:
+    if requests is None or world.current().recovery:
         yield
         return
     counts = step_counts()
     requests.forget_untaken(counts)
     if has_skipped_steps():
         requests.announce_join()
-        TO_MEET.wait(lambda: requests.serve_until_final(take_skipped_steps) or not has_skipped_steps())
+        TO_MEET.wait(partial(take_skipped_steps, requests))
     requests.is_final = True
     try:
         yield
@@ -137,13 +174,14 @@ def has_skipped_steps() -> bool:
     return any(steps.skipped_steps for steps in find_optimizers() if steps)
 
 
-def take_skipped_steps() -> None:
-    assert _requests is not None
-    for number, step_count in _requests.requested_steps():
+def take_skipped_steps(requests: StepRequests) -> bool:
+    """Take the skipped steps that other ranks have announced, and return whether no more have to follow."""
+    for number, step_count in requests.requested_steps():
         steps = _optimizers[number]()
         while steps is not None and steps.step_count < step_count and (skipped := steps.skipped_steps):
             steps.step_without_gradients()
             steps.skipped_steps = skipped - 1
+    return requests.is_done() or not has_skipped_steps()
 
 
 def register_steps(steps: Steps, ranks: World) -> int | None:
@@ -160,37 +198,18 @@ def register_steps(steps: Steps, ranks: World) -> int | None:
     return len(_optimizers) - 1
 
 
-def announce_step(number: int, step_count: int) -> None:
+def announce_step(number: int | None, step_count: int) -> None:
     """Tell ranks that have joined that this one takes a step of an optimizer, whose count it will be."""
-    if _requests:
+    if _requests and number is not None:
         _requests.announce_step(number, step_count)
 
 
-def take_requested_steps() -> None:
-    """Take the steps that other ranks have announced: this rank averages, and has no gradient."""
-    if _requests:
-        for number, step_count in _requests.requested_steps():
-            take_steps(number, step_count)
+def tentative_step(number: int | None, step_count: int) -> AbstractContextManager[None]:
+    """Return the context of an exchange that belongs to the next step, which the script may never take."""
+    return _requests.tentative_step(number, step_count) if _requests and number is not None else nullcontext()
 
 
-def take_missing_steps() -> None:
-    """Take as many steps as any rank has begun; all ranks call this, none of them within a step."""
-    if _requests is None:
-        return
-    found = find_optimizers()
-    # The garbage collector may have found an optimizer on some ranks only.
-    facts = [number for steps in found for number in (steps is None, steps.step_count if steps else 0)]
-    largest = _requests.largest([*facts, *_requests.order_marks()], take_requested_steps)
-    facts, marks = largest[: len(facts)], largest[len(facts) :]
-    counts = {number: count for number, count in enumerate(facts[1::2]) if not facts[2 * number]}
-    for number, step_count in [*steps_in_order(marks), *counts.items()]:
-        if number in counts:
-            # A step may have been announced and never taken.
-            take_steps(number, min(step_count, counts[number]))
-
-
-def take_steps(number: int, step_count: int) -> None:
-    """Take steps of an optimizer without gradients until it has taken so many."""
-    steps = _optimizers[number]()
-    while steps is not None and steps.step_count < step_count:
-        steps.step_without_gradients()
+def forget_undone_steps(number: int | None, step_count: int) -> None:
+    """Ask no rank for the steps that loading an earlier state has undone."""
+    if _requests and number is not None:
+        _requests.forget_after(number, step_count)

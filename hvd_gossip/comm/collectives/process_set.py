@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from numbers import Integral
 from typing import TYPE_CHECKING, Any, cast
 
-from hvd_gossip.comm.collectives import surviving_join, timeline
+from hvd_gossip.comm.collectives import timeline
 from hvd_gossip.comm.collectives.coordinator import Coordinator, InterruptibleChecks
-from hvd_gossip.comm.collectives.joined_steps import prepare_requests, take_missing_steps
+from hvd_gossip.comm.collectives.joined_steps import prepare_requests
 from hvd_gossip.comm.collectives.operation import CollectiveError
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.collective_checks import digest
@@ -210,12 +210,11 @@ def prepare_global_set() -> Coordinator:
     if _global is None or _global[0] is not ranks:
         if ranks.recovery is None:
             checks = InterruptibleChecks(ranks.duplicate(), ranks.name and ranks.unique_name("operations"))
-            coordinator = Coordinator(checks, is_allowed(), take_missing_steps)
-            prepare_requests(ranks)
+            coordinator = Coordinator(checks, is_allowed())
         else:
             # Ranks that go on without a dead one do so in the main thread, and on their own communicator.
             coordinator = Coordinator(ranks, has_thread=False)
-            surviving_join.prepare(ranks)
+        prepare_requests(ranks, coordinator)
         _global = ranks, coordinator
         global_process_set.ranks = list(range(ranks.size))
         ranks.register_cleanup(timeline.stop)

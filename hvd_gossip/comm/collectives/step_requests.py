@@ -1,225 +1,269 @@
-"""The messages by which a rank without data learns which steps the others take.
+"""The messages by which a rank without data learns what the other ranks do.
 
 A rank that joins tells its neighbors in a tree. They notice it at the beginning of their next step, or while they wait,
-and from then on tell it which step they take. It passes each step on to its own neighbors, so the steps reach every
-rank that has joined.
+and from then on tell it which steps they begin. It passes these on to its own neighbors, so they reach every rank that
+has joined. A step that a rank has been told of is binding: every rank takes it, with or without data.
+
+A rank also tells a neighbor when no rank on its side of the tree begins further steps. Once a rank has heard this from
+all its neighbors, it knows all steps.
 
 A neighbor may be blocked outside of this package, and so not notice. A rank that hears nothing therefore asks a few
 more ranks, one after the other.
+
+A recovery replaces the communicator and the tree. The remaining ranks then tell each other again what they know.
 """
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import NamedTuple
 
-import numpy as np
-
-from hvd_gossip.comm.runtime import mpi as MPI, tree
+from hvd_gossip.comm.runtime import tree
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks
-from hvd_gossip.comm.runtime.communicators import receive_notices, send_notice, start_allreduce
+from hvd_gossip.comm.runtime.communicators import receive_notices, send_notice
+from hvd_gossip.comm.runtime.failures import failures_ignored
 
-__all__ = ["StepRequests", "steps_in_order"]
+__all__ = ["StepRequests"]
 
-JOINED, STEPS, FINAL = "joined", "steps", "final"
-"""The kinds of notices."""
+NOTICE = "join"
 PATIENCE_SECONDS = 2.0
 """The time without a step after which a rank that has joined asks one more rank."""
 LOOK_SECONDS = 0.01
 """Time between two looks in steps; a look takes a tenth of the shortest steps."""
 REMEMBERED_STEPS = 256
 """The order of so many steps is kept; a rank that is further ahead has not needed the others in the earlier ones."""
-STEP_BITS = 40
-"""`order_marks` puts the index of a step above this many bits."""
+
+Step = tuple[int, int]
+"""The number of an optimizer, which is the same on all ranks, and its step count after the step."""
+
+
+class Progress(NamedTuple):
+    """What a rank tells another one.
+
+    Attributes:
+        newest: the count of the last step that it knows of, for each optimizer.
+        calls: the number of collective calls that it knows to have begun.
+        has_joined: whether it asks for the steps of the others.
+        is_final: whether the ranks on its side of the tree begin no more steps in this phase.
+    """
+
+    newest: Mapping[int, int]
+    calls: int
+    has_joined: bool
+    is_final: bool
 
 
 class StepRequests:
-    """Who has joined, and which steps the others take.
+    """Tracks which ranks have joined, and what the other ranks have begun.
 
     Args:
-        ranks: the ranks; nobody else uses their communicator.
+        ranks: the ranks of the coordinator.
+        tells_calls: whether ranks that have joined have to be told of collective calls too.
 
     Attributes:
-        is_final: whether this rank takes no more steps in this phase, and tells that to the ranks that ask.
+        step_count: the number of steps that this rank has learned of since all ranks last joined.
+        is_final: whether this rank has all steps of this phase, whatever its neighbors say.
     """
 
-    def __init__(self, ranks: CollectiveChecks) -> None:
-        self._ranks, self._comm = ranks, ranks.comm
-        self._neighbors = tree.neighbors_of(ranks.rank, ranks.size)
+    def __init__(self, ranks: CollectiveChecks, tells_calls: bool) -> None:
+        self._ranks = ranks
+        self._tells_calls = tells_calls
+        self.step_count = 0
+        self.is_final = False
         self._phase = 0
         self._has_joined = False
-        self._unasked: list[int] = []
-        self._next_question = 0.0
-        self._requested: dict[tuple[int, int], None] = {}
-        self._told_final: set[int] = set()
-        self._final_sides: set[int] = set()
-        self.is_final = False
-        self._joined: list[tuple[int, int]] = []
-        self._steps: deque[tuple[int, int]] = deque(maxlen=REMEMBERED_STEPS)
+        self._steps: deque[Step] = deque(maxlen=REMEMBERED_STEPS)
         self._newest: dict[int, int] = {}
-        self._count = 0
+        self._requested: dict[Step, None] = {}
+        self._tentative: Step | None = None
         self._next_look = 0.0
+        self._next_question = 0.0
         # A thread that waits in an operation looks too.
         self._lock = threading.RLock()
+        self._connect()
 
-    @property
-    def step_count(self) -> int:
-        """The number of steps that this rank has announced since all ranks last joined."""
-        return self._count
+    def _connect(self) -> None:
+        """Start on the current communicator, on which no rank has told another one anything."""
+        self._comm = self._ranks.comm
+        self._neighbors = tree.neighbors_of(self._ranks.rank, self._ranks.size)
+        self._unasked: list[int] = []
+        self._calls = 0
+        self._heard: dict[int, Progress] = {}
+        self._told: dict[int, Progress] = {}
+        self._inbox: list[tuple[int, tuple[int, list[Step], Progress]]] = []
 
     def announce_join(self) -> None:
         """Ask for the steps that other ranks take."""
-        self._has_joined = True
-        self._unasked = [rank for rank in distant_ranks(self._ranks) if rank not in self._neighbors]
-        self._next_question = time.monotonic() + PATIENCE_SECONDS
-        send_notice(self._comm, self._neighbors, JOINED, self._phase)
+        with self._lock:
+            self._has_joined = True
+            self._unasked = [rank for rank in distant_ranks(self._ranks) if rank not in self._neighbors]
+            self._next_question = time.monotonic() + PATIENCE_SECONDS
+            # Other ranks may be waiting in a step that this rank has announced and not taken.
+            self._requested = dict.fromkeys([*self._newest.items(), *self._requested])
+            for step in self._requested:
+                self._record(step)
+            self.look()
 
-    def announce_step(self, optimizer: int, step: int) -> None:
-        """Tell ranks that have joined that this one takes a step.
-
-        Args:
-            optimizer: its number, the same on all ranks.
-            step: the steps that it has taken then.
-        """
-        if self._newest.get(optimizer) != step:
-            with self._lock:
-                if step < self._newest.get(optimizer, 0):
-                    # An earlier state has been loaded, and nobody must be asked for the steps that it has undone.
-                    self._steps.clear()
-                self._newest[optimizer] = step
-                self._steps.append((optimizer, step))
-                self._count += 1
-        if (now := time.monotonic()) > self._next_look:
+    def announce_step(self, optimizer: int, count: int) -> None:
+        """Tell ranks that have joined that this rank begins a step."""
+        if self._tentative:
+            return
+        with self._lock:
+            if count < self._newest.get(optimizer, 0) and not self._has_joined:
+                self.forget_after(optimizer, count - 1)
+            self._record((optimizer, count))
+            self._requested.pop((optimizer, count), None)
+        now = time.monotonic()
+        if self._heard or now > self._next_look:
             self._next_look = now + LOOK_SECONDS
             self.look()
-        receivers = self._listeners()
-        if self._has_joined:
-            self._next_question = now + PATIENCE_SECONDS
-            # The step may block in FSDP, where this rank could not notice that a neighbor has joined too.
-            receivers.update(self._neighbors)
-        if receivers:
-            send_notice(self._comm, sorted(receivers), STEPS, (self._phase, [(optimizer, step)]))
+
+    @contextmanager
+    def tentative_step(self, optimizer: int, count: int) -> Iterator[None]:
+        """Announce a step only if this rank has to wait inside the context."""
+        previous = self._tentative
+        self._tentative = (optimizer, count)
+        try:
+            yield
+        finally:
+            self._tentative = previous
+
+    def announce_call(self) -> None:
+        """Tell ranks that have joined of the next collective call. Otherwise they hear of it only after a long wait."""
+        if self._heard:
+            self.look(next_calls=1)
+
+    def _record(self, step: Step) -> None:
+        optimizer, count = step
+        if count > self._newest.get(optimizer, 0):
+            self._newest[optimizer] = count
+            self._steps.append(step)
+            self.step_count += 1
+
+    def forget_after(self, optimizer: int, count: int) -> None:
+        """Take back the steps of an optimizer beyond a count, so that no rank is asked for them."""
+        with self._lock:
+            if self._newest.get(optimizer, 0) <= count:
+                return
+            kept = [step for step in self._steps if step[0] != optimizer or step[1] <= count]
+            self.step_count -= len(self._steps) - len(kept)
+            self._steps = deque(kept, maxlen=REMEMBERED_STEPS)
+            del self._newest[optimizer]
+            self._newest.update(kept)
 
     def forget_untaken(self, counts: Mapping[int, int]) -> None:
-        """Take back the announced steps beyond these counts of the optimizers, such as one that was interrupted."""
+        """Take back the steps beyond these counts, such as an interrupted one, unless a rank has been told of them."""
         with self._lock:
-            while self._steps and self._steps[-1][1] > counts.get(self._steps[-1][0], math.inf):
-                optimizer, _ = self._steps.pop()
-                self._newest[optimizer] = counts[optimizer]
-                self._count -= 1
+            for optimizer, count in counts.items():
+                told = [progress.newest.get(optimizer, 0) for progress in self._told.values()]
+                self.forget_after(optimizer, max([count, *told]))
 
-    def _listeners(self) -> set[int]:
-        return {rank for phase, rank in self._joined if phase == self._phase}
+    def look(self, next_calls: int = 0) -> None:
+        """Read the notices that have arrived, and tell the ranks that have joined what is new to them."""
+        # The exchange that follows reports a failure.
+        with self._lock, failures_ignored():
+            if self._comm is not self._ranks.comm:
+                self._connect()
+            self._read_notices()
+            receivers = {rank for rank, progress in self._heard.items() if progress.has_joined}
+            if self._has_joined:
+                # A step may block in FSDP, where this rank could not notice that a neighbor has joined too.
+                receivers.update(self._neighbors)
+                if self._unasked and time.monotonic() > self._next_question:
+                    self._next_question = time.monotonic() + PATIENCE_SECONDS
+                    receivers.add(self._unasked.pop(0))
+            if not receivers:
+                return
+            if tentative := self._tentative:
+                self._record(tentative)
+            if self._tells_calls:
+                self._calls = max(self._calls, self._ranks.calls + next_calls)
+            self._tell(receivers)
 
-    def look(self) -> None:
-        """Find out who has joined since the last time, and tell them which steps this rank takes."""
-        with self._lock:
-            for rank, phase in receive_notices(self._comm, JOINED):
-                # A fast rank may have joined again already.
-                self._joined.append((phase, rank))
-                # A rank whose notice is from the last join must not take a step of this phase without its data.
-                if self._steps and phase >= self._phase:
-                    send_notice(self._comm, [rank], STEPS, (phase, list(self._steps)))
-            if self._has_joined or self._joined:
-                self._read_steps()
-            if self.is_final:
-                self._tell_final(self._listeners())
+    def _read_notices(self) -> None:
+        notices = self._inbox + receive_notices(self._comm, NOTICE)
+        self._inbox = []
+        for rank, notice in notices:
+            phase, steps, progress = notice
+            if phase > self._phase:
+                # A fast rank has joined again already.
+                self._inbox.append((rank, notice))
+            elif phase == self._phase:
+                self._heard[rank] = progress
+                self._calls = max(self._calls, progress.calls)
+                self._request([*steps, *progress.newest.items()])
 
-    def _read_steps(self) -> None:
-        for _, (phase, steps) in receive_notices(self._comm, STEPS):
-            if phase == self._phase:
-                self._requested.update(dict.fromkeys(steps))
-        # This rank may have announced its newest step without taking it.
-        self._requested = {key: None for key in self._requested if key[1] >= self._newest.get(key[0], 0)}
+    def _request(self, steps: Iterable[Step]) -> None:
+        for optimizer, count in steps:
+            if count > self._newest.get(optimizer, 0):
+                self._requested[optimizer, count] = None
+                if self._has_joined:
+                    self._record((optimizer, count))
+                    self._next_question = time.monotonic() + PATIENCE_SECONDS
 
-    def requested_steps(self) -> list[tuple[int, int]]:
-        """Return optimizers and their steps that other ranks have announced, if this rank has asked for them."""
-        if not self._has_joined:
-            return []
-        if self._unasked and time.monotonic() > self._next_question:
-            self._next_question = time.monotonic() + PATIENCE_SECONDS
-            send_notice(self._comm, [self._unasked.pop(0)], JOINED, self._phase)
+    def _tell(self, receivers: Iterable[int]) -> None:
+        ready = tree.ready_neighbors(self._neighbors, self._final_sides()) if self._has_joined else []
+        for rank in receivers:
+            progress = Progress(self._newest.copy(), self._calls, self._has_joined, self.is_final or rank in ready)
+            told = self._told.get(rank)
+            if progress != told:
+                known = told.newest if told else {}
+                steps = [(optimizer, count) for optimizer, count in self._steps if count > known.get(optimizer, 0)]
+                send_notice(self._comm, [rank], NOTICE, (self._phase, steps, progress))
+                self._told[rank] = progress
+
+    def _final_sides(self) -> set[int]:
+        return {rank for rank, progress in self._heard.items() if progress.is_final}
+
+    def requested_steps(self) -> list[Step]:
+        """Return the steps that this rank, which has joined, has learned of since the last call, in their order."""
         with self._lock:
             self.look()
             requested = list(self._requested)
             self._requested.clear()
         return requested
 
-    def serve_until_final(self, serve: Callable[[], None]) -> bool:
-        """Serve once, and return whether this rank has learned of all steps that any rank takes in this phase."""
-        # A rank sends its steps before it says that they are final, so `serve` finds them.
-        self._final_sides.update(rank for rank, phase in receive_notices(self._comm, FINAL) if phase == self._phase)
-        serve()
+    def has_work(self) -> bool:
+        """Look for notices, and return whether this rank has a step to take or may stop waiting for steps."""
         with self._lock:
-            self._tell_final(self._listeners().intersection(tree.ready_neighbors(self._neighbors, self._final_sides)))
-        return self._final_sides.issuperset(self._neighbors)
+            self.look()
+            return bool(self._requested) or self.is_done()
 
-    def _tell_final(self, ranks: set[int]) -> None:
-        send_notice(self._comm, sorted(ranks - self._told_final), FINAL, self._phase)
-        self._told_final |= ranks
-
-    def order_marks(self) -> list[int]:
-        """Return the last steps as numbers whose maxima over all ranks `steps_in_order` can read.
-
-        Each step has a place in a ring by its index, which is also its high bits, so that the latest step wins.
-        """
-        marks = [0] * (2 * REMEMBERED_STEPS)
-        for index, (optimizer, step) in enumerate(self._steps, start=self._count - len(self._steps) + 1):
-            place = 2 * (index % REMEMBERED_STEPS)
-            high = index % 2 ** (63 - STEP_BITS) << STEP_BITS
-            marks[place : place + 2] = high | optimizer, high | step
-        return marks
-
-    def largest(self, numbers: Sequence[int], serve: Callable[[], None]) -> list[int]:
-        """Return the largest numbers of all ranks, which call this together.
-
-        Args:
-            numbers: of this rank, equally many on all ranks.
-            serve: what this rank does for those that it waits for, called again and again.
-        """
-        result = np.array(numbers, np.int64)
-        request = start_allreduce(self._comm, result, MPI.MAX)
-
-        def done() -> bool:
-            if request.Test():
-                return True
-            serve()
-            return False
-
-        self._ranks.wait(done, "finish the steps of ranks that have not joined yet")
-        return result.tolist()
+    def is_done(self) -> bool:
+        """Return whether no requested step is left, and either no more will come or a collective call comes first."""
+        with self._lock:
+            # Once all steps are taken, a call that this rank has not begun is no part of a step.
+            is_called = self._calls > self._ranks.calls
+            return not self._requested and (is_called or self._final_sides().issuperset(self._neighbors))
 
     def leave_meeting(self) -> None:
         """Let this rank take its own steps again."""
         with self._lock:
             self._has_joined = False
             self.is_final = False
-            self._requested.clear()
-            self._told_final.clear()
-            self._final_sides.clear()
+            self._told.clear()
+            self._heard = {rank: progress._replace(is_final=False) for rank, progress in self._heard.items()}
 
     def end_phase(self, forgets_steps: bool = True) -> None:
         """Begin anew after all ranks have joined, or have met otherwise."""
         with self._lock:
             self._phase += 1
             self.leave_meeting()
-            self._joined = [entry for entry in self._joined if entry[0] >= self._phase]
+            self._heard.clear()
+            self._requested.clear()
+            # The next step must not miss a rank whose notice has been put aside.
+            self._next_look = 0.0
             if forgets_steps:
                 self._steps.clear()
                 self._newest.clear()
-                self._count = 0
+                self.step_count = 0
 
 
 def distant_ranks(ranks: CollectiveChecks) -> list[int]:
     """Return the ranks whose distance from this one is a power of two, the nearest first."""
     distances = [sign * 2**power for power in range((ranks.size - 1).bit_length()) for sign in (1, -1)]
     return list(dict.fromkeys((ranks.rank + distance) % ranks.size for distance in distances))
-
-
-def steps_in_order(marks: Sequence[int]) -> list[tuple[int, int]]:
-    """Return the optimizers and steps in the maxima of `order_marks`, the earliest first."""
-    pairs = sorted(pair for pair in zip(marks[::2], marks[1::2], strict=True) if pair[0])
-    return [(optimizer % 2**STEP_BITS, step % 2**STEP_BITS) for optimizer, step in pairs]

@@ -16,7 +16,6 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from hvd_gossip.comm.collectives import surviving_join
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.shutdown import takes_part
 from hvd_gossip.comm.runtime.world import Resources, World
@@ -83,8 +82,7 @@ def register_runner(
         if ranks.recovery:
             ranks.recovery.register(partial(recover, ranks))
     _entries[ranks].append(Entry(optimizer, runner, mixers))
-    if isinstance(runner, SurvivingRunner):
-        surviving_join.register(runner)
+    runner.register_for_join()
 
 
 def make_way_for(optimizer: torch.optim.Optimizer, ranks: World) -> None:

@@ -31,7 +31,7 @@ from hvd_gossip.algorithms.kept_weights import KeptWeights
 from hvd_gossip.algorithms.notices import describe_fallback, describe_mean, describe_method, warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors
 from hvd_gossip.algorithms.runner import Runner, needs_feedback_loop
-from hvd_gossip.comm.collectives.joined_steps import announce_step, register_steps
+from hvd_gossip.comm.collectives.joined_steps import announce_step, forget_undone_steps, register_steps
 from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.runtime.world import Resources, World
@@ -150,7 +150,7 @@ class OptimizerRunner(Runner):
         self._rank_feedback: RankFeedback | None = None
         self._flatten(self.parameters.trained.initial(optimizer))
         self._needs_meeting = self._needs_all_ranks()
-        self._number = register_steps(self, self._joining_ranks) if self._needs_meeting else None
+        self._number: int | None = None
         watch_blocking_calls(self._joining_ranks)
         # This is kept while D-PSGD or the mean gradient has replaced adaptive groups.
         self._rank_feedback = self._build_feedback()
@@ -240,8 +240,7 @@ class OptimizerRunner(Runner):
     def begin_step(self) -> None:
         """Prepare the step. Parameters may have been replaced, added, frozen or freed, on all ranks alike."""
         self._world.check_in_use()
-        if self._number is not None:
-            announce_step(self._number, self.step_count + 1)
+        announce_step(self._number, self.step_count + 1)
         self.before_step(self.user_optimizer)
         self.finish()
         if self._mixers and self._mixers.automatic and self._mixers.automatic.is_open:
@@ -338,6 +337,16 @@ class OptimizerRunner(Runner):
             text = describe_mean(self.user_optimizer, self._mean.compression, is_rounded, self._world.spans_nodes)
         if self._world.rank == 0:
             logger.info(text)
+
+    def register_for_join(self) -> None:
+        """Let this rank take the others' steps after it has joined. Call this once all ranks have their runner."""
+        if self._needs_meeting:
+            self._number = register_steps(self, self._joining_ranks)
+
+    @property
+    def awaits_first_step(self) -> bool:
+        """Whether the ranks have yet to agree on their step count."""
+        return self._needs_meeting
 
     def step_without_gradients(self) -> None:
         """Take a step for the sake of other ranks, whose replicas are averaged with this one."""
@@ -629,6 +638,7 @@ class OptimizerRunner(Runner):
     def load_algorithm_state(self, state: Mapping[str, Any]) -> None:
         """Load only the counters and the algorithm's state."""
         super().load_state_dict(state)
+        forget_undone_steps(self._number, self.step_count)
         self._state.load_state_dict(self.algorithm, state)
         self._mean.load_state_dict(state)
 

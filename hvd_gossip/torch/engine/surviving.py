@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from hvd_gossip.comm.collectives import surviving_join
+from hvd_gossip.comm.collectives.joined_steps import announce_step, tentative_step
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.transport.background_means import Guard
@@ -24,19 +24,21 @@ class SurvivingRunner(OptimizerRunner):
 
     mixer: SurvivingMixer
 
+    def _needs_all_ranks(self) -> bool:
+        # Both a recovery and `join` rely on step counts that mean the same on all ranks.
+        return self._world.size > 1
+
     def start(self) -> None:
-        with surviving_join.before_step(self):
+        # A rank that has joined cannot take part in an operation while it waits in a step.
+        with tentative_step(self._number, self.step_count + 1):
             super().start()
 
     def synchronize(self, scale: float | None = None) -> None:
-        with surviving_join.before_step(self):
+        with tentative_step(self._number, self.step_count + 1):
             super().synchronize(scale)
 
     def step(self, update: Callable[[], None]) -> None:
-        with surviving_join.step(self):
-            self._step_and_repair(update)
-
-    def _step_and_repair(self, update: Callable[[], None]) -> None:
+        announce_step(self._number, self.step_count + 1)
         recovery = self._world.recovery
         assert recovery is not None
         if self.shares_gradients and self.step_count < self.rejoin_step:

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.algorithms.kept_weights import STARTING_POINT
+from hvd_gossip.algorithms.optimizer_state import ReplicaMean
 from hvd_gossip.comm.collectives.joined_steps import taking_skipped_steps
 from hvd_gossip.comm.collectives.matching import check_operation
 from hvd_gossip.comm.runtime import world
@@ -347,7 +348,9 @@ def copy_mean(world: World, model: nn.Module, count: int) -> None:
     """
     check_averageable(model, "the mean replica")
     for tensor in averageable(model):
-        dtype = torch.promote_types(tensor.dtype, torch.float64)
-        total = allreduce.sum_(world, tensor.to(dtype, copy=True) * (world.rank < count))
+        mean = ReplicaMean(tensor)
+        if world.rank < count:
+            mean.add(tensor)
+        allreduce.sum_(world, mean.total)
         if world.rank >= count:
-            tensor.copy_(total / count)
+            tensor.copy_(mean.result(count))

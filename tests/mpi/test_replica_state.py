@@ -13,6 +13,7 @@ from torch.distributed.fsdp import fully_shard
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.torch.saved_checkpoint import SavedCheckpoint
+from hvd_gossip.train.backends.initial_model import mean_optimizer_state
 
 from .test_sharded import OPTIMIZERS, network, sharded, train, values, whole
 
@@ -250,6 +251,56 @@ def test_a_partial_load_leaves_a_new_layer_as_it_is(here, folder, after, algorit
     torch.testing.assert_close((values(model[0]), values(model[1])), expected)
     step(model, optimizer)
     assert [optimizer.state[layer.weight]["step"] for layer in model] == [2, 1]
+
+
+class WithBasis(torch.optim.Adam):
+    """Also keeps an orthogonal basis for each matrix, as SOAP does."""
+
+    def step(self, closure=None):
+        super().step(closure)
+        for parameter, state in self.state.items():
+            if parameter.dim() == 2 and parameter.grad is not None:
+                state["basis"] = torch.linalg.eigh(parameter.grad @ parameter.grad.T).eigenvectors
+
+
+@pytest.mark.parametrize(
+    ("kind", "averaged", "copied"),
+    [
+        (torch.optim.NAdam, {"exp_avg", "exp_avg_sq"}, {"step", "mu_product"}),
+        (torch.optim.Adafactor, {"row_var", "col_var", "variance"}, {"step"}),
+        (WithBasis, {"exp_avg", "exp_avg_sq"}, {"step", "basis"}),
+    ],
+)
+def test_replica_state_and_init_from_resume_with_the_same_optimizer_state(here, folder, kind, averaged, copied):
+    """The three replicas have taken different numbers of steps, and the first has no state for the scalar."""
+
+    def begin():
+        torch.manual_seed(0)
+        model = nn.Linear(3, 2)
+        model.scale = nn.Parameter(torch.tensor(2.0))
+        return model, kind(model.parameters(), lr=0.1)
+
+    saved = {}
+    states = []
+    for replica in range(3):
+        model, optimizer = begin()
+        for _ in range(1 + 2 * replica):
+            optimizer.zero_grad()
+            (model(torch.randn(4, 3) + replica) * (model.scale if replica else 1)).square().mean().backward()
+            optimizer.step()
+        states.append(optimizer.state_dict())
+        own = hvd.ReplicaState(model, optimizer).state_dict()
+        saved[f"rank_{replica}_of_3"] = own[f"rank_{here.rank}_of_{here.size}"]
+    dcp.save({"replicas": saved}, checkpoint_id=folder)
+    model, optimizer = begin()
+    load(model, optimizer, folder)
+    resumed = {name: optimizer.state[parameter] for name, parameter in model.named_parameters()}
+    torch.testing.assert_close(resumed, mean_optimizer_state(model, states))
+    assert set().union(*resumed.values()) == averaged | copied
+    for index, entries in enumerate(resumed.values()):
+        for key, value in entries.items():
+            rows = [state["state"][index][key] for state in states if index in state["state"]]
+            torch.testing.assert_close(value, torch.stack(rows).mean(dim=0) if key in averaged else rows[0])
 
 
 def test_a_nested_replica_state_is_refused(folder):

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from hvd_gossip.algorithms.optimizer_state import ReplicaMean, is_averaged
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
@@ -258,13 +259,10 @@ class SavedReplicas:
             logger.info(f"the checkpoint has {self._saved_layout}; {self._layout} will continue from their mean")
 
     def _is_averaged(self, path: Path, tensor: Tensor) -> bool:
-        """Return whether a tensor has a meaningful mean. Step counts and preconditioners have none."""
-        if not is_inexact(tensor):
-            return False
         if path[0] == "model":
-            return True
-        is_plain_state = len(path) == 4 and path[1] == "state" and path[3] != "step"
-        return is_plain_state and tensor.shape == self._state["model"][path[2]].shape
+            return is_inexact(tensor)
+        is_plain_state = len(path) == 4 and path[1] == "state"
+        return is_plain_state and is_averaged(str(path[3]), tensor, self._state["model"][path[2]].shape)
 
     def _choose_holder(self, path: Path) -> Key:
         """Return the first replica's holder of an entry. The state of the algorithm comes from the same shard."""
@@ -278,19 +276,19 @@ class SavedReplicas:
         """Write the mean of a tensor over the replicas that have it; the peers share the reading."""
         holders = self._holders[path]
         values = local(target)
-        total = torch.zeros_like(values, dtype=torch.promote_types(values.dtype, torch.float64))
+        mean = ReplicaMean(values)
 
         def add(part: Sequence[Key]) -> None:
             for holder in part:
                 self._checkpoint.read({self._saved_path(holder, path): target})
-                total.add_(values)
+                mean.add(values)
 
         if ranks and peers:
             ranks.run_collectively(partial(add, holders[peers.rank :: peers.size]), RuntimeError)
-            allreduce.sum_(peers, total)
+            allreduce.sum_(peers, mean.total)
         else:
             add(holders)
-        values.copy_(total.div_(len(holders)))
+        values.copy_(mean.result(len(holders)))
 
 
 def create_state_tensor(parameter: Tensor | None, saved: Tensor) -> Tensor:

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip import tasks
+from hvd_gossip.algorithms.optimizer_state import ReplicaMean, is_averaged
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.sim import Stack
 from hvd_gossip.train.config import folder_options
@@ -76,7 +77,7 @@ def check_epochs_left(config: TrainConfig, done: int) -> None:
 def load(model: nn.Module, config: TrainConfig) -> OptimizerState:
     """Make a model the mean of all replicas of a run: `x <- (1/n) sum_i x_i`, BatchNorm's statistics included.
 
-    Counters are those of the last replica.
+    Counters are those of the first replica.
 
     Args:
         model: of the new run; tensors that the other run lacks, or has in another shape, stay as they are.
@@ -126,17 +127,17 @@ def build_other(model: nn.Module, saved: Mapping[str, Any], config: TrainConfig)
 
 def mean_tensors(model: nn.Module, place: Path) -> tuple[dict[str, Tensor], OptimizerState]:
     """Return the mean of all replicas in a checkpoint, and that of their optimizers' state."""
-    totals: dict[str, Tensor] = {}
-    count, last, optimizers = 0, dict[str, Tensor](), list[dict[str, Any]]()
+    first: dict[str, Tensor] = {}
+    means: dict[str, ReplicaMean] = {}
+    optimizers: list[dict[str, Any]] = []
     for state, states in replicas(model, place):
-        last, count = dict(state), count + 1
+        if not first:
+            first = dict(state)
+            means = {name: ReplicaMean(value) for name, value in state.items() if is_inexact(value)}
+        for name, mean in means.items():
+            mean.add(state[name])
         optimizers += states
-        for name, value in state.items():
-            if is_inexact(value):
-                value = value.to(torch.promote_types(value.dtype, torch.float64))
-                totals[name] = totals[name] + value if name in totals else value
-    means = {name: total / count for name, total in totals.items()}
-    return {**last, **means}, mean_optimizer_state(model, optimizers)
+    return first | {name: mean.result() for name, mean in means.items()}, mean_optimizer_state(model, optimizers)
 
 
 def replicas(model: nn.Module, place: Path) -> Iterator[tuple[Mapping[str, Tensor], list[dict[str, Any]]]]:
@@ -154,14 +155,15 @@ def replicas(model: nn.Module, place: Path) -> Iterator[tuple[Mapping[str, Tenso
 
 
 def mean_optimizer_state(model: nn.Module, states: Sequence[Mapping[str, Any]]) -> OptimizerState:
-    """Return the mean state of the optimizers of all replicas.
+    """Return the mean state of the optimizers of all replicas, by the rule of `is_averaged`.
 
     Args:
         model: names the parameters, in the order of the optimizers.
         states: what `state_dict` of each optimizer has returned; one may serve several replicas, `[rows, *shape]`.
     """
     named = list(model.named_parameters())
-    rows: dict[tuple[str, str], list[Tensor]] = {}
+    result: OptimizerState = {}
+    means: dict[tuple[str, str], ReplicaMean] = {}
     for state in states:
         # The optimizer of a rank holds frozen parameters too, that of the simulator does not.
         has_all = sum(len(group["params"]) for group in state["param_groups"]) == len(named)
@@ -171,14 +173,22 @@ def mean_optimizer_state(model: nn.Module, states: Sequence[Mapping[str, Any]]) 
                 return {}
             name, shape = parameters[index]
             for key, value in entries.items():
-                if isinstance(value, Tensor):
-                    # Not all have the parameter's shape: Adafactor keeps means of rows and of columns.
-                    is_one = value.dim() <= len(shape)
-                    rows.setdefault((name, key), []).append(value[None] if is_one else value)
-    result: OptimizerState = {}
-    for (name, key), values in rows.items():
-        result.setdefault(name, {})[key] = torch.cat(values).double().mean(dim=0).to(values[0].dtype)
+                for row in rows_of(value, shape):
+                    result.setdefault(name, {}).setdefault(key, row)
+                    if is_averaged(key, row, shape):
+                        if (name, key) not in means:
+                            means[name, key] = ReplicaMean(row)
+                        means[name, key].add(row)
+    for (name, key), mean in means.items():
+        result[name][key] = mean.result()
     return result
+
+
+def rows_of(value: Any, shape: torch.Size) -> Sequence[Tensor]:
+    """Return the tensor of each replica in an entry of the state of a parameter with this shape."""
+    if not isinstance(value, Tensor):
+        return []
+    return value.unbind() if value.dim() > len(shape) else [value]
 
 
 def install_optimizer_state(

@@ -51,6 +51,12 @@ def test_a_rank_that_ends_while_others_need_it_ends_the_job(run, n, operation, r
     assert "Traceback" not in job.err
 
 
+def test_a_rank_that_ends_without_joining_ends_a_job_without_threads(run):
+    job = run(2, SCRIPTS / "misses_an_operation.py", "exit", 1, "join", MPI4PY_RC_THREAD_LEVEL="funneled")
+    assert job.status != 0
+    assert "Rank 1 has exited, but rank 0 is waiting for rank 1 to join" in job.err
+
+
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("n", "pair"),

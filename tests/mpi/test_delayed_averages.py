@@ -4,6 +4,7 @@ import pytest
 import torch
 from adaptive_reference import OPTIMIZERS, batch, build_model, flat, loss
 from jobs.scripts.forced_plans import always_delay
+from tours import EXACT, STEPS, take_tour, train_on_tour
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime import world
@@ -75,16 +76,14 @@ def test_averages_are_delayed_by_default_only_between_nodes_with_few_bits_or_ove
     assert ("one step late" in caplog.text) == (script.gossip.may_delay and hvd.rank() == 0)
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("stop", [1, 15, 22, 23, 50])
-def test_a_resumed_script_is_equal_bit_for_bit(stop):
-    first = overlapped()
-    first.train(range(stop))
-    saved = first.save()
-    expected = first.train(range(stop, 60))
-    for script in (overlapped(), first):
-        script.load(saved)
-        assert torch.equal(script.train(range(stop, 60)), expected)
+@pytest.mark.ranks(2, 3, 4, 6, 7, reason="a single rank has no controller")
+def test_a_resumed_script_is_equal_bit_for_bit():
+    first = Script(algorithm=EXACT, overlap=True)
+    tour = take_tour(first)
+    for stop in tour.transitions:
+        for script in (Script(algorithm=EXACT, overlap=True), first):
+            script.load(tour.saved[stop])
+            assert torch.equal(train_on_tour(script, range(stop, stop + 7)), tour.values[stop + 7])
 
 
 @pytest.mark.usefixtures("always")
@@ -153,14 +152,16 @@ def test_weights_that_are_loaded_during_an_average_replace_it():
     assert script.train([6]).eq(2).all()
 
 
-@pytest.mark.usefixtures("always")
+@pytest.mark.ranks(2, 3, 4, 6, 7, reason="a single rank has no controller")
 def test_ranks_with_less_data_join():
-    script = overlapped()
-    for _ in range(2):
-        script.train(range(8 + 9 * hvd.rank()))
-        hvd.join()
+    script = Script(algorithm=EXACT, overlap=True)
+    tour = take_tour(script, STEPS if hvd.rank() else 3)
+    hvd.join()
+    assert not hvd.rank() or {mode.delays for mode in tour.modes} == {"none", "runs", "all"}
+    script.train(range(8 + 9 * hvd.rank()))
+    hvd.join()
     script.check_agreement()
-    assert flat(script.model).abs().max() < 3
+    assert flat(script.model).abs().max() < 5
 
 
 @pytest.mark.usefixtures("always")

@@ -1,6 +1,7 @@
 """Few-bit averages on ranks: the simulator's values on any nodes, resuming, and the script's writes."""
 
 from functools import partial
+from itertools import cycle
 
 import pytest
 import torch
@@ -8,6 +9,7 @@ from adaptive_reference import OPTIMIZERS, batch, flat, loss
 from jobs.scripts.forced_plans import always_delay, never_delay
 from pretended_gpu import Streams, strict_groups
 from torch import nn
+from tours import ROUNDED, STEPS, take_tour, train_on_tour
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms.feedback import controller
@@ -117,22 +119,21 @@ def test_an_explicit_choice_keeps_exact_blocking_averages(options, monkeypatch, 
     assert has_hint == ("compression" in options and hvd.rank() == 0 and hvd.size() > 1)
 
 
+@SEVERAL
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("stop", [0, 1, 15])
 @pytest.mark.parametrize("nodes", NODES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("transport", ["mpi", "gloo"])
-def test_a_resumed_script_is_equal_bit_for_bit(stop, nodes, dtype, transport, monkeypatch, delays):
+def test_a_resumed_script_is_equal_bit_for_bit(nodes, dtype, transport, monkeypatch):
     place(monkeypatch, nodes)
-    build = partial(Script, dtype=dtype, transport=transport)
-    expected = build().train(range(30))
+    build = partial(Script, algorithm=ROUNDED, dtype=dtype, transport=transport)
     first = build(overlap=True)
-    first.train(range(stop))
-    saved = first.save()
-    assert torch.equal(first.train(range(stop, 30)), expected)
-    for script in (build(), first):
-        script.load(saved)
-        assert torch.equal(script.train(range(stop, 30)), expected)
+    tour = take_tour(first)
+    assert {mode.bits for mode in tour.modes} >= {1, 2, 3}
+    # A new job loads some states, and a job that has gone on rolls back to the others.
+    for stop, script in zip(tour.transitions, cycle([first, build()])):
+        script.load(tour.saved[stop])
+        assert torch.equal(train_on_tour(script, range(stop, stop + 7)), tour.values[stop + 7])
 
 
 @SEVERAL
@@ -187,24 +188,44 @@ def test_loaded_weights_are_not_rounded(algorithm, delays):
 @SEVERAL
 @pytest.mark.parametrize("steps_with_nan", [1, 12])
 @pytest.mark.parametrize("loads_state", [False, True])
-def test_training_goes_on_after_a_rollback(steps_with_nan, loads_state, delays):
-    script = Script("sgd", algorithm=FEW_BITS)
+def test_training_goes_on_after_a_rollback(steps_with_nan, loads_state):
+    script = Script("sgd", algorithm=ROUNDED)
     script.optimizer.gossip.warns_of_nan = False
     script.optimizer.param_groups[0]["momentum"] = 0.9 * loads_state
-    script.train(range(10))
+    tour = take_tour(script)
+    for stop in tour.transitions[1::2]:
+        # The NaN comes just before a transition, so that the steps with it cross that.
+        script.load(tour.saved[stop - 1])
+        script.backward(0)
+        if hvd.rank() == 0:
+            script.model[0].weight.grad.fill_(torch.nan)
+        script.optimizer.step()
+        spoiled = script.train(range(1, steps_with_nan))
+        assert steps_with_nan == 1 or spoiled.isnan().any()
+        script.check_anchors()
+        if loads_state:
+            script.load(tour.saved[stop])
+        script.model.load_state_dict(tour.saved[stop][0])
+        found = train_on_tour(script, range(stop, stop + 7))
+        torch.testing.assert_close(found, tour.values[stop + 7], rtol=0, atol=0 if loads_state else 0.2)
+
+
+@SEVERAL
+def test_anchors_that_differ_change_the_checksum_of_a_rank():
+    script = Script(algorithm=FEW_BITS)
+    script.train(range(5))
+    averages = script.feedback.averages
+    assert len(set(hvd.allgather_object(script.feedback._checksum()))) == 1
     saved = script.save()
-    expected = script.train(range(10, 35))
-    script.backward(0)
-    if hvd.rank() == 0:
-        script.model[0].weight.grad.fill_(torch.nan)
-    script.optimizer.step()
-    spoiled = script.train(range(1, steps_with_nan))
-    assert steps_with_nan == 1 or spoiled.isnan().any()
+    averages.vectors[0][7] += hvd.rank()
+    averages.report(-1)
+    averages.receive(-1, 0.0)
+    assert len(set(hvd.allgather_object(script.feedback._checksum()))) == hvd.size()
+    # Loaded anchors that differ are replaced by an exact average.
+    saved[1]["hvd_gossip"]["feedback"]["anchor"]["vectors"][0][7] += hvd.rank()
+    script.load(saved)
+    script.train(range(5, 15))
     script.check_anchors()
-    if loads_state:
-        script.load(saved)
-    script.model.load_state_dict(saved[0])
-    torch.testing.assert_close(script.train(range(10, 35)), expected, rtol=0, atol=0 if loads_state else 0.1)
 
 
 @SEVERAL
@@ -229,13 +250,16 @@ def test_a_frozen_layer_ends_equal_on_all_ranks(delays):
 
 
 @SEVERAL
-def test_ranks_that_have_joined_take_part(delays):
-    script = Script(algorithm=FEW_BITS)
-    script.train(range(8 + 3 * hvd.rank()))
+def test_ranks_that_have_joined_take_part():
+    script = Script(algorithm=ROUNDED)
+    # Rank 0 has joined while the others go through all modes.
+    tour = take_tour(script, STEPS if hvd.rank() else 3)
     hvd.join()
+    assert not hvd.rank() or {mode.delays for mode in tour.modes} == {"none", "runs", "all"}
     script.train(range(5))
     script.check_anchors()
-    assert script.optimizer.gossip.step_count == 8 + 3 * (hvd.size() - 1) + 5
+    script.check_agreement()
+    assert script.optimizer.gossip.step_count == STEPS + 5
 
 
 @SEVERAL
@@ -243,6 +267,8 @@ def test_ranks_that_have_joined_take_part(delays):
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_the_host_does_not_wait_for_the_gpu(nodes, name, monkeypatch, delays):
     place(monkeypatch, nodes)
+    # Adam reads its count of steps, which PyTorch keeps in main memory, but this pretended GPU would put on the device.
+    monkeypatch.setitem(OPTIMIZERS, "adamw", partial(torch.optim.AdamW, lr=0.03, fused=True))
     expected = Script(name, dtype=torch.float32).train(range(8))
     streams = Streams(monkeypatch)
     with strict_groups(world.current(), monkeypatch, streams):
@@ -252,7 +278,7 @@ def test_the_host_does_not_wait_for_the_gpu(nodes, name, monkeypatch, delays):
                 script.backward(step)
                 gradients = streams.current_stream().record_event()
                 script.optimizer.step()
-                # AdamW itself reads its count of steps, which only the pretended GPU keeps on the device.
-                assert name == "adamw" or not gradients.query()
+                # The first step reads that count once.
+                assert step == 0 or not gradients.query()
             script.optimizer.gossip.cancel_pending()
         torch.testing.assert_close(flat(script.model), expected, rtol=0, atol=0.02)

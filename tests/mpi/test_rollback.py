@@ -5,7 +5,6 @@ import math
 
 import pytest
 import torch
-from jobs.scripts.forced_plans import always_delay
 from linear_scripts import distribute, line, train
 
 from hvd_gossip import torch as hvd
@@ -43,13 +42,14 @@ def test_an_asynchronous_exchange_leaves_nan_on_its_rank(here, monkeypatch, way,
 
 @pytest.mark.parametrize("way", ["adaptive_groups:delay=true", "delayed", "dasgd:period=2", "adpsgd", "fit_to_link"])
 @pytest.mark.parametrize("later_steps", [0, 1])
-def test_loading_only_the_weights_is_enough_for_sgd_without_momentum(here, monkeypatch, way, later_steps):
+def test_loading_only_the_weights_is_enough_for_sgd_without_momentum(here, way, later_steps):
     """The weights are loaded soon after they were saved, which is a small write on ranks that are still finite."""
-    always_delay(monkeypatch.setattr)
     model = line(1.0)
     overlap = {"overlap": model} if "delay=true" in way else {}
     optimizer = distribute(torch.optim.SGD(model.parameters(), lr=0.001), way, **overlap)
     train(model, optimizer, 2)
+    while overlap and here.size > 1 and optimizer.gossip.feedback.controller.delays.max_run < 4:
+        train(model, optimizer, 1)
     weights = copy.deepcopy(model.state_dict())
     train(model, optimizer, 1)
     bad_step(model, optimizer)
@@ -58,4 +58,4 @@ def test_loading_only_the_weights_is_enough_for_sgd_without_momentum(here, monke
     model.load_state_dict(weights)
     train(model, optimizer, 4)
     with hvd.averaged(model):
-        assert model.weight.flatten().tolist() == pytest.approx([1.0] * 4, abs=0.05)
+        assert model.weight.flatten().tolist() == pytest.approx(weights["weight"].flatten().tolist(), abs=0.05)

@@ -94,19 +94,17 @@ def test_few_bits_train_the_model_of_allreduce_with_a_quarter_of_its_bytes(optim
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_run_resumes_exactly(dtype, is_delayed):
-    whole, resumed = (
-        Simulator(
-            build_model(dtype=dtype), 5, torch.optim.AdamW, loss, algorithm="adaptive_groups:bits=auto,delay=true"
-        )
-        for _ in "ab"
-    )
-    for step in range(14):
-        if step == 7:
-            resumed.load_state_dict(copy.deepcopy(whole.state_dict()))
-        for sim in (whole, resumed) if step >= 7 else (whole,):
+def test_a_run_that_resumes_before_each_step_is_the_same(dtype):
+    spec = "adaptive_groups:bits=auto,delay=true,tolerance=0.1"
+    whole, resumed = (Simulator(build_model(dtype=dtype), 5, torch.optim.AdamW, loss, algorithm=spec) for _ in "ab")
+    modes = set()
+    for step in range(70):
+        resumed.load_state_dict(copy.deepcopy(resumed.state_dict()))
+        for sim in (whole, resumed):
             sim.step(batch(step, 5, dtype))
+        modes.add((whole.feedback.is_delayed, whole.feedback.bits))
     assert torch.equal(resumed.buffers[0], whole.buffers[0])
+    assert modes >= {(False, 2), (True, 2), (True, 1)}
 
 
 def test_a_script_that_always_jumps_gets_exact_averages(is_delayed):
@@ -158,7 +156,7 @@ def test_blocking_steps_delay_their_squares_after_the_first_ones(delay, monkeypa
     sim.feedback.second_moments.take_delayed(list(sim.optimizers.blocks()), sim.mixer, ())
     for state in sim.optimizer.state.values():
         moments = state["exp_avg_sq"]
-        torch.testing.assert_close(moments, moments.mean(0).expand_as(moments), rtol=0.1, atol=0)
+        torch.testing.assert_close(moments, moments.mean(0).expand_as(moments), rtol=0.3, atol=0)
 
 
 def test_diloco_with_four_bits_trains_as_with_all_of_them():

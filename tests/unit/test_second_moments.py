@@ -6,10 +6,21 @@ from functools import partial
 import pytest
 import torch
 from adaptive_reference import batch, build_model, loss
-from jobs.scripts.forced_plans import always_delay
 from torch import optim
 
 from hvd_gossip.sim import Simulator
+
+
+def warm_up(sim):
+    """Take the first steps, in which a replica may have to raise a second moment to its own part of the mean."""
+    for step in range(100, 110):
+        sim.step(batch(step, 4))
+    first, *others = sim.optimizers.all
+    for other in others:
+        for state, common in zip(other.state.values(), first.state.values(), strict=True):
+            for name in state.keys() - {"step", "exp_avg"}:
+                torch.testing.assert_close(state[name].sqrt(), common[name].sqrt(), rtol=0.5, atol=0)
+                state[name].copy_(common[name])
 
 
 def states(sim, name):
@@ -28,35 +39,33 @@ def states(sim, name):
 )
 def test_all_replicas_have_the_same_second_moments(kind, name, algorithm):
     sim = Simulator(build_model(), 4, kind, loss, algorithm=algorithm, uneven=True)
+    warm_up(sim)
     for step in range(10):
         sim.step(batch(step, 4))
     first, *others = states(sim, name)
-    # A replica raises a second moment that is rounded to less than its own part of the mean.
-    are_same = torch.isclose(torch.stack(others), first, rtol=1e-9, atol=0)
-    assert are_same.float().mean() > 0.7
-    torch.testing.assert_close(torch.stack(others), first.expand(3, -1), rtol=0.2, atol=0)
+    for other in others:
+        torch.testing.assert_close(other, first, rtol=1e-9, atol=0)
 
 
 def test_the_correction_keeps_the_sum_of_the_momenta():
     sim = Simulator(build_model(), 4, partial(optim.Adam, lr=0.03), loss, uneven=True)
-    expected = 0
+    warm_up(sim)
+    expected = sum(states(sim, "exp_avg"))
     for step in range(20):
         sim.step(batch(step, 4))
         expected = 0.9 * expected + 0.1 * torch.cat([view.sum(0).flatten() for view in sim.gradients.views])
     torch.testing.assert_close(sum(states(sim, "exp_avg")), expected)
 
 
-def test_a_run_resumes_exactly_while_its_squares_are_delayed(monkeypatch):
-    always_delay(monkeypatch.setattr)
-    whole, resumed = (
-        Simulator(build_model(), 4, optim.AdamW, loss, algorithm="adaptive_groups:delay=true") for _ in "ab"
-    )
+def test_a_run_resumes_exactly_while_its_squares_are_delayed():
+    spec = "adaptive_groups:delay=true,tolerance=1"
+    whole, resumed = (Simulator(build_model(), 4, optim.AdamW, loss, algorithm=spec) for _ in "ab")
+    while not whole.feedback.second_moments.delayed:
+        whole.step(batch(whole.step_count, 4))
+        assert whole.step_count < 30
+    resumed.load_state_dict(copy.deepcopy(whole.state_dict()))
     for step in range(12):
-        if step == 6:
-            state = copy.deepcopy(whole.state_dict())
-            assert state["feedback"]["squares"]
-            resumed.load_state_dict(state)
-        for sim in (whole, resumed) if step >= 6 else (whole,):
+        for sim in (whole, resumed):
             sim.step(batch(step, 4))
     assert torch.equal(resumed.buffers[0], whole.buffers[0])
 

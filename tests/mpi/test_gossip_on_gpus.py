@@ -1,0 +1,58 @@
+"""What a step of few-bit gossip costs on a pretended GPU."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from gpu_costs import counted_costs
+from jobs.scripts.forced_plans import always_delay, never_delay
+from mean_scripts import pretend_nodes
+from pretended_cuda import check_groups, pretended_cuda
+from torch import nn
+
+from hvd_gossip import torch as hvd
+
+TENSORS, LENGTH = 4, 4096
+PARAMETERS = TENSORS * LENGTH
+
+
+def costs_of_a_step(costs, wrap, **options):
+    """Return the bytes per parameter, the launches and the peak in copies of the model of a settled step."""
+    before = costs.allocated
+    parameters = [nn.Parameter(torch.zeros(LENGTH, device="cuda")) for _ in range(TENSORS)]
+    optimizer = wrap(torch.optim.AdamW(parameters, **options))
+    generator = torch.Generator().manual_seed(hvd.rank())
+    for step in range(7):
+        for parameter in parameters:
+            parameter.grad = torch.randn(LENGTH, generator=generator).to("cuda")
+        if step == 5 and hasattr(optimizer, "gossip"):
+            # A real model samples 1/512 of its values or less, in every fourth step.
+            optimizer.gossip.feedback.state.due = 100
+        costs.reset()
+        optimizer.step()
+    result = SimpleNamespace(bytes=costs.bytes.total() / PARAMETERS, launches=costs.launches.total())
+    result.copies = (costs.peak - before) / (4 * PARAMETERS)
+    result.optimizer = optimizer
+    print(hvd.rank() or (result, {k: round(v / PARAMETERS, 1) for k, v in costs.bytes.items()}))
+    return result
+
+
+@pytest.mark.ranks(2, 4, 8, reason="one rank sends nothing")
+@pytest.mark.parametrize(("bits", "delays"), [(2, always_delay), (5, never_delay)])
+@pytest.mark.parametrize("nodes", ["two", "one for each rank"])
+def test_the_costs_of_a_step(here, nodes, bits, delays, monkeypatch):
+    per_node = here.size // 2 if nodes == "two" else 1
+    pretend_nodes(monkeypatch, [rank // per_node * per_node for rank in range(here.size)])
+    delays(monkeypatch.setattr)
+    with pretended_cuda(monkeypatch) as cuda, counted_costs(monkeypatch) as costs:
+        hvd.init()
+        torch.cuda.set_device(here.rank)
+        plain = costs_of_a_step(costs, lambda optimizer: optimizer, foreach=True)
+        algorithm = f"adaptive_groups:bits={bits},delay=true"
+        ours = costs_of_a_step(costs, lambda plain: hvd.DistributedOptimizer(plain, algorithm=algorithm), foreach=True)
+        assert ours.optimizer.gossip.feedback.gain > 1.2
+        ours.optimizer.gossip.cancel_pending()
+        check_groups(here, cuda)
+        hvd.shutdown()
+    assert ours.bytes <= 250
+    assert ours.copies - plain.copies <= 4

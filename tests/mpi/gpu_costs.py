@@ -31,11 +31,13 @@ class Costs:
         launches: the number of kernels, by their name.
         bytes: what they have read and written, by the same names.
         peak: the most bytes that were allocated at a time.
+        uses_triton: False lets the operators do the same work, which is much faster than interpreting the kernels.
     """
 
     def __init__(self):
         self._lock = threading.RLock()
         self._allocated = {}
+        self.uses_triton = True
         self.reset()
 
     def reset(self):
@@ -108,16 +110,15 @@ class Counting(TorchDispatchMode):
         return result
 
 
-def on_gpus(kernels, device):
-    return import_module(kernels._module) if device.type == "cuda" else None
-
-
 @contextlib.contextmanager
 def counted_costs(monkeypatch):
     """Let the pretended GPU run the kernels in Triton, and yield its `Costs`."""
     pytest.importorskip("triton", reason="Triton is not installed")
     costs = Costs()
     run_thread = threading.Thread.run
+
+    def on_gpus(kernels, device):
+        return import_module(kernels._module) if device.type == "cuda" and costs.uses_triton else None
 
     def run_counted(thread):
         with Counting(costs):

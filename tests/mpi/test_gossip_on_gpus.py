@@ -12,7 +12,7 @@ from torch import nn
 
 from hvd_gossip import torch as hvd
 
-TENSORS, LENGTH = 4, 4096
+TENSORS, LENGTH = 2, 4096
 PARAMETERS = TENSORS * LENGTH
 
 
@@ -28,12 +28,13 @@ def costs_of_a_step(costs, wrap, **options):
         if step == 5 and hasattr(optimizer, "gossip"):
             # A real model samples 1/512 of its values or less, in every fourth step.
             optimizer.gossip.feedback.state.due = 100
+        costs.uses_triton = step == 6
         costs.reset()
         optimizer.step()
     result = SimpleNamespace(bytes=costs.bytes.total() / PARAMETERS, launches=costs.launches.total())
     result.copies = (costs.peak - before) / (4 * PARAMETERS)
     result.optimizer = optimizer
-    print(hvd.rank() or (result, {k: round(v / PARAMETERS, 1) for k, v in costs.bytes.items()}))
+    print(hvd.rank() or (result.bytes, result.launches, result.copies, {k: round(v / PARAMETERS, 1) for k, v in costs.bytes.items()}))
     return result
 
 

@@ -7,8 +7,7 @@
 
 #define BLOCK_BYTES(bits) (LANES * (bits) + 2)
 #define DOUBLING 128
-#define MIN_SLACK DOUBLING
-#define MAX_SLACK (3 * DOUBLING)
+#define LEAST_SLACK(is_square) ((is_square) ? 3 * DOUBLING : DOUBLING)
 #define SLACK_END (9 * DOUBLING)
 #define RANGE (64 * DOUBLING)
 #define DECAY(is_square) ((is_square) ? 2 : 4)
@@ -18,7 +17,7 @@
 #define UNEVEN_BITS 3
 #define STEP_FACTOR 0.8f
 #define SHIFTS 31
-#define EXCESS(is_sum) ((is_sum) ? 4 : 8)
+#define EXCESS 8
 #define MIN_SQUARE 1e-30f
 
 #define ALL(number) ((ints){0} + (number))
@@ -115,14 +114,21 @@ decode(floats *values, const Block *block, Format format)
 
 /* Write the logarithms of the units, which are at most zero. */
 INLINE void
-find_shifts(ints *shifts, const words *sizes)
+find_shifts(ints *shifts, const words *sizes, Format format)
 {
     EACH(i, VECTORS) shifts[i] = widen(sizes[i]);
     const ints top = largest((floats *)shifts);
+    ints furthest = {0};
     EACH(i, VECTORS) {
-        const ints distance = top - shifts[i];
-        const ints slack = maximum(minimum(SLACK_END - distance, ALL(MAX_SLACK)), ALL(MIN_SLACK));
-        shifts[i] = maximum(minimum(slack - distance, ALL(0)), ALL(-RANGE)) & (shifts[i] != 0);
+        shifts[i] = (top - shifts[i]) & (shifts[i] != 0);
+        furthest = maximum(furthest, shifts[i]);
+    }
+    furthest = largest_of(furthest) & -format.is_square;
+    const ints least_slack = ALL(LEAST_SLACK(format.is_square));
+    EACH(i, VECTORS) {
+        const ints distance = shifts[i] | (furthest & (widen(sizes[i]) == 0));
+        const ints slack = maximum(minimum(SLACK_END - distance, least_slack + 2 * DOUBLING), least_slack);
+        shifts[i] = maximum(minimum(slack - distance, ALL(0)), ALL(-RANGE));
     }
 }
 
@@ -175,7 +181,7 @@ round_differences(Block *block, const floats *values, floats top, int bits)
 }
 
 INLINE void
-round_squares(Block *block, const floats *values, floats top, int bits, int excess)
+round_squares(Block *block, const floats *values, floats top, int bits)
 {
     const floats scale = 65536 / top;
     ints numbers[VECTORS], total = {0}, negated_least = ALL(-LARGEST);
@@ -187,8 +193,8 @@ round_squares(Block *block, const floats *values, floats top, int bits, int exce
     }
     total = sum_of(total);
     /* The bits of a float are close to its logarithm. */
-    const ints lowest = (excess << 23) - largest_of(negated_least);
-    ints shift, high_count = {0}, low_count = {0}, low_total = {0};
+    const ints lowest = (EXCESS << 23) - largest_of(negated_least);
+    ints shift, high_count = {0}, low_count = {0}, low_total = {0}, low_top = {0};
     floats weight;
     if (bits == 1) {
         EACH(i, VECTORS) {
@@ -209,9 +215,10 @@ round_squares(Block *block, const floats *values, floats top, int bits, int exce
             block->codes[i] = codes & (block->codes[i] != 0);
             high_count += ((block->codes[i] == 3) & 8) - (block->codes[i] == 2);
             low_count -= block->codes[i] == 1;
+            low_top = maximum(low_top, (ints)values[i] & (block->codes[i] == 1));
         }
         low_count = sum_of(low_count);
-        shift = ((ints)top - lowest - (5 << 23)) >> 24;
+        shift = ((ints)top - minimum(lowest, largest_of(low_top) - (1 << 23)) - (5 << 23)) >> 24;
         weight = to_floats(maximum(sum_of(high_count), ALL(1))) * 0.125f;
     }
     shift = minimum(maximum(shift, ALL(0)), ALL(SHIFTS));
@@ -221,12 +228,12 @@ round_squares(Block *block, const floats *values, floats top, int bits, int exce
 
 /* Round values that are given in their units. `block->codes` tells which of them are present. */
 INLINE void
-round_block(Block *block, const floats *values, Format format, int is_sum)
+round_block(Block *block, const floats *values, Format format)
 {
     const ints exact_top = largest(values);
     const floats top = (floats)maximum(exact_top, ALL(LEAST));
     if (format.is_square)
-        round_squares(block, values, top, format.bits, EXCESS(is_sum));
+        round_squares(block, values, top, format.bits);
     else
         round_differences(block, values, top, format.bits);
     block->word &= exact_top != 0;
@@ -262,7 +269,7 @@ pack(const Segment *segments, int count, int bits, int is_square)
     EACH_BLOCK(segment, at) {
         ints shifts[VECTORS];
         floats anchor[VECTORS] = {{0}};
-        find_shifts(shifts, SIZES(segment, at));
+        find_shifts(shifts, SIZES(segment, at), format);
         if (segment->tensors[3].data)
             load_values(anchor, ROW(float, segment, 3, 0) + at, segment->length - at);
         for (int64_t row = 0; row < segment->rows; row++) {
@@ -275,7 +282,7 @@ pack(const Segment *segments, int count, int bits, int is_square)
                 block.codes[i] = (values[i] != 0) & (magnitude != 0) & (magnitude < INFINITE);
                 values[i] = in_units((floats)((ints)value & block.codes[i]), shifts[i]);
             }
-            round_block(&block, values, format, 0);
+            round_block(&block, values, format);
             store_block(PACKED(segment, 1, row, at), &block, bits);
         }
     }
@@ -299,13 +306,13 @@ add_up(const Segment *segments, int count, int bits, int is_square)
         ints shifts[VECTORS] = {{0}};
         floats *leftover = segment->tensors[4].data ? ROW(floats, segment, 4, 0) + at / LANES : NULL;
         if (leftover) {
-            find_shifts(shifts, SIZES(segment, at));
+            find_shifts(shifts, SIZES(segment, at), format);
             EACH(i, VECTORS) {
                 total[i] += in_units(leftover[i], shifts[i]);
                 sum.codes[i] |= leftover[i] != 0;
             }
         }
-        round_block(&sum, total, format, 1);
+        round_block(&sum, total, format);
         store_block(PACKED(segment, 1, 0, at), &sum, bits);
         if (leftover) {
             decode(values, &sum, format);
@@ -320,7 +327,7 @@ unpack(const Segment *segments, int count, int bits, int is_square)
     const Format format = {bits, is_square};
     EACH_BLOCK(segment, at) {
         ints shifts[VECTORS];
-        find_shifts(shifts, SIZES(segment, at));
+        find_shifts(shifts, SIZES(segment, at), format);
         for (int64_t row = 0; row < segment->rows; row++) {
             Block block = {0};
             floats values[VECTORS];
@@ -339,7 +346,7 @@ learn(const Segment *segments, int count, int bits, int is_square)
     EACH_BLOCK(segment, at) {
         Block block = {0};
         ints shifts[VECTORS];
-        find_shifts(shifts, SIZES(segment, at));
+        find_shifts(shifts, SIZES(segment, at), format);
         floats values[VECTORS];
         load_block(&block, PACKED(segment, 1, 0, at), bits);
         decode(values, &block, format);
@@ -356,7 +363,7 @@ apply_mean(const Segment *segments, int count, int bits)
         ints shifts[VECTORS];
         floats anchor[VECTORS], mean[VECTORS], own[VECTORS], values[VECTORS];
         const int64_t length = segment->length - at;
-        find_shifts(shifts, SIZES(segment, at));
+        find_shifts(shifts, SIZES(segment, at), format);
         load_block(&block, PACKED(segment, 1, 0, at), bits);
         decode(mean, &block, format);
         learn_block(SIZES(segment, at), &block, mean, shifts, format);
@@ -390,7 +397,7 @@ replace_squares(const Segment *segments, int count, int bits, float floor)
         if (segment->tensors[1].data) {
             Block block = {0};
             ints shifts[VECTORS];
-            find_shifts(shifts, SIZES(segment, at));
+            find_shifts(shifts, SIZES(segment, at), format);
             load_block(&block, PACKED(segment, 1, 0, at), bits);
             decode(mean, &block, format);
             EACH(i, VECTORS) mean[i] *= unit_of(shifts[i]);

@@ -16,14 +16,20 @@ from hvd_gossip.asynchronous.pace import Pace
 from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.compression.four_bits import BLOCK, BLOCK_BYTES
 from hvd_gossip.graphs import Topology
-from hvd_gossip.graphs.analysis.cost import edge_cost, group_cost, ring_allreduce_cost, tree_allreduce_cost
+from hvd_gossip.graphs.analysis.cost import (
+    edge_cost,
+    group_cost,
+    ring_allreduce_cost,
+    staged_mean_seconds,
+    tree_allreduce_cost,
+)
 from hvd_gossip.graphs.analysis.machine import Machine
 from hvd_gossip.graphs.analysis.step_time import overlap_overhead
 from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.mixing.base import Average, Buffers, Compressor, DelegatingMixer, Mixer
 from hvd_gossip.mixing.dtypes import INT4, sent_dtype
 from hvd_gossip.mixing.matrix import GroupedMixer, MatrixMixer, real_numbers
-from hvd_gossip.mixing.packed_means import Packed
+from hvd_gossip.mixing.packed_means import Nodes, Packed, stages
 from hvd_gossip.mixing.work import Work
 from hvd_gossip.sim.compute_times import ComputeTimes
 
@@ -47,6 +53,7 @@ class StepClock:
         delay: the steps by which the models that gradients belong to are older than those that they are applied to.
         scale: messages are timed as those of a model with so many times the parameters.
         averages_later: whether what an algorithm leaves for later travels until it is needed.
+        starts_delayed: whether gossip's delayed exact averages travel during the next step, as with `overlap`.
 
     Attributes:
         mixer: averages as the mixer given, and tells the clock.
@@ -73,8 +80,9 @@ class StepClock:
         delay: int = 0,
         scale: float = 1.0,
         averages_later: bool = False,
+        starts_delayed: bool = False,
     ) -> None:
-        self.mixer = ClockedMixer(mixer, self, compression, scale, averages_later)
+        self.mixer = ClockedMixer(mixer, self, compression, scale, averages_later, starts_delayed)
         self._arrivals = np.zeros(mixer.size)
         # The seconds of background exchanges that no computation has overlapped yet.
         self._backlog = np.zeros(mixer.size)
@@ -83,6 +91,7 @@ class StepClock:
         self._averaged, self._exchange_seconds, self._exchanges = self.times, 0.0, 0
         self._group_cost = lru_cache(maxsize=64)(group_cost)
         self._edge_cost = lru_cache(maxsize=64)(edge_cost)
+        self._packed_seconds = lru_cache(maxsize=64)(self._time_stages)
         self._latest = lru_cache(maxsize=64)(latest_function)
 
     @property
@@ -150,6 +159,14 @@ class StepClock:
         """Wait for all replicas and their allreduce, over a ring or a tree, whichever is faster."""
         costs = (cost(len(self.times), nbytes, self._machine, 1) for cost in (ring_allreduce_cost, tree_allreduce_cost))
         self._end_average(np.full_like(self._averaged, self._averaged.max()), min(cost.seconds for cost in costs))
+
+    def packed_mean(self, nbytes: float, nodes: Nodes = ()) -> None:
+        """Wait for all replicas and the mean of their packed vectors, whose first groups are these nodes."""
+        self._end_average(np.full_like(self._averaged, self._averaged.max()), self._packed_seconds(nbytes, nodes))
+
+    def _time_stages(self, nbytes: float, nodes: Nodes) -> float:
+        n = len(self.times)
+        return staged_mean_seconds(n, [stage.groups for stage in stages(n, nodes)], nbytes, self._machine)
 
     def gossip(self, topology: Topology, nbytes: float, group_size: int = 1, is_compressed: bool = False) -> None:
         """Wait for the in-neighbors and their messages; of groups, for an allreduce within each group before.
@@ -239,15 +256,24 @@ class ClockedMixer(DelegatingMixer):
         compression: the dtype that exchanged values are rounded to, or None.
         scale: as for the clock.
         averages_later: likewise.
+        starts_delayed: likewise.
     """
 
     def __init__(
-        self, mixer: Mixer, clock: StepClock, compression: torch.dtype | None, scale: float, averages_later: bool
+        self,
+        mixer: Mixer,
+        clock: StepClock,
+        compression: torch.dtype | None,
+        scale: float,
+        averages_later: bool,
+        starts_delayed: bool = False,
     ) -> None:
         super().__init__(mixer)
         self._clock, self._compression = clock, compression
         self._graph_of: Callable[[Any], Topology] = lambda schedule: schedule(0, 0)
         self._scale, self._averages_later = scale, averages_later
+        self._starts_delayed = starts_delayed
+        self._has_delayed = False
         self._late: Work | None = None
 
     def set_round(self, round: int, epoch: int) -> None:
@@ -264,13 +290,20 @@ class ClockedMixer(DelegatingMixer):
     def start_packed(self, packed: Packed, in_background: bool = False) -> Work:
         """Compute the mean at once; on the clock, a mean in the background is waited for when its result is used."""
         work = super().start_packed(packed)
-        if not (in_background and self._averages_later):
-            self._time_mean(packed.vectors)
+        nbytes = sum(map(self._timed_length, packed.vectors))
+        with self._clock.in_background() if in_background else nullcontext():
+            self._clock.packed_mean(nbytes, packed.nodes)
+        if not in_background:
             return work
-        with self._clock.in_background():
-            self._time_mean(packed.vectors)
         self._late = ClockedWork(work, self._clock)
         return self._late
+
+    def start_delayed(self, average: Average) -> None:
+        """Start an average on the clock only. The next `mix` computes it, which saves a copy of all replicas."""
+        if self._starts_delayed:
+            with self._clock.in_background():
+                self._time_mix(average.buffers)
+            self._has_delayed = True
 
     @keep_old_start
     def start(self, average: Average, out: Buffers | None = None) -> Work:
@@ -285,19 +318,25 @@ class ClockedMixer(DelegatingMixer):
 
     def mix(self, buffers: Buffers) -> None:
         super().mix(buffers)
+        if self._has_delayed:
+            self._has_delayed = False
+            self._clock.wait_for_background()
+        else:
+            self._time_mix(buffers)
+
+    def _time_mix(self, buffers: Buffers) -> None:
         nbytes = sum(map(self._timed_bytes, buffers))
         if isinstance(self._mixer, MatrixMixer | GroupedMixer):
             schedule = self._mixer.schedule
             group_size = self._mixer.size // schedule.n
             self._clock.gossip(self._graph_of(schedule), nbytes, group_size, self._compression is not None)
+        elif self._compression is INT4:
+            self._clock.packed_mean(nbytes)
         else:
             self._clock.allreduce(nbytes)
 
     def allreduce_mean(self, buffers: Buffers) -> None:
         super().allreduce_mean(buffers)
-        self._time_mean(buffers)
-
-    def _time_mean(self, buffers: Buffers) -> None:
         self._clock.allreduce(sum(self._timed_length(x) * x.dtype.to_real().itemsize for x in buffers))
 
     def mix_compressed(self, buffers: Buffers, compressor: Compressor, seed: int) -> tuple[list[Tensor], list[Tensor]]:

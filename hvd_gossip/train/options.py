@@ -99,6 +99,10 @@ class ClockConfig:
     """Number of parameters used to time messages, e.g. 124e6 when a small model stands in for a large one (default: the
     size of the trained model)."""
 
+    def spans_nodes(self, n: int) -> bool:
+        """Return whether n replicas are on several nodes. Without a clock, they count as one node."""
+        return self != ClockConfig() and n > self.ranks_per_node
+
 
 @dataclass
 class TrainConfig:

@@ -165,7 +165,7 @@ def check(config: TrainConfig, n: int) -> None:
         build_method(config, n)
 
 
-def keep_algorithm(config: TrainConfig, n: int, prefix: str = "", spans_nodes: bool = False) -> TrainConfig:
+def keep_algorithm(config: TrainConfig, n: int, prefix: str = "", spans_nodes: bool | None = None) -> TrainConfig:
     """Return the configuration with the algorithm of its run folder, or of a new run, for "auto" and "gossip".
 
     Earlier releases ran dpsgd by default, and their commands continue their runs.
@@ -174,7 +174,7 @@ def keep_algorithm(config: TrainConfig, n: int, prefix: str = "", spans_nodes: b
         config: as the user gave it.
         n: the number of replicas.
         prefix: of the names of default run folders.
-        spans_nodes: whether the ranks are on several nodes, where gossip uses few bits.
+        spans_nodes: whether the ranks are on several nodes, where gossip uses few bits (default: as on the clock).
     """
     chooses_bits = config.compression == AUTO
     if chooses_bits:
@@ -183,7 +183,7 @@ def keep_algorithm(config: TrainConfig, n: int, prefix: str = "", spans_nodes: b
     if configuration.method_choice(config).default is None:
         return chosen
     if chooses_bits:
-        chosen = choose_bits(chosen, n, prefix, spans_nodes)
+        chosen = choose_bits(chosen, n, prefix, config.clock.spans_nodes(n) if spans_nodes is None else spans_nodes)
     old = dataclasses.replace(config, algorithm=DPSGD.name)
     if config.run is not None:
         path = configuration.run_path(config, n) / run_folder.CONFIG

@@ -14,6 +14,7 @@ Rabenseifner, Optimization of Collective Reduction Operations (2004), doi:10.100
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -36,6 +37,7 @@ __all__ = [
     "ring_allreduce_cost",
     "schedule_cost",
     "sends_slices",
+    "staged_mean_seconds",
     "tree_allreduce_cost",
 ]
 
@@ -127,6 +129,29 @@ def clique_cost(cliques: Cliques, size: float, machine: Machine, nodes: np.ndarr
     peers = cliques.largest - 1
     sent_bytes = size * peers / cliques.largest
     return step_cost(sent_bytes, 2.0 * peers, 4 * peers, intra_bytes, inter_bytes, machine, latencies=2)
+
+
+def staged_mean_seconds(n: int, stages: Sequence[Sequence[Sequence[int]]], size: float, machine: Machine) -> float:
+    """Return the duration of a mean in which the owners of the same slice form the groups of the next stage.
+
+    Args:
+        n: the number of ranks.
+        stages: the groups of each stage, whose members are ranks at first, and then groups of the previous stage.
+        size: the bytes of the whole vector.
+        machine: the nodes and links.
+    """
+    nodes = np.arange(n) // machine.ranks_per_node
+    # Each row has the ranks that hold one slice of all inputs of the stage.
+    holders = np.arange(n)[None]
+    seconds = 0.0
+    for groups in stages:
+        labels = np.arange(n)
+        for group in groups:
+            labels[holders[:, group]] = holders[:, group[:1]]
+        seconds += clique_cost(Cliques(labels), 2 * size / len(holders), machine, nodes).seconds
+        owners = min(map(len, groups))
+        holders = np.concatenate([holders[:, [group[place] for group in groups]] for place in range(owners)])
+    return seconds
 
 
 def edge_cost(topology: Topology, size: float, machine: Machine, nodes: np.ndarray | None = None) -> Cost:

@@ -22,17 +22,20 @@ def attach_clock(sim: Simulator, config: TrainConfig) -> StepClock:
     """Return a clock of synchronous steps, which the simulator's mixer tells of each average from now on."""
     can = sim.requested_algorithm.capabilities
     in_background = runs_in_background(sim.requested_algorithm, Options(overlap=config.overlap))
-    is_later = (in_background and can.averages_later) or bool(sim.feedback and sim.feedback.bits)
+    is_later = in_background and can.averages_later
+    # Gossip decides in each step whether its average blocks.
+    starts_delayed = in_background and sim.requested_algorithm.chooses_groups
     # Delay-by-one has no other purpose than overlap, so it is timed that way even without the option.
     is_delayed = can.mixes_copy and can.mixes_parameters
     clock = StepClock(
         sim.mixer,
         *clock_model(config, sim.n),
         COMPRESSION_DTYPES.get(config.compression),
-        is_hidden=is_delayed or (in_background and not is_later),
+        is_hidden=is_delayed or (in_background and not (is_later or starts_delayed)),
         delay=int(is_delayed),
         scale=scale_of(sim, config),
         averages_later=is_later,
+        starts_delayed=starts_delayed,
     )
     sim.mixer = clock.mixer
     return clock

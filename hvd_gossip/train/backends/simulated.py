@@ -69,8 +69,7 @@ class SimulatedBackend(Backend):
             uneven=is_uneven or setup.algorithm.asynchronous or bool(self._failures),
             seed=config.seed,
         )
-        # Without a clock, the replicas stand for ranks on one node.
-        if config.clock != ClockConfig() and n > config.clock.ranks_per_node:
+        if config.clock.spans_nodes(n):
             self.sim.span_nodes(config.overlap)
         self.optimizer, self.stepper = self.sim.optimizer, self.sim
         for optimizer, parameters in zip(self.sim.optimizers.all, self.sim.optimizers.parameters, strict=True):

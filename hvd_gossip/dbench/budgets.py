@@ -37,7 +37,7 @@ def resolved(config: TrainConfig, n: int) -> tuple[TrainConfig, Task]:
         ValueError: data is missing.
     """
     task = setup.select_samples(load_task(config), config)
-    return configuration.resolve(config, task, n), task
+    return configuration.resolve(setup.keep_algorithm(config, n), task, n), task
 
 
 def epochs_of_equal_steps(config: TrainConfig, n: int, reference: TrainConfig, reference_n: int) -> int:

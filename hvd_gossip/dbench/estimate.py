@@ -22,6 +22,7 @@ from hvd_gossip.dbench.compare import format_bytes
 from hvd_gossip.dbench.differences import visible_difference
 from hvd_gossip.dbench.experiment import Experiment, RunSpec, runs_of
 from hvd_gossip.dbench.statistics import CONFIDENCE
+from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.train import setup
 from hvd_gossip.train.backends import device, evaluation
 from hvd_gossip.train.backends.simulated import SimulatedBackend
@@ -86,11 +87,12 @@ def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simul
 
 
 def try_steps(config: TrainConfig, task: tasks.Task) -> Trial:
-    """Simulate a few steps of a few replicas on a ring, which every algorithm takes."""
+    """Simulate a few steps of a few replicas on a ring, unless the algorithm chooses its own groups."""
     n, data = min(config.n or 1, TRIAL_REPLICAS), dataclasses.replace(config.data, dirichlet=None, workers=0)
     compression = config.compression if config.compression == "int4" else "none"
+    graph = AUTO if setup.method_of(config).chooses_groups else "ring"
     config = dataclasses.replace(
-        config, n=n, data=data, graph="ring", clock=ClockConfig(), compression=compression, group_size=None,
+        config, n=n, data=data, graph=graph, clock=ClockConfig(), compression=compression, group_size=None,
         failures=None, init_from=None, keep_epochs=False, fit_to_link=False,
     )  # fmt: skip
     with warnings.catch_warnings():

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.algorithms import algorithm
+from hvd_gossip.algorithms.adaptive_groups import FEW_BITS, AdaptiveGroups
 from hvd_gossip.compat.spellings import current_spec
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.dbench.step_costs import step_costs
@@ -63,6 +64,9 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
             elapsed = [None] * len(run.records)
         if algorithm(config.algorithm).asynchronous:
             notes.append(f"{run.label}: retimed for this machine, but what it learned depends on the original timing")
+        gossip = FEW_BITS if config.clock.spans_nodes(run.config["n"]) else AdaptiveGroups.name
+        if config.algorithm in {FEW_BITS, AdaptiveGroups.name} - {gossip} and config.compression == "none":
+            notes.append(f"{run.label}: retimed as it was trained, but on this machine gossip would run {gossip}")
         records = [{**record, "modelled_seconds": time} for record, time in zip(run.records, elapsed, strict=True)]
         timed.append(dataclasses.replace(run, records=records))
     return timed, list(dict.fromkeys(notes))
@@ -108,7 +112,8 @@ def machine_options(runs: Sequence[Run]) -> dict[str, Any]:
 def timed_options(run: Run) -> TrainConfig:
     """Return the options of a run that its time depends on."""
     options = {name: run.config[name] for name in TIMED_OPTIONS}
-    return TrainConfig(**options, clock=clock_of(run), optimizer=OptimizerConfig(momentum=0.0))
+    optimizer = OptimizerConfig(run.config["optimizer"]["name"], momentum=0.0)
+    return TrainConfig(**options, clock=clock_of(run), optimizer=optimizer)
 
 
 def clock_of(run: Run) -> ClockConfig:

@@ -8,8 +8,10 @@ from __future__ import annotations
 import bisect
 import dataclasses
 import math
+import sys
 import warnings
 from collections.abc import Mapping, Sequence
+from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,6 +19,9 @@ import torch
 from torch import nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm
+from hvd_gossip.algorithms.feedback.controller import BLOCKING_ROUNDS, EARLY_ROUNDS
+from hvd_gossip.algorithms.feedback.delays import UNLIMITED_RUN
+from hvd_gossip.algorithms.feedback.ladders import AUTOMATIC_BITS
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.schedules import needs_feedback
@@ -25,7 +30,8 @@ from hvd_gossip.sim import Simulator
 from hvd_gossip.train import setup
 from hvd_gossip.train.adaptive_graph import ADA
 from hvd_gossip.train.backends.clocks import attach_clock, event_simulator
-from hvd_gossip.train.options import TrainConfig
+from hvd_gossip.train.optimizers import create_optimizer
+from hvd_gossip.train.options import OptimizerConfig, TrainConfig
 
 __all__ = ["StepCost", "step_costs"]
 
@@ -59,8 +65,8 @@ def step_costs(
         config: of the run, with its replicas and epochs.
         parameters: of its model, where the clock names no others.
         steps_per_epoch: of the run.
-        records: of its epochs, which tell the groups that `adaptive_groups` has chosen. Without them, each of its steps
-            counts as one of a single group, the most that it can cost.
+        records: of its epochs, which tell the groups, bits and delays that gossip has chosen. Without them, each of
+            its steps counts as a blocking average of all replicas with the most bits that it may choose.
 
     Raises:
         ValueError: the traffic is known only after training, or the graph cannot be built.
@@ -69,51 +75,89 @@ def step_costs(
     config = dataclasses.replace(
         config, clock=dataclasses.replace(config.clock, parameters=config.clock.parameters or parameters)
     )
-    options = (config.n, config.seed, config.graph, config.algorithm, config.compression, config.group_size)
     with warnings.catch_warnings():
         # The run itself warns of its graph and its algorithm.
         warnings.simplefilter("ignore", UserWarning)
         method, graph = setup.build_method(config, config.n or 1)
-        is_adaptive = needs_feedback(graph) or method.name in ADAPTIVE_ALGORITHMS or getattr(method, "bits", None)
-        if is_adaptive or config.fit_to_link or config.failures:
+        if needs_feedback(graph) or method.name in ADAPTIVE_ALGORITHMS or config.fit_to_link or config.failures:
             raise ValueError("its traffic is only known after training")
         if isinstance(graph, GroupCycle):
-            chosen = [record.get("group_steps") for record in records] or [None] * (config.epochs or 0)
-            return [cost_of_groups(config, graph, steps or {str(graph.n): 1}) for steps in chosen]
+            epochs = enumerate(records or [{}] * (config.epochs or 0))
+            return [gossip_cost(config, method, graph, record, steps_per_epoch, epoch) for epoch, record in epochs]
         costs, thins_out = [], ADA in config.graph and not method.centralized
         for epoch in range(config.epochs or 0):
             # Only Ada changes in the course of a run, and epochs with the same degree cost the same.
             step = epoch * steps_per_epoch + steps_per_epoch // 2 if thins_out else 0
             degree = graph(method.round_of(step), epoch).degree if thins_out else None
-            if (key := repr((*options, config.overlap, config.clock, degree))) not in _measured:
+            if (key := key_of(config, degree)) not in _measured:
                 _measured[key] = measure(config, method, graph, epoch, step)
             costs.append(_measured[key])
     return costs
 
 
-def cost_of_groups(config: TrainConfig, cycle: GroupCycle, group_steps: Mapping[str, int]) -> StepCost:
-    """Return the mean cost of steps, given how many of them had each group size; a size of 1 means no average."""
-    costs = []
-    for size in map(int, group_steps):
-        level = min(bisect.bisect_left(cycle.sizes, size), len(cycle.sizes) - 1)
-        fixed = dataclasses.replace(config, algorithm="dpsgd" if size > 1 else "solo")
-        key = repr((config.n, config.seed, config.compression, config.overlap, config.clock, fixed.algorithm, level))
+def key_of(config: TrainConfig, *details: object) -> str:
+    """Return a key for everything that the cost of a step depends on."""
+    method = (config.graph, config.algorithm, config.compression, config.group_size, config.overlap)
+    return repr((config.n, config.seed, config.optimizer.name, config.clock, method, details))
+
+
+def gossip_cost(
+    config: TrainConfig, method: Algorithm, cycle: GroupCycle, record: Mapping[str, Any], steps: int, epoch: int
+) -> StepCost:
+    """Return the mean cost of gossip's steps in an epoch, as a mixture of the settings that its record shows."""
+    # The squared gradients become cheaper after these numbers of averages.
+    earlier = max(first for first in (1, BLOCKING_ROUNDS, EARLY_ROUNDS) if first <= 1 + (epoch + 0.5) * steps)
+
+    def cost(size: int, bits: int, is_delayed: bool) -> StepCost:
+        # A size of 1 stands for no average, as on the lowest rung of a very long period.
+        level = bisect.bisect_left(cycle.sizes, size) if size > 1 else -16
+        spec = f"adaptive_groups:max_period=65536,delay={'delayed_part' in record},gain={method.uses_gain}".lower()
+        fixed = dataclasses.replace(config, algorithm=f"{spec},bits={bits}" if bits else spec)
+        state = {"round": earlier, "level": level, "max_run": UNLIMITED_RUN * is_delayed, "rounds": bool(bits)}
+        key = key_of(fixed, state)
         if key not in _measured:
-            _measured[key] = measure(fixed, algorithm(fixed.algorithm), cycle, epoch=level, step=0)
-        costs.append(_measured[key])
-    return StepCost(*np.average(costs, axis=0, weights=list(group_steps.values())).tolist())
+            _measured[key] = measure(fixed, algorithm(fixed.algorithm), cycle, 0, 0, state)
+        return _measured[key]
+
+    asked = getattr(method, "bits", None)
+    mean_bits = record.get("bits") or (max(AUTOMATIC_BITS) if isinstance(asked, str) else asked or 0)
+    fewer_bits, larger_part = divmod(mean_bits, 1)
+    widths = {int(fewer_bits): 1 - larger_part, int(fewer_bits) + 1: larger_part}
+    sizes = {int(size): count for size, count in (record.get("group_steps") or {cycle.n: steps}).items()}
+    averages = sum(count for size, count in sizes.items() if size > 1)
+    delayed_part = record.get("delayed_part", 0) * sum(sizes.values()) / max(1, averages)
+    delays = {False: 1 - delayed_part, True: delayed_part}
+    weights = {
+        (size, bits, late): sizes[size] * widths[bits] * delays[late]
+        for size, bits, late in product(sizes, widths, delays)
+    }
+    mean = np.sum([np.multiply(weight, cost(*setting)) for setting, weight in weights.items() if weight], axis=0)
+    mean /= sum(weights.values())
+    if mean_bits and epoch == 0:
+        # Few-bit averages begin with an exact one, which costs as much as about ten of them.
+        mean += (cost(cycle.n, 0, False) - mean) / steps
+    return StepCost(*mean.tolist())
 
 
-def measure(config: TrainConfig, method: Algorithm, graph: Schedule, epoch: int, step: int) -> StepCost:
-    """Return the mean cost of whole periods of steps, from about this one on."""
+def measure(
+    config: TrainConfig,
+    method: Algorithm,
+    graph: Schedule,
+    epoch: int,
+    step: int,
+    controller: Mapping[str, Any] | None = None,
+) -> StepCost:
+    """Return the mean cost of whole periods of steps from about this one on; gossip keeps this controller state."""
     n, period = config.n or 1, period_of(method)
     steps, inputs = period * math.ceil(MIN_STEPS / period), torch.ones(n, 1, WIDTH)
     compression = COMPRESSION_DTYPES.get(config.compression)
     has_four_bits = compression is INT4
+    # The optimizer matters if its second moments are shared. Those of Muon are not, and it needs hidden layers.
+    optimizer = OptimizerConfig(None if config.optimizer.name == "muon" else config.optimizer.name, momentum=0.0)
     sim = Simulator(
         nn.Linear(WIDTH, 1, bias=False),
         n,
-        lambda parameters: torch.optim.SGD(parameters, lr=1e-6),
+        lambda parameters: create_optimizer(optimizer, parameters, 1e-6),
         lambda model, inputs: model(inputs).square().mean(),
         graph=graph,
         algorithm=config.algorithm,
@@ -122,6 +166,11 @@ def measure(config: TrainConfig, method: Algorithm, graph: Schedule, epoch: int,
         uneven=method.asynchronous,
     )
     sim.epoch, sim.step_count = epoch, step - step % period
+    if sim.feedback:
+        # Measurements would change the plan, and are negligible only beside a real model.
+        sim.feedback.state.due = sys.maxsize
+        if sim.feedback.controller:
+            sim.feedback.controller.load_state_dict(controller)
     if method.asynchronous:
         events = event_simulator(sim, config, lambda rank: (inputs[rank],))
         events.run(steps * n)
@@ -134,8 +183,8 @@ def measure(config: TrainConfig, method: Algorithm, graph: Schedule, epoch: int,
                 sim.step((inputs,))
         return np.array([sim.traffic.bytes / WIDTH, clock.seconds])
 
-    # An average that arrives late is waited for in the next period, and the first 4-bit mean is sent in bfloat16.
-    before = take(period if method.capabilities.averages_later or has_four_bits else 0)
+    # An average that arrives late is waited for in the next period, and the first packed mean has more bits.
+    before = take(2 if controller else period if method.capabilities.averages_later or has_four_bits else 0)
     sent, seconds = ((take(steps) - before) / steps).tolist()
     # The simulator rounds no gradients to float16, which ranks do.
     return StepCost(sent / 2 if method.centralized and config.compression == "fp16" else sent, seconds)

@@ -273,6 +273,18 @@ def test_equal_bytes_count_the_default_as_the_most_that_it_can_send(tmp_path):
     assert epochs_of(tmp_path, {"ring": {"graph": "ring"}, "default": {}}, 8, 28) == {"ring": 28, "default": 32}
 
 
+def test_equal_bytes_count_gossip_between_nodes_in_five_bits_and_with_its_squares(tmp_path):
+    """Allreduce sends 30 * 32 bits per value. Gossip sends 5.25 per epoch, and 2.25 more with Adam."""
+    nodes = {"clock": {"parameters": 1e6}}
+    implementations = {
+        "allreduce": {"algorithm": "allreduce"},
+        "gossip": nodes,
+        "adam": nodes | {"optimizer": {"name": "adam"}},
+    }
+    epochs = epochs_of(tmp_path, implementations, 4, 30)
+    assert epochs == pytest.approx({"allreduce": 30, "gossip": 960 / 5.25, "adam": 960 / 7.5}, abs=2)
+
+
 def test_equal_bytes_follow_a_graph_that_thins_out(tmp_path):
     """Ada sends k = 6, 4, 4, 2, 2, 2, … vectors: in 6 epochs as many as a ring in 10."""
     epochs = epochs_of(tmp_path, {"ring": {"graph": "ring"}, "Ada": {"graph": "ada:k0=6,gamma=1"}}, 12, 10)

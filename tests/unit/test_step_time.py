@@ -6,10 +6,14 @@ from typing import Any
 
 import pytest
 
+from hvd_gossip.dbench.budgets import resolved
+from hvd_gossip.dbench.estimate import try_steps
 from hvd_gossip.dbench.step_costs import step_costs
-from hvd_gossip.graphs.analysis.machine import parse_links
+from hvd_gossip.graphs.analysis.cost import staged_mean_seconds
+from hvd_gossip.graphs.analysis.machine import Link, Machine, parse_links
 from hvd_gossip.graphs.analysis.recommend import OVERLAP, Recommendation, recommend
 from hvd_gossip.graphs.analysis.step_time import HIDDEN
+from hvd_gossip.mixing.packed_means import stages
 from hvd_gossip.train.options import ClockConfig, OptimizerConfig, TrainConfig
 
 N = 8
@@ -68,3 +72,25 @@ def test_a_late_average_saves_as_much_as_any_overlap(bandwidth: float, overlap: 
     overlapped = 4 * clocked(bandwidth, algorithm="diloco:period=4,delay=2", overlap=overlap)
     exchange = blocking - 4 * COMPUTE
     assert blocking - overlapped == pytest.approx(HIDDEN * min(2 * COMPUTE, exchange))
+
+
+@pytest.mark.parametrize(("nodes", "vectors"), [((), 4), ((0, 0, 0, 0, 1, 1, 1, 1), 1)])
+def test_a_packed_mean_crosses_the_network_less_if_it_begins_within_nodes(nodes: tuple[int, ...], vectors: int) -> None:
+    """Otherwise each of four ranks sends half of its slices to the other node, in both phases."""
+    machine = Machine(4, intra_node=Link(0, 1e30), inter_node=Link(0, 1000))
+    assert staged_mean_seconds(8, [stage.groups for stage in stages(8, nodes)], 1000, machine) == pytest.approx(vectors)
+
+
+def test_delayed_exact_averages_run_in_the_background_only_with_overlap() -> None:
+    def seconds(delayed_part: float, overlap: bool) -> float:
+        clock = ClockConfig(compute_time="constant:seconds=1", link="inter_node:bandwidth=6e6,latency=0,overhead=0")
+        config = TrainConfig(n=4, epochs=1, clock=clock, algorithm="adaptive_groups:delay=true", overlap=overlap)
+        return step_costs(config, 1e6, 100, [{"group_steps": {"4": 100}, "delayed_part": delayed_part}])[0].seconds
+
+    assert [seconds(0, True), seconds(1, False), seconds(1, True)] == pytest.approx([2, 2, 2 - HIDDEN])
+
+
+def test_the_effort_of_gossip_is_estimated_with_the_averages_of_its_nodes() -> None:
+    one, several = (TrainConfig(model="mlp", clock=ClockConfig(ranks_per_node=size)) for size in (4, 2))
+    # The checkpoint of few-bit averages also holds the anchor.
+    assert try_steps(*resolved(several, 4)).checkpoint > try_steps(*resolved(one, 4)).checkpoint

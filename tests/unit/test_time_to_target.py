@@ -201,3 +201,55 @@ def test_after_rates_were_added_the_results_are_those_of_the_best(tmp_path):
     data = groups.load([folder])
     assert [run.folder.name for run in data.runs] == ["Ada-n4-s1-lr0.4"]
     assert any("0.4, is the highest that was tried" in text for text in data.missing)
+
+
+NODES = {"parameters": 1e8, "link": "inter_node:bandwidth=4e8", "ranks_per_node": 2}
+
+
+def simulate_gossip(folder, clock=NODES, **options):
+    options = {"n": 6, "model": "mlp", "epochs": 2, "data.batch_size": 16, "progress": "none", "run": folder} | options
+    main(["simulate", *to_arguments(options | {f"clock.{name}": value for name, value in clock.items()})])
+    return runs.read(folder)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"optimizer.name": "adamw", "lr.base": 0.0003},
+        {"algorithm": "adaptive_groups:tolerance=1,max_period=2", "overlap": True},
+    ],
+    ids=str,
+)
+def test_a_run_that_is_retimed_for_its_own_nodes_takes_as_long_as_on_the_clock(tmp_path, options):
+    run = simulate_gossip(tmp_path, **options)
+    assert ("bits" in run.records[0]) == ("algorithm" not in options)
+    assert any(record.get("delayed_part") for record in run.records)
+    # These are the default compute times, but a changed option makes the report compute the times anew.
+    (timed,), _ = modelled_time.on_machine([run], {"compute_time": "constant:seconds=0.1"})
+    assert timed.info["retimed"]
+    assert timed.elapsed[-1] == pytest.approx(run.elapsed[-1], rel=0.05)
+
+
+@pytest.mark.parametrize(("bits", "ranks_per_node"), [(None, 2), (3.5, 4)])
+def test_retiming_a_run_of_ranks_notes_if_gossip_would_choose_other_averages(tmp_path, bits, ranks_per_node):
+    run = runs.read(write_run(tmp_path / "run", algorithm="adaptive_groups" + ":bits=auto" * bool(bits), graph="auto"))
+    for record in run.records:
+        record.update(bits=bits, group_steps={"4": 10})
+    (timed,), (note,) = modelled_time.on_machine([run], NODES | {"ranks_per_node": ranks_per_node})
+    assert np.isfinite(timed.elapsed).all()
+    assert note.endswith("gossip would run adaptive_groups" + ":bits=auto" * (not bits))
+    assert not modelled_time.on_machine([run], NODES | {"ranks_per_node": 6 - ranks_per_node})[1]
+
+
+def test_a_simulation_on_several_nodes_keeps_the_exact_averages_of_its_folder(tmp_path):
+    options = {"epochs": 1, "data.batch_size": 128}
+    simulate_gossip(tmp_path, algorithm="adaptive_groups", **options)
+    assert simulate_gossip(tmp_path, **options).config["algorithm"] == "adaptive_groups"
+
+
+def test_a_report_notes_if_the_seeds_of_an_implementation_took_different_averages(tmp_path):
+    names = ["adaptive_groups", "adaptive_groups:bits=auto"]
+    found = [runs.read(write_run(tmp_path / str(seed), algorithm=name, seed=seed)) for seed, name in enumerate(names)]
+    assert f"gossip at n = 4 mixes runs of {' and '.join(names)}" in groups.find_gaps(
+        [groups.Group("gossip", 4, found, 0)]
+    )

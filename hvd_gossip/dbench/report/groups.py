@@ -201,7 +201,7 @@ def drop_duplicates(groups: list[Group]) -> tuple[list[Group], list[str]]:
 
 
 def find_gaps(groups: list[Group]) -> list[str]:
-    """Return sentences on unfinished runs, missing norms, and groups with a single seed."""
+    """Return sentences on unfinished runs, missing norms, and groups with several algorithms or a single seed."""
     messages = []
     for run in (run for group in groups for run in group.runs):
         if not run.finished:
@@ -212,6 +212,10 @@ def find_gaps(groups: list[Group]) -> list[str]:
         recorded = set(run.norms_or_reason.epochs.tolist())
         if lost := [record["epoch"] for record in run.records if record["epoch"] not in recorded]:
             messages.append(f"{run.folder}: no norms were recorded for the epochs {', '.join(map(str, lost))}")
+    for group in groups:
+        names = sorted({run.config["algorithm"] for run in group.runs})
+        if len(names) > 1:
+            messages.append(f"{group.implementation} at n = {group.n} mixes runs of {' and '.join(names)}")
     if single := [f"{group.implementation} at n = {group.n}" for group in groups if len(group.runs) == 1]:
         others = f" and {len(single) - 3} others" if len(single) > 3 else ""
         messages.append(f"only one seed, so differences may be due to chance: {', '.join(single[:3])}{others}")

@@ -132,7 +132,7 @@ def test_no_neighbor_inflates_a_square_even_before_sizes_are_known(form, seed):
     values = noise(seed, 4, 2000) * 10 ** noise(0, 2000)
     values[noise(seed + 1, 4, 2000) > 1] = 0
     found = rounded(values, few_bits.new_sizes(2000, CPU), form)
-    assert (found <= 2048 * values.square()).all()
+    assert (found <= 512 * values.square()).all()
 
 
 @pytest.mark.parametrize("name", ["c", "triton", "operators"])

@@ -153,7 +153,8 @@ def test_blocking_steps_delay_their_squares_after_the_first_ones(delay, monkeypa
     for step in range(BLOCKING_ROUNDS + 5):
         sim.step(batch(step, 4))
         assert bool(sim.feedback.second_moments.delayed) == (delay and step >= BLOCKING_ROUNDS)
-    sim.feedback.second_moments.take_delayed(list(sim.optimizers.blocks()), sim.mixer, ())
+    if delay:
+        sim.feedback.second_moments.take_delayed(list(sim.optimizers.blocks()), sim.mixer, ())
     for state in sim.optimizer.state.values():
         moments = state["exp_avg_sq"]
         torch.testing.assert_close(moments, moments.mean(0).expand_as(moments), rtol=0.3, atol=0)
@@ -161,8 +162,10 @@ def test_blocking_steps_delay_their_squares_after_the_first_ones(delay, monkeypa
 
 def test_diloco_with_four_bits_trains_as_with_all_of_them():
     spec = "diloco:period=4,outer_momentum=0.5"
-    exact = trained(4, 80, algorithm=spec)
-    rounded = trained(4, 80, algorithm=spec + ",compression=int4")
+    # At a higher learning rate, this training is chaotic.
+    sgd = partial(SGD, lr=0.01)
+    exact = trained(4, 80, sgd, algorithm=spec)
+    rounded = trained(4, 80, sgd, algorithm=spec + ",compression=int4")
     assert final_loss(rounded) == pytest.approx(final_loss(exact), rel=0.01)
     # The first of the 20 averages begins with an exact mean.
     assert rounded.traffic.bytes == pytest.approx(exact.traffic.bytes * (4.25 / 64 + 1 / 20), rel=0.05)

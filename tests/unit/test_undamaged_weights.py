@@ -130,3 +130,25 @@ def test_second_moments_do_not_grow_with_the_neighbors(method, neighbors):
     ratios = state["exp_avg_sq"][:, is_small] / (2 * (1 - 0.999**60))
     assert 0.7 < ratios.mean() < 1.4
     assert ratios.min() > 0.3 and ratios.max() < 4
+
+
+@pytest.mark.parametrize("case", ["three scales", "rare gradients", "spikes"])
+def test_second_moments_do_not_grow_with_neighbors_whose_sizes_are_not_known(case):
+    scales = torch.ones(64)
+    scales[:3] = torch.tensor([1e4, 1e3, 30.0] if case == "three scales" else [1e4, 1.0, 1.0])
+    optimizer = partial(torch.optim.Adam, lr=1e-6)
+    sim = Simulator(Vector(torch.zeros(64)), REPLICAS, optimizer, lambda model, gradient: (model() * gradient).sum())
+    generator = torch.Generator().manual_seed(0)
+    expected = 0
+    for step in range(100):
+        gradients = scales * torch.randn(REPLICAS, 64, generator=generator)
+        if case == "rare gradients":
+            gradients[:, 32:] *= torch.rand(REPLICAS, 32, generator=generator) < 0.03
+        if case == "spikes" and step % 40 == 20:
+            gradients[0, 5:13] *= 1e4
+        sim.step((gradients,))
+        expected = 0.999 * expected + 0.001 * gradients.square().mean(0)
+    (state,) = sim.optimizer.state.values()
+    ratios = (state["exp_avg_sq"] / expected)[:, 32:]
+    assert ratios.median() == pytest.approx(1, abs=0.25)
+    assert ratios.max() < 4

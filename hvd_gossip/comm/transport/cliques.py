@@ -8,6 +8,7 @@ from itertools import chain
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from hvd_gossip.comm.transport.backend import Backend, BackendTransport
 from hvd_gossip.comm.transport.base import Position
@@ -18,7 +19,7 @@ from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.mixing.base import Buffers, assign
 from hvd_gossip.mixing.dtypes import as_real
-from hvd_gossip.mixing.kernels.clique_average import CliqueAverage
+from hvd_gossip.mixing.kernels.clique_average import CliqueAverage, MeanInPlace, WireFormat
 
 __all__ = ["CliqueTransport"]
 
@@ -61,6 +62,13 @@ class CliqueTransport(BackendTransport):
     def prepare(self, topology: Topology, row: Row) -> None:
         self._edges, self._row, self._group, self._format = self._clique_of(topology)
 
+    def _format_for(self, buffer: Tensor, result: Tensor) -> WireFormat:
+        # A GPU saves the memory for the result. With MPI, a failed exchange has to leave each piece whole.
+        is_plain = self._format.returned_dtype(buffer.dtype) == buffer.dtype.to_real()
+        if self._backend.max_pieces and result is buffer and is_plain and self._format.weights:
+            return MeanInPlace(self._format.weights, self._format.place)
+        return self._format
+
     def _steps(self, peers: Neighbors, x: Buffers, out: Buffers, starts_all: bool = False) -> Iterator[Position]:
         if not self._group.sources:
             assign(out, x)
@@ -70,6 +78,6 @@ class CliqueTransport(BackendTransport):
             # Results are never returned in a narrower dtype than that of the slices.
             itemsize = self._format.returned_dtype(buffer.dtype).itemsize
             lengths = self._backend.piece_lengths(peers, as_real(buffer), itemsize)
-            vectors.append(cut(self._format, index, buffer, result, lengths))
+            vectors.append(cut(self._format_for(buffer, result), index, buffer, result, lengths))
         runs = vectors if self._backend.is_mpi else [chain(*vectors)]
         return group_average(self._backend, peers, self._group, runs, starts_all)

@@ -17,7 +17,7 @@
 #define UNEVEN_BITS 3
 #define STEP_FACTOR 0.8f
 #define SHIFTS 31
-#define EXCESS 8
+#define EXCESS 6
 #define MIN_SQUARE 1e-30f
 
 #define ALL(number) ((ints){0} + (number))

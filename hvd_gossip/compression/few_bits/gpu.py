@@ -30,8 +30,7 @@ from hvd_gossip.mixing.kernels.gpu_tiles import (
 __all__ = ["launch"]
 
 DOUBLING = tl.constexpr(reference.DOUBLING)
-MIN_SLACK = tl.constexpr(reference.MIN_SLACK)
-MAX_SLACK = tl.constexpr(reference.MAX_SLACK)
+LEAST_SLACKS = tl.constexpr(reference.LEAST_SLACKS)
 SLACK_END = tl.constexpr(reference.SLACK_END)
 RANGE = tl.constexpr(reference.RANGE)
 DECAYS = tl.constexpr(reference.DECAYS)
@@ -49,13 +48,13 @@ MIN_SQUARE = tl.constexpr(reference.MIN_SQUARE)
 @triton.jit(do_not_specialize=["count"])
 def pack_kernel(table, count, bits: tl.constexpr, is_square: tl.constexpr, kind: tl.constexpr):
     segment, length, blocks, at = find_segment(table, count)
-    _, shifts = load_sizes(segment, at, blocks * BLOCK < length)
+    _, shifts = load_sizes(segment, at, blocks * BLOCK < length, is_square)
     anchor = load_values(segment, 3, 0, at, length, 0)
     for row in range(rows_of(segment)):
         loaded = load_values(segment, 0, row, at, length, kind)
         values = loaded * loaded if is_square else loaded - anchor
         is_present = (loaded != 0) & (values != 0) & (magnitude_of(values) < INFINITE)
-        codes, words = round_blocks(in_units(tl.where(is_present, values, 0.0), shifts), is_present, bits, is_square, 0)
+        codes, words = round_blocks(in_units(tl.where(is_present, values, 0.0), shifts), is_present, bits, is_square)
         store_blocks(segment, row, blocks, length, codes, words, bits)
 
 
@@ -69,10 +68,10 @@ def add_up_kernel(table, count, bits: tl.constexpr, is_square: tl.constexpr, kin
         total += decode(codes, words, bits, is_square) * tl.load(address_of(segment, 0, 0, tl.float32) + row)
         seen |= codes
     leftover_length = length_of(segment, 4, length)
-    _, shifts = load_sizes(segment, at, at < leftover_length)
+    _, shifts = load_sizes(segment, at, at < leftover_length, is_square)
     leftover = load_values(segment, 4, 0, at, length, 0)
     total += in_units(leftover, shifts)
-    codes, words = round_blocks(total, (seen != 0) | (leftover != 0), bits, is_square, 1)
+    codes, words = round_blocks(total, (seen != 0) | (leftover != 0), bits, is_square)
     store_blocks(segment, 0, blocks, length, codes, words, bits)
     leftover = (total - decode(codes, words, bits, is_square)) * units_of(shifts)
     store_values(segment, 4, 0, at, leftover_length, leftover, 0)
@@ -81,7 +80,7 @@ def add_up_kernel(table, count, bits: tl.constexpr, is_square: tl.constexpr, kin
 @triton.jit(do_not_specialize=["count"])
 def unpack_kernel(table, count, bits: tl.constexpr, is_square: tl.constexpr, kind: tl.constexpr):
     segment, length, blocks, at = find_segment(table, count)
-    _, shifts = load_sizes(segment, at, at < length)
+    _, shifts = load_sizes(segment, at, at < length, is_square)
     for row in range(rows_of(segment)):
         codes, words = load_blocks(segment, 1, row, blocks, length, bits)
         store_values(segment, 0, row, at, length, decode(codes, words, bits, is_square) * units_of(shifts), kind)
@@ -113,7 +112,7 @@ def apply_mean_kernel(table, count, bits: tl.constexpr, kind: tl.constexpr):
 def replace_squares_kernel(table, count, bits: tl.constexpr, floor, kind: tl.constexpr):
     segment, length, blocks, at = find_segment(table, count)
     mean_length = length_of(segment, 1, length)
-    _, shifts = load_sizes(segment, at, blocks * BLOCK < mean_length)
+    _, shifts = load_sizes(segment, at, blocks * BLOCK < mean_length, True)
     codes, words = load_blocks(segment, 1, 0, blocks, mean_length, bits)
     mean = decode(codes, words, bits, True) * units_of(shifts) + MIN_SQUARE
     weight = factor_of(segment)
@@ -129,7 +128,7 @@ def replace_squares_kernel(table, count, bits: tl.constexpr, floor, kind: tl.con
 def learn_blocks(segment, length, blocks, at, bits: tl.constexpr, is_square: tl.constexpr):
     """Let the sizes follow the segment's packed vector, and return its values in their units, and the old units."""
     is_used = blocks * BLOCK < length
-    old, shifts = load_sizes(segment, at, is_used)
+    old, shifts = load_sizes(segment, at, is_used, is_square)
     codes, words = load_blocks(segment, 1, 0, blocks, length, bits)
     values = decode(codes, words, bits, is_square)
     magnitudes = magnitude_of(values) >> 16
@@ -149,13 +148,15 @@ def learn_blocks(segment, length, blocks, at, bits: tl.constexpr, is_square: tl.
 
 
 @triton.jit
-def load_sizes(segment, at, is_used):
+def load_sizes(segment, at, is_used, is_square: tl.constexpr):
     """Return the sizes of a tile, and the logarithms of their units."""
     sizes = tl.load(address_of(segment, 2, 0, tl.int16) + at, is_used, 0).to(tl.int32)
-    distances = tl.max(sizes, 1)[:, None] - sizes
-    slack = tl.maximum(tl.minimum(-distances + SLACK_END, MAX_SLACK), MIN_SLACK)
-    shifts = tl.maximum(tl.minimum(slack - distances, 0), -RANGE)
-    return sizes, tl.where(sizes != 0, shifts, 0)
+    distances = tl.where(sizes != 0, tl.max(sizes, 1)[:, None] - sizes, 0)
+    if is_square:
+        distances = tl.where(sizes != 0, distances, tl.max(distances, 1)[:, None])
+    least: tl.constexpr = LEAST_SLACKS[is_square]
+    slack = tl.maximum(tl.minimum(-distances + SLACK_END, least + 2 * DOUBLING), least)
+    return sizes, tl.maximum(tl.minimum(slack - distances, 0), -RANGE)
 
 
 @triton.jit
@@ -169,11 +170,11 @@ def in_units(values, shifts):
 
 
 @triton.jit
-def round_blocks(values, is_present, bits: tl.constexpr, is_square: tl.constexpr, is_sum: tl.constexpr):
+def round_blocks(values, is_present, bits: tl.constexpr, is_square: tl.constexpr):
     exact_top = tl.max(magnitude_of(values), 1)[:, None]
     top = tl.maximum(float_of(exact_top), LEAST)
     if is_square:
-        codes, words = round_squares(values, is_present, top, bits, EXCESS[is_sum])
+        codes, words = round_squares(values, is_present, top, bits)
     else:
         codes, words = round_differences(values, is_present, top, bits)
     return codes, tl.where(exact_top != 0, words, 0)
@@ -197,12 +198,12 @@ def round_differences(values, is_present, top, bits: tl.constexpr):
 
 
 @triton.jit
-def round_squares(values, is_present, top, bits: tl.constexpr, excess: tl.constexpr):
+def round_squares(values, is_present, top, bits: tl.constexpr):
     scale = tl.div_rn(column(65536), top)
     numbers = (values * scale).to(tl.int32)
     total = sum_of(numbers)
     counted = values if bits == 1 else tl.where(is_present, values, LARGEST)
-    lowest = tl.min(bits_of(counted), 1)[:, None] + (excess << 23)
+    lowest = tl.min(bits_of(counted), 1)[:, None] + (EXCESS << 23)
     if bits == 1:
         codes = (numbers * BLOCK >= total).to(tl.int32)
         weight = sum_of(codes).to(tl.float32)
@@ -216,7 +217,8 @@ def round_squares(values, is_present, top, bits: tl.constexpr, excess: tl.conste
         codes = tl.where(is_present, codes, 0)
         weight = tl.maximum(sum_of(tl.where(codes == 3, 8, (codes == 2).to(tl.int32))), 1).to(tl.float32) * 0.125
         low_count = sum_of((codes == 1).to(tl.int32))
-        shifts = (bits_of(top) - lowest - (5 << 23)) >> 24
+        low = tl.max(tl.where(codes == 1, bits_of(values), 0), 1)[:, None] - (1 << 23)
+        shifts = (bits_of(top) - tl.minimum(low, lowest) - (5 << 23)) >> 24
     shifts = tl.minimum(tl.maximum(shifts, 0), SHIFTS)
     high = quotient(total, weight + low_count.to(tl.float32) * lowest_level(shifts, bits), scale)
     return codes, (bits_of(high) + (1 << 19)) >> 20 << 5 | shifts

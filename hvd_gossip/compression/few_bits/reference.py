@@ -15,9 +15,12 @@ __all__ = ["Format", "add_up", "learn", "pack", "unpack"]
 BLOCK = 64
 DOUBLING = 128
 """A size has the bits of a magnitude in bfloat16, which grow by this number when the magnitude doubles."""
-MIN_SLACK, MAX_SLACK, SLACK_END = DOUBLING, 3 * DOUBLING, 9 * DOUBLING
-"""A unit makes up for the distance of a size from the largest one in its block, less a slack. Small distances may be
-chance, and units that followed them would let the errors grow. The slack shrinks as the distance nears `SLACK_END`."""
+LEAST_SLACKS = (DOUBLING, 3 * DOUBLING)
+"""A unit makes up for the distance of a size from the largest one in its block, less a slack. These are the slacks of
+large distances, for differences and for squares."""
+SLACK_END = 9 * DOUBLING
+"""Towards smaller distances than this, the slack grows by up to two doublings. They may be chance, and units that
+followed them would let the errors grow."""
 RANGE = 64 * DOUBLING
 DECAYS = (4, 2)
 """By so much a size falls in each mean that does not raise it, for differences and for squares."""
@@ -32,8 +35,8 @@ STEP_FACTOR = 0.8
 """Their step is then at most this part of `sum x^2 / sum |x|`. That clips the largest values of a dense block."""
 SHIFTS = 31
 """The lowest 5 bits of the word of squares tell how far their lowest level lies below the highest one."""
-EXCESS = (8, 4)
-"""The lowest level is at most so many doublings above the smallest square, for a replica and for a sum."""
+EXCESS = 6
+"""The lowest level is at most so many doublings above the smallest square."""
 THRESHOLDS = (2896, 23170)
 """Halfway between the levels 1/64, 1/8 and 1 on a logarithmic scale, where the largest square is 65536."""
 MIN_SQUARE = 1e-30
@@ -62,8 +65,8 @@ def pack(values: Tensor, sizes: Tensor, form: Format) -> Tensor:
     blocks = values.unflatten(-1, (-1, BLOCK))
     blocks = blocks.square() if form.is_square else blocks
     is_present = (blocks != 0) & blocks.isfinite()
-    scaled = in_units(blocks.masked_fill(~is_present, 0), shifts_of(sizes))
-    return store_blocks(*round_blocks(scaled, is_present, form, is_sum=False), form.bits)
+    scaled = in_units(blocks.masked_fill(~is_present, 0), shifts_of(sizes, form))
+    return store_blocks(*round_blocks(scaled, is_present, form), form.bits)
 
 
 def add_up(parts: Tensor, weights: Tensor, leftover: Tensor | None, sizes: Tensor, form: Format) -> Tensor:
@@ -75,17 +78,17 @@ def add_up(parts: Tensor, weights: Tensor, leftover: Tensor | None, sizes: Tenso
         total += decode(codes, words, form) * weight
         is_present |= codes != 0
     if leftover is not None:
-        total += in_units(leftover.view_as(total), shifts_of(sizes))
+        total += in_units(leftover.view_as(total), shifts_of(sizes, form))
         is_present |= leftover.view_as(total) != 0
-    codes, words = round_blocks(total, is_present, form, is_sum=True)
+    codes, words = round_blocks(total, is_present, form)
     if leftover is not None:
-        torch.mul(total - decode(codes, words, form), units_of(shifts_of(sizes)), out=leftover.view_as(total))
+        torch.mul(total - decode(codes, words, form), units_of(shifts_of(sizes, form)), out=leftover.view_as(total))
     return store_blocks(codes, words, form.bits)
 
 
 def unpack(packed: Tensor, sizes: Tensor, form: Format) -> Tensor:
     """Return the values of the packed rows of a matrix."""
-    return (decode(*load_blocks(packed, form.bits), form) * units_of(shifts_of(sizes))).flatten(-2)
+    return (decode(*load_blocks(packed, form.bits), form) * units_of(shifts_of(sizes, form))).flatten(-2)
 
 
 def learn(sizes: Tensor, packed: Tensor, form: Format) -> None:
@@ -94,7 +97,7 @@ def learn(sizes: Tensor, packed: Tensor, form: Format) -> None:
     old = sizes.view(-1, BLOCK).int()
     magnitudes = bits_of(decode(codes, words, form).abs()) >> 16
     is_present = magnitudes != 0
-    found = (magnitudes + shifts_of(sizes)) * is_present
+    found = (magnitudes + shifts_of(sizes, form)) * is_present
     was_confirmed = old & 1
     if form.is_square:
         is_confirmed = codes >= form.bits
@@ -109,12 +112,16 @@ def learn(sizes: Tensor, packed: Tensor, form: Format) -> None:
     sizes.copy_(torch.where(is_present, new, old).view(-1))
 
 
-def shifts_of(sizes: Tensor) -> Tensor:
-    """Return the logarithms of the units as blocks. A value that has no size yet has the largest unit, which is 1."""
+def shifts_of(sizes: Tensor, form: Format) -> Tensor:
+    """Return the logarithms of the units as blocks; the largest unit is 1."""
     blocks = sizes.view(-1, BLOCK).int()
-    distances = blocks.amax(1, keepdim=True) - blocks
-    slack = (SLACK_END - distances).clamp_(MIN_SLACK, MAX_SLACK)
-    return (slack - distances).clamp_(-RANGE, 0) * (blocks != 0)
+    distances = (blocks.amax(1, keepdim=True) - blocks) * (blocks != 0)
+    if form.is_square:
+        # A square without a size gets the smallest unit, since too large a unit would inflate it.
+        distances = torch.where(blocks == 0, distances.amax(1, keepdim=True), distances)
+    least = LEAST_SLACKS[form.is_square]
+    slack = (SLACK_END - distances).clamp_(least, least + 2 * DOUBLING)
+    return (slack - distances).clamp_(-RANGE, 0)
 
 
 def units_of(shifts: Tensor) -> Tensor:
@@ -125,12 +132,12 @@ def in_units(values: Tensor, shifts: Tensor) -> Tensor:
     return (values / units_of(shifts)).clamp_(-LARGEST, LARGEST)
 
 
-def round_blocks(values: Tensor, is_present: Tensor, form: Format, is_sum: bool) -> tuple[Tensor, Tensor]:
+def round_blocks(values: Tensor, is_present: Tensor, form: Format) -> tuple[Tensor, Tensor]:
     """Return the codes of values that are given in their units, and the word of each block as a column."""
     exact_top = values.abs().amax(-1, keepdim=True)
     top = exact_top.clamp(min=LEAST)
     if form.is_square:
-        codes, words = round_squares(values, is_present, top, form.bits, EXCESS[is_sum])
+        codes, words = round_squares(values, is_present, top, form.bits)
     else:
         codes, words = round_differences(values, is_present, top, form.bits)
     return codes, words * (exact_top != 0)
@@ -153,13 +160,13 @@ def round_differences(values: Tensor, is_present: Tensor, top: Tensor, bits: int
     return codes.clamp_(1, 2**bits - 1) * is_present, words
 
 
-def round_squares(values: Tensor, is_present: Tensor, top: Tensor, bits: int, excess: int) -> tuple[Tensor, Tensor]:
+def round_squares(values: Tensor, is_present: Tensor, top: Tensor, bits: int) -> tuple[Tensor, Tensor]:
     scale = divide(65536, top)
     numbers = (values * scale).int()
     total = sum_of(numbers)
     # The bits of a float are close to its logarithm. With one bit, a zero takes the lowest level down to zero.
     counted = values if bits == 1 else values.masked_fill(~is_present, LARGEST)
-    lowest = bits_of(counted.amin(-1, keepdim=True)) + (excess << 23)
+    lowest = bits_of(counted.amin(-1, keepdim=True)) + (EXCESS << 23)
     if bits == 1:
         codes = (numbers * BLOCK >= total).int()
         weight = sum_of(codes).float()
@@ -172,7 +179,8 @@ def round_squares(values: Tensor, is_present: Tensor, top: Tensor, bits: int, ex
         codes = (1 + (numbers > THRESHOLDS[0]).int() + (numbers > THRESHOLDS[1])) * is_present
         weight = sum_of(8 * (codes == 3) + (codes == 2)).clamp_(min=1).float() * 0.125
         low_count = sum_of(codes == 1)
-        shifts = (bits_of(top) - lowest - (5 << 23)) >> 24
+        low = bits_of(values.masked_fill(codes != 1, 0).amax(-1, keepdim=True)) - (1 << 23)
+        shifts = (bits_of(top) - torch.minimum(low, lowest) - (5 << 23)) >> 24
     shifts.clamp_(0, SHIFTS)
     # The highest level keeps the sum of the block.
     high = total.float() / (weight + low_count.float() * lowest_level(shifts, bits)) / scale

@@ -16,7 +16,7 @@ from hvd_gossip.mixing.kernels.compiled_mean import CompiledMeans
 from hvd_gossip.mixing.kernels.updates import subtract
 from hvd_gossip.mixing.kernels.weighted_average import WeightedAverage, WeightedMean, rounded, weighted_average
 
-__all__ = ["CliqueAverage", "WireFormat", "returned_dtype"]
+__all__ = ["CliqueAverage", "MeanInPlace", "WireFormat", "returned_dtype"]
 
 
 class WireFormat(ABC):
@@ -51,6 +51,33 @@ class WireFormat(ABC):
             out.copy_(result)
 
 
+class MeanInPlace(WireFormat):
+    """Values travel unchanged, and their mean arrives where they were. See `CliqueAverage` for the same arithmetic.
+
+    Args:
+        weights: of the members.
+        place: the index of this rank among them.
+    """
+
+    is_in_place = True
+
+    def __init__(self, weights: Sequence[float], place: int) -> None:
+        self._mean = WeightedMean(weights)
+        self._place = place
+
+    def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
+        terms = list(parts.unbind())
+        spare = terms[self._place]
+        terms[self._place] = own
+        if self._place < 2:
+            # The first step of the running mean reads the own values before it writes them.
+            self._mean.compute(own, terms)
+        else:
+            self._mean.compute(spare, terms)
+            own.copy_(spare)
+        return own
+
+
 def returned_dtype(topology: Topology, dtype: torch.dtype, compression: torch.dtype | None) -> torch.dtype:
     """Return the dtype in which the owner of a slice returns its results to the members of its clique."""
     sent = sent_dtype(dtype, compression)
@@ -75,6 +102,7 @@ class CliqueAverage(WireFormat):
     Attributes:
         members: the replicas of the clique, in ascending order.
         place: the index of `replica` among them.
+        weights: of the members in a `Partition`, and otherwise None.
     """
 
     def __init__(self, topology: Topology, replica: int, compression: torch.dtype | None) -> None:
@@ -83,9 +111,8 @@ class CliqueAverage(WireFormat):
         self.place = self.members.index(replica)
         self._topology = topology
         self._compression = compression
-        self._mean = None
-        if isinstance(topology, Partition):
-            self._mean = WeightedMean(topology.weights[self.members].tolist())
+        self.weights = topology.weights[self.members].tolist() if isinstance(topology, Partition) else None
+        self._mean = WeightedMean(self.weights) if self.weights else None
         self._rows: dict[Hashable, CompiledMeans | list[WeightedAverage]] = {}
 
     def returned_dtype(self, dtype: torch.dtype) -> torch.dtype:

@@ -18,15 +18,34 @@ NEGATED = 0x9E3779B97F4A7C15
 
 
 def upgrade_anchor(state: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the state of few-bit averages in today's format.
-
-    A delayed average is dropped. The next one sends its differences from the anchor again.
-    """
+    """Return the state of few-bit averages in today's format, except that a delayed average is unpacked."""
     if "format" in state:
         return state
-    # The leftovers of a delayed average belong to it.
-    leftovers = [] if state["delayed"] else [[key, unrotated(values)] for key, values in state["leftovers"]]
-    return {**state, "leftovers": leftovers, "delayed": None, "sizes": [], "sums": [], "limits": []}
+    leftovers = [[key, unrotated(values)] for key, values in state["leftovers"]]
+    delayed = None
+    if old := state["delayed"]:
+        delayed = {name: [unpack_differences(part, old["bits"]) for part in old[name]] for name in ("own", "mean")}
+        delayed["bits"] = None
+    return {**state, "leftovers": leftovers, "delayed": delayed, "sizes": [], "sums": [], "limits": []}
+
+
+def unpack_differences(packed: Tensor, bits: int) -> Tensor:
+    blocks = packed.cpu().view(-1, 8 * bits + 2).int()
+    # A code was split into parts whose widths divide a byte, and the widest part had its highest bits.
+    widths = [width for width in (8, 4, 2, 1) if bits & width]
+    codes = blocks.new_zeros(len(blocks), 64)
+    for width, part in zip(widths, blocks[:, :-2].split([8 * width for width in widths], dim=1), strict=True):
+        codes = codes << width | unpack_codes(part, width)
+    scales = (words_of(blocks) << 16).view(torch.float32)
+    return unrotated((codes - (2**bits - 1) / 2).float() * scales).view(*packed.shape[:-1], -1)
+
+
+def unpack_codes(part: Tensor, bits: int) -> Tensor:
+    return torch.cat([part >> shift for shift in range(0, 8, bits)], dim=1) & (2**bits - 1)
+
+
+def words_of(blocks: Tensor) -> Tensor:
+    return blocks[:, -2:-1] | blocks[:, -1:] << 8
 
 
 def unrotated(values: Tensor) -> Tensor:
@@ -50,8 +69,8 @@ def upgrade_squares(state: Mapping[str, Any] | None) -> Mapping[str, Any]:
 
 def unpack_squares(packed: Tensor, bits: int) -> Tensor:
     blocks = packed.view(-1, 8 * bits + 2).int()
-    codes = torch.cat([blocks[:, :-2] >> shift for shift in range(0, 8, bits)], dim=1) & (2**bits - 1)
-    words = blocks[:, -2:-1] | blocks[:, -1:] << 8
+    codes = unpack_codes(blocks[:, :-2], bits)
+    words = words_of(blocks)
     # With one bit, the lowest four bits of the scale told how many doublings lay between the two levels.
     scales = words << 16 if bits == 2 else words >> 4 << 19
     doublings = codes * (3 if bits == 2 else words & 15)

@@ -1,11 +1,13 @@
 """The format of gossip's differences and squares, and the kernels for it and for the updates."""
 
 import math
+from pathlib import Path
 
 import pytest
 import torch
 from kernel_choice import use_kernels
 
+from hvd_gossip.compat.few_bits import unpack_differences
 from hvd_gossip.compression import few_bits
 from hvd_gossip.compression.few_bits import Format, PackedVectors, Replacement, Source
 from hvd_gossip.mixing.kernels import segments, updates
@@ -189,3 +191,10 @@ def test_the_sums_of_blocks_notice_a_change_of_any_value(name, dtype, neighbor, 
     changed = values + torch.eye(101)[:100]
     moves = (updates.sum_blocks(changed) - updates.sum_blocks(values)).abs().sum(1)
     torch.testing.assert_close(moves, torch.ones(100), rtol=0, atol=0.05)
+
+
+def test_differences_in_the_first_format_are_read_as_release_0_3_read_them():
+    examples = torch.load(Path(__file__).parents[1] / "released/few_bits_format_1.pt")
+    assert [bits for bits, _, _ in examples] == list(range(1, 9))
+    for bits, packed, values in examples:
+        torch.testing.assert_close(unpack_differences(packed, bits)[:, :100], values)

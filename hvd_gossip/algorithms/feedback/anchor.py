@@ -245,9 +245,22 @@ class AnchoredAverages(Averages):
         self.restarts = anchor["restarts"]
         self.leftovers = {tuple(key): values.clone() for key, values in anchor["leftovers"]}
         if delayed := anchor["delayed"]:
-            self.delayed = Delayed(delayed["own"], delayed["bits"], Work(delayed["own"], delayed["mean"]))
+            own, mean = delayed["own"], delayed["mean"]
+            if delayed["bits"] is None:
+                own, mean = list(map(pack_again, own)), list(map(pack_again, mean))
+            self.delayed = Delayed(own, delayed["bits"] or few_bits.MAX_BITS, Work(own, mean))
         self._wants_exact = anchor["wants_exact"]
         self._jumps = Jumps(anchor)
+
+
+def pack_again(differences: Tensor) -> Tensor:
+    """Pack the differences that a checkpoint of the first format holds, which has no sizes."""
+    matrix = torch.atleast_2d(differences)
+    form = Format(few_bits.MAX_BITS, is_square=False)
+    sizes = few_bits.new_sizes(matrix.shape[1], matrix.device)
+    packed = few_bits.new_packed(len(matrix), sizes, form)
+    few_bits.pack([Source(matrix, packed, sizes)], form)
+    return packed.squeeze(0)
 
 
 def anchor_dtype(buffer: Tensor) -> torch.dtype:

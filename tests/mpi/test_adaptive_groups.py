@@ -2,6 +2,7 @@
 
 import copy
 import gc
+from dataclasses import replace
 
 import pytest
 import torch
@@ -56,7 +57,9 @@ class Script:
     def check_agreement(self):
         """Check that all ranks have chosen the same groups and gains."""
         if feedback := self.gossip.feedback:
-            own = repr((feedback.state, feedback.gains, feedback.controller.state_dict()))
+            # The learning rates are the script's own, and a rank that has joined misses their changes.
+            state = replace(feedback.state, peak_rates=[])
+            own = repr((state, feedback.gains, feedback.controller.state_dict()))
             assert set(hvd.allgather_object(own)) == {own}
 
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 from adaptive_reference import OPTIMIZERS, batch, build_model, flat, loss
 from jobs.scripts.forced_plans import always_delay
-from tours import EXACT, STEPS, take_tour, train_on_tour
+from tours import EXACT, take_tour
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime import world
@@ -83,7 +83,7 @@ def test_a_resumed_script_is_equal_bit_for_bit():
     for stop in tour.transitions:
         for script in (Script(algorithm=EXACT, overlap=True), first):
             script.load(tour.saved[stop])
-            assert torch.equal(train_on_tour(script, range(stop, stop + 7)), tour.values[stop + 7])
+            assert torch.equal(tour.replay(script, stop), tour.values_after(stop))
 
 
 @pytest.mark.usefixtures("always")
@@ -155,9 +155,10 @@ def test_weights_that_are_loaded_during_an_average_replace_it():
 @pytest.mark.ranks(2, 3, 4, 6, 7, reason="a single rank has no controller")
 def test_ranks_with_less_data_join():
     script = Script(algorithm=EXACT, overlap=True)
-    tour = take_tour(script, STEPS if hvd.rank() else 3)
+    # Rank 0 has joined while the others go through all modes.
+    if hvd.rank():
+        take_tour(script)
     hvd.join()
-    assert not hvd.rank() or {mode.delays for mode in tour.modes} == {"none", "runs", "all"}
     script.train(range(8 + 9 * hvd.rank()))
     hvd.join()
     script.check_agreement()

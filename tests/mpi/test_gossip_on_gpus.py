@@ -34,10 +34,6 @@ def costs_of_a_step(costs, wrap, **options):
     result = SimpleNamespace(bytes=costs.bytes.total() / PARAMETERS, launches=costs.launches.total())
     result.copies = (costs.peak - before) / (4 * PARAMETERS)
     result.optimizer = optimizer
-    print(
-        hvd.rank()
-        or (result.bytes, result.launches, result.copies, {k: round(v / PARAMETERS, 1) for k, v in costs.bytes.items()})
-    )
     return result
 
 

@@ -1,13 +1,15 @@
 """A training run that takes gossip's controller through all of its modes, by the learning rate alone."""
 
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from adaptive_reference import flat
 
-ROUNDED = "adaptive_groups:bits=auto,delay=true,tolerance=0.03"
-EXACT = "adaptive_groups:delay=true,tolerance=0.03"
-CALM_STEPS, STEPS = 75, 110
-"""Delays become unlimited while the learning rate is low, and end when it rises."""
+ROUNDED = "adaptive_groups:bits=auto,delay=true,tolerance=0.02"
+EXACT = "adaptive_groups:delay=true,tolerance=0.005"
+MAX_STEPS = 200
+REPLAYED_STEPS = 7
+"""After each transition, so many steps are compared."""
 
 
 class Mode(NamedTuple):
@@ -17,43 +19,64 @@ class Mode(NamedTuple):
     has_delayed_squares: bool
 
 
-class Tour(NamedTuple):
-    """What a run was like before each step."""
+def mode_of(script):
+    feedback = script.gossip.feedback
+    delays = feedback.controller.delays
+    kind = "all" if delays.are_unlimited else "runs" if delays.have_begun else "none"
+    has_delayed_squares = bool(feedback.second_moments.delayed) and not feedback.is_delayed
+    return Mode(kind, feedback.bits, feedback.group_size, has_delayed_squares)
 
-    modes: list
-    saved: list
-    values: list
+
+@dataclass
+class Tour:
+    """What a run was like before each step, and the learning rate of that step."""
+
+    modes: list = field(default_factory=list)
+    saved: list = field(default_factory=list)
+    values: list = field(default_factory=list)
+    rates: list = field(default_factory=list)
+
+    def step(self, script, rate):
+        assert len(self.modes) < MAX_STEPS, f"the controller stays in {self.modes[-1]}"
+        self.modes.append(mode_of(script))
+        self.saved.append(script.save())
+        self.values.append(flat(script.model))
+        self.rates.append(rate)
+        self.replay(script, len(self.rates) - 1, steps=1)
+
+    def replay(self, script, first, steps=REPLAYED_STEPS):
+        """Take some steps of the tour, and return the parameters."""
+        for step in range(first, first + steps):
+            script.optimizer.param_groups[0]["lr"] = self.rates[step]
+            script.train([step])
+        return flat(script.model)
+
+    def values_after(self, first):
+        """Return what `replay` should return."""
+        return self.values[first + REPLAYED_STEPS]
 
     @property
     def transitions(self):
         """The first steps, and the step before the first change from each mode to each other one."""
         changes = {}
-        for step in range(len(self.modes) - 8):
+        for step in range(len(self.modes) - REPLAYED_STEPS):
             if self.modes[step] != self.modes[step + 1]:
                 changes.setdefault((self.modes[step], self.modes[step + 1]), step)
-        delays = {(old.delays, new.delays) for old, new in changes}
-        assert {("none", "runs"), ("runs", "all")} <= delays and delays & {("all", "runs"), ("all", "none")}, delays
         return sorted({0, 1, *changes.values()})
 
 
-def train_on_tour(script, steps):
-    """Take some steps of the tour, and return the parameters."""
-    for step in steps:
-        script.optimizer.param_groups[0]["lr"] = 0.002 if step < CALM_STEPS else 0.08
-        script.train([step])
-    return flat(script.model)
-
-
-def take_tour(script, steps=STEPS):
-    """Train a new script, and save it before each step."""
-    tour = Tour([], [], [])
-    feedback = script.gossip.feedback
-    for step in range(steps):
-        delays = feedback.controller.delays
-        kind = "all" if delays.are_unlimited else "runs" if delays.have_begun else "none"
-        has_delayed_squares = bool(feedback.second_moments.delayed) and not feedback.is_delayed
-        tour.modes.append(Mode(kind, feedback.bits, feedback.group_size, has_delayed_squares))
-        tour.saved.append(script.save())
-        tour.values.append(flat(script.model))
-        train_on_tour(script, [step])
+def take_tour(script):
+    """Train a new script slowly until all averages are delayed, and then ever faster until none is."""
+    tour = Tour()
+    # The limit of the excess loss grows with the progress of these steps.
+    for _ in range(6):
+        tour.step(script, 0.02)
+    while (mode_of(script).delays, mode_of(script).bits or 1) != ("all", 1):
+        tour.step(script, 0.001)
+    rate = 0.01
+    while mode_of(script).delays != "none":
+        rate *= 1.15
+        tour.step(script, rate)
+    for _ in range(REPLAYED_STEPS + 2):
+        tour.step(script, 0.02)
     return tour

@@ -22,7 +22,7 @@ def upgrade_anchor(state: Mapping[str, Any]) -> Mapping[str, Any]:
     if "format" in state:
         return state
     leftovers = [[key, unrotated(values)] for key, values in state["leftovers"]]
-    delayed = None
+    delayed: dict[str, Any] | None = None
     if old := state["delayed"]:
         delayed = {name: [unpack_differences(part, old["bits"]) for part in old[name]] for name in ("own", "mean")}
         delayed["bits"] = None

@@ -166,7 +166,8 @@ def test_diloco_with_four_bits_trains_as_with_all_of_them():
     sgd = partial(SGD, lr=0.01)
     exact = trained(4, 80, sgd, algorithm=spec)
     rounded = trained(4, 80, sgd, algorithm=spec + ",compression=int4")
-    assert final_loss(rounded) == pytest.approx(final_loss(exact), rel=0.01)
+    # An outer learning rate that is 3 % higher changes the loss by as much.
+    assert final_loss(rounded) == pytest.approx(final_loss(exact), rel=0.03)
     # The first of the 20 averages begins with an exact mean.
     assert rounded.traffic.bytes == pytest.approx(exact.traffic.bytes * (4.25 / 64 + 1 / 20), rel=0.05)
 

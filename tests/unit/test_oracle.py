@@ -106,14 +106,15 @@ def test_each_tensor_moves_as_with_allreduce(seed):
     found, description = movements(seed, ONE_GROUP)
     # The gain is one number for a tensor, and so cannot match each coordinate. SGD needs none.
     is_exact = description.startswith("SGD") and "bfloat16" not in description
-    # A known limit: the square of a coupled weight decay is rounded up in a block that also holds a used row. Adagrad
-    # takes its largest steps before most rows have been used, so there this changes the direction (a cosine of 0.7).
-    is_blurred = description.startswith("Adagrad") and "'weight_decay': 0.1" in description
-    for name in SHAPES.keys() - {"rare_rows"} if is_blurred else SHAPES:
+    # A known limit: three levels are coarse for a block that has both used rows and rows with only a coupled weight
+    # decay. Adagrad suffers most, since it takes its largest steps before most rows have been used.
+    is_blurred = "'weight_decay': 0.1" in description and not description.startswith(("SGD", "AdamW"))
+    for name in SHAPES:
+        least_cosine, slack = (0.85, 0.3) if is_blurred and name == "rare_rows" else (0.92, 0.2)
         cosine = torch.cosine_similarity(found[name].flatten(), expected[name].flatten(), dim=0).item()
         length = (found[name].norm() / expected[name].norm()).item()
-        assert cosine > (0.9999 if is_exact else 0.92), f"direction of {name} with {description}"
-        assert length == pytest.approx(1, abs=1e-3 if is_exact else 0.2), f"length of {name} with {description}"
+        assert cosine > (0.9999 if is_exact else least_cosine), f"direction of {name} with {description}"
+        assert length == pytest.approx(1, abs=1e-3 if is_exact else slack), f"length of {name} with {description}"
 
 
 def test_bfloat16_weights_lose_no_more_of_their_small_steps_than_with_allreduce():

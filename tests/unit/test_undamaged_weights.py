@@ -151,4 +151,5 @@ def test_second_moments_do_not_grow_with_neighbors_whose_sizes_are_not_known(cas
     (state,) = sim.optimizer.state.values()
     ratios = (state["exp_avg_sq"] / expected)[:, 32:]
     assert ratios.median() == pytest.approx(1, abs=0.25)
-    assert ratios.max() < 4
+    # The few squares of a rare gradient may all be rounded up.
+    assert ratios.max() < (16 if case == "rare gradients" else 4)

@@ -8,7 +8,7 @@ makes up for that. A packed block has the codes of these quotients, followed by 
 - Differences are rounded to the nearest of some even levels, whose distance is the word in bfloat16. Zero is a level,
   so a value that nobody changes stays as it is, and no error is larger than its value.
 - Squares have two or three levels on a logarithmic scale, and zeros stay zero. The lowest level follows the smallest
-  square of the block, so a large neighbor cannot inflate a second moment.
+  square of the block, so no neighbor can inflate a square more than 64 times.
 - A value that is not finite counts as zero.
 
 Three sets of kernels give the same bits: `cpu.c`, `gpu` in Triton, and `reference` in PyTorch's operators.

@@ -1,6 +1,7 @@
 /* The kernels for main memory. reference.py explains the constants and the arithmetic, and gives the same bits.
  *
- * The tensors of a segment are the values, the packed bytes, the sizes, and then what __init__.py passes to each kernel.
+ * The tensors of a segment are the values, the packed bytes, the sizes, and then what __init__.py passes to each
+ * kernel.
  */
 
 #include "../../mixing/kernels/blocks.h"
@@ -18,6 +19,8 @@
 #define STEP_FACTOR 0.8f
 #define SHIFTS 31
 #define EXCESS 6
+#define USUAL_SHIFTS 4
+#define REACH 5
 #define MIN_SQUARE 1e-30f
 
 #define ALL(number) ((ints){0} + (number))
@@ -43,7 +46,7 @@ to_floats(ints numbers)
     return __builtin_convertvector(numbers, floats);
 }
 
-/* Byte k of row j holds the bits 8 j to 8 j + 7 of lane k, in which the codes of the eight vectors follow each other. */
+/* Byte k of row j holds the bits 8 j to 8 j + 7 of lane k, in which the eight vectors' codes follow each other. */
 INLINE void
 load_block(Block *block, const uint8_t *packed, int bits)
 {
@@ -91,6 +94,12 @@ lowest_level(ints shift, int bits)
     return halved(6 + 2 * shift);
 }
 
+INLINE ints
+middle_shift(ints shift)
+{
+    return maximum(shift, ALL(USUAL_SHIFTS)) - 1;
+}
+
 /* Write the values of a block, in their units. */
 INLINE void
 decode(floats *values, const Block *block, Format format)
@@ -98,17 +107,21 @@ decode(floats *values, const Block *block, Format format)
     if (!format.is_square) {
         const int zero = (1 << (format.bits - 1)) - (format.bits <= UNEVEN_BITS);
         const floats step = from_bfloat16(block->word);
-        EACH(i, VECTORS) values[i] = to_floats((block->codes[i] - zero) & ((block->codes[i] != 0) | -(format.bits <= UNEVEN_BITS))) * step;
+        EACH(i, VECTORS) {
+            const ints is_present = (block->codes[i] != 0) | -(format.bits <= UNEVEN_BITS);
+            values[i] = to_floats((block->codes[i] - zero) & is_present) * step;
+        }
         return;
     }
     const floats high = (floats)(block->word >> 5 << 20);
     const floats low = high * lowest_level(block->word & SHIFTS, format.bits);
+    const floats middle = high * halved(middle_shift(block->word & SHIFTS));
     EACH(i, VECTORS) {
         const ints codes = block->codes[i];
         if (format.bits == 1)
             values[i] = choose(codes == 1, high, low);
         else
-            values[i] = choose(codes == 3, high, choose(codes == 2, high * 0.125f, (floats)((ints)low & (codes == 1))));
+            values[i] = choose(codes == 3, high, choose(codes == 2, middle, (floats)((ints)low & (codes == 1))));
     }
 }
 
@@ -176,7 +189,8 @@ round_differences(Block *block, const floats *values, floats top, int bits)
     const ints highest = ALL((1 << bits) - 1);
     EACH(i, VECTORS) {
         const ints codes = (ints)(values[i] * inverse + ROUNDER) - (ints)((floats){0} + ROUNDER) + zero;
-        block->codes[i] = minimum(maximum(codes, ALL(bits > UNEVEN_BITS)), highest) & ((block->codes[i] != 0) | -(bits <= UNEVEN_BITS));
+        const ints is_present = (block->codes[i] != 0) | -(bits <= UNEVEN_BITS);
+        block->codes[i] = minimum(maximum(codes, ALL(bits > UNEVEN_BITS)), highest) & is_present;
     }
 }
 
@@ -208,20 +222,32 @@ round_squares(Block *block, const floats *values, floats top, int bits)
         const ints high = (ints)(to_floats(total - low_total) / to_floats(high_count) / scale);
         const ints low = (ints)(to_floats(low_total + low_count) / to_floats(maximum(low_count, ALL(1))) / scale);
         shift = (high - minimum(low, lowest) + (1 << 22)) >> 23;
+        shift = minimum(maximum(shift, ALL(0)), ALL(SHIFTS));
         weight = to_floats(high_count);
     } else {
         EACH(i, VECTORS) {
             const ints codes = 1 - (numbers[i] > 2896) - (numbers[i] > 23170);
             block->codes[i] = codes & (block->codes[i] != 0);
-            high_count += ((block->codes[i] == 3) & 8) - (block->codes[i] == 2);
-            low_count -= block->codes[i] == 1;
             low_top = maximum(low_top, (ints)values[i] & (block->codes[i] == 1));
         }
-        low_count = sum_of(low_count);
         shift = ((ints)top - minimum(lowest, largest_of(low_top) - (1 << 23)) - (5 << 23)) >> 24;
-        weight = to_floats(maximum(sum_of(high_count), ALL(1))) * 0.125f;
+        shift = minimum(maximum(shift, ALL(0)), ALL(SHIFTS));
+        const ints middle = middle_shift(shift);
+        if (shift[0] > USUAL_SHIFTS) {
+            const ints middle_limit = (ints)top - ((middle + REACH) << 23);
+            const ints high_limit = (ints)top - (minimum(middle, ALL(2 * REACH)) << 22);
+            EACH(i, VECTORS) {
+                const ints codes = 1 - ((ints)values[i] > middle_limit) - ((ints)values[i] > high_limit);
+                block->codes[i] = codes & (block->codes[i] != 0);
+            }
+        }
+        /* Each code is counted in one byte. */
+        ints counts = {0};
+        EACH(i, VECTORS) counts += ALL(1) << (block->codes[i] << 3);
+        counts = sum_of(counts);
+        low_count = counts >> 8 & 0xff;
+        weight = to_floats(maximum(counts >> 24, ALL(1))) + to_floats(counts >> 16 & 0xff) * halved(middle);
     }
-    shift = minimum(maximum(shift, ALL(0)), ALL(SHIFTS));
     const floats high = to_floats(total) / (weight + to_floats(low_count) * lowest_level(shift, bits)) / scale;
     block->word = ((ints)high + (1 << 19)) >> 20 << 5 | shift;
 }

@@ -42,6 +42,8 @@ STEP_FACTOR = tl.constexpr(reference.STEP_FACTOR)
 SHIFTS = tl.constexpr(reference.SHIFTS)
 EXCESS = tl.constexpr(reference.EXCESS)
 THRESHOLDS = tl.constexpr(reference.THRESHOLDS)
+USUAL_SHIFTS = tl.constexpr(reference.USUAL_SHIFTS)
+REACH = tl.constexpr(reference.REACH)
 MIN_SQUARE = tl.constexpr(reference.MIN_SQUARE)
 
 
@@ -212,14 +214,21 @@ def round_squares(values, is_present, top, bits: tl.constexpr):
         high = quotient(total - low_total, weight, scale)
         low = quotient(low_total + low_count, tl.maximum(low_count, 1), scale)
         shifts = (bits_of(high) - tl.minimum(bits_of(low), lowest) + (1 << 22)) >> 23
+        shifts = tl.minimum(tl.maximum(shifts, 0), SHIFTS)
     else:
         codes = 1 + (numbers > THRESHOLDS[0]).to(tl.int32) + (numbers > THRESHOLDS[1]).to(tl.int32)
         codes = tl.where(is_present, codes, 0)
-        weight = tl.maximum(sum_of(tl.where(codes == 3, 8, (codes == 2).to(tl.int32))), 1).to(tl.float32) * 0.125
-        low_count = sum_of((codes == 1).to(tl.int32))
         low = tl.max(tl.where(codes == 1, bits_of(values), 0), 1)[:, None] - (1 << 23)
         shifts = (bits_of(top) - tl.minimum(low, lowest) - (5 << 23)) >> 24
-    shifts = tl.minimum(tl.maximum(shifts, 0), SHIFTS)
+        shifts = tl.minimum(tl.maximum(shifts, 0), SHIFTS)
+        middle = middle_shift(shifts)
+        below = bits_of(top) - bits_of(values)
+        is_high = below < tl.minimum(middle, 2 * REACH) << 22
+        wide_codes = 1 + (below < (middle + REACH) << 23).to(tl.int32) + is_high.to(tl.int32)
+        codes = tl.where((shifts > USUAL_SHIFTS) & is_present, wide_codes, codes)
+        weight = tl.maximum(sum_of((codes == 3).to(tl.int32)), 1).to(tl.float32)
+        weight += sum_of((codes == 2).to(tl.int32)).to(tl.float32) * units_of(-middle * DOUBLING)
+        low_count = sum_of((codes == 1).to(tl.int32))
     high = quotient(total, weight + low_count.to(tl.float32) * lowest_level(shifts, bits), scale)
     return codes, (bits_of(high) + (1 << 19)) >> 20 << 5 | shifts
 
@@ -231,12 +240,18 @@ def decode(codes, words, bits: tl.constexpr, is_square: tl.constexpr):
         low = high * lowest_level(words & SHIFTS, bits)
         values = tl.where(codes == (1 << bits) - 1, high, low)
         if bits == 2:
-            values = tl.where(codes == 2, high * 0.125, tl.where(codes == 0, 0.0, values))
+            middle = high * units_of(-middle_shift(words & SHIFTS) * DOUBLING)
+            values = tl.where(codes == 2, middle, tl.where(codes == 0, 0.0, values))
     elif bits <= UNEVEN_BITS:
         values = (codes - ((1 << bits - 1) - 1)).to(tl.float32) * from_bfloat16(words)
     else:
         values = tl.where(codes != 0, codes - (1 << bits - 1), 0).to(tl.float32) * from_bfloat16(words)
     return values
+
+
+@triton.jit
+def middle_shift(shifts):
+    return tl.maximum(shifts, USUAL_SHIFTS) - 1
 
 
 @triton.jit

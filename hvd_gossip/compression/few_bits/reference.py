@@ -39,6 +39,11 @@ EXCESS = 6
 """The lowest level is at most so many doublings above the smallest square."""
 THRESHOLDS = (2896, 23170)
 """Halfway between the levels 1/64, 1/8 and 1 on a logarithmic scale, where the largest square is 65536."""
+USUAL_SHIFTS = 4
+"""Beyond this shift of the lowest level, the middle one moves down with it. A rare gradient whose square fell to the
+level of its neighbors' weight decay would otherwise be missing from the other replicas' second moments."""
+REACH = 5
+"""The two upper levels then take the squares that are up to so many doublings smaller."""
 MIN_SQUARE = 1e-30
 """Far below the square of any optimizer's epsilon, and far above the numbers that float32 rounds coarsely."""
 
@@ -174,14 +179,17 @@ def round_squares(values: Tensor, is_present: Tensor, top: Tensor, bits: int) ->
         low_total = sum_of(numbers * (1 - codes))
         high = (total - low_total).float() / weight / scale
         low = (low_total + low_count).float() / low_count.clamp(min=1).float() / scale
-        shifts = (bits_of(high) - torch.minimum(bits_of(low), lowest) + (1 << 22)) >> 23
+        shifts = ((bits_of(high) - torch.minimum(bits_of(low), lowest) + (1 << 22)) >> 23).clamp_(0, SHIFTS)
     else:
         codes = (1 + (numbers > THRESHOLDS[0]).int() + (numbers > THRESHOLDS[1])) * is_present
-        weight = sum_of(8 * (codes == 3) + (codes == 2)).clamp_(min=1).float() * 0.125
-        low_count = sum_of(codes == 1)
         low = bits_of(values.masked_fill(codes != 1, 0).amax(-1, keepdim=True)) - (1 << 23)
-        shifts = (bits_of(top) - torch.minimum(low, lowest) - (5 << 23)) >> 24
-    shifts.clamp_(0, SHIFTS)
+        shifts = ((bits_of(top) - torch.minimum(low, lowest) - (5 << 23)) >> 24).clamp_(0, SHIFTS)
+        middle = middle_shift(shifts)
+        below = bits_of(top) - bits_of(values)
+        wide_codes = 1 + (below < (middle + REACH) << 23).int() + (below < middle.clamp(max=2 * REACH) << 22)
+        codes = torch.where(shifts > USUAL_SHIFTS, wide_codes * is_present, codes)
+        weight = sum_of(codes == 3).clamp_(min=1).float() + sum_of(codes == 2).float() * units_of(-DOUBLING * middle)
+        low_count = sum_of(codes == 1)
     # The highest level keeps the sum of the block.
     high = total.float() / (weight + low_count.float() * lowest_level(shifts, bits)) / scale
     return codes, (bits_of(high) + (1 << 19)) >> 20 << 5 | shifts
@@ -197,11 +205,16 @@ def decode(codes: Tensor, words: Tensor, form: Format) -> Tensor:
     low = high * lowest_level(words & SHIFTS, form.bits)
     if form.bits == 1:
         return torch.where(codes == 1, high, low)
-    return torch.where(codes == 3, high, torch.where(codes == 2, high * 0.125, low * (codes == 1)))
+    middle = high * units_of(-DOUBLING * middle_shift(words & SHIFTS))
+    return torch.where(codes == 3, high, torch.where(codes == 2, middle, low * (codes == 1)))
 
 
 def zero_code(bits: int) -> int:
     return 2 ** (bits - 1) - (bits <= UNEVEN_BITS)
+
+
+def middle_shift(shifts: Tensor) -> Tensor:
+    return shifts.clamp(min=USUAL_SHIFTS) - 1
 
 
 def lowest_level(shifts: Tensor, bits: int) -> Tensor:

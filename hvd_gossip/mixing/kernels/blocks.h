@@ -49,7 +49,8 @@ typedef struct {
 } Segment;
 
 /* The address of one row of a segment's tensor. */
-#define ROW(type, segment, index, row) ((type *)((segment)->tensors[index].data + (row) * (segment)->tensors[index].stride))
+#define ROW(type, segment, index, row) \
+    ((type *)((segment)->tensors[index].data + (row) * (segment)->tensors[index].stride))
 
 /* Compilers turn these loops into single instructions. */
 INLINE ints

@@ -202,7 +202,8 @@ def step_per_momentum(
         scale = nadam_scale(beta1, group["momentum_decay"], step)
     elif isinstance(optimizer, optim.RAdam):
         if not rectification(group, step):
-            return momentum, None, scale
+            # Later steps would divide another replica's momentum by this one's rounded second moment.
+            return None
         scale *= rectification(group, step)
     squares = state["max_exp_avg_sq" if group.get("amsgrad") else "exp_avg_sq"]
     return momentum, squares, scale * (1 - beta2**step) ** 0.5

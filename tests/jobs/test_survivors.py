@@ -132,7 +132,10 @@ LARGE_JOB = {"level": 9, "max_clique": 2, "width": 100_000}
 """All ranks form one group, and are too many for a clique."""
 GOSSIP_PATHS = {
     "mean of a large job": (MEAN, LARGE_JOB),
-    "delayed few bits": (f"{FEW_BITS},{BACKGROUND}", {"algorithm": "adaptive_groups:delay=true,bits=2", "width": 200}),
+    "delayed few bits": (
+        f"{FEW_BITS},before the packed average,during the background average",
+        {"algorithm": "adaptive_groups:delay=true,bits=2", "width": 200},
+    ),
     "votes": (VOTES, {}),
     "statistics": (STATISTICS, {}),
     "messages of pairs": (PAIRS, {"width": 100_000}),

@@ -49,6 +49,7 @@ POINTS = {
     "before posting": (SharedBuffers, "post_and_start"),
     "after reading": (SharedBuffers, "complete"),
     "before the background average": (NeighborMixer, "start"),
+    "before the packed average": (NeighborMixer, "start_packed"),
     "during the background average": (BackgroundAverage, "_finish"),
 }
 AFTER_A_RECOVERY = {

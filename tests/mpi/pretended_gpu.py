@@ -93,6 +93,8 @@ class Streams(TorchDispatchMode):
         monkeypatch.setattr(accelerator, "host_memory", self.host_memory)
         # Compiled functions would read memory behind the back of the streams.
         monkeypatch.setattr(compiled_mean, "can_average", lambda *_: False)
+        # So would this shortcut for CPU tensors, and a rank that found a stale NaN would then wait alone.
+        monkeypatch.setattr("hvd_gossip.torch.engine.non_finite.first_number", lambda _: 0.0)
 
     def is_on_device(self, tensor):
         return tensor.untyped_storage().data_ptr() not in self.host

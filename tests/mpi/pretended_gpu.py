@@ -12,7 +12,8 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from torch.utils._pytree import tree_leaves
 
 from hvd_gossip.comm.transport import torch_group
-from hvd_gossip.mixing.kernels import compiled_mean
+from hvd_gossip.compression import few_bits
+from hvd_gossip.mixing.kernels import compiled_mean, updates
 from hvd_gossip.utils import accelerator
 
 _lock = threading.RLock()
@@ -93,6 +94,8 @@ class Streams(TorchDispatchMode):
         monkeypatch.setattr(accelerator, "host_memory", self.host_memory)
         # Compiled functions would read memory behind the back of the streams.
         monkeypatch.setattr(compiled_mean, "can_average", lambda *_: False)
+        for kernels in (few_bits.KERNELS, updates.KERNELS):
+            monkeypatch.setattr(kernels, "supports", lambda _: False)
         # So would this shortcut for CPU tensors, and a rank that found a stale NaN would then wait alone.
         monkeypatch.setattr("hvd_gossip.torch.engine.non_finite.first_number", lambda _: 0.0)
 

@@ -54,6 +54,9 @@ class PackedMeans:
 
     def start(self, packed: Packed, in_background: bool) -> Work:
         """Start a mean. It is complete at once unless it shall and can run in the background."""
+        if self._graphs.world.size == 1:
+            # All other ranks have died.
+            return Work(packed.vectors, packed.vectors)
         means = [torch.empty_like(vector) for vector in packed.vectors]
         if not (in_background and (self._group or self._thread)):
             for running in self._running:

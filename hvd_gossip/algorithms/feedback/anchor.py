@@ -177,7 +177,7 @@ class AnchoredAverages(Averages):
         own = [few_bits.new_packed(len(as_matrix(x[0])), sizes, form) for sizes in self.sizes]
         few_bits.pack(self._sources(x, own), form)
         for matrix in own:
-            matrix.masked_fill_(self._jumps.has_jumped.to(matrix.device)[:, None], 0)
+            matrix.mul_((~self._jumps.has_jumped).to(matrix)[:, None])
         own = [matrix.squeeze(0) for matrix in own]
         packed = PackedVectors(own, form, self.sizes, self._nodes, self.leftovers)
         average = Delayed(own, plan.bits, mixer.start_packed(packed, plan.is_delayed))

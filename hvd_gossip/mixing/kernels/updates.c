@@ -9,6 +9,13 @@
     for (const Segment *segment = segments; segment < segments + count; segment++) \
         for (int64_t row = 0; row < segment->rows; row++)
 
+/* The difference of equal infinities is zero too. */
+INLINE float
+subtract(float first, float second)
+{
+    return first == second ? 0.0f : first - second;
+}
+
 CLONES void
 scale_updates(const Segment *segments, int count, float decay)
 {
@@ -17,7 +24,7 @@ scale_updates(const Segment *segments, int count, float decay)
         const float weight = (float)segment->factor;
         for (int64_t i = 0, length = segment->length; i < length; i++) {
             const float before = decay * copy[i];
-            copy[i] = x[i] = x[i] + weight * (before == x[i] ? 0.0f : x[i] - before);
+            copy[i] = x[i] = x[i] + weight * subtract(x[i], before);
         }
     }
 }
@@ -30,9 +37,14 @@ correct_momenta(const Segment *segments, int count)
         const float *before = ROW(float, segment, 1, row), *after = ROW(float, segment, 2, row);
         const float *squares = segment->tensors[3].data ? ROW(float, segment, 3, row) : NULL;
         const float factor = (float)segment->factor;
-        for (int64_t i = 0, length = segment->length; i < length; i++) {
-            const float change = factor * (before[i] == after[i] ? 0.0f : before[i] - after[i]);
-            momentum[i] += squares ? change * __builtin_sqrtf(squares[i]) : change;
+        const int64_t length = segment->length;
+        /* A single loop would take masked loads from NULL, which are ten times slower on Intel's processors. */
+        if (squares) {
+            for (int64_t i = 0; i < length; i++)
+                momentum[i] += factor * subtract(before[i], after[i]) * __builtin_sqrtf(squares[i]);
+        } else {
+            for (int64_t i = 0; i < length; i++)
+                momentum[i] += factor * subtract(before[i], after[i]);
         }
     }
 }

@@ -65,7 +65,6 @@ class GroupCycle:
         self._group_counts = sorted({1, *(math.ceil(count / limit) for limit in limits)}, reverse=True)
         self.sizes = [round(math.ceil(count / groups) * self.n / count) for groups in self._group_counts]
         self.nodes: tuple[int, ...] = tuple(self._nodes.tolist()) if count < self.n else ()
-        self._orders = draw_orders(count)
         self._graphs: dict[tuple[int, int], Topology] = {}
 
     def __call__(self, round: int, epoch: int = 0) -> Topology:
@@ -86,7 +85,10 @@ class GroupCycle:
         if level == ALL_RANKS:
             between: Partition = IdenticalMeans("all ranks", np.zeros_like(self._masses), self._masses)
         else:
-            groups = cut(self._orders[index], self._group_counts[level])
+            # Drawing the orders takes 0.2 s or more, and jobs in which all ranks average never need them.
+            count = len(self._masses)
+            order = draw_orders(count)[index] if index else np.arange(count)
+            groups = cut(order, self._group_counts[level])
             between = Partition(f"groups of {self.sizes[level]} round {index}", groups, self._masses)
         return between if between.n == self.n else GroupMeans(between.name, between, self._nodes)
 

@@ -90,8 +90,10 @@ def reference(name, nodes, steps, tolerance):
             m = 0.9 * m + g
             step_size, decayed = 0.05, x
         else:
+            factor = torch.as_tensor(gain).square().clamp(max=min(cycle.sizes[used], 16)) * (gain != 1)
+            sent = torch.maximum(g * g, factor * torch.minimum(m * m, v / (1 - 0.999 ** max(t, 1)))).sqrt()
             m = 0.9 * m + 0.1 * g
-            v = 0.999 * v + 0.001 * (mean_square(g, square_sizes) if n > 1 else g * g)
+            v = 0.999 * v + 0.001 * (mean_square(sent, square_sizes) if n > 1 else g * g)
             v = torch.maximum(v, 0.001 * g * g / n)
             # The first step still divides by the own gradient.
             root = (v / (1 - 0.999 ** (t + 1))).sqrt() if t else g.abs()

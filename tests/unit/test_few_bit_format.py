@@ -9,7 +9,7 @@ from kernel_choice import use_kernels
 
 from hvd_gossip.compat.few_bits import unpack_differences
 from hvd_gossip.compression import few_bits
-from hvd_gossip.compression.few_bits import Format, PackedVectors, Replacement, Source
+from hvd_gossip.compression.few_bits import Floor, Format, PackedVectors, Replacement, Source
 from hvd_gossip.mixing.kernels import segments, updates
 from hvd_gossip.mixing.packed_means import Place, mean_of_packed_rows
 
@@ -36,9 +36,9 @@ def awkward_values(seed, rows, length):
     return values
 
 
-def packed(values, sizes, form, anchor=None):
-    source = Source(values, few_bits.new_packed(len(values), sizes, form), sizes, anchor)
-    few_bits.pack([source], form)
+def packed(values, sizes, form, anchor=None, floor=None):
+    source = Source(values, few_bits.new_packed(len(values), sizes, form), sizes, anchor, floor)
+    few_bits.pack([source], form, limit=1.7)
     return source
 
 
@@ -55,7 +55,9 @@ def take_means(form, dtype, length=1100):
         # The rows of a matrix may lie further apart than their length.
         memory = torch.full((3, length + 64), 7, dtype=dtype)
         values = memory[:, :length].copy_(awkward_values(step, 3, length))
-        source = packed(values, sizes, form, anchor)
+        momentum, moment = (awkward_values(step + seed, 3, length).to(dtype) for seed in (4, 5))
+        floor = Floor(momentum, moment.square(), 2.3) if form.is_square and step else None
+        source = packed(values, sizes, form, anchor, floor)
         (mean,) = mean_of_packed_rows(PackedVectors([source.packed], form, [sizes], leftovers=leftovers))
         results += [source.packed, mean, few_bits.unpack(source.packed, sizes, form)]
         if form.is_square:

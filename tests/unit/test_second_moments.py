@@ -57,6 +57,30 @@ def test_the_correction_keeps_the_sum_of_the_momenta():
     torch.testing.assert_close(sum(states(sim, "exp_avg")), expected)
 
 
+def test_the_gain_does_not_lengthen_the_steps_of_values_without_noise():
+    model = torch.nn.Linear(256, 1, bias=False)
+    sim = Simulator(model, 4, optim.Adam, lambda model, x: model(x).sum(), algorithm="adaptive_groups:bits=5")
+    generator = torch.Generator().manual_seed(0)
+    for _ in range(150):
+        gradients = torch.randn(4, 256, generator=generator)
+        gradients[:, :64] = 0.01
+        before = sim.stack.parameters["weight"].clone()
+        sim.step((gradients,))
+    assert sim.feedback.gain > 1.9
+    assert (before - sim.stack.parameters["weight"])[..., :64].mean().item() == pytest.approx(1e-3, rel=0.15)
+
+
+def test_weights_that_one_replica_loads_do_not_inflate_the_second_moments():
+    sims = [Simulator(torch.nn.Linear(64, 1), 4, optim.Adam, lambda model, x: model(x).sum()) for _ in "ab"]
+    for step in range(80):
+        if step == 50:
+            sims[0].stack.parameters["weight"][0] += 10
+        for sim in sims:
+            sim.step((torch.randn(4, 64, generator=torch.Generator().manual_seed(step)),))
+    loaded, plain = (states(sim, "exp_avg_sq")[0].mean() for sim in sims)
+    assert loaded < 1.5 * plain
+
+
 def test_a_run_resumes_exactly_while_its_squares_are_delayed():
     spec = "adaptive_groups:delay=true,tolerance=1"
     whole, resumed = (Simulator(build_model(), 4, optim.AdamW, loss, algorithm=spec) for _ in "ab")

@@ -229,7 +229,8 @@ class Feedback:
         """Before the first optimizer's `before_update`, let the updates of all replicas have the same denominators."""
         trained = [trained_parameters(block.optimizer, self.trained_ids) for block in blocks]
         if trained[0]:
-            self.second_moments.share(blocks, trained, self.mixer, self.controller, skips)
+            self.gains.extend(trained[0][-1].position + 1)
+            self.second_moments.share(blocks, trained, self.mixer, self.controller, self.gains.values, skips)
 
     def _update_of(self, block: int) -> LocalUpdate:
         if block not in self._updates:

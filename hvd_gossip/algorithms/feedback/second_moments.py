@@ -19,12 +19,12 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
-from hvd_gossip.algorithms.feedback.controller import SQUARE_BITS, Controller
+from hvd_gossip.algorithms.feedback.controller import SQUARE_BITS, Controller, Plan
 from hvd_gossip.algorithms.feedback.local_update import Block, Trained, effective_gradients, positioned_parameters
 from hvd_gossip.algorithms.feedback.statistics import real_length
 from hvd_gossip.compat.few_bits import upgrade_squares
 from hvd_gossip.compression import few_bits
-from hvd_gossip.compression.few_bits import Format, PackedVectors, Replacement, Source
+from hvd_gossip.compression.few_bits import Floor, Format, PackedVectors, Replacement, Source
 from hvd_gossip.mixing.base import Mixer
 from hvd_gossip.mixing.kernels.segments import BLOCK, count_blocks
 from hvd_gossip.mixing.work import Work
@@ -36,6 +36,8 @@ KEPT_PART = 0.25
 rounded. While the mean is delayed, it is never less than this part of that. This bounds the steps if it is lost."""
 MIN_KEPT_IN_16_BITS = 2.0**-6
 """Of the own square, so that rounding errors make no second moment negative."""
+MAX_FLOOR = 16
+"""With a larger factor, the noise in a replica's own momentum would reach the size of its gradient."""
 
 Values = Sequence[Sequence[Tensor | None]]
 """For each optimizer and each of its parameters, the real values that it will square, with a row for each replica."""
@@ -72,6 +74,35 @@ class Share(NamedTuple):
         return self.block.optimizer.param_groups[self.member.group_index]
 
 
+class Floors:
+    """The least squares that the replicas send.
+
+    The gain makes up for noise, but is one number for a tensor. Where the gradient has little noise, it would make the
+    steps longer than the learning rate, which those of Adam with allreduce are not. So a square counts as at least that
+    of the momentum times the gain. This also repeats the square of a rare gradient that has been rounded down.
+
+    Attributes:
+        limit: undoes the bias of a second moment. A larger squared momentum is due to an average, not to gradients.
+    """
+
+    def __init__(self, block: Block, plan: Plan, gains: Sequence[float]) -> None:
+        self._gains = gains
+        # The momentum is free of noise only as far as it has been averaged.
+        self._max_factor = min(plan.groups.size / plan.period, MAX_FLOOR)
+        decay = max(float(group["betas"][1]) for group in block.optimizer.param_groups)
+        self.limit = 1 / (1 - decay ** max(1, plan.groups.round))
+
+    def of(self, block: Block, member: Trained, gradients: Tensor) -> Floor | None:
+        """Return the floor for a parameter's matrix of gradients, or None if it needs none."""
+        gain = self._gains[member.position]
+        state = block.optimizer.state.get(member.parameter)
+        if gain == 1 or not state:
+            return None
+        momentum = as_matrix_like(state["exp_avg"], gradients)
+        moment = as_matrix_like(state["exp_avg_sq"], gradients)
+        return Floor(momentum, moment, min(gain**2, self._max_factor))
+
+
 class SecondMoments:
     """Replaces the squared gradient of each replica by the mean over all replicas.
 
@@ -98,6 +129,7 @@ class SecondMoments:
         trained: Sequence[Sequence[Trained]],
         mixer: Mixer,
         controller: Controller | None,
+        gains: Sequence[float],
         skips: bool,
     ) -> None:
         """Before the optimizers' steps, average the squared gradients and put the mean in place of the own squares.
@@ -107,6 +139,7 @@ class SecondMoments:
             trained: the parameters of each optimizer, which are the same on all replicas.
             mixer: takes the mean.
             controller: may leave the mean to `start_delayed`, and to `take_delayed` in the next step.
+            gains: by position.
             skips: whether this replica takes no step, because its gradients have overflowed.
         """
         values = [values_to_square(block, members, skips) for block, members in zip(blocks, trained, strict=True)]
@@ -115,8 +148,10 @@ class SecondMoments:
         mean: Tensor | None = None
         if not self._fits(blocks[0], trained[0]):
             self._restart(blocks[0], trained[0])
-        own = self._pack(blocks, values)
-        if delays and optimizer_kinds.may_delay_second_moments(blocks[0].optimizer):
+        has_momentum = optimizer_kinds.may_delay_second_moments(blocks[0].optimizer)
+        floors = Floors(blocks[0], controller.plan, gains) if controller and has_momentum else None
+        own = self._pack(blocks, trained, values, floors)
+        if delays and has_momentum:
             self.delayed = Delayed([t.position for t in trained[0]], own, self._bits)
         else:
             (mean,) = self._start(own, mixer, controller.nodes if controller else ()).wait()
@@ -162,18 +197,27 @@ class SecondMoments:
         per_block = vector.shape[-1] // max(1, sum(counts))
         return vector.split([count * per_block for count in counts], dim=-1)
 
-    def _pack(self, blocks: Sequence[Block], values: Values) -> Tensor:
+    def _pack(
+        self, blocks: Sequence[Block], trained: Sequence[Sequence[Trained]], values: Values, floors: Floors | None
+    ) -> Tensor:
         """Return the packed squares, with one row for each replica if there are several."""
         assert self.sizes is not None
         rows = [block.rows for block in blocks]
         packed = few_bits.new_packed(sum(rows), self.sizes, self._format)
         all_sizes = self._split(self.sizes)
         sources = []
-        for matrix, tensors in zip(packed.split(rows), values, strict=True):
-            for part, sizes, tensor in zip(self._split(matrix), all_sizes, tensors, strict=True):
-                if tensor is not None:
-                    sources.append(Source(tensor.to(packed.device), part, sizes))
-        few_bits.pack(sources, self._format)
+        limit = floors.limit if floors else 1.0
+        for block, members, matrix, tensors in zip(blocks, trained, packed.split(rows), values, strict=True):
+            for member, part, sizes, tensor in zip(members, self._split(matrix), all_sizes, tensors, strict=True):
+                if tensor is None:
+                    continue
+                gradients = tensor.to(packed.device)
+                floor = floors.of(block, member, gradients) if floors else None
+                sources.append(Source(gradients, part, sizes, floor=floor))
+                if floor and block.rows == 1 and not member.parameter.is_contiguous():
+                    # Its moments have been copied, and all such copies together would be two more of the model.
+                    few_bits.pack([sources.pop()], self._format, limit)
+        few_bits.pack(sources, self._format, limit)
         return packed.squeeze(0)
 
     def _start(self, own: Tensor, mixer: Mixer, nodes: tuple[int, ...], is_delayed: bool = False) -> Work:
@@ -297,6 +341,13 @@ def layout_of(block: Block, trained: Sequence[Trained]) -> list[list[int]]:
 def real(tensor: Tensor) -> Tensor:
     """Return a complex tensor as pairs of real numbers, which is how optimizers treat it."""
     return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+
+
+def as_matrix_like(tensor: Tensor, matrix: Tensor) -> Tensor:
+    """Return a tensor's real values with the shape, the dtype and the device of a matrix."""
+    if tensor.dtype != matrix.dtype or tensor.device != matrix.device:
+        tensor = real(tensor).to(matrix)
+    return tensor.contiguous().view_as(matrix)
 
 
 def values_to_square(block: Block, trained: Sequence[Trained], skips: bool) -> list[Tensor | None]:

@@ -34,6 +34,7 @@ from hvd_gossip.utils import accelerator
 __all__ = [
     "MAX_BITS",
     "STORED_FORMAT",
+    "Floor",
     "Format",
     "PackedVectors",
     "Replacement",
@@ -71,6 +72,14 @@ def new_packed(rows: int, sizes: Tensor, form: Format) -> Tensor:
     return sizes.new_zeros(rows, len(sizes) // BLOCK * form.block_bytes, dtype=torch.uint8)
 
 
+class Floor(NamedTuple):
+    """No square is less than `factor min(momentum^2, limit moment)`. Both are matrices like the values."""
+
+    momentum: Tensor
+    moment: Tensor
+    factor: float
+
+
 class Source(NamedTuple):
     """Values to be packed.
 
@@ -80,16 +89,18 @@ class Source(NamedTuple):
         sizes: of the values in a row.
         anchor: a vector in float32 or better that is subtracted from each row, or None. A value that is exactly zero is
             neither sent nor moved unless its anchor is zero too, since the script has pruned it.
+        floor: of squares, or None.
     """
 
     values: Tensor
     packed: Tensor
     sizes: Tensor
     anchor: Tensor | None = None
+    floor: Floor | None = None
 
 
-def pack(sources: Iterable[Source], form: Format) -> None:
-    """Pack differences or squares.
+def pack(sources: Iterable[Source], form: Format, limit: float = 1.0) -> None:
+    """Pack differences or squares. `limit` is that of `Floor`.
 
     Example:
         >>> values, form = torch.logspace(-6, 6, 64)[None], Format(4, is_square=False)
@@ -100,20 +111,27 @@ def pack(sources: Iterable[Source], form: Format) -> None:
         (34, True)
     """
     segments = []
-    for values, packed, sizes, anchor in sources:
+    for values, packed, sizes, anchor, floor in sources:
+        moments = floor[:2] if floor else ()
+        factor = floor.factor if floor else 0.0
         if KERNELS.supports(values):
-            segments.append(Segment([values, packed, sizes, anchor], values.shape[1], len(values)))
+            segments.append(Segment([values, packed, sizes, anchor, *moments], values.shape[1], len(values), factor))
             continue
         for at, place in pieces(values.shape[1], form.block_bytes):
             part = values[:, at]
             if anchor is not None:
                 part = (part - anchor[at]).masked_fill_(part == 0, 0)
             part = part.float()
+            own_floor = floor and Floor(floor.momentum[:, at].float(), floor.moment[:, at].float(), factor)
             if KERNELS.supports(part):
-                KERNELS.run("pack", [Segment([part, packed[:, place], sizes[at]], part.shape[1], len(part))], *form)
-            else:
-                packed[:, place] = reference.pack(F.pad(part, (0, -part.shape[1] % BLOCK)), sizes[at], form)
-    KERNELS.run("pack", segments, *form)
+                pack([Source(part, packed[:, place], sizes[at], floor=own_floor)], form, limit)
+                continue
+            if form.is_square:
+                part = part.square()
+            if own_floor:
+                part = reference.raise_squares(part, *own_floor, limit)
+            packed[:, place] = reference.pack(F.pad(part, (0, -part.shape[1] % BLOCK)), sizes[at], form)
+    KERNELS.run("pack", segments, *form, limit)
 
 
 def unpack(packed: Tensor, sizes: Tensor, form: Format) -> Tensor:
@@ -146,7 +164,7 @@ def apply_mean(own: Source, mean: Tensor, bits: int, takes_part: Tensor) -> None
         bits: of each value.
         takes_part: for each replica, whether its values change.
     """
-    values, packed, sizes, anchor = own
+    values, packed, sizes, anchor, _ = own
     assert anchor is not None
     form = Format(bits, is_square=False)
     if KERNELS.supports(values):

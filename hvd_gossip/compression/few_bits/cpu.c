@@ -134,7 +134,7 @@ find_shifts(ints *shifts, const words *sizes, Format format)
     ints furthest = {0};
     EACH(i, VECTORS) {
         shifts[i] = (top - shifts[i]) & (shifts[i] != 0);
-        furthest = maximum(furthest, shifts[i]);
+        furthest = maximum(furthest, shifts[i] & -(widen(sizes[i]) & 1));
     }
     furthest = largest_of(furthest) & -format.is_square;
     const ints least_slack = ALL(LEAST_SLACK(format.is_square));
@@ -288,8 +288,25 @@ learn_block(words *sizes, const Block *block, const floats *values, const ints *
     }
 }
 
+/* Square gradients, and raise the squares to their `Floor`. */
+INLINE void
+square(floats *values, const Segment *segment, int64_t row, int64_t at, float limit)
+{
+    EACH(i, VECTORS) values[i] *= values[i];
+    if (!segment->tensors[4].data)
+        return;
+    floats momentum[VECTORS], moment[VECTORS];
+    load_values(momentum, ROW(float, segment, 4, row) + at, segment->length - at);
+    load_values(moment, ROW(float, segment, 5, row) + at, segment->length - at);
+    EACH(i, VECTORS) {
+        const floats own = momentum[i] * momentum[i], most = moment[i] * limit;
+        const floats least = choose(own < most, own, most) * (float)segment->factor;
+        values[i] = choose(values[i] < least, least, values[i]);
+    }
+}
+
 CLONES void
-pack(const Segment *segments, int count, int bits, int is_square)
+pack(const Segment *segments, int count, int bits, int is_square, float limit)
 {
     const Format format = {bits, is_square};
     EACH_BLOCK(segment, at) {
@@ -302,8 +319,10 @@ pack(const Segment *segments, int count, int bits, int is_square)
             Block block = {0};
             floats values[VECTORS];
             load_values(values, ROW(float, segment, 0, row) + at, segment->length - at);
+            if (is_square)
+                square(values, segment, row, at, limit);
             EACH(i, VECTORS) {
-                const floats value = is_square ? values[i] * values[i] : values[i] - anchor[i];
+                const floats value = values[i] - anchor[i];
                 const ints magnitude = (ints)value & MAGNITUDE;
                 block.codes[i] = (values[i] != 0) & (magnitude != 0) & (magnitude < INFINITE);
                 values[i] = in_units((floats)((ints)value & block.codes[i]), shifts[i]);

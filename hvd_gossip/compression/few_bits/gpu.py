@@ -48,13 +48,18 @@ MIN_SQUARE = tl.constexpr(reference.MIN_SQUARE)
 
 
 @triton.jit(do_not_specialize=["count"])
-def pack_kernel(table, count, bits: tl.constexpr, is_square: tl.constexpr, kind: tl.constexpr):
+def pack_kernel(table, count, bits: tl.constexpr, is_square: tl.constexpr, limit, kind: tl.constexpr):
     segment, length, blocks, at = find_segment(table, count)
     _, shifts = load_sizes(segment, at, blocks * BLOCK < length, is_square)
     anchor = load_values(segment, 3, 0, at, length, 0)
     for row in range(rows_of(segment)):
         loaded = load_values(segment, 0, row, at, length, kind)
-        values = loaded * loaded if is_square else loaded - anchor
+        if is_square:
+            momentum = load_values(segment, 4, row, at, length, kind)
+            most = load_values(segment, 5, row, at, length, kind) * limit
+            least = tl.where(momentum * momentum < most, momentum * momentum, most) * factor_of(segment)
+            loaded = tl.where(loaded * loaded < least, least, loaded * loaded)
+        values = loaded - anchor
         is_present = (loaded != 0) & (values != 0) & (magnitude_of(values) < INFINITE)
         codes, words = round_blocks(in_units(tl.where(is_present, values, 0.0), shifts), is_present, bits, is_square)
         store_blocks(segment, row, blocks, length, codes, words, bits)
@@ -155,7 +160,7 @@ def load_sizes(segment, at, is_used, is_square: tl.constexpr):
     sizes = tl.load(address_of(segment, 2, 0, tl.int16) + at, is_used, 0).to(tl.int32)
     distances = tl.where(sizes != 0, tl.max(sizes, 1)[:, None] - sizes, 0)
     if is_square:
-        distances = tl.where(sizes != 0, distances, tl.max(distances, 1)[:, None])
+        distances = tl.where(sizes != 0, distances, tl.max(distances * (sizes & 1), 1)[:, None])
     least: tl.constexpr = LEAST_SLACKS[is_square]
     slack = tl.maximum(tl.minimum(-distances + SLACK_END, least + 2 * DOUBLING), least)
     return sizes, tl.maximum(tl.minimum(slack - distances, 0), -RANGE)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-__all__ = ["Format", "add_up", "learn", "pack", "unpack"]
+__all__ = ["Format", "add_up", "learn", "pack", "raise_squares", "unpack"]
 
 BLOCK = 64
 DOUBLING = 128
@@ -66,12 +66,19 @@ class Format(NamedTuple):
 
 
 def pack(values: Tensor, sizes: Tensor, form: Format) -> Tensor:
-    """Return the packed rows of a matrix."""
+    """Return the packed rows of a matrix of differences or squares."""
     blocks = values.unflatten(-1, (-1, BLOCK))
-    blocks = blocks.square() if form.is_square else blocks
     is_present = (blocks != 0) & blocks.isfinite()
     scaled = in_units(blocks.masked_fill(~is_present, 0), shifts_of(sizes, form))
     return store_blocks(*round_blocks(scaled, is_present, form), form.bits)
+
+
+def raise_squares(squares: Tensor, momentum: Tensor, moment: Tensor, factor: float, limit: float) -> Tensor:
+    """Return squares that are at least their floor."""
+    own = momentum.square()
+    most = moment * limit
+    least = torch.where(own < most, own, most) * factor
+    return torch.where(squares < least, least, squares)
 
 
 def add_up(parts: Tensor, weights: Tensor, leftover: Tensor | None, sizes: Tensor, form: Format) -> Tensor:
@@ -122,8 +129,8 @@ def shifts_of(sizes: Tensor, form: Format) -> Tensor:
     blocks = sizes.view(-1, BLOCK).int()
     distances = (blocks.amax(1, keepdim=True) - blocks) * (blocks != 0)
     if form.is_square:
-        # A square without a size gets the smallest unit, since too large a unit would inflate it.
-        distances = torch.where(blocks == 0, distances.amax(1, keepdim=True), distances)
+        # A square without a size gets the smallest confirmed unit, since too large a unit would inflate it.
+        distances = torch.where(blocks == 0, (distances * (blocks & 1)).amax(1, keepdim=True), distances)
     least = LEAST_SLACKS[form.is_square]
     slack = (SLACK_END - distances).clamp_(least, least + 2 * DOUBLING)
     return (slack - distances).clamp_(-RANGE, 0)

@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-__all__ = ["FORWARDED", "RANK", "daemon_options"]
+__all__ = ["FORWARDED", "RANK", "daemon_options", "remote_shell"]
 
 FORWARDED = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "OMP_NUM_THREADS", "HVD_GOSSIP_")
 """Those of `comm.runtime.launcher`, which this program does not import."""
@@ -36,26 +36,33 @@ SCRIPT = """cd {folder} || exit
 exec 3<&0
 {command} </dev/null 3<&- &
 rank=$!
-{{ while read -r name; do kill -s "$name" $rank; done; kill -s KILL $rank; }} <&3 >/dev/null 2>&1 &
+{{ while read -r number; do kill -"$number" $rank; done; kill -s KILL $rank; }} <&3 >/dev/null 2>&1 &
 wait $rank
 status=$?
 kill $!
 exit $status
 """
-"""What a host runs: a rank that gets the signals named on the standard input, and is killed at the end of it."""
-SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)
+"""What a host runs: a rank that gets the signals whose numbers it reads, and is killed at the end of its input."""
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGPWR)
 THIS = (sys.executable, "-I", "-S", str(Path(__file__).resolve()))
 RANK = (*THIS, "rank")
 """Words before a program that start it on the host of its daemon."""
 
 
+def remote_shell(environment: Mapping[str, str], family: str | None = None) -> str:
+    """Return the command that runs a text as a shell on HOST, as the mpirun of this family of MPI would."""
+    variables = ["HYDRA_LAUNCHER_EXEC"] if family == "MPICH" else ["PRTE_MCA_plm_ssh_agent", "OMPI_MCA_plm_rsh_agent"]
+    for variable in variables:
+        if agent := environment.get(variable):
+            return f"{agent} HOST"
+    return SRUN if environment.get("SLURM_JOB_ID") else SSH
+
+
 def daemon_options(environment: Mapping[str, str]) -> list[str]:
     """Return the options with which mpirun keeps the daemons of all hosts beside it."""
-    agent = environment.get("PRTE_MCA_plm_ssh_agent")
-    shell = f"{agent} HOST" if agent else SRUN if environment.get("SLURM_JOB_ID") else SSH
     settings = {
         "plm": "ssh",
-        "plm_ssh_agent": " ".join([*THIS, "daemon", shell, "--"]),
+        "plm_ssh_agent": " ".join([*THIS, "daemon", remote_shell(environment), "--"]),
         "pmix_remote_connections": "1",
     }
     options = [word for name, value in settings.items() for word in ("--prtemca", name, value)]
@@ -102,9 +109,9 @@ def run_rank(program: Sequence[str]) -> int:
 
 
 def forward_signal(number: int, pipe: int) -> None:
-    """Send the name of a signal to the shell of a rank, unless that has ended."""
+    """Send the number of a signal to the shell of a rank, unless that has ended."""
     with suppress(BrokenPipeError):
-        os.write(pipe, f"{signal.Signals(number).name[3:]}\n".encode())
+        os.write(pipe, f"{number}\n".encode())
 
 
 def remote_command(program: Sequence[str]) -> str:

@@ -31,7 +31,7 @@ LIBRARIES = (
 """What the package imports, except MPI and Horovod: a fork must start them itself."""
 ROOMS = ("graphs", "models", "sim", "tasks", "cli.parsers")
 """Parts of the package that import nothing of `hvd_gossip.comm.runtime` but the names of launchers."""
-FORWARDED = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGUSR1, signal.SIGALRM)
+FORWARDED = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGUSR1, signal.SIGALRM, signal.SIGPWR)
 NAMESPACES = {"mnt": 0x20000, "uts": 0x4000000, "ipc": 0x8000000, "pid": 0x20000000, "net": 0x40000000}
 """What tests give to nodes of their own, and Linux's numbers for it."""
 

@@ -175,8 +175,9 @@ def _abort_by_signal(status: int) -> list[Callable[[], object]]:
     """Return the calls that replace MPI_Abort in a fault-tolerant job, or none. They work while Python shuts down.
 
     With `--with-ft ulfm`, MPI_Abort of Open MPI 5.0.11 leaves the other ranks running. If several ranks call it, mpirun
-    sometimes hangs, crashes or returns 0. So this rank asks mpirun to send SIGALRM to all ranks. It ignores the signal
-    and exits by itself, because mpirun reports no error for a rank that a signal has ended.
+    sometimes hangs, crashes or returns 0. So this rank asks mpirun to send SIGPWR to all ranks. It ignores the signal
+    and exits by itself, because mpirun reports no error for a rank that a signal has ended. That rules out SIGKILL, and
+    scripts have handlers for the usual signals, such as SIGTERM and SIGALRM.
     """
     if not _can_signal_job:
         return []
@@ -188,14 +189,14 @@ def _abort_by_signal(status: int) -> list[Callable[[], object]]:
     create_info.restype = ctypes.c_void_p
     zero, one = ctypes.c_size_t(0), ctypes.c_size_t(1)
     # signal.signal works only in the main thread.
-    ignore_alarm = partial(ctypes.CDLL(None).signal, int(signal.SIGALRM), ctypes.c_void_p(signal.SIG_IGN))
+    ignore_signal = partial(ctypes.CDLL(None).signal, int(signal.SIGPWR), ctypes.c_void_p(signal.SIG_IGN))
     requests = []
     # A stopped process dies only once it continues.
-    for number in (signal.SIGALRM, signal.SIGCONT):
+    for number in (signal.SIGPWR, signal.SIGCONT):
         directive = ctypes.c_void_p(create_info(one))
         load_info(directive, PMIX_JOB_CTRL_SIGNAL, ctypes.byref(ctypes.c_int(number)), PMIX_INT)
         requests.append(partial(pmix.PMIx_Job_control, None, zero, directive, one, None, None))
-    return [ignore_alarm, *requests, partial(os._exit, status)]
+    return [ignore_signal, *requests, partial(os._exit, status)]
 
 
 def _end() -> None:

@@ -1,5 +1,6 @@
 """The last rank of a fault-tolerant job hangs, and something happens that has to end all ranks."""
 
+import signal
 import sys
 import time
 
@@ -17,6 +18,8 @@ if case == "stall":
 if case == "end":
     shutdown._exit_limit = 0.5
 if hvd.rank() == hvd.size() - 1:
+    # Scripts use this signal for timeouts of their own.
+    signal.signal(signal.SIGALRM, lambda *_: None)
     time.sleep(1000)
 if case == "error" and hvd.rank() == 1:
     raise ArithmeticError("no more")

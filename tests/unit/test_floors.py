@@ -18,7 +18,7 @@ import hvd_gossip
 
 PACKAGE = "hvd_gossip"
 FLOORS = {
-    **dict.fromkeys(("", "compat", "graphs", "metrics", "utils"), 0),
+    **dict.fromkeys(("", "compat", "graphs", "membership", "metrics", "utils"), 0),
     **dict.fromkeys(("mixing", "compression", "asynchronous"), 1),
     **dict.fromkeys(("algorithms", "comm", "mean_gradients"), 2),
     **dict.fromkeys(("torch", "ddp", "sim", "tasks", "models"), 3),

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, NoReturn
 from hvd_gossip.comm.runtime import job, launcher, mpi as MPI, process, progress_thread
 from hvd_gossip.comm.runtime.communicators import Service, keep_open_buffers
 from hvd_gossip.comm.runtime.process import format_error
+from hvd_gossip.membership import link
 from hvd_gossip.utils.logs import get_logger, with_prefix
 
 if TYPE_CHECKING:
@@ -173,6 +174,7 @@ def _end_by_error(kind: type[BaseException], error: BaseException | None, trace:
     is_common = rank and getattr(error, "is_collective", False) and not _wait_for_survivors
     if is_common and _wait_until(_learn_of_failure, ERROR_GRACE_SECONDS):
         return
+    link.note(has_failed=True)
     _write(
         f"\nRank {rank} of {size} failed; {'the other ranks continue' if _wait_for_survivors else 'the job ends'}.\n"
         f"{format_error(kind, error, trace)}"
@@ -447,6 +449,8 @@ def _leave() -> None:
             _wait_until(lambda: MPI.Is_finalized() or MPI.Request.Testall(barriers) or _learn_of_failure(), math.inf)
         if not _failure:
             _limit_by_system(min(_exit_limit, FINALIZE_SECONDS))
+    if not (_failure or process.exit_status()):
+        link.note(has_finished=True)
     if _failure and _ending is not _die:
         _wait_for_handlers()
     _end_threads(ERROR_GRACE_SECONDS if _failure else HANDLER_SECONDS)

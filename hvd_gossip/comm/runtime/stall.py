@@ -11,11 +11,12 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 from hvd_gossip.comm.runtime import communicators, job, mpi as MPI, process, shutdown, tree
 from hvd_gossip.compat.spellings import read_variable
+from hvd_gossip.membership import link
 from hvd_gossip.utils.logs import get_logger, with_prefix
 from hvd_gossip.utils.profiling import is_profiling, profiled
 
@@ -53,6 +54,8 @@ WATCH_SECONDS = 0.02
 """Seconds from one call of `Monitor.duties` to the next."""
 INSPECT_SECONDS, INSPECT_INTERVAL = 2.0, 0.25
 """Seconds of a wait after which it is inspected for the first time, and from then on."""
+NOTE_SECONDS = 0.5
+"""Seconds of a wait after which an elastic launcher learns of it, so that it can tell which host has stalled."""
 RELAY_PART = 0.75
 """After this part of the time to a report, ranks pass on who is missing."""
 MAX_RELAYS = 4
@@ -183,6 +186,13 @@ def _poll(done: Callable[[], bool], rank: int | None, needs_all: bool, nap: floa
         if done():
             return time.monotonic() - start
         os.sched_yield()
+    with ExitStack() as long_wait:
+        return _sleep_until(done, rank, needs_all, nap, start, long_wait)
+
+
+def _sleep_until(
+    done: Callable[[], bool], rank: int | None, needs_all: bool, nap: float, start: float, long_wait: ExitStack
+) -> float:
     waiting_for = _thread.contexts[-1]
     begin = start
     while waiting_for.is_deferred() and not done():
@@ -191,6 +201,7 @@ def _poll(done: Callable[[], bool], rank: int | None, needs_all: bool, nap: floa
     limit, waited = min(STALL_CHECK_TIME_SECONDS, STALL_SHUTDOWN_TIME_SECONDS), 0.0
     half, next_look, next_inspection = limit / 2, WATCH_SECONDS, INSPECT_SECONDS
     next_relay = RELAY_PART * limit
+    next_note = NOTE_SECONDS
     while not done():
         time.sleep(nap or nap_after(time.monotonic() - begin))
         waited = time.monotonic() - start
@@ -202,6 +213,9 @@ def _poll(done: Callable[[], bool], rank: int | None, needs_all: bool, nap: floa
         if monitor.inspect is not None and waited > next_inspection:
             next_inspection = waited + INSPECT_INTERVAL
             monitor.inspect(waiting_for, rank, False)
+        if waited > next_note:
+            next_note = math.inf
+            long_wait.enter_context(link.waiting(waited))
         if waited > half:
             half = math.inf
             waiting_for.announce()

@@ -18,6 +18,7 @@ from hvd_gossip.comm.runtime.job import check_communicator, communicator_of
 from hvd_gossip.comm.runtime.process import clear_time_limit, set_time_limit
 from hvd_gossip.comm.runtime.recovery import ON_FAILURE, Recovery
 from hvd_gossip.comm.runtime.stall_inspector import StallInspector
+from hvd_gossip.membership import link
 from hvd_gossip.utils import spec_string
 
 if TYPE_CHECKING:
@@ -265,6 +266,14 @@ def start(comm: Intracomm | None = None, on_failure: str = "abort") -> World:
     Raises:
         ValueError: `on_failure` is unknown, or this job cannot go on without a rank.
     """
+    link.connect()
+    with link.waiting():
+        ranks = _start(comm, on_failure)
+    link.note(has_started=True)
+    return ranks
+
+
+def _start(comm: Intracomm | None, on_failure: str) -> World:
     global _current
     if on_failure == "replace":
         launcher.allow_tcp()

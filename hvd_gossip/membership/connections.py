@@ -1,0 +1,118 @@
+"""The launcher's end of the agents: orders, reports, and commits on their way between hosts."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import signal
+import subprocess
+import tempfile
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, Any
+
+from hvd_gossip.membership.commits import NAME, Commit, list_commits, newest_of_each_state
+from hvd_gossip.membership.decisions import Report
+
+__all__ = ["Connection"]
+
+CLOSE_SECONDS = 5.0
+"""Time for an agent to clean up, after which its remote shell is killed."""
+
+
+class Connection:
+    """The agent of one host.
+
+    Args:
+        shell: the words before a text that the host runs as a shell command.
+        command: starts the agent.
+        tell: is called in another thread with each report, and finally with the reason why the connection has ended.
+
+    Attributes:
+        held: as in the last report.
+    """
+
+    def __init__(self, shell: Sequence[str], command: str, tell: Callable[[Connection, Report | str], None]) -> None:
+        self.held = 0
+        self._shell = shell
+        self._folder = ""
+        pipe = subprocess.PIPE
+        self._errors = tempfile.TemporaryFile()  # noqa: SIM115
+        # Ctrl-C must not reach the agent, which has to clean up.
+        self._process = subprocess.Popen(
+            [*shell, command], stdin=pipe, stdout=pipe, stderr=self._errors, bufsize=0, start_new_session=True
+        )
+        assert self._process.stdin and self._process.stdout
+        self._input = self._process.stdin
+        # A host that has frozen must not stop the launcher.
+        os.set_blocking(self._input.fileno(), False)
+        threading.Thread(target=self._read, args=(self._process.stdout, tell), daemon=True).start()
+
+    def _read(self, output: IO[bytes], tell: Callable[[Connection, Report | str], None]) -> None:
+        with open(output.fileno(), "rb", closefd=False) as lines:
+            for line in lines:
+                # A login script may print something too.
+                if line.startswith(b'{"folder"') and line.endswith(b"\n"):
+                    fields = json.loads(line)
+                    self._folder = fields.pop("folder")
+                    self.held = fields["held"]
+                    tell(self, Report(**fields))
+        self.held = 0
+        with output, self._errors as errors:
+            errors.seek(0)
+            last_line = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
+        tell(self, last_line[:200] or "the connection has ended")
+
+    def send(self, **order: Any) -> None:
+        """Send an order. An empty one tells the agent that the launcher is alive."""
+        with suppress(OSError, ValueError):
+            self._input.write(json.dumps(order).encode() + b"\n")
+
+    def close(self) -> threading.Thread:
+        """End the agent, and return a thread that waits for that."""
+
+        def wait() -> None:
+            try:
+                self._process.wait(CLOSE_SECONDS)
+            except subprocess.TimeoutExpired:
+                os.killpg(self._process.pid, signal.SIGKILL)
+                self._process.wait()
+
+        self._input.close()
+        thread = threading.Thread(target=wait, daemon=True)
+        thread.start()
+        return thread
+
+    def _run(self, text: str, seconds: float, **streams: Any) -> bytes:
+        command = [*self._shell, f"cd {shlex.quote(self._folder)} && {text}"]
+        streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL, **streams}
+        return bytes(subprocess.run(command, timeout=seconds, check=True, **streams).stdout or b"")
+
+    def fetch(self, folder: Path, seconds: float) -> None:
+        """Copy the newest commits into a folder on this host, in place of older ones.
+
+        Raises:
+            OSError: they cannot be written.
+            subprocess.SubprocessError: the host has not sent them in time.
+        """
+        matches = map(NAME.fullmatch, self._run("ls", seconds).decode(errors="replace").split())
+        for commit in newest_of_each_state([Commit(*map(int, match.groups())) for match in matches if match]):
+            older = [old for old in list_commits(folder) if old.state == commit.state and old != commit]
+            with tempfile.NamedTemporaryFile(dir=folder, prefix="partial-") as file:
+                self._run(f"cat {commit.name}", seconds, stdout=file)
+                with suppress(FileExistsError):
+                    os.link(file.name, folder / commit.name)
+            for old in older:
+                (folder / old.name).unlink(missing_ok=True)
+
+    def push(self, folder: Path, seconds: float) -> None:
+        """Copy the newest commits in a folder to the host. It raises what `fetch` raises."""
+        for commit in newest_of_each_state(list_commits(folder)):
+            path = folder / commit.name
+            # The end of the input may also be that of a broken connection.
+            text = f'umask 077 && cat >partial && test "$(wc -c <partial)" -eq {path.stat().st_size}'
+            with path.open("rb") as file:
+                self._run(f"{text} && mv partial {commit.name}", seconds, stdin=file)

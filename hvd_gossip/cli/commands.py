@@ -68,7 +68,7 @@ def print_run_folder(folder: Path) -> None:
 
 def launch(arguments: Any) -> None:
     """Start ranks by the launcher of the batch job, or print the command."""
-    from hvd_gossip.cli import launch as launching, restarts
+    from hvd_gossip.cli import elastic, launch as launching, restarts
 
     size = launcher.read_variable(launcher.SIZE)
     if size and size[1] > 1:
@@ -78,6 +78,8 @@ def launch(arguments: Any) -> None:
     ranks = launching.Ranks(
         arguments.n, arguments.ranks_per_node, arguments.cores_per_rank, arguments.gpus_per_rank, arguments.hostfile
     )
+    if elastic.is_elastic(arguments):
+        sys.exit(elastic.run(arguments, ranks))
     program = restarts.make_elastic(arguments.program) if arguments.max_restarts else arguments.program
     name = launching.launcher_of(launching.command_line(program, ranks, os.environ, arguments.launcher))
     ranks = launching.with_hostfile(ranks, os.environ, name)

@@ -69,7 +69,15 @@ def launch_parser() -> Parser:
         "ring. Uses srun under Slurm, jsrun under LSF on IBM machines, flux under Flux, and mpirun otherwise.",
     )
     parser.add_option("--dry_run", action="store_true", help="print the command without running it")
-    parser.add_option("-n", "--n", type=PositiveInt | None, default=None, help="number of ranks (default: all slots)")
+    parser.add_option(
+        "-n",
+        "--n",
+        "-np",
+        "--num-proc",
+        type=PositiveInt | None,
+        default=None,
+        help="number of ranks (default: all slots); an elastic job waits for so many slots before it starts",
+    )
     parser.add_option("--ranks_per_node", type=PositiveInt | None, default=None, help="number of ranks per node")
     parser.add_option("--cores_per_rank", type=PositiveInt | None, default=None, help="number of cores per rank")
     parser.add_option(
@@ -89,12 +97,38 @@ def launch_parser() -> Parser:
         help="maximum number of restarts on the remaining hosts after a rank or host fails; train resumes from its "
         "last checkpoint",
     )
+    add_elastic_options(parser)
     parser.add_option(
         "program",
         nargs=argparse.REMAINDER,
         help=f"{', '.join(RANK_COMMANDS)}, or any other program, with its arguments; put launch options first",
     )
     return parser
+
+
+def add_elastic_options(parser: Parser) -> None:
+    """Add the options of an elastic job, in Horovod's spelling and in that of the other options."""
+
+    def add(*flags: str, kind: Any, text: str) -> None:
+        spellings = [*flags, flags[0][:2] + flags[0][2:].replace("-", "_")]
+        parser.add_option(*spellings, type=kind | None, default=None, help=text)
+
+    add("--min-np", "--min-num-proc", kind=PositiveInt, text="elastic: with fewer slots, the job waits (default: -n)")
+    add("--max-np", "--max-num-proc", kind=PositiveInt, text="elastic: largest number of ranks (default: all slots)")
+    add("--host-discovery-script", kind=str, text="elastic: command that prints a line HOST:SLOTS for each usable host")
+    add("--slots-per-host", kind=PositiveInt, text="elastic: slots of a host that is listed without them")
+    add("--reset-limit", kind=NonNegativeInt, text="elastic: largest number of restarts (default: no limit)")
+    add("--elastic-timeout", kind=PositiveFloat, text="elastic: seconds to wait for enough slots (default: 600)")
+    add("--commit-folder", kind=str, text="elastic: shared folder that also keeps the last commit, and resumes from it")
+    parser.add_option(
+        "--blacklist-cooldown-range",
+        "--blacklist_cooldown_range",
+        type=PositiveFloat,
+        nargs=2,
+        default=None,
+        metavar="SECONDS",
+        help="elastic: least and most seconds after which a failed host is used again (default: never)",
+    )
 
 
 def simulate_parser() -> Parser:

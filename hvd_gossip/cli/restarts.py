@@ -19,7 +19,7 @@ from hvd_gossip.comm.runtime.launcher import writable_temporary_folder
 from hvd_gossip.compat.spellings import read_variable
 from hvd_gossip.train.interruptions import DIVERGED_STATUS, EXIT_STATUS
 
-__all__ = ["list_hosts", "make_elastic", "run_with_restarts"]
+__all__ = ["STALL_SHUTDOWN_SECONDS", "list_hosts", "make_elastic", "run_with_restarts"]
 
 FINAL = (2, EXIT_STATUS, DIVERGED_STATUS)
 """Exit statuses that no restart follows, beside success: a mistake of the user, and a run that a signal has stopped or

@@ -13,6 +13,9 @@ from enum import IntEnum
 from multiprocessing import forkserver, resource_tracker
 from types import FrameType
 
+from hvd_gossip.membership import link
+from hvd_gossip.membership.decisions import STOPPED_STATUS
+
 __all__ = [
     "DIVERGED_STATUS",
     "EXIT_STATUS",
@@ -23,8 +26,7 @@ __all__ = [
     "start_shielded_server",
 ]
 
-EXIT_STATUS = 75
-"""The exit status of a run that has saved its state and can go on: `EX_TEMPFAIL` of sysexits.h."""
+EXIT_STATUS = STOPPED_STATUS
 DIVERGED_STATUS = 76
 """The exit status of a run that has ended because a loss or a parameter was no longer finite."""
 SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
@@ -127,9 +129,14 @@ class Interruptions:
     def _note(self, number: int, frame: FrameType | None) -> None:
         self._signal = signal.Signals(number)
 
+    @property
+    def has_signal(self) -> bool:
+        """Whether this process has received a signal to stop."""
+        return self._signal is not None
+
     def own(self, is_due: bool = False) -> Request:
         """Return what this process asks for now; a checkpoint where it is due, and once for each interval."""
-        if self._signal:
+        if self._signal or link.is_asked_to_leave():
             return Request.STOP
         if self._has_diverged():
             return Request.END_DIVERGED

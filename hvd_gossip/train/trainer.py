@@ -16,6 +16,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from hvd_gossip.algorithms.notices import describe_method
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint, needs_feedback
+from hvd_gossip.membership import link
 from hvd_gossip.metrics.dispersion import MEASURES
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.train import config as configuration, norms, recipe
@@ -25,7 +26,7 @@ from hvd_gossip.train.config import parse_failures, warn_of_late_failures
 from hvd_gossip.train.divergence import DivergenceCheck
 from hvd_gossip.train.interruptions import DIVERGED_STATUS, EXIT_STATUS, Interruptions, Request, parse_interval
 from hvd_gossip.train.process_group import from_first
-from hvd_gossip.train.records.checkpoint import Checkpoints, Position, Stage, complete_checkpoints
+from hvd_gossip.train.records.checkpoint import Checkpoints, Position, Stage, complete_checkpoints, read_files
 from hvd_gossip.train.records.data_record import describe_data, record_data, warn_of_other_origin
 from hvd_gossip.train.records.entries import EpochState, cost_entries, empty_entries, probe_entries
 from hvd_gossip.train.records.log import Recorder, copy_records, read
@@ -59,10 +60,11 @@ class TrainState:
         self.lr_scheduler.last_epoch = position - 1
         self.lr_scheduler.step()
 
-    def begin_epoch(self, epoch: int) -> None:
-        """Go on at the beginning of an epoch, of which nothing is done yet."""
-        self.epoch, self.current = epoch, EpochState()
-        self.replicas.stepper.step_count = steps = epoch * self.replicas.steps_per_epoch
+    def begin_epoch(self, epoch: int, current: EpochState | None = None) -> None:
+        """Go on at the beginning of an epoch, or after what other replicas have done of it."""
+        self.epoch = epoch
+        self.current = current or EpochState()
+        self.replicas.stepper.step_count = steps = epoch * self.replicas.steps_per_epoch + self.current.step
         with warnings.catch_warnings():
             # Torch expects a step of the optimizer before the first change of its rate.
             warnings.simplefilter("ignore", UserWarning)
@@ -88,8 +90,13 @@ class TrainState:
         self.lr_scheduler.load_state_dict(state["lr_scheduler"])
         if needs_feedback(self.schedule):
             self.schedule.load_state_dict(state["schedule"])
-        current = dict(state["current"])
-        self.epoch, self.current = epoch, EpochState(**{**current, "traffic": Traffic(**current["traffic"])})
+        self.epoch = epoch
+        self.current = read_epoch_state(state)
+
+
+def read_epoch_state(state: Mapping[str, Any]) -> EpochState:
+    current = state["current"]
+    return EpochState(**{**current, "traffic": Traffic(**current["traffic"])})
 
 
 class Trainer:
@@ -271,7 +278,7 @@ class Trainer:
         if request is not Request.STOP:
             return
         self._recorder.close()
-        if self.group.rank == 0:
+        if self.group.rank == 0 and not link.folder():
             print(
                 f"{self.folder}: stopped by a signal after {position.epoch} of {self.epochs} epochs and "
                 f"{position.step} steps, saved in {self._checkpoints.reset_seconds():.1f} s. Run the same command "
@@ -279,6 +286,7 @@ class Trainer:
                 flush=True,
             )
         self.group.barrier()
+        link.note(has_left=True, is_preempted=self._interruptions.has_signal)
         sys.exit(EXIT_STATUS)
 
     def _end_diverged(self, epoch: int) -> None:
@@ -335,9 +343,22 @@ class Trainer:
             self._recorder.say(f"{epoch} of {self.epochs} epochs are already done{within}")
         elif self.config.keep_epochs and self.config.init_from:
             run = Path(self.config.init_from).expanduser()
-            state.begin_epoch(min(self.epochs, from_first(self.group, lambda: initial_model.newest(run)[0].epoch)))
+            state.begin_epoch(*from_first(self.group, lambda: self._find_position(run)))
             if self.group.rank == 0:
                 warn_of_other_origin(run, self.task)
                 copy_records(run, self.folder, state.epoch)
             end = "" if state.epoch < self.epochs else "; no epochs remain"
-            self._recorder.say(f"continuing after {state.epoch} epochs of {run}{end}")
+            within = f", at step {state.current.step} of the next one" if state.current.step else ""
+            self._recorder.say(f"continuing after {state.epoch} epochs of {run}{within}{end}")
+
+    def _find_position(self, run: Path) -> tuple[int, EpochState | None]:
+        """Return the epochs that another run has done. An elastic run also keeps the samples done of the next one."""
+        (epoch, step), place = initial_model.newest(run)
+        if not (step and self.config.elastic and self.backend.has_common_steps and epoch < self.epochs):
+            return min(epoch, self.epochs), None
+        saved = read_config(run / CONFIG)
+        samples = step * saved["n"] * saved["data"]["batch_size"]
+        current = read_epoch_state(next(read_files(place)))
+        assert self.config.n and self.config.data.batch_size
+        current.step = min(samples // (self.config.n * self.config.data.batch_size), self.steps - 1)
+        return epoch, current

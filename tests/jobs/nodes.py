@@ -18,8 +18,8 @@ from functools import partial
 from pathlib import Path
 
 Process = subprocess.Popen[bytes]
-CLONE_NEWNET, PR_SET_PDEATHSIG = 0x40000000, 1
-"""Numbers of Linux: a network namespace, and the signal that a process gets when its parent ends."""
+CLONE_NEWNET, CLONE_NEWNS, PR_SET_PDEATHSIG = 0x40000000, 0x20000, 1
+"""Numbers of Linux: a network and a mount namespace, and the signal that a process gets when its parent ends."""
 NETWORK = (
     "link set lo up",
     # Without an address of its own the bridge would change it with the first host that dies.
@@ -74,6 +74,13 @@ def loopback_network() -> Iterator[None]:
             libc.setns(outside.fileno(), CLONE_NEWNET)
 
 
+def enter_own_mounts() -> None:
+    """Give this process and its children mounts of their own."""
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS):
+        raise OSError(ctypes.get_errno(), "only root can have mounts of its own")
+    subprocess.run(["mount", "--make-rprivate", "/"], check=True)
+
+
 def ip(arguments: str, *command: str) -> None:
     """Change the network; `command` comes before `ip`."""
     subprocess.run([*command, "ip", *arguments.split()], check=True, env={"PATH": PATH})
@@ -118,21 +125,26 @@ def hosts(
     Yields:
         The environment variables with which Open MPI's mpirun finds them, and the hosts, which can be killed.
     """
-    command = f"{'mount -t tmpfs tmpfs /dev/shm && ' if own_memory else ''}exec sleep infinity"
     with tempfile.TemporaryDirectory(prefix="hosts") as name, loopback_network(), contextlib.ExitStack() as stack:
         agent, hostfile, started = Path(name) / "agent", Path(name) / "hosts", []
         shutil.copy(Path(__file__).with_name("scripts") / "agent.sh", agent)
         agent.chmod(0o755)
         hostfile.write_text("".join(f"host{number + 1} slots={slots}\n" for number in range(count)))
         for number in range(1, count + 1):
-            host = start_node({}, f"host{number}", command, "--net")
-            stack.callback(host.wait)
-            stack.callback(host.kill)
-            connect(host, number, agent.with_name(f"host{number}"))
-            started.append(host)
+            started.append(start_host(number, agent, stack, own_memory))
         launcher = {"plm": "ssh", "plm_ssh_agent": str(agent), "prte_default_hostfile": str(hostfile)}
         settings = {f"PRTE_MCA_{name}": value for name, value in launcher.items()}
         yield {**settings, "OMPI_MCA_btl": "self,sm,tcp"}, started
+
+
+def start_host(number: int, agent: Path, stack: contextlib.ExitStack, own_memory: bool = True) -> Process:
+    """Switch a host on, until the stack is closed."""
+    command = f"{'mount -t tmpfs tmpfs /dev/shm && ' if own_memory else ''}exec sleep infinity"
+    host = start_node({}, f"host{number}", command, "--net")
+    stack.callback(host.wait)
+    stack.callback(host.kill)
+    connect(host, number, agent.with_name(f"host{number}"))
+    return host
 
 
 def use_ssh(settings: dict[str, str], count: int) -> None:
@@ -160,11 +172,13 @@ def connect(host: Process, number: int, folder: Path) -> None:
     children = Path(f"/proc/{host.pid}/task/{host.pid}/children")
     wait_for(lambda: bool(children.read_text()), "the host does not start")
     process = children.read_text().strip()
-    ip(f"link add dev port{number} type veth peer name eth0 netns {process}")
+    # A host that has been on before may have left its port, and the others remember its hardware address.
+    subprocess.run(["ip", "link", "delete", f"port{number}"], capture_output=True, env={"PATH": PATH}, check=False)
+    ip(f"link add dev port{number} type veth peer name eth0 address 02:00:00:00:01:{number:02x} netns {process}")
     ip(f"link set port{number} master bridge up")
     for arguments in ("link set lo up", f"address add 10.0.0.{number}/24 dev eth0", "link set eth0 up"):
         ip(arguments, "nsenter", "--target", process, "--net")
-    folder.mkdir()
+    folder.mkdir(exist_ok=True)
     (folder / "process").write_text(process)
 
 

@@ -26,6 +26,7 @@ TESTED = (
     "ddp_hook",
     "ddp_hook_in_accelerate",
     "ddp_hook_in_lightning",
+    "elastic_training",
     "gan",
     "image_classification",
     "language_model",
@@ -86,6 +87,11 @@ def test_image_classification(example):
     accuracies = numbers(example("image_classification"), "averaged model #%")
     assert len(accuracies) == 6 and accuracies[-1] > 90
     assert torch.load("runs/image_classification.pt", weights_only=True)
+
+
+def test_elastic_training(example):
+    accuracies = numbers(example("elastic_training"), "on 2 ranks: accuracy #%")
+    assert len(accuracies) == 10 and accuracies[-1] > 90
 
 
 def check_hook(text: str) -> None:

@@ -226,9 +226,3 @@ def test_operations_that_others_never_submit_end_with_shutdown(here):
     if handle:
         with pytest.raises(hvd.HorovodInternalError, match="shut down"):
             hvd.synchronize(handle)
-
-
-def test_elastic_says_what_to_do_instead():
-    for call in (lambda: hvd.elastic.run(print), lambda: hvd.elastic.TorchState(model=None)):
-        with pytest.raises(NotImplementedError, match="on_failure"):
-            call()

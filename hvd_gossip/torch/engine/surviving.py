@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from hvd_gossip.comm.collectives.joined_steps import announce_step, tentative_step
 from hvd_gossip.comm.mixers.base import RankMixer
@@ -55,6 +56,13 @@ class SurvivingRunner(OptimizerRunner):
             self.rejoin_step = 0
             self.reset_state()
         super().begin_step()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        has_caught_up = self.step_count >= self.rejoin_step
+        super().load_state_dict(state)
+        if has_caught_up:
+            # After a rollback, the steps before the failure are not this rank's to make up for.
+            self.rejoin_step = min(self.rejoin_step, self.step_count)
 
     @property
     def _guard(self) -> Guard:

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import torch
 
 from hvd_gossip.compat.runs import PARSER_TYPES, current_manifest, current_state
+from hvd_gossip.membership import link
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.process_group import ProcessGroup, from_first
 from hvd_gossip.utils.files import digest, replace, write
@@ -249,6 +250,7 @@ class Checkpoints:
         digests = self.group.gather(self.group.run_collectively(lambda: written(future)), root=0)
         if self.group.size == size:
             self.group.run_collectively(lambda: self._complete(position, digests) if digests else None)
+            link.count_commit()
         # Otherwise ranks have died, and their files are missing: the next checkpoint is that of the others.
         self._seconds += time.perf_counter() - begin
 

@@ -22,6 +22,7 @@ from torch import nn
 
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.membership import link
 from hvd_gossip.tasks import Task
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
@@ -91,6 +92,9 @@ def lock(folder: Path) -> IO[str]:
     try:
         fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as error:
+        if link.folder() and link.attempt() > 1:
+            # The lock is that of an earlier start of this job, on a host that has stalled.
+            return held
         held.close()
         raise ValueError(
             f"{folder} is in use by another job. Wait for it, or choose another folder with --run."

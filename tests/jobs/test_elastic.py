@@ -1,0 +1,182 @@
+"""Elastic jobs: hosts are added and withdrawn, and die, stall or are preempted."""
+
+import os
+import signal
+import stat
+import subprocess
+from itertools import pairwise
+
+import nodes
+import pytest
+from elastic_jobs import cluster
+from harness import LIMIT, SCRIPTS, records
+
+TRAINING = ("python", SCRIPTS / "elastic_training.py")
+needs_hosts = pytest.mark.skipif(bool(nodes.why_not()), reason=nodes.why_not() or "")
+
+
+def repeated_steps(steps):
+    """Return how many steps were taken again after each restart or rollback that lost any."""
+    gaps = [old["step"] + 1 - new["step"] for old, new in pairwise(steps)]
+    return [gap for gap in gaps if gap]
+
+
+def launch_here(folder, *words, **environment):
+    command = ["hvd-gossip", "launch", *map(str, words)]
+    options = {"capture_output": True, "text": True, "timeout": 2 * LIMIT}
+    return subprocess.run(command, cwd=folder, env=os.environ | environment, check=False, **options)
+
+
+@needs_hosts
+@pytest.mark.parametrize("algorithm", ["auto", pytest.param("gossip", marks=pytest.mark.exhaustive)])
+def test_hosts_come_and_go_and_only_a_death_loses_steps(tmp_path, algorithm):
+    with cluster(3, tmp_path) as hosts:
+        hosts.list(1)
+        hosts.launch("--min-np 1 --blacklist-cooldown-range 1 2", *TRAINING, "--algorithm", algorithm)
+        hosts.wait_for_steps(1)
+        hosts.list(3, 2, 1)
+        hosts.wait_for_steps(3, 30)
+        (folder,) = hosts.memory(2).glob("hvd_gossip-elastic-*")
+        assert stat.S_IMODE(folder.stat().st_mode) == 0o700
+        assert 1 <= len(list(folder.glob("commit-*"))) <= 2
+        hosts.list(1, 2)
+        hosts.wait_for_steps(2)
+        assert not repeated_steps(hosts.steps)
+        hosts.kill(1)
+        hosts.wait_for_steps(1)
+        hosts.revive(1)
+        hosts.wait_for_steps(2)
+        assert hosts.finish() == 0, hosts.output
+        assert not [path for number in (1, 2, 3) for path in hosts.memory(number).glob("hvd_gossip-elastic-*")]
+    steps = hosts.steps
+    # Rank 0 may have died between a step and its commit.
+    assert sum(repeated_steps(steps)) <= 3 and "Traceback" not in hosts.output
+    for old, new in pairwise(steps):
+        assert old["process"] == new["process"] or new["loss"] < 2 * old["loss"] + 0.05
+    assert steps[-1]["loss"] < steps[0]["loss"] / 10
+    assert all(step["bits"] for step in steps if step["size"] > 1) == (algorithm == "gossip")
+
+
+@needs_hosts
+def test_hosts_that_stall_or_are_preempted_are_dropped_and_return(tmp_path):
+    with cluster(2, tmp_path) as hosts:
+        hosts.list(1, 2)
+        options = "--min-np 1 --blacklist-cooldown-range 3 3"
+        hosts.launch(options, *TRAINING, HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS="8")
+        hosts.wait_for_steps(2)
+        hosts.signal_ranks(1, signal.SIGTERM)
+        hosts.wait_for_steps(1)
+        hosts.wait_for_steps(2)
+        assert "host1 was preempted" in hosts.output and not repeated_steps(hosts.steps)
+        (tmp_path / "hang on host2").touch()
+        hosts.wait_for_steps(1)
+        hosts.wait_for_steps(2)
+        assert "host2 has stalled for 8 s" in hosts.output
+        hosts.freeze(1)
+        hosts.wait_for_steps(1)
+        hosts.thaw(1)
+        hosts.wait_for_steps(2)
+        assert hosts.finish() == 0, hosts.output
+
+
+@needs_hosts
+@pytest.mark.parametrize("algorithm", [pytest.param("auto", marks=pytest.mark.exhaustive), "gossip"])
+def test_a_tolerant_job_needs_no_restart_after_a_death_or_a_stall(tmp_path, algorithm):
+    with cluster(3, tmp_path) as hosts:
+        hosts.list(1, 2, 3)
+        program = (*TRAINING, "--algorithm", algorithm, "--on_failure", "continue")
+        hosts.launch("--min-np 1", *program, HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS="8")
+        hosts.wait_for_steps(3)
+        hosts.kill(1)
+        hosts.wait_for_steps(2)
+        (tmp_path / "hang on host3").touch()
+        hosts.wait_for_steps(1)
+        assert hosts.finish() == 0, hosts.output
+    assert {step["process"] for step in hosts.steps} == {"1"}, hosts.output
+    assert "Traceback" not in hosts.output
+    assert max(repeated_steps(hosts.steps), default=0) <= 3
+
+
+@needs_hosts
+def test_the_state_outlives_all_hosts(tmp_path):
+    with cluster(2, tmp_path) as hosts:
+        hosts.list(1)
+        hosts.launch("--min-np 1 --elastic-timeout 25", *TRAINING)
+        hosts.wait_for_steps(1)
+        (tmp_path / "hosts").write_text("no such {host}")
+        hosts.wait_for(lambda: "but expected HOST or HOST:SLOTS; the job keeps its hosts" in hosts.output)
+        hosts.wait_for_steps(1, 100)
+        hosts.list(2)
+        hosts.wait_for(lambda: hosts.steps[-1]["process"] == "2")
+        hosts.process.terminate()
+        assert hosts.process.wait(LIMIT) == 75
+        assert hosts.output.count("discovery script") == 1
+        (kept,) = tmp_path.glob("commits-*")
+        assert f"add --commit-folder {kept}" in hosts.output
+        hosts.launch(f"--min-np 1 --commit-folder {kept}", *TRAINING)
+        hosts.wait_for_steps(1)
+        assert not repeated_steps(hosts.steps)
+        hosts.kill(2)
+        hosts.wait_for(lambda: "0 of the 1 slots that the job needs are available; waiting" in hosts.output)
+        hosts.list(1)
+        hosts.wait_for_steps(1)
+        assert hosts.finish() == 0, hosts.output
+    assert sum(repeated_steps(hosts.steps)) <= 3
+    assert not list(kept.glob("commit-*"))
+
+
+@needs_hosts
+def test_a_job_does_not_start_over_when_its_last_commit_is_gone(tmp_path):
+    with cluster(2, tmp_path) as hosts:
+        hosts.list(1)
+        hosts.launch("--min-np 1", *TRAINING)
+        hosts.wait_for_steps(1, 40)
+        hosts.kill(1)
+        hosts.list(2)
+        assert hosts.process.wait(LIMIT) == 1
+    assert "all hosts that had its last commit are gone" in hosts.output
+
+
+@needs_hosts
+def test_train_goes_on_within_its_epoch_on_other_hosts(tmp_path):
+    run = tmp_path / "run"
+    with cluster(2, tmp_path) as hosts:
+        hosts.list(1)
+        hosts.launch("--min-np 1", "train", "--run", run, "--epochs", "500", "--data.batch_size", "2")
+        hosts.wait_for((run / "checkpoints/epoch_00001/manifest.json").exists)
+        hosts.list(1, 2)
+        hosts.wait_for(lambda: any(tmp_path.glob("run-part2/checkpoints/*/manifest.json")))
+        hosts.process.terminate()
+        assert hosts.process.wait(LIMIT) == 75, hosts.output
+    replicas = [len(record["train_loss_replicas"]) for record in records(tmp_path / "run-part2")]
+    assert replicas[0] == 1 and replicas[-1] == 2
+    assert "restart 1 with 2 ranks on host1:1, host2:1" in hosts.output and "failed" not in hosts.output
+
+
+def test_own_states_and_handlers_and_random_numbers_survive_restarts(tmp_path):
+    (tmp_path / "slots").write_text("localhost:2")
+    job = launch_here(
+        tmp_path, "-np", 2, "--host-discovery-script", "cat slots", "python", SCRIPTS / "elastic_states.py"
+    )
+    assert job.returncode == 0, job.stderr
+    steps = [line.partition(" in ")[0] for line in job.stdout.splitlines()]
+    assert steps == [f"{name} {count}" for name in ("state", "handler") for count in range(1, 5)]
+    assert "restart 2 " in job.stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "command", "status", "starts", "message"),
+    [
+        ("", "exit 0", 0, 1, ""),
+        ("", "exit 2", 2, 1, ""),
+        ("", "exit 7", 7, 3, "failed 3 times in a row"),
+        ("", "exit 137", 137, 10, "failed 10 times in a row"),
+        ("--reset-limit 1", "exit 7", 1, 2, "--reset-limit allows only 1 restarts"),
+        ("--slots-per-host 1 -np 2 --elastic-timeout 2", "exit 0", 1, 0, "has waited 2 s (--elastic-timeout)"),
+    ],
+)
+def test_how_a_job_ends(tmp_path, options, command, status, starts, message):
+    job = launch_here(tmp_path, "--min-np", 1, *options.split(), "sh", "-c", f"echo go; {command}")
+    assert (job.returncode, job.stdout.count("go")) == (status, starts), job.stderr
+    assert message in job.stderr
+    assert not list(tmp_path.iterdir())

@@ -26,7 +26,8 @@ def upgrade_anchor(state: Mapping[str, Any]) -> Mapping[str, Any]:
     if old := state["delayed"]:
         delayed = {name: [unpack_differences(part, old["bits"]) for part in old[name]] for name in ("own", "mean")}
         delayed["bits"] = None
-    return {**state, "leftovers": leftovers, "delayed": delayed, "sizes": [], "sums": [], "limits": []}
+    spans = [[len(vector)] for vector in state["vectors"]]
+    return {**state, "leftovers": leftovers, "delayed": delayed, "spans": spans, "sizes": [], "sums": [], "limits": []}
 
 
 def unpack_differences(packed: Tensor, bits: int) -> Tensor:

@@ -33,7 +33,7 @@ def operations(length: int, bits: int) -> dict[str, Callable[[], object]]:
         "copy": partial(torch.zeros(length).copy_, values),
         "pack": partial(few_bits.pack, [source], form),
         "sum": partial(mean.sum, source.packed.view(MEMBERS, -1), [1 / MEMBERS] * MEMBERS, Place(0, 0, ())),
-        "apply": partial(few_bits.apply_mean, source, source.packed[0], bits, torch.tensor([True])),
+        "apply": partial(few_bits.apply_mean, [source], source.packed[0], bits, torch.tensor([True])),
     }
 
 

@@ -63,7 +63,7 @@ def take_means(form, dtype, length=1100):
         if form.is_square:
             few_bits.learn_sizes(sizes, mean, form)
         else:
-            few_bits.apply_mean(source, mean, form.bits, torch.tensor([True, step != 1, True]))
+            few_bits.apply_mean([source], mean, form.bits, torch.tensor([True, step != 1, True]))
             results += [memory, anchor.clone(), *(leftover.clone() for leftover in leftovers.values())]
         results.append(sizes.clone())
     return results

@@ -115,6 +115,25 @@ def test_the_error_of_few_bit_averages_does_not_grow_with_the_neighbors(bits):
     assert max(errors) < 3 * errors[0]
 
 
+@pytest.mark.parametrize("bits", [1, 2, 5])
+def test_a_parameter_trains_the_same_beside_one_of_any_size(bits):
+    class Pair(nn.ParameterList):
+        def forward(self):
+            return torch.cat(list(self))
+
+    results = []
+    for neighbors in (1, 100, 1e3, 1e6):
+        model = Pair([torch.zeros(LENGTH - 1), torch.zeros(1)])
+        sim = Simulator(model, REPLICAS, OPTIMIZERS["sgd"], masked_error, algorithm=f"adaptive_groups:bits={bits}")
+        for step in range(30):
+            targets = 1 + torch.randn(REPLICAS, LENGTH, generator=torch.Generator().manual_seed(step))
+            targets[:, :-1] *= neighbors
+            sim.step((targets, torch.ones_like(targets, dtype=torch.bool)))
+        results.append(sim.stack.parameters["1"])
+    assert all(torch.equal(result, results[0]) for result in results)
+    assert results[0].mean().item() == pytest.approx(1, abs=0.4)
+
+
 @pytest.mark.parametrize("neighbors", [1, 1e3, 1e6, 1e12])
 def test_the_error_of_four_bit_diloco_does_not_grow_with_the_neighbors(neighbors):
     exact, is_small = beside(neighbors, DILOCO, OPTIMIZERS["sgd"], 15)

@@ -17,7 +17,8 @@ Source: Koloskova et al., Decentralized Stochastic Optimization and Gossip Algor
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from itertools import chain, pairwise
 from typing import Any, NamedTuple
 
 import torch
@@ -31,6 +32,7 @@ from hvd_gossip.compression.few_bits import Format, PackedVectors, Source
 from hvd_gossip.graphs.families.group_cycle import ALL_RANKS, WITHIN_NODES
 from hvd_gossip.mixing.base import Buffers, Mixer, copies, set_partition
 from hvd_gossip.mixing.dtypes import accumulation_dtype, real_rows
+from hvd_gossip.mixing.kernels.segments import BLOCK, count_blocks, split_blocks
 from hvd_gossip.mixing.kernels.updates import sum_blocks
 from hvd_gossip.mixing.packed_means import Leftovers
 from hvd_gossip.mixing.work import Work
@@ -100,7 +102,9 @@ class AnchoredAverages(Averages):
 
     Attributes:
         vectors: a, for each buffer. They are equal on all ranks, and empty until the first exact average.
-        sizes: those of the format, likewise.
+        spans: for each buffer, the lengths of the parts that begin a new block. No block holds two parameters, whose
+            learning rates may be far apart.
+        sizes: those of the format, for the blocks of each buffer.
         restarts: the number of exact averages.
         leftovers: e, for the slices that this process sums.
         delayed: the average that the last step has left to the next one, or None.
@@ -117,6 +121,7 @@ class AnchoredAverages(Averages):
             self.delayed.work.discard()
         self.delayed = None
         self.vectors: list[Tensor] = []
+        self.spans: list[list[int]] = []
         self.sizes: list[Tensor] = []
         self.leftovers: Leftovers = {}
         self._wants_exact = False
@@ -148,7 +153,10 @@ class AnchoredAverages(Averages):
     def _place(self, x: Buffers) -> None:
         """Create missing sizes, and move what a checkpoint has loaded on another device."""
         self.vectors = [vector.to(buffer.device) for vector, buffer in zip(self.vectors, x, strict=True)]
-        sizes = self.sizes or [few_bits.new_sizes(len(vector), vector.device) for vector in self.vectors]
+        sizes = self.sizes or [
+            few_bits.new_sizes(BLOCK * sum(map(count_blocks, spans)), buffer.device)
+            for spans, buffer in zip(self.spans, x, strict=True)
+        ]
         self.sizes = [vector.to(buffer.device) for vector, buffer in zip(sizes, x, strict=True)]
 
     def end_step(self, x: Buffers) -> None:
@@ -175,7 +183,7 @@ class AnchoredAverages(Averages):
             return
         form = Format(plan.bits, is_square=False)
         own = [few_bits.new_packed(len(as_matrix(x[0])), sizes, form) for sizes in self.sizes]
-        few_bits.pack(self._sources(x, own), form)
+        few_bits.pack(chain.from_iterable(self._sources(x, own)), form)
         for matrix in own:
             matrix.mul_((~self._jumps.has_jumped).to(matrix)[:, None])
         own = [matrix.squeeze(0) for matrix in own]
@@ -193,20 +201,36 @@ class AnchoredAverages(Averages):
             for buffer in x:
                 vector = as_matrix(buffer)[0].to(anchor_dtype(buffer), copy=True)
                 self.vectors.append(vector.nan_to_num_(0.0, math.inf, -math.inf))
+        spans = [self._find_spans(index, buffer) for index, buffer in enumerate(x)]
+        if spans != self.spans:
+            self.spans = spans
+            self.sizes = []
         self._place(x)
         self.restarts += 1
         self.leftovers = {}
         self._jumps.forgive()
 
-    def _sources(self, x: Buffers, own: Buffers) -> list[Source]:
-        tensors = zip(x, own, self.sizes, self.vectors, strict=True)
-        return [Source(as_matrix(buffer), as_matrix(sent.to(buffer.device)), *rest) for buffer, sent, *rest in tensors]
+    def _find_spans(self, index: int, buffer: Tensor) -> list[int]:
+        width = 2 if buffer.is_complex() else 1
+        bounds = [0]
+        for offset in sorted(width * slot.offset for slot in self.slots if slot.buffer == index and slot.shape.numel()):
+            if (offset - bounds[-1]) % BLOCK:
+                bounds.append(offset)
+        bounds.append(width * buffer.shape[-1])
+        return [end - begin for begin, end in pairwise(bounds)]
+
+    def _sources(self, x: Buffers, own: Buffers) -> Iterator[list[Source]]:
+        """Yield the spans of each buffer."""
+        for buffer, sent, sizes, vector, spans in zip(x, own, self.sizes, self.vectors, self.spans, strict=True):
+            values = as_matrix(buffer).split(spans, dim=1)
+            packed = split_blocks(as_matrix(sent.to(buffer.device)), spans)
+            yield list(map(Source, values, packed, split_blocks(sizes, spans), vector.split(spans)))
 
     def _apply(self, x: Buffers, average: Delayed) -> None:
         means = average.work.wait()
-        for source, mean in zip(self._sources(x, average.own), means, strict=True):
-            takes_part = ~self._jumps.has_jumped.to(source.values.device)
-            few_bits.apply_mean(source, mean.to(takes_part.device), average.bits, takes_part)
+        for sources, mean in zip(self._sources(x, average.own), means, strict=True):
+            takes_part = ~self._jumps.has_jumped.to(sources[0].values.device)
+            few_bits.apply_mean(sources, mean.to(takes_part.device), average.bits, takes_part)
 
     def report(self, step: int) -> Tensor:
         # The sums are read only when the measurement has arrived, so that the host need not wait for a GPU.
@@ -228,6 +252,7 @@ class AnchoredAverages(Averages):
         anchor = {
             "format": few_bits.STORED_FORMAT,
             "vectors": copies(self.vectors),
+            "spans": self.spans,
             "sizes": copies(self.sizes),
             "restarts": self.restarts,
             "leftovers": [[list(key), values.clone()] for key, values in self.leftovers.items()],
@@ -241,6 +266,7 @@ class AnchoredAverages(Averages):
             return
         anchor = upgrade_anchor(state["anchor"])
         self.vectors = copies(anchor["vectors"])
+        self.spans = anchor["spans"]
         self.sizes = copies(anchor["sizes"])
         self.restarts = anchor["restarts"]
         self.leftovers = {tuple(key): values.clone() for key, values in anchor["leftovers"]}

@@ -26,7 +26,7 @@ from hvd_gossip.compat.few_bits import upgrade_squares
 from hvd_gossip.compression import few_bits
 from hvd_gossip.compression.few_bits import Floor, Format, PackedVectors, Replacement, Source
 from hvd_gossip.mixing.base import Mixer
-from hvd_gossip.mixing.kernels.segments import BLOCK, count_blocks
+from hvd_gossip.mixing.kernels.segments import BLOCK, count_blocks, split_blocks
 from hvd_gossip.mixing.work import Work
 
 __all__ = ["SecondMoments"]
@@ -192,10 +192,7 @@ class SecondMoments:
         self.sizes = few_bits.new_sizes(length, trained[0].parameter.device)
 
     def _split(self, vector: Tensor) -> Sequence[Tensor]:
-        """Return the part of each parameter in the last dimension of values, sizes or packed bytes."""
-        counts = [count_blocks(length) for _, length in self._layout]
-        per_block = vector.shape[-1] // max(1, sum(counts))
-        return vector.split([count * per_block for count in counts], dim=-1)
+        return split_blocks(vector, [length for _, length in self._layout])
 
     def _pack(
         self, blocks: Sequence[Block], trained: Sequence[Sequence[Trained]], values: Values, floors: Floors | None

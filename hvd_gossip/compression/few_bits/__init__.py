@@ -155,22 +155,29 @@ def learn_sizes(sizes: Tensor, mean: Tensor, form: Format) -> None:
         reference.learn(sizes[at], mean[place], form)
 
 
-def apply_mean(own: Source, mean: Tensor, bits: int, takes_part: Tensor) -> None:
+def apply_mean(sources: Sequence[Source], mean: Tensor, bits: int, takes_part: Tensor) -> None:
     """Complete an average of differences: `values += mean - own` and `anchor += mean`; then let the sizes learn.
 
     Args:
-        own: what was packed; its values may have changed since.
-        mean: a packed vector.
+        sources: what was packed; the values may have changed since.
+        mean: a packed vector, with the blocks of one source after the other.
         bits: of each value.
         takes_part: for each replica, whether its values change.
     """
-    values, packed, sizes, anchor, _ = own
+    segments = []
+    means = mean.split([source.packed.shape[1] for source in sources])
+    for source, part in zip(sources, means, strict=True):
+        values, packed, sizes, anchor, _ = source
+        if KERNELS.supports(values):
+            segments.append(Segment([values, part, sizes, anchor, packed, takes_part], values.shape[1], len(values)))
+        else:
+            apply_by_operators(source, part, Format(bits, is_square=False), takes_part)
+    KERNELS.run("apply_mean", segments, bits)
+
+
+def apply_by_operators(source: Source, mean: Tensor, form: Format, takes_part: Tensor) -> None:
+    values, packed, sizes, anchor, _ = source
     assert anchor is not None
-    form = Format(bits, is_square=False)
-    if KERNELS.supports(values):
-        segment = Segment([values, mean, sizes, anchor, packed, takes_part], len(anchor), len(values))
-        KERNELS.run("apply_mean", [segment], bits)
-        return
     for at, place in pieces(len(anchor), form.block_bytes):
         part = values[:, at]
         common = unpack(mean[None, place], sizes[at], form)[0, : part.shape[1]]
@@ -292,7 +299,7 @@ def example(device: torch.device) -> list[Tensor]:
             results.append(values.abs())
             replace_squares([Replacement(results[-1], 0.25, mean, sizes, values, 2, values.shape)], form.bits, 0.5)
         else:
-            apply_mean(source, mean, form.bits, values.new_ones(2, dtype=torch.bool))
+            apply_mean([source], mean, form.bits, values.new_ones(2, dtype=torch.bool))
         results.append(unpack(source.packed, sizes, form))
     return [values, anchor, *results]
 

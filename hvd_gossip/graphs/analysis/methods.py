@@ -25,7 +25,7 @@ FOUR_BITS = "4-bit mean"
 """The name of what `DistributedOptimizer` runs between nodes without arguments, and of the hook for DDP."""
 MEMORY_BANDWIDTH = 1e12
 """The bytes per second that kernels are assumed to read and write: half of the peak of an A100."""
-KERNEL_BYTES = {FOUR_BITS: 24, GOSSIP: 165}
+KERNEL_BYTES = {FOUR_BITS: 24, GOSSIP: 173}
 """The memory traffic of few bits per parameter and step, beyond that of DDP, as counted on a mock GPU."""
 GOSSIP_COPIES = 3.8
 """The copies of the model that gossip with few bits adds at its peak, counted likewise."""

@@ -22,7 +22,7 @@ from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.compiled import load_library
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["BLOCK", "TILE_BLOCKS", "Kernels", "Segment", "count_blocks", "pieces"]
+__all__ = ["BLOCK", "TILE_BLOCKS", "Kernels", "Segment", "count_blocks", "pieces", "split_blocks"]
 
 BLOCK = 64
 TILE_BLOCKS = 16
@@ -139,6 +139,13 @@ def build_table(segments: Sequence[Segment]) -> tuple[bytes, int]:
 def count_blocks(length: int) -> int:
     """Return the number of blocks for so many values. The last one may be incomplete, and is filled with zeros."""
     return -(-length // BLOCK)
+
+
+def split_blocks(blocks: Tensor, lengths: Sequence[int]) -> Sequence[Tensor]:
+    """Split the last dimension of sizes or packed bytes into parts of so many values, each of which begins a block."""
+    counts = [count_blocks(length) for length in lengths]
+    per_block = blocks.shape[-1] // max(1, sum(counts))
+    return blocks.split([count * per_block for count in counts], dim=-1)
 
 
 def pieces(length: int, block_bytes: int) -> Iterator[tuple[slice, slice]]:

@@ -134,12 +134,28 @@ def take_means(ranks: World, parts: Parts, kept: Mapping[tuple[int, str, int], T
     """
     with following_average():
         for peers, tensors in parts.items():
-            allreduce.means_(peers, tensors)
+            with preventing_overflow(tensors, peers.size):
+                allreduce.means_(peers, tensors)
     keys = {key for key in kept if key[1] != STARTING_POINT}
     if ranks.allreduce_sum([len(keys)], "average the weights of its optimizer")[0]:
         # A rank that has had no gradient yet has no such weights.
         common = keys.intersection(*ranks.allgather(keys))
         allreduce.means_(ranks, [kept[key] for key in sorted(common)])
+
+
+@contextmanager
+def preventing_overflow(tensors: Iterable[Tensor], count: int) -> Iterator[None]:
+    """Keep the values whose sum over so many ranks overflows inside. Scripts mask logits with the lowest float."""
+    kept = []
+    for tensor in tensors:
+        if tensor.layout == torch.strided and tensor.dtype in (torch.bfloat16, torch.float32, torch.float64):
+            is_huge = tensor.abs() > torch.finfo(tensor.dtype).max / count
+            if is_huge.any():
+                kept.append((tensor, is_huge, tensor[is_huge]))
+    yield
+    for tensor, is_huge, values in kept:
+        means = tensor[is_huge]
+        tensor[is_huge] = torch.where(means.isinf(), values, means)
 
 
 def check_averageable(model: nn.Module, operation: str) -> None:

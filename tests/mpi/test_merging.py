@@ -26,6 +26,13 @@ def batches(rank: int, count: int, size: int = 16) -> list[torch.Tensor]:
     return [torch.randn(size, 3, generator=generator, dtype=torch.float64) * (1 + rank) + rank for _ in range(count)]
 
 
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
+def test_logits_that_are_masked_with_the_lowest_float_stay_finite(here, dtype):
+    mask = [torch.finfo(dtype).min, -torch.inf]
+    model = nn.ParameterList([torch.tensor([*mask, 2 * here.rank], dtype=dtype)])
+    assert hvd.merge(model)[0].tolist() == [*mask, here.size - 1]
+
+
 def test_parameters_are_the_mean_for_good(here):
     model = replica(here.rank)
     everyone = here.comm.allgather({name: p.detach().numpy() for name, p in model.named_parameters()})

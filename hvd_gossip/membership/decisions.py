@@ -397,6 +397,7 @@ class Membership:
         holders = self._holders()
         is_out_of_reach = bool(holders) and all(self._is_silent(host, now) for host in holders)
         resets = self.attempt.number - self._first_attempt + 1
+        is_preparing = any(agent.report and not agent.is_ready for agent in self._agents.values())
         if self._is_stopping:
             self._exit(STOPPED_STATUS, "stopped by a signal", keeps_state=True)
         elif resets > self.limits.resets:
@@ -405,7 +406,7 @@ class Membership:
             # After a failure, the hosts that are left should not be idle while others connect.
             if not (expects_more and self._is_first):
                 self._start(hosts)
-        elif now - self._waiting_since > self.limits.timeout:
+        elif now - self._waiting_since > self.limits.timeout and not is_preparing:
             reason = f"the job ends, because it has waited {self.limits.timeout:.0f} s (--elastic-timeout) for hosts"
             self._exit(1, reason, keeps_state=True)
         elif not self._has_said_waiting and not expects_more:

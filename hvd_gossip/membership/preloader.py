@@ -196,6 +196,9 @@ def execute(command: list[str]) -> None:
     loader = SourceFileLoader("__main__", str(script))
     # `runpy.run_path` would take the script's globals away before its exit handlers run.
     main = sys.modules["__main__"] = ModuleType("__main__")
+    # Frozen objects may keep these globals alive. Python clears them, and so closes their files, only if the module
+    # is alive too.
+    vars(main)["__module_itself__"] = main
     main.__file__ = str(script)
     main.__loader__ = loader
     exec(loader.source_to_code(script.read_bytes(), str(script)), vars(main))

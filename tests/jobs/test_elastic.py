@@ -161,6 +161,7 @@ def test_own_states_and_handlers_and_random_numbers_survive_restarts(tmp_path):
     assert job.returncode == 0, job.stderr
     steps = [line.partition(" in ")[0] for line in job.stdout.splitlines()]
     assert steps == [f"{name} {count}" for name in ("state", "handler") for count in range(1, 5)]
+    assert (tmp_path / "log").read_text().splitlines() == steps
     assert "restart 2 " in job.stderr
 
 

@@ -109,6 +109,17 @@ def test_a_change_of_hosts_waits_for_ranks_that_have_joined(algorithm):
     assert starts == [0, 1]
 
 
+@pytest.mark.ranks(2, 3, 4, reason="one rank counts no backward passes")
+def test_a_commit_between_the_backward_passes_of_a_step_warns(tmp_path):
+    state = build_state()
+    state.optimizer.set_backward_passes_per_step(2)
+    running.Keeper(state, tmp_path)
+    state.model(torch.randn(4, 3)).sum().backward()
+    with pytest.warns(UserWarning, match="A commit holds no gradients"):
+        state.commit()
+    state.optimizer.step()
+
+
 def test_mistakes_end_the_function_instead_of_repeating_it():
     with pytest.raises(ValueError, match=r"must be a hvd\.elastic\.State"):
         hvd.elastic.run(print)(nn.Linear(1, 1))

@@ -249,6 +249,15 @@ def test_below_the_least_number_the_job_says_so_once_and_ends_with_its_state():
     assert sum("1 of the 2 slots" in line for line in cluster.lines) == 1
 
 
+def test_the_timeout_waits_for_a_host_that_is_importing_pytorch():
+    membership = Membership(Limits(1, 1, timeout=5), 0)
+    membership.discover({"host0": 1})
+    for now in range(20):
+        membership.hear("host0", Report(is_ready=now == 19), now)
+        membership.decide(now)
+    assert membership.phase is Phase.RUNNING
+
+
 def test_success_is_not_believed_after_a_host_has_died():
     cluster = started()
     cluster.hosts["host1"].is_on = False

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import gc
+import io
 import itertools
 import os
 import random
@@ -11,7 +13,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -231,10 +233,21 @@ class Keeper:
         # `check_host_updates` does not commit, and the script may have changed its state in a `finally` block.
         ranks.barrier("leave the job")
         state._commit()
+        flush_files()
         # The launcher may end all ranks once it has heard from one.
         ranks.barrier("leave the job")
         link.note(has_left=True, is_preempted=self._tracking.is_preempted)
         sys.exit(STOPPED_STATUS)
+
+
+def flush_files() -> None:
+    """Write what the script's open files have buffered, since this process may be killed before it closes them."""
+    for value in gc.get_objects():
+        if type(value) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
+            # A pipe could block.
+            with suppress(OSError, ValueError):
+                if value.writable() and value.seekable():
+                    value.flush()
 
 
 def random_states() -> dict[str, Any]:

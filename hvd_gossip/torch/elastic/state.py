@@ -26,6 +26,8 @@ from hvd_gossip.torch.elastic.handlers import (
     set_handler_registry,
 )
 from hvd_gossip.torch.elastic.snapshots import Snapshots, load_object
+from hvd_gossip.torch.gossip_optimizer import GossipOptimizer
+from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [
     "HostsUpdatedInterrupt",
@@ -99,6 +101,13 @@ class Tracking:
         return HostsUpdatedInterrupt(not needs_sync) if has_changed else None
 
 
+def is_accumulating(value: Any) -> bool:
+    """Return whether a value is a distributed optimizer between two backward passes of one step."""
+    if not isinstance(value, GossipOptimizer):
+        return False
+    return value.backward_passes_per_step > 1 and value.gossip.backward_passes.have_begun
+
+
 def count_deaths() -> int:
     recovery = world.current().recovery
     return len(recovery.losses) if recovery else 0
@@ -153,6 +162,11 @@ class State:
     def _commit(self) -> None:
         tracking = self._tracking
         tracking.number += 1
+        if tracking.publish and any(map(is_accumulating, self._values())):
+            warn_user(
+                "A commit holds no gradients, so a restart loses those that have accumulated since the last step. Call "
+                "state.commit() and state.check_host_updates() only after optimizer.step()."
+            )
         if tracking.publish is None:
             self.save()
         else:

@@ -67,6 +67,7 @@ def count(state, counter, name):
             state.drawn.append(draw())
         if hvd.rank() == 0:
             print(name, counter.count, "in attempt", os.environ["HVD_GOSSIP_ELASTIC_ATTEMPT"], flush=True)
+            print(name, counter.count, file=log)
         if counter.count == 2:
             Path("slots").write_text("localhost:3" if name == "state" else "localhost:2")
             raise HostsUpdatedInterrupt(skip_sync=False)
@@ -74,6 +75,7 @@ def count(state, counter, name):
 
 
 hvd.init()
+log = Path("log").open("a")
 assert len(set(hvd.allgather_object(draw()))) == hvd.size(), "forks draw the same numbers"
 model = torch.nn.Linear(1, 1)
 torch.nn.init.zeros_(model.bias)

@@ -80,8 +80,7 @@ def rank_methods(training: Training, memory_bandwidth: float = MEMORY_BANDWIDTH)
         four_bits = four_bit_method(training, memory_bandwidth)
         methods.append(four_bits)
         # Rounding that gains no time is not worth its error.
-        if four_bits.cost < ddp.cost:
-            preferred.append(four_bits)
+        preferred = [method for method in (gossip, four_bits) if method.cost < ddp.cost]
     return sorted(methods, key=lambda method: method.cost / (MARGIN if method in preferred else 1))
 
 

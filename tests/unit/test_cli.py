@@ -290,7 +290,10 @@ def test_commands_import_no_library_that_they_do_not_use(argv: list[str], unused
 def test_no_option_has_a_hyphen_in_its_name(capsys: pytest.CaptureFixture) -> None:
     for command in cli.COMMANDS:
         names = re.findall(r"--\w[\w.-]*", ended(capsys, command, "--help")[1])
-        assert [name for name in names if "-" in name.removeprefix("--").rstrip("-")] == [], command
+        # The elastic options also have horovodrun's spellings.
+        aliases = ["--num-proc", "--min-num-proc", "--max-num-proc"] * (command == "launch")
+        aliases += [name.replace("_", "-") for name in names if "_" in name and command == "launch"]
+        assert [name for name in names if "-" in name.strip("-") and name not in aliases] == [], command
 
 
 def test_version(capsys: pytest.CaptureFixture) -> None:

@@ -142,7 +142,7 @@ def test_train_goes_on_within_its_epoch_on_other_hosts(tmp_path):
     run = tmp_path / "run"
     with cluster(2, tmp_path) as hosts:
         hosts.list(1)
-        hosts.launch("--min-np 1", "train", "--run", run, "--epochs", "500", "--data.batch_size", "2")
+        hosts.launch("--min-np 1", "train", "--run", run, "--epochs", "2000", "--data.batch_size", "8")
         hosts.wait_for((run / "checkpoints/epoch_00001/manifest.json").exists)
         hosts.list(1, 2)
         hosts.wait_for(lambda: any(tmp_path.glob("run-part2/checkpoints/*/manifest.json")))
@@ -150,7 +150,7 @@ def test_train_goes_on_within_its_epoch_on_other_hosts(tmp_path):
         assert hosts.process.wait(LIMIT) == 75, hosts.output
     replicas = [len(record["train_loss_replicas"]) for record in records(tmp_path / "run-part2")]
     assert replicas[0] == 1 and replicas[-1] == 2
-    assert "restart 1 with 2 ranks on host1:1, host2:1" in hosts.output and "failed" not in hosts.output
+    assert "restart 1 with 2 ranks on host1:1, host2:1" in hosts.output and "ranks failed" not in hosts.output
 
 
 def test_own_states_and_handlers_and_random_numbers_survive_restarts(tmp_path):

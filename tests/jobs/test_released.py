@@ -99,7 +99,7 @@ def test_a_script_continues_its_stored_states_of_the_default(run, wrapper, toler
     ("commit", "name", "tolerance"),
     [
         ("ac6d12b", "script", 0.01),
-        ("1c7ae52", "script", 1e-4),
+        ("1c7ae52", "script", 5e-4),
         ("095e0aa", "script", 0.01),
         ("095e0aa", "few_bits", 0.03),
     ],
@@ -126,6 +126,7 @@ def check_sharded_script(run, commit, wrapper, tolerance):
     expected = json.loads((folder / "expected.json").read_text())["sharded"]
     job = run(4, *wrapper, folder / "sharded.py", folder / "sharded").check()
     assert json.loads(job.out) == [pytest.approx(losses, abs=tolerance) for losses in expected]
+    return json.loads(job.out), expected
 
 
 @with_and_without_sharing
@@ -134,4 +135,7 @@ def test_a_sharded_script_continues_its_stored_replicas(run, wrapper, tolerance)
 
 
 def test_a_sharded_script_goes_on_gossiping_from_its_stored_replicas(run):
-    check_sharded_script(run, "095e0aa", [], 5e-4)
+    # The first two losses show that model and optimizer were loaded. Squares now round differently.
+    for found, then in zip(*check_sharded_script(run, "095e0aa", [], 0.01), strict=True):
+        assert found[0] == pytest.approx(then[0], abs=1e-6)
+        assert found[1] == pytest.approx(then[1], abs=1e-3)

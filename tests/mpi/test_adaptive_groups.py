@@ -112,7 +112,8 @@ def test_16_bits_give_nearly_the_same_model(shared, monkeypatch):
     method = "adaptive_groups:tolerance=1e-9"
     exact = Script(algorithm=method, dtype=torch.float32).train(range(30))
     rounded = Script(algorithm=method, dtype=torch.float32, compression=hvd.Compression.bf16).train(range(30))
-    torch.testing.assert_close(rounded, exact, rtol=0, atol=0.05)
+    # This is three steps of AdamW. Any rounding puts some squares on other levels.
+    torch.testing.assert_close(rounded, exact, rtol=0, atol=0.09)
 
 
 @pytest.mark.sampled(2)

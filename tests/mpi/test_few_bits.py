@@ -270,16 +270,22 @@ def test_the_host_does_not_wait_for_the_gpu(nodes, name, monkeypatch, delays):
     place(monkeypatch, nodes)
     # Adam reads its count of steps, which PyTorch keeps in main memory, but this pretended GPU would put on the device.
     monkeypatch.setitem(OPTIMIZERS, "adamw", partial(torch.optim.AdamW, lr=0.03, fused=True))
-    expected = Script(name, dtype=torch.float32).train(range(8))
     streams = Streams(monkeypatch)
+    waits = []
     with strict_groups(world.current(), monkeypatch, streams):
+        prompt = Script(name, dtype=torch.float32, transport="nccl")
+        expected = prompt.train(range(8))
+        prompt.optimizer.gossip.cancel_pending()
         script = Script(name, dtype=torch.float32, transport="nccl")
+        for stream in streams.others:
+            stream.is_late = True
         with streams.late(own=True, others=True):
             for step in range(8):
                 script.backward(step)
                 gradients = streams.current_stream().record_event()
                 script.optimizer.step()
-                # The first step reads that count once.
-                assert step == 0 or not gradients.query()
+                waits.append(gradients.query())
             script.optimizer.gossip.cancel_pending()
-        torch.testing.assert_close(flat(script.model), expected, rtol=0, atol=0.02)
+        torch.testing.assert_close(flat(script.model), expected, rtol=0, atol=1e-6)
+    # The first correction of AdamW's momentum reads the count of steps once.
+    assert not any(waits[3:]) and sum(waits[1:]) == (name == "adamw")

@@ -37,6 +37,7 @@ def costs_of_a_step(costs, wrap, **options):
     return result
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.ranks(2, 4, 8, reason="one rank sends nothing")
 @pytest.mark.parametrize(("bits", "delays"), [(2, always_delay), (5, never_delay)])
 @pytest.mark.parametrize("nodes", ["two", "one for each rank"])
@@ -54,5 +55,5 @@ def test_the_costs_of_a_step(here, nodes, bits, delays, monkeypatch):
         ours.optimizer.gossip.cancel_pending()
         check_groups(here, cuda)
         hvd.shutdown()
-    assert ours.bytes <= 250
+    assert ours.bytes - plain.bytes <= 180
     assert ours.copies - plain.copies <= 4

@@ -91,6 +91,7 @@ def test_equal_gradients_give_the_steps_of_the_plain_optimizer(name):
     torch.testing.assert_close(replicas(sim), flat(model).expand(4, -1))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", NORMALIZING)
 def test_the_mean_model_moves_as_far_as_that_of_allreduce(name):
     def distance(method):

@@ -240,7 +240,7 @@ class AnchoredAverages(Averages):
 
     def receive(self, step: int, mean: float) -> None:
         self._wants_exact = bool(mean > 0)
-        self._checksum = sum(int(total.values()) for total in self._checksums.pop(step, ()))
+        self._checksum = sum(int(total.values().numpy()[0]) for total in self._checksums.pop(step, ()))
 
     def state_dict(self) -> dict[str, Any]:
         if not self.vectors:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
 import subprocess
@@ -12,11 +11,10 @@ from pathlib import Path
 
 import torch
 from harness import models, records
+from nodes import enter_own_mounts
 
 from hvd_gossip.train.records.checkpoint import MANIFEST, complete_checkpoints, read_files
 
-CLONE_NEWNS = 0x00020000
-"""Number of Linux for a mount namespace."""
 SHARED_MEMORY = Path("/dev/shm")
 LIMIT = 300.0
 """Seconds after which something that was waited for counts as missing."""
@@ -29,10 +27,7 @@ def mount(*arguments: str | Path) -> None:
 
 def enter_own_namespace() -> None:
     """Give this process and its children mounts of their own, with a /dev/shm that nobody else uses."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.unshare(CLONE_NEWNS):
-        raise OSError(ctypes.get_errno(), "only root can have mounts of its own")
-    mount("--make-rprivate", "/")
+    enter_own_mounts()
     mount("-t", "tmpfs", "tmpfs", SHARED_MEMORY)
 
 

@@ -56,4 +56,5 @@ def test_the_costs_of_a_step(here, nodes, bits, delays, monkeypatch):
         check_groups(here, cuda)
         hvd.shutdown()
     assert ours.bytes - plain.bytes <= 180
-    assert ours.copies - plain.copies <= 4
+    # Each rank keeps the rounding error of its share of the mean.
+    assert ours.copies - plain.copies <= 3.75 + 1 / here.size

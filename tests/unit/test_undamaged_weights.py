@@ -117,19 +117,20 @@ def test_the_error_of_few_bit_averages_does_not_grow_with_the_neighbors(bits):
 
 @pytest.mark.parametrize("bits", [1, 2, 5])
 def test_a_parameter_trains_the_same_beside_one_of_any_size(bits):
-    class Pair(nn.ParameterList):
+    class Pair(Vector):
         def forward(self):
-            return torch.cat(list(self))
+            return torch.cat([self.x, self.last])
 
     results = []
     for neighbors in (1, 100, 1e3, 1e6):
-        model = Pair([torch.zeros(LENGTH - 1), torch.zeros(1)])
+        model = Pair(torch.zeros(LENGTH - 1))
+        model.last = nn.Parameter(torch.zeros(1))
         sim = Simulator(model, REPLICAS, OPTIMIZERS["sgd"], masked_error, algorithm=f"adaptive_groups:bits={bits}")
         for step in range(30):
             targets = 1 + torch.randn(REPLICAS, LENGTH, generator=torch.Generator().manual_seed(step))
             targets[:, :-1] *= neighbors
             sim.step((targets, torch.ones_like(targets, dtype=torch.bool)))
-        results.append(sim.stack.parameters["1"])
+        results.append(sim.stack.parameters["last"])
     assert all(torch.equal(result, results[0]) for result in results)
     assert results[0].mean().item() == pytest.approx(1, abs=0.4)
 

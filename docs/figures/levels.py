@@ -13,7 +13,7 @@ from pathlib import Path
 
 FIGURE = Path(__file__).with_suffix(".svg")
 PURPOSES = {
-    "graphs": "mixing matrices, schedules",
+    "graphs": "topologies, schedules",
     "membership": "hosts of an elastic job",
     "metrics": "dispersion of replicas",
     "utils": "spec strings, files, plots",

@@ -250,7 +250,8 @@ def load_blocks(packed: Tensor, bits: int) -> tuple[Tensor, Tensor]:
 def divide(first: Tensor | int, second: Tensor | int) -> Tensor:
     """Return a quotient that is rounded once. With a plain number, PyTorch would multiply by a reciprocal."""
     if isinstance(first, int):
-        first = torch.full_like(torch.as_tensor(second), first)
+        assert isinstance(second, Tensor)
+        first = torch.full_like(second, first)
     return first / (torch.full_like(first, second) if isinstance(second, int) else second)
 
 

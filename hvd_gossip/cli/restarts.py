@@ -17,13 +17,10 @@ from hvd_gossip.cli.hosts import read_hosts
 from hvd_gossip.cli.launch import Ranks, command_line, goes_on, hostfile
 from hvd_gossip.comm.runtime.launcher import writable_temporary_folder
 from hvd_gossip.compat.spellings import read_variable
-from hvd_gossip.train.interruptions import DIVERGED_STATUS, EXIT_STATUS
+from hvd_gossip.membership.messages import FINAL_STATUSES, STOPPED_STATUS
 
 __all__ = ["STALL_SHUTDOWN_SECONDS", "list_hosts", "make_elastic", "run_with_restarts"]
 
-FINAL = (2, EXIT_STATUS, DIVERGED_STATUS)
-"""Exit statuses that no restart follows, beside success: a mistake of the user, and a run that a signal has stopped or
-that has diverged."""
 STALL_SHUTDOWN_SECONDS = "600"
 """Time that ranks wait for one that is missing before they end the job, unless the user gives another."""
 PROBE_SECONDS = 30
@@ -60,7 +57,7 @@ class Supervisor:
         """Run a command, unless a signal has come before, and return its exit status as a shell does."""
         self._process = None
         if self.signal:
-            return EXIT_STATUS
+            return STOPPED_STATUS
         with writable_temporary_folder():
             self._process = subprocess.Popen(words)
         # The command already runs before `Popen` returns.
@@ -98,7 +95,7 @@ def run_with_restarts(
     supervisor = Supervisor()
     for number in range(1, limit + 2):
         status = supervisor.run(command(program, ranks))
-        if status in FINAL or supervisor.signal or (status == 0 and goes_on(program)):
+        if status in FINAL_STATUSES or supervisor.signal or (status == 0 and goes_on(program)):
             return status
         left = find_living(hosts, command)
         if status == 0 and left == hosts:

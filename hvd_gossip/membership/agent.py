@@ -26,7 +26,7 @@ from typing import Any
 
 from hvd_gossip.membership import link
 from hvd_gossip.membership.commits import is_private, list_commits, rating
-from hvd_gossip.membership.decisions import Report
+from hvd_gossip.membership.messages import Report
 
 REPORT_SECONDS = 0.5
 KILL_SECONDS = 5.0

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from hvd_gossip.membership.commits import NAME, Commit, list_commits, newest_of_each_state
-from hvd_gossip.membership.decisions import Report
+from hvd_gossip.membership.messages import Report
 
 __all__ = ["Connection"]
 

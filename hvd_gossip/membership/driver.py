@@ -17,11 +17,12 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from hvd_gossip.membership import decisions
+from hvd_gossip.membership import messages
 from hvd_gossip.membership.commits import list_commits, rating
 from hvd_gossip.membership.connections import Connection
-from hvd_gossip.membership.decisions import Action, Exit, Limits, Membership, Report
+from hvd_gossip.membership.decisions import Limits, Membership
 from hvd_gossip.membership.discovery import Discovery
+from hvd_gossip.membership.messages import Action, Exit, Report
 
 __all__ = ["Commands", "Driver"]
 
@@ -112,18 +113,18 @@ class Driver:
 
     def _carry_out(self, action: Action) -> Exit | None:
         match action:
-            case decisions.Say(text):
+            case messages.Say(text):
                 say(text)
-            case decisions.Connect(host):
+            case messages.Connect(host):
                 tell = partial(self._post, self._hear, host)
                 self._connections[host] = Connection(self._commands.shell(host), self._commands.agent(), tell)
-            case decisions.Disconnect(hosts):
+            case messages.Disconnect(hosts):
                 self._disconnect(hosts)
-            case decisions.Start(attempt, hosts):
+            case messages.Start(attempt, hosts):
                 return self._start(attempt, hosts)
-            case decisions.AskToLeave(attempt):
+            case messages.AskToLeave(attempt):
                 self._send(leave=attempt)
-            case decisions.Clear(attempt):
+            case messages.Clear(attempt):
                 self._end_mpirun()
                 self._send(clear=attempt)
             case Exit():

@@ -207,7 +207,7 @@ def execute(command: list[str]) -> None:
 if __name__ == "__main__":
     if sys.argv[2:]:
         request(folder_on_this_host(sys.argv[1]), sys.argv[2:])
-    from hvd_gossip.membership.decisions import STOPPED_STATUS
+    from hvd_gossip.membership.messages import STOPPED_STATUS
 
     try:
         execute(serve(sys.argv[1]))

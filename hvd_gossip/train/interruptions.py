@@ -14,7 +14,7 @@ from multiprocessing import forkserver, resource_tracker
 from types import FrameType
 
 from hvd_gossip.membership import link
-from hvd_gossip.membership.decisions import STOPPED_STATUS
+from hvd_gossip.membership.messages import DIVERGED_STATUS, STOPPED_STATUS
 
 __all__ = [
     "DIVERGED_STATUS",
@@ -27,8 +27,6 @@ __all__ = [
 ]
 
 EXIT_STATUS = STOPPED_STATUS
-DIVERGED_STATUS = 76
-"""The exit status of a run that has ended because a loss or a parameter was no longer finite."""
 SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 """What schedulers send before they end or preempt a job."""
 MAX_STEPS = 64

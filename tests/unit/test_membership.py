@@ -7,10 +7,11 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from hvd_gossip.membership import decisions, discovery, preloader
+from hvd_gossip.membership import discovery, messages, preloader
 from hvd_gossip.membership.commits import Commit, choose, rating
-from hvd_gossip.membership.decisions import Exit, Limits, Membership, Phase, Report
+from hvd_gossip.membership.decisions import Limits, Membership, Phase
 from hvd_gossip.membership.discovery import Discovery
+from hvd_gossip.membership.messages import Exit, Report
 
 HOSTS = [f"host{number}" for number in range(5)]
 STALL = 6
@@ -86,7 +87,7 @@ class Cluster:
         for name, host in hosts.items():
             self.update([name], waiting=0, waited=0, commits=host.report.commits + 1, held=self.attempt)
         if self.is_asked:
-            self.exit_ranks(decisions.STOPPED_STATUS, has_left=True)
+            self.exit_ranks(messages.STOPPED_STATUS, has_left=True)
 
     def has_ranks(self, name):
         host = self.hosts[name]
@@ -100,16 +101,16 @@ class Cluster:
 
     def carry_out(self, action):
         match action:
-            case decisions.Say(text):
+            case messages.Say(text):
                 self.lines.append(text)
-            case decisions.Connect(name):
+            case messages.Connect(name):
                 assert not self.hosts[name].has_agent and name in self.listed
                 self.hosts[name].has_agent = True
                 self.hosts[name].report = Report()
-            case decisions.Disconnect(names):
+            case messages.Disconnect(names):
                 for name in names:
                     self.hosts[name].has_agent = self.hosts[name].is_hanging = False
-            case decisions.Start(attempt, hosts):
+            case messages.Start(attempt, hosts):
                 assert not self.running and attempt > self.attempt
                 assert (self.limits.least if self.starts else self.limits.first) <= sum(hosts.values())
                 assert sum(hosts.values()) <= self.limits.most and len(self.starts) <= self.limits.resets
@@ -119,10 +120,10 @@ class Cluster:
                 for name, n in hosts.items():
                     held = self.hosts[name].report.held
                     self.hosts[name].report = Report(True, held, attempt, joined=n, alive=n, has_started=True)
-            case decisions.AskToLeave(attempt):
+            case messages.AskToLeave(attempt):
                 assert attempt == self.attempt
                 self.is_asked = True
-            case decisions.Clear(attempt):
+            case messages.Clear(attempt):
                 self.running = {}
                 for name, host in self.hosts.items():
                     host.is_hanging = False

@@ -25,7 +25,7 @@ from hvd_gossip.comm.runtime import job, world
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.membership import commits, link
 from hvd_gossip.membership.commits import Commit
-from hvd_gossip.membership.decisions import STOPPED_STATUS
+from hvd_gossip.membership.messages import STOPPED_STATUS
 from hvd_gossip.torch.elastic.handlers import average_replicas
 from hvd_gossip.torch.elastic.snapshots import copy_to_folder
 from hvd_gossip.torch.elastic.state import HostsUpdatedInterrupt, State, count_deaths

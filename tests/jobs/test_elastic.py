@@ -5,6 +5,7 @@ import signal
 import stat
 import subprocess
 from itertools import pairwise
+from pathlib import Path
 
 import nodes
 import pytest
@@ -95,6 +96,24 @@ def test_a_tolerant_job_needs_no_restart_after_a_death_or_a_stall(tmp_path, algo
     assert {step["process"] for step in hosts.steps} == {"1"}, hosts.output
     assert "Traceback" not in hosts.output
     assert max(repeated_steps(hosts.steps), default=0) <= 3
+
+
+@needs_hosts
+@pytest.mark.exhaustive
+@pytest.mark.skipif(not Path("/usr/sbin/sshd").exists(), reason="the package openssh-server is not installed")
+def test_a_commit_travels_by_real_ssh_and_outlives_a_pulled_cable(tmp_path):
+    with cluster(3, tmp_path) as hosts:
+        nodes.use_ssh(hosts.environment, 3)
+        hosts.list(1)
+        hosts.launch("--min-np 1", *TRAINING)
+        hosts.wait_for_steps(1)
+        hosts.list(2, 3)
+        hosts.wait_for_steps(2)
+        assert not repeated_steps(hosts.steps)
+        nodes.ip("link set port2 down")
+        hosts.wait_for_steps(1)
+        assert hosts.finish() == 0, hosts.output
+    assert sum(repeated_steps(hosts.steps)) <= 3
 
 
 @needs_hosts

@@ -252,3 +252,19 @@ def test_ranks_go_on_without_a_node_that_dies(nodes, submit, finish, gossip_trai
     slurm.output(cluster, "scontrol", "update", "NodeName=node2", "State=DOWN", "Reason=died")
     finish(number).check()
     assert len(records(run)) == 5 and len(records(run)[-1]["train_loss_replicas"]) == 1
+
+
+@pytest.mark.exhaustive
+def test_an_elastic_script_goes_on_from_its_commit_without_a_node_that_dies(nodes, submit, finish, tmp_path):
+    cluster, machines = nodes
+    steps = tmp_path / "steps"
+    command = f"hvd-gossip launch -np 3 --min-np 2 python {SCRIPTS / 'elastic_training.py'}"
+    number = submit("--no-kill", "--nodes=3", "--ntasks-per-node=1", f"--chdir={tmp_path}", f"--wrap={command}")
+    slurm.wait_for(lambda: steps.exists() and steps.read_text().count("\n") > 12, "the job does not train", LIMIT)
+    machines["node2"].kill()
+    slurm.output(cluster, "scontrol", "update", "NodeName=node2", "State=DOWN", "Reason=died")
+    slurm.wait_for(lambda: '"size": 2' in steps.read_text(), "the job does not go on", LIMIT)
+    (tmp_path / "end").touch()
+    assert "with 2 ranks on localhost:1, node3:1" in finish(number).check().out
+    counts = [json.loads(line)["step"] for line in steps.read_text().splitlines()]
+    assert len(counts) - counts[-1] <= 3

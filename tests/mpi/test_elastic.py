@@ -2,15 +2,19 @@
 
 import copy
 import inspect
+import itertools
 import random
 from pathlib import Path
 
 import pytest
 import torch
 from adaptive_reference import flat
+from mean_scripts import pretend_nodes
+from pretended_cuda import check_groups, pretended_cuda
 from torch import nn
 
 from hvd_gossip import torch as hvd
+from hvd_gossip.membership import link
 from hvd_gossip.membership.commits import Commit, list_commits
 from hvd_gossip.torch.elastic import ElasticSampler, HostsUpdatedInterrupt, TorchState, running
 from hvd_gossip.torch.elastic.handlers import average_replicas
@@ -26,9 +30,9 @@ def _started():
     hvd.shutdown()
 
 
-def build_state(algorithm="auto", seed=0, **values):
+def build_state(algorithm="auto", seed=0, device="cpu", **values):
     torch.manual_seed(seed)
-    model = nn.Sequential(nn.Linear(3, 8), nn.BatchNorm1d(8), nn.Linear(8, 1))
+    model = nn.Sequential(nn.Linear(3, 8), nn.BatchNorm1d(8), nn.Linear(8, 1)).to(device)
     optimizer = hvd.DistributedOptimizer(torch.optim.AdamW(model.parameters(), lr=0.01), algorithm=algorithm)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     return TorchState(model, optimizer, scheduler=scheduler, step=0, **values)
@@ -36,6 +40,7 @@ def build_state(algorithm="auto", seed=0, **values):
 
 def take_step(state):
     inputs = torch.randn(4, 3, generator=torch.Generator().manual_seed(100 * state.step + hvd.rank()))
+    inputs = inputs.to(state.model[0].weight.device)
     state.optimizer.zero_grad()
     (state.model(inputs) - 1).square().mean().backward()
     state.optimizer.step()
@@ -155,6 +160,37 @@ def test_rank_0_gets_the_mean_of_the_replicas_that_remain():
     state.sync()
     found = [weight, state.optimizer.state[weight]["exp_avg"], state.model[1].running_mean]
     torch.testing.assert_close(found, expected)
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "gossip"])
+def test_a_restart_on_gpus_continues_from_the_mean_of_the_commits(here, algorithm, monkeypatch, tmp_path_factory):
+    folder = tmp_path_factory.mktemp(f"host{here.rank}")
+    monkeypatch.setattr(link, "folder", lambda: folder)
+    pretend_nodes(monkeypatch, list(range(here.size)))
+    weights = []
+
+    @hvd.elastic.run
+    def train(state):
+        weights.append(state.model[0].weight.detach().cpu())
+        for _ in range(3):
+            take_step(state)
+            state.commit()
+        weights.append(state.model[0].weight.detach().cpu())
+
+    with pretended_cuda(monkeypatch) as cuda:
+        torch.cuda.set_device(here.rank)
+        for attempt in (1, 2):
+            monkeypatch.setenv(link.ATTEMPT, str(attempt))
+            monkeypatch.setattr(running, "_numbers", itertools.count())
+            state = build_state(algorithm, seed=attempt, device="cuda")
+            train(state)
+        torch.testing.assert_close(weights[2], hvd.allreduce(weights[1]))
+        assert not torch.equal(weights[3], weights[2])
+        assert state.step == 6
+        tensors = [entry["exp_avg"] for entry in state.optimizer.state.values()]
+        assert {str(tensor.device) for tensor in tensors} == {f"cuda:{here.rank}"}
+        check_groups(here, cuda)
+        hvd.shutdown()
 
 
 def sampler_of(monkeypatch, length, rank, size, kind=ElasticSampler):

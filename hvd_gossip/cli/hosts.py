@@ -24,6 +24,7 @@ NAME = re.compile(r"(?P<name>[\w^+][\w.@+-]*|[\da-fA-F]*:[\da-fA-F]*:[\da-fA-F:.
 SLOTS = re.compile(r"(?:(?:slots|count|cpu)=)?(\d+)", re.ASCII | re.IGNORECASE)
 OPTION = re.compile(r"(max[-_]\w+|\w+[-_]max|user([-_]?name)?|port|boards|(sockets|cores)[\w-]*|ifhn|binding)=[!-~]+")
 """What else Open MPI or MPICH read on a line."""
+MAX_SLOTS = re.compile(r"(?:max[-_](?:slots|count|cpu)|(?:slots|count|cpu)[-_]max)=(\d+)", re.ASCII)
 
 
 class Host(NamedTuple):
@@ -87,11 +88,20 @@ def merge_hosts(hosts: Sequence[Host]) -> list[Host]:
     """Return each host once, with the slots of all its lines: Open MPI refuses to be told them twice."""
     merged: dict[str, Host] = {}
     for host in hosts:
-        if before := merged.get(host.name):
-            slots = sum(1 if line.slots is None else line.slots for line in (before, host))
-            host = Host(host.name, slots, host.options or before.options)
-        merged[host.name] = host
+        before = merged.get(host.name)
+        merged[host.name] = add_lines(before, host) if before else host
     return list(merged.values())
+
+
+def add_lines(*lines: Host) -> Host:
+    """Return one line for a host that has several. Its slots add up, and so do its limits."""
+    slots = sum(1 if line.slots is None else line.slots for line in lines)
+    words = [word for line in lines for word in line.options]
+    limits = [int(match[1]) for match in map(MAX_SLOTS.fullmatch, words) if match]
+    options = {word.partition("=")[0]: word for word in words if not MAX_SLOTS.fullmatch(word)}
+    if limits:
+        options["max_slots"] = f"max_slots={max(sum(limits), slots)}"
+    return Host(lines[0].name, slots, tuple(options.values()))
 
 
 def format_hosts(hosts: Sequence[Host], family: str | None) -> str:

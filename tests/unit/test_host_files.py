@@ -96,3 +96,15 @@ def test_the_script_for_pbs_writes_slots(tmp_path):
     environment |= {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}", "PBS_NODEFILE": str(tmp_path / "nodes")}
     shown = subprocess.check_output(["bash", "mpi_scripts/launchers/pbs.sh"], cwd=ROOT, env=environment, text=True)
     assert shown.splitlines()[1:] == ["node1 slots=1", "node2 slots=1"]
+
+
+@pytest.mark.parametrize(
+    ("lines", "merged"),
+    [
+        (["a slots=1 max_slots=1"] * 3, "a slots=3 max_slots=3"),
+        (["a slots=1 max-slots=2 port=22", "a slots=2 max_slots=4"], "a slots=3 port=22 max_slots=6"),
+        (["a slots=1 max_slots=1", "a slots=2"], "a slots=3 max_slots=3"),
+    ],
+)
+def test_the_limits_of_a_repeated_host_add_up_with_its_slots(lines, merged):
+    assert hosts.format_hosts(list(map(hosts.parse_host, lines)), "Open MPI") == merged + "\n"

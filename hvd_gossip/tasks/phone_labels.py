@@ -6,15 +6,15 @@ import math
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
-from itertools import islice, pairwise
+from itertools import islice, pairwise, takewhile
 from pathlib import Path
 from typing import NamedTuple
 
 from hvd_gossip.tasks.filterbank import AudioHeader
 from hvd_gossip.tasks.text_encodings import examine
-from hvd_gossip.tasks.textgrid import find_phone_tier, read_tiers
+from hvd_gossip.tasks.textgrid import PAUSES, Interval, find_phone_tier, read_tiers, speech_of_others
 from hvd_gossip.utils.text_files import read_lines
 
 __all__ = ["LABEL_SUFFIXES", "TOLERANCE", "Segment", "check_sample_rates", "is_transcript", "read_segments"]
@@ -26,6 +26,8 @@ TOLERANCE = 0.1
 """Seconds by which labels and audio may differ in length. Aligners round times to their own frames."""
 MAX_OVERLAP = 0.001
 """Seconds by which rounding may make neighboring segments overlap."""
+MAX_SHIFT = 0.02
+"""Seconds by which an aligner's window may shift a whole TextGrid."""
 SILENCE = "sil"
 """The phone of a TextGrid interval without text."""
 SAMPLE_RATES = (8000, 11_025, 16_000, 20_000, 22_050, 24_000, 32_000, 44_100, 48_000, 96_000)
@@ -61,16 +63,15 @@ def read_segments(path: Path, audio: AudioHeader, tier: str | None = None) -> li
         tier: the name of the tier to read from a TextGrid (default: the tier of phones).
 
     Returns:
-        At least one segment, in the order of time. There may be gaps between segments.
+        The segments in the order of time. There may be gaps between them, as where another speaker talks.
 
     Raises:
         ValueError: the file is damaged, holds no phones, or does not fit the recording.
     """
     suffix = path.suffix.lower()
     if suffix == ".textgrid":
-        segments = read_textgrid(path, tier)
-        units_per_second = 1
-    elif suffix == ".phn":
+        return read_textgrid(path, audio, tier)
+    if suffix == ".phn":
         segments = parse_columns(path, numbered_lines(path))
         units_per_second = audio.sample_rate
     else:
@@ -87,8 +88,16 @@ def is_transcript(path: Path) -> bool:
     with suppress(ValueError):
         if path.suffix.lower() == ".lab" and path.is_file():
             lines = [line for _, line in islice(read_lines(path), 100) if line.strip()]
-            return bool(lines) and not any(line.strip() == "#" or begins_with_times(line) for line in lines)
+            return bool(lines) and "#" not in map(str.strip, lines) and not has_times(lines)
     return False
+
+
+def has_times(lines: Collection[str]) -> bool:
+    """Return whether lines hold times, even in columns that no format has. A transcript may contain numbers too."""
+    if any(map(begins_with_times, lines)):
+        return True
+    counts = [sum(map(is_number, line.split())) for line in lines]
+    return all(count and len(line.split()) <= 2 * count for count, line in zip(counts, lines, strict=True))
 
 
 def begins_with_times(line: str) -> bool:
@@ -106,8 +115,9 @@ def parse_lab(path: Path, lines: dict[int, str], duration: float) -> tuple[list[
     """Parse a .lab file of Festival or HTK, and return its segments and the number of time units per second."""
     header_end = next((number for number, line in lines.items() if line == "#"), None)
     if header_end is not None:
+        check_festival(path, lines, header_end)
         return parse_festival(path, lines, header_end), 1
-    if lines and not any(map(begins_with_times, lines.values())):
+    if lines and not has_times(lines.values()):
         raise ValueError(
             f"{path} has no times, so it seems to be a transcript. Run a forced aligner, and pass the folder of its "
             "output with --data.labels."
@@ -121,6 +131,20 @@ def parse_lab(path: Path, lines: dict[int, str], duration: float) -> tuple[list[
     return segments, 1 if is_in_seconds else HTK_UNITS_PER_SECOND
 
 
+def check_festival(path: Path, lines: dict[int, str], header_end: int) -> None:
+    """Check that a file with Festival's line `#` does not have HTK's columns, whose starts would be read as ends."""
+    columns = [line.split()[:2] for line in lines.values()]
+    rows = [tuple(map(float, words)) for words in columns if len(words) == 2 and all(map(is_number, words))]
+    # Colors do not grow with time, and no label ends at 0.
+    ends_grow = len(rows) > 1 and all(old[1] < new[1] and old[1] <= new[0] + MAX_OVERLAP for old, new in pairwise(rows))
+    ends_meet = 2 * sum(old[1] == new[0] > 0 for old, new in pairwise(rows)) > len(rows)
+    if ends_grow or ends_meet or (len(rows) == 1 and rows[0][0] == 0):
+        raise ValueError(
+            f"{path}, line {header_end}: '#' ends the header of Festival's format, but the labels have HTK's columns "
+            "START END PHONE. Remove this line and any header."
+        )
+
+
 def parse_festival(path: Path, lines: dict[int, str], header_end: int) -> list[Segment]:
     """Parse the lines `END COLOR PHONE` after the header. Each segment starts where the previous one ends."""
     separator = ";"
@@ -129,7 +153,7 @@ def parse_festival(path: Path, lines: dict[int, str], header_end: int) -> list[S
     for number, line in lines.items():
         if number > header_end:
             end, _, fields = parse_line(path, number, line, "END COLOR PHONE")
-            phone = fields.partition(separator)[0] or fields
+            phone = fields.partition(separator)[0].strip() or fields
             segments.append(Segment(start, end, phone, f"line {number}"))
             start = end
         elif declared := re.fullmatch(r"separator\s+(\S)", line):
@@ -151,7 +175,11 @@ def parse_line(path: Path, number: int, line: str, form: str) -> tuple[float, fl
     words = line.split()
     if len(words) < 3 or not all(map(is_number, words[:2])):
         raise ValueError(f"{path}, line {number}: expected {form}, but got {line[:80]!r}.")
-    return float(words[0]), float(words[1]), words[2]
+    fields = [field.split() for field in line.split("\t")]
+    is_tabbed = len(fields) > 2 and fields[:2] == [words[:1], words[1:2]]
+    # Between tabs, a label may contain spaces.
+    rest = takewhile(lambda word: not is_number(word), fields[2][1:]) if is_tabbed else ()
+    return float(words[0]), float(words[1]), " ".join([words[2], *rest])
 
 
 def is_number(word: str) -> bool:
@@ -164,7 +192,7 @@ def is_number(word: str) -> bool:
 
 def without_states(path: Path, segments: list[Segment], lines: list[str]) -> list[Segment]:
     """Label each segment of a state alignment with its phone, which HVite writes beside the first state."""
-    states = [found for segment in segments if (found := STATE.fullmatch(segment.phone))]
+    states = [found for segment in segments if (found := STATE.fullmatch(segment.phone.split()[0]))]
     if len(states) < len(segments):
         return segments
     labeled = []
@@ -208,13 +236,46 @@ def in_seconds(segments: list[Segment], units_per_second: int) -> list[Segment]:
     ]
 
 
-def read_textgrid(path: Path, tier: str | None) -> list[Segment]:
-    """Read the segments of one tier of a TextGrid."""
-    intervals = find_phone_tier(path, read_tiers(path), tier).intervals
-    return [
+def read_textgrid(path: Path, audio: AudioHeader, tier: str | None) -> list[Segment]:
+    """Read and check the segments of one tier of a TextGrid."""
+    tiers = read_tiers(path)
+    chosen = find_phone_tier(path, tiers, tier)
+    segments = [
         Segment(start, end, text or SILENCE, f"interval {number}")
-        for number, (start, end, text) in enumerate(intervals, start=1)
+        for number, (start, end, text) in enumerate(chosen.intervals, start=1)
     ]
+    check_order(path, segments)
+    check_shift(path, segments, audio)
+    check_length(path, segments, audio, 1)
+    others = speech_of_others(tiers, chosen)
+    return [part for segment in segments for part in without_speech(segment, others)]
+
+
+def without_speech(segment: Segment, speech: list[Interval]) -> list[Segment]:
+    """Return the parts of a pause in which nobody else speaks, or a phone as it is."""
+    if segment.phone not in PAUSES or not speech:
+        return [segment]
+    parts = []
+    start = segment.start
+    for other in speech:
+        if other.end > start and other.start < segment.end:
+            parts.append(segment._replace(start=start, end=other.start))
+            start = other.end
+    parts.append(segment._replace(start=start))
+    return [part for part in parts if part.end > part.start]
+
+
+def check_shift(path: Path, segments: list[Segment], audio: AudioHeader) -> None:
+    """Check that a TextGrid does not keep the times of a longer recording that it was cut from."""
+    if not segments or abs(segments[0].start) <= MAX_SHIFT:
+        return
+    start = segments[0].start
+    end = segments[-1].end
+    if abs(end - start - audio.duration) < min(abs(end - audio.duration), TOLERANCE):
+        raise ValueError(
+            f"{path} starts at {start:g} s and ends at {end:g} s, but its recording lasts from 0 to {audio.duration:g} "
+            "s. Shift its times so that it starts at 0."
+        )
 
 
 def check_order(path: Path, segments: list[Segment]) -> None:

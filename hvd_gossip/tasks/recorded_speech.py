@@ -25,6 +25,7 @@ from hvd_gossip.tasks.speakers import find_speakers, split_recordings
 from hvd_gossip.tasks.speech import PADDING, speech_task
 from hvd_gossip.tasks.splits import COPIES, TEST, TRAIN, VALIDATION, SplitContents, outermost
 from hvd_gossip.tasks.stored_speech import CACHE_FORMAT, Moments, Utterance, WindowWriter, stored_windows
+from hvd_gossip.tasks.text_encodings import examine
 from hvd_gossip.utils.terminal import is_terminal
 
 __all__ = ["recorded_speech"]
@@ -32,6 +33,7 @@ __all__ = ["recorded_speech"]
 RECIPE = Recipe(epochs=10, batch_size=32, lr=0.1)
 FRAME_BYTES = 4 * MEL_BINS + 8
 """The size of a frame's features and label on disk."""
+OTHER_ENCODING = "label files that are not UTF-8 are read as Windows-1252, which garbles any other encoding"
 
 Splits = dict[str, list[Recording]]
 
@@ -65,6 +67,7 @@ def recorded_speech(
     entry = cached(folder, key, partial(store_splits, folder, splits, tier), options)
     warn_of(folder, "skipping unlabeled frames in recordings", entry.values["partly_labeled"])
     warn_of(folder, "phones that do not occur in the training set", entry.values["untrained_phones"])
+    warn_of(folder, f"{OTHER_ENCODING} (save them as UTF-8)", entry.values["not_unicode"])
     warn_of(folder, COPIES, entry.values["copies"])
 
     def places_of(split: str) -> tuple[str, ...]:
@@ -93,10 +96,12 @@ class Survey(NamedTuple):
     Attributes:
         phones: the phones of each split.
         seconds: the duration of all recordings.
+        not_unicode: the label files whose phones depend on a guess of their encoding.
     """
 
     phones: dict[str, set[str]]
     seconds: float
+    not_unicode: list[str]
 
 
 def survey(folder: Path, splits: Splits, tier: str | None) -> Survey:
@@ -104,6 +109,7 @@ def survey(folder: Path, splits: Splits, tier: str | None) -> Survey:
     phones: dict[str, set[str]] = {name: set() for name in splits}
     seconds = 0.0
     ends = {}
+    not_unicode = []
     for name, members in splits.items():
         for recording in members:
             path = folder / recording.labels
@@ -111,10 +117,12 @@ def survey(folder: Path, splits: Splits, tier: str | None) -> Survey:
             segments = read_segments(path, header, tier)
             phones[name].update(segment.phone for segment in segments)
             seconds += header.duration
+            if not all(segment.phone.isascii() for segment in segments) and examine(path).has_windows_bytes:
+                not_unicode.append(str(recording.labels))
             if path.suffix.lower() == ".phn":
                 ends[path] = (segments[-1].end, header)
     check_sample_rates(ends)
-    return Survey(phones, seconds)
+    return Survey(phones, seconds, not_unicode)
 
 
 def store_splits(folder: Path, splits: Splits, tier: str | None, store: ArrayStore) -> dict[str, Any]:
@@ -148,6 +156,7 @@ def store_splits(folder: Path, splits: Splits, tier: str | None, store: ArraySto
         "phones": phones,
         "untrained_phones": [phone for phone in phones if phone not in found.phones[TRAIN]],
         "partly_labeled": partly_labeled,
+        "not_unicode": found.not_unicode,
         "copies": contents.copies(),
         "digest": checksum.hexdigest()[:16],
     }

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from hvd_gossip.tasks.text_encodings import NoTextError, examine
 from hvd_gossip.utils.text_files import open_bytes
 
-__all__ = ["Interval", "Tier", "find_phone_tier", "read_tiers"]
+__all__ = ["PAUSES", "Interval", "Tier", "find_phone_tier", "read_tiers", "speech_of_others"]
 
 WORD = re.compile(r'(?P<value>"[^"]*(?:""[^"]*)*"(?![^\s!])|\.?[-+\d<"][^\s!]*)|!.*|[^\s=]*=|\S+')
 """A value, a comment, or a word such as `xmin` that only explains the next value."""
@@ -29,6 +29,8 @@ PHONE_TIERS = (
 TEXT_TIER = re.compile(r"word|sentence|utterance|syllable|ortho|^ORT\b", re.IGNORECASE)
 MAX_PHONE_LENGTH = 6
 """Longer labels are usually words or sentences."""
+MAX_PHONE_SECONDS = 0.3
+PAUSES = frozenset(("", "sil", "SIL", "sp", "pau", "h#", "<p:>"))
 
 
 class Interval(NamedTuple):
@@ -211,6 +213,29 @@ def find_phone_tier(path: Path, tiers: list[Tier], name: str | None) -> Tier:
 
 def is_transcript(tier: Tier) -> bool:
     """Return whether a tier holds words or sentences, judging by its name and by most of its labels."""
-    labels = [interval.text for interval in tier.intervals if interval.text not in ("", "sil", "sp")]
-    long_labels = [label for label in labels if " " in label or len(label) > MAX_PHONE_LENGTH]
-    return bool(TEXT_TIER.search(tier.name)) or 2 * len(long_labels) > len(labels)
+    spoken = [interval for interval in tier.intervals if interval.text not in PAUSES]
+    return bool(TEXT_TIER.search(tier.name)) or 2 * sum(map(is_like_a_word, spoken)) > len(spoken)
+
+
+def is_like_a_word(interval: Interval) -> bool:
+    """Return whether a label is longer than most phones, in letters or in time, or has a Chinese character."""
+    start, end, text = interval
+    if len(text) > MAX_PHONE_LENGTH or end - start > MAX_PHONE_SECONDS:
+        return True
+    return re.search(r" |[^\W\d_]{3}|[\u4e00-\u9fff]", text) is not None
+
+
+def speech_of_others(tiers: list[Tier], chosen: Tier) -> list[Interval]:
+    """Return the intervals in which the speakers of other tiers talk, in the order of time."""
+    others = [tier for tier in tiers if tier is not chosen and is_other_speaker(tier, chosen)]
+    return sorted(interval for tier in others for interval in tier.intervals if interval.text not in PAUSES)
+
+
+def is_other_speaker(tier: Tier, chosen: Tier) -> bool:
+    """Return whether two tiers seem to belong to different speakers, like "anna - phones" and "ben - words"."""
+    speakers = {name.rpartition(" - ")[0] for name in (tier.name, chosen.name)}
+    if "" not in speakers:
+        return len(speakers) > 1
+    # Tiers such as "phones A" and "phones B", or "anna" and "ben", are named alike.
+    are_alike = bool(PHONE_TIERS[1].fullmatch(tier.name)) == bool(PHONE_TIERS[1].fullmatch(chosen.name))
+    return are_alike and not is_transcript(tier)

@@ -37,6 +37,14 @@ FILES = {
 }
 
 
+def grid(**tiers):
+    text = f'"ooTextFile" "TextGrid" 0 0.5 <exists> {len(tiers)}\n'
+    for name, intervals in tiers.items():
+        text += f'"IntervalTier" "{name}" 0 0.5 {len(intervals)}\n'
+        text += "".join(f'{start} {end} "{label}"\n' for start, end, label in intervals)
+    return text
+
+
 def read(path, text, encoding="utf-8", newline="\n", tier=None):
     path.write_text(text, encoding=encoding, newline=newline)
     return tuple(segment[:3] for segment in read_segments(path, AudioHeader(8000, 0.5), tier))
@@ -67,10 +75,27 @@ def test_states_are_reduced_to_their_phones(tmp_path, labels):
     assert [phone for _, _, phone in read(tmp_path / "a.lab", text)] == ["a", "a", "i"]
 
 
+@pytest.mark.parametrize("names", [("anna - phones", "ben - phones"), ("phones A", "phones B"), ("anna", "ben")])
+def test_the_speech_of_another_speaker_is_not_silence(tmp_path, names):
+    own = [(0, 0.1, "a"), (0.1, 0.5, "")]
+    other = [(0, 0.2, ""), (0.2, 0.3, "i"), (0.3, 0.4, "a"), (0.4, 0.5, "sil")]
+    text = grid(**{names[0]: own, names[1]: other}, sentence=[(0, 0.5, "a ia")])
+    assert read(tmp_path / "a.TextGrid", text, tier=names[0]) == ((0, 0.1, "a"), (0.1, 0.2, "sil"), (0.4, 0.5, "sil"))
+
+
+def test_a_textgrid_may_leave_the_start_of_its_recording_unlabeled(tmp_path):
+    assert read(tmp_path / "a.TextGrid", grid(phones=[(0.09, 0.5, "a")])) == ((0.09, 0.5, "a"),)
+
+
+def test_a_label_between_tabs_may_contain_a_space(tmp_path):
+    text = "0\t0.1\tt s\tWORD\n0.1\t0.3\tt -7.5\n0.3 0.5 s WORD"
+    assert [phone for _, _, phone in read(tmp_path / "a.lab", text)] == ["t s", "t", "s"]
+
+
 def test_a_tier_is_chosen_by_name_or_pattern(tmp_path):
     text = textgrid(["words", "anna - phones", "Ben - phones"])
     assert read(tmp_path / "a.TextGrid", text, tier="words") == ((0, 0.5, "ai"),)
-    assert read(tmp_path / "a.TextGrid", text, tier="ben*") == SEGMENTS
+    assert read(tmp_path / "a.TextGrid", text, tier="ben*") == SEGMENTS[1:]
     with pytest.raises(ValueError, match="--data.tier 'x' must match exactly one .* 'anna - phones'"):
         read(tmp_path / "a.TextGrid", text, tier="x")
 
@@ -81,6 +106,15 @@ def test_a_tier_is_chosen_by_name_or_pattern(tmp_path):
         ("a.lab", "", " contains no labels"),
         ("a.lab", "she had your suit", " has no times, so it seems to be a transcript"),
         ("a.lab", "0 0.2 a\n0.5 i", ", line 2: expected START END PHONE, but got '0.5 i'"),
+        ("a.lab", "0.1 sil\n0.5 a", ", line 1: expected START END PHONE, but got '0.1 sil'"),
+        ("a.lab", "sil 0 0.1\na 0.1 0.5", ", line 1: expected START END PHONE, but got 'sil 0 0.1'"),
+        ("a.lab", "please call 911", " has no times"),
+        ("a.lab", "#\n" + FILES["seconds.lab"], ", line 1: '#' ends the header of Festival's format, but the labels"),
+        ("a.lab", "signal a\n#\n" + FILES["htk.lab"], ", line 2: '#' ends the header"),
+        ("a.TextGrid", grid(anna=[(0, 0.1, ""), (0.1, 0.5, "no")]), ": the only tier, 'anna', holds a transcript"),
+        ("a.TextGrid", grid(anna=[(0, 0.2, "the"), (0.2, 0.5, "cat")]), ": the only tier, 'anna', holds a transcript"),
+        ("a.TextGrid", grid(phones=[(0.09, 0.59, "a")]), " starts at 0.09 s and ends at 0.59 s, but its recording"),
+        ("a.TextGrid", grid(phones=[(7, 7.5, "a")]), " starts at 7 s"),
         ("a.lab", "0 0.2 s2\n0.2 0.5 s3", ", line 1: 's2' is an HMM state"),
         ("a.lab", "0 500 a", " ends at 5e-05 s, but its recording lasts 0.5 s. Its time unit seems to be milliseconds"),
         ("a.lab", "#\n0.2 125 a\n\n0,5 125 i", ", line 4: expected END COLOR PHONE"),

@@ -326,3 +326,12 @@ def test_the_russian_festival_voice_is_read():
     is_labeled = task.test.labels != PADDING
     nearest = torch.cdist(task.test.inputs[is_labeled], means).argmin(dim=1)
     assert (nearest == task.test.labels[is_labeled]).float().mean() > 0.35
+
+
+@pytest.mark.parametrize(("phone", "encoding"), [("あ", "shift_jis"), ("č", "cp1250"), ("ж", "cp1251")])
+def test_labels_in_an_old_encoding_are_not_garbled_silently(folder, phone, encoding):
+    for path in write_corpus(folder, ["u1", "u2"]).glob("*.lab"):
+        path.write_text(columns(10**7).replace("a", phone), encoding=encoding)
+    for _ in ("computed", "cached"):
+        with pytest.warns(UserWarning, match=r"any other encoding \(save them as UTF-8\): 2"):
+            load_folder(folder)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from hvd_gossip.tasks.folder import is_litter, is_run_folder, warn_of, without_results
 from hvd_gossip.tasks.json_text import is_json, read_documents
-from hvd_gossip.tasks.splits import COPIES, TRAIN, SplitContents, assign_splits, outermost, warn_of_test_names
+from hvd_gossip.tasks.splits import COPIES, TRAIN, SplitContents, assign_splits, is_named, outermost, warn_of_test_names
 from hvd_gossip.tasks.text_encodings import WINDOWS_NOTE, NoTextError, TextFile, examine
 from hvd_gossip.utils.text_files import is_compressed
 
@@ -46,7 +46,9 @@ def read_corpus(folder: Path, test: Sequence[str] = ()) -> Corpus:
     Warns:
         UserWarning: files are left out, are read as Windows-1252, or are or look like test data but are trained on.
     """
-    files, refused = find_text_files(folder)
+    files, reasons = find_text_files(folder)
+    check_test_files(folder, test, files, reasons)
+    refused = list(reasons.values())
     # A single split, such as a folder with test.txt alone, is an ordinary text.
     splits = assign_splits(folder, list(files), test) or dict.fromkeys(files, TRAIN)
     texts = {split: bytearray() for split in (TRAIN, *splits.values())}
@@ -70,10 +72,19 @@ def read_corpus(folder: Path, test: Sequence[str] = ()) -> Corpus:
     return Corpus(texts, places)
 
 
-def find_text_files(folder: Path) -> tuple[dict[Path, TextFile], list[str]]:
+def check_test_files(folder: Path, test: Sequence[str], files: dict[Path, TextFile], reasons: dict[Path, str]) -> None:
+    """Check that no part of --data.test names only files that are empty or were refused for one of the reasons."""
+    for pattern in test:
+        named = [path for path in (*reasons, *files) if is_named(folder, path, pattern)]
+        if named and not any(path in files and any(files[path].pieces(1)) for path in named):
+            reason = reasons.get(named[0], f"{folder / named[0]} is empty.")
+            raise ValueError(f"--data.test {pattern} has no text to test on: {reason}")
+
+
+def find_text_files(folder: Path) -> tuple[dict[Path, TextFile], dict[Path, str]]:
     """Return the text files of a folder by their relative paths, and why each other file holds no text."""
     files = {}
-    refused = []
+    refused = {}
     logs = []
     for path in data_files(folder):
         if JOB_OUTPUT.fullmatch(path.name):
@@ -82,7 +93,7 @@ def find_text_files(folder: Path) -> tuple[dict[Path, TextFile], list[str]]:
         try:
             files[path.relative_to(folder)] = examine(path)
         except NoTextError as error:
-            refused.append(str(error))
+            refused[path.relative_to(folder)] = str(error)
     warn_of(folder, "skipping job output files", logs)
     return files, refused
 

@@ -24,6 +24,11 @@ FORMAT_FOLDERS = frozenset((
     "alignments",
 ))  # fmt: skip
 """Folders that separate audio from labels, and do not stand for a speaker."""
+CONTENT_WORDS = re.compile(
+    r"wav|flac|audio|sound|clip|record|speech|corpus|data|lab|align|grid|pho?n|annot|segment|transcri|mfa|maus|^out",
+    re.IGNORECASE,
+)
+"""Words that show that a folder is named after what it holds, and not after a speaker."""
 
 Name = tuple[str, ...]
 Files = dict[Name, Path]
@@ -79,10 +84,11 @@ def find_recordings(folder: Path, label_folder: str | None = None) -> list[Recor
         pairs = pair_parallel(root, audio, labels)
     missing = [path for name, path in audio.items() if name not in pairs]
     if not pairs:
-        raise ValueError(
-            f"{folder / missing[0]} has no label file, nor has any other recording. Add {missing[0].stem}.lab, .phn or "
-            ".TextGrid (MLF, CTM and .txt files are not read), or pass the folder of the labels with --data.labels."
-        )
+        advice = advice_on_labels(missing[0], labels, label_folder)
+        raise ValueError(f"{folder / missing[0]} has no label file, nor has any other recording. {advice}")
+    crossed = [f"{audio[name]} with {labels[other]}" for name, other in pairs.items() if may_be_speakers(name, other)]
+    what = "pairing files whose folders may be different speakers (if they are not, name the folders wav and lab)"
+    warn_of(folder, what, crossed)
     warn_of(folder, "skipping recordings without labels", missing)
     used = set(pairs.values())
     unused = [path for name, path in labels.items() if name not in used and name not in audio]
@@ -98,6 +104,25 @@ def find_recordings(folder: Path, label_folder: str | None = None) -> list[Recor
         group = groups.setdefault(folders, Path(*folders))
         recordings.append(Recording(audio[name], root / labels[label_name], place, group))
     return recordings
+
+
+def advice_on_labels(audio: Path, labels: Files, label_folder: str | None) -> str:
+    """Return what to do if no label file was found for any recording."""
+    if labels:
+        example = next(iter(labels.values()))
+        return f"The names of the label files, such as {example}, differ. Give them the names and folders of the audio."
+    advice = f"Add {audio.stem}.lab, .phn or .TextGrid (MLF, CTM and .txt files are not read)"
+    if label_folder:
+        return f"{advice} to {label_folder}, which has no such files."
+    return f"{advice}, or pass the folder of the labels with --data.labels."
+
+
+def may_be_speakers(audio: Name, labels: Name) -> bool:
+    """Return whether each of two files is in a folder that the other is not in, and that could be a speaker's."""
+    first, second = (
+        {part for part in folder_names([name]) if not CONTENT_WORDS.search(part)} for name in (audio, labels)
+    )
+    return bool(first - second and second - first)
 
 
 def find_label_folder(folder: Path, name: str) -> Path:

@@ -21,6 +21,7 @@ __all__ = [
     "VALIDATION",
     "SplitContents",
     "assign_splits",
+    "is_named",
     "name_splits",
     "outermost",
     "relative_parts",
@@ -244,20 +245,41 @@ def select(folder: Path, paths: Sequence[Path], patterns: Sequence[str]) -> set[
     """
     places = {place for path in paths for place in (path, *path.parents[:-1])}
     matched: set[Path] = set()
+    namesakes: set[Path] = set()
     for pattern in patterns:
         parts = relative_parts(folder, pattern)
         found = [place for place in places if ends_with(place, parts)]
         found = found or [path for path in paths if ends_with(path.with_suffix(""), parts)]
-        if not found and parts and os.path.lexists(folder.joinpath(*parts)):
-            raise ValueError(f"--data.test {pattern} exists in {folder}, but has no labeled recordings or text to use.")
         if not found:
-            depth = shared_depth(paths) + 1
-            examples = ", ".join(sorted({str(Path(*path.parts[:depth])) for path in paths})[:5])
-            raise ValueError(
-                f"--data.test {pattern} matches no data in {folder}. Name a folder or file in it, such as {examples}."
-            )
+            raise ValueError(explain_no_match(folder, paths, pattern))
+        namesakes.update(found)
         matched.update([place for place in found if len(place.parts) == len(parts)] or found)
-    return {path for path in paths if path in matched or not matched.isdisjoint(path.parents)}
+
+    def is_matched(path: Path) -> bool:
+        return path in matched or not matched.isdisjoint(path.parents)
+
+    what = "data with the same name as the test set is not part of it (to hold it out, add its path to --data.test)"
+    warn_of(folder, what, sorted(place for place in namesakes if not is_matched(place)))
+    return set(filter(is_matched, paths))
+
+
+def explain_no_match(folder: Path, paths: Sequence[Path], pattern: str) -> str:
+    """Return why a part of --data.test matches none of the usable files."""
+    parts = relative_parts(folder, pattern)
+    if parts and os.path.lexists(folder.joinpath(*parts)):
+        return f"--data.test {pattern} exists in {folder}, but has no labeled recordings or text to use."
+    for name in sorted({part for path in paths for part in path.parts if "," in part}):
+        if set(map(str.strip, name.split(","))).intersection(parts):
+            return f"A comma separates the names in --data.test. To choose {name!r}, write {name.replace(',', '?')!r}."
+    depth = shared_depth(paths) + 1
+    examples = ", ".join(sorted({str(Path(*path.parts[:depth])) for path in paths})[:5])
+    return f"--data.test {pattern} matches no data in {folder}. Name a folder or file in it, such as {examples}."
+
+
+def is_named(folder: Path, path: Path, pattern: str) -> bool:
+    """Return whether a part of --data.test names a file, or a folder that it lies in."""
+    parts = relative_parts(folder, pattern)
+    return any(ends_with(place, parts) for place in (path, path.with_suffix(""), *path.parents))
 
 
 def relative_parts(folder: Path, pattern: str) -> tuple[str, ...]:

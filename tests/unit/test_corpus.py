@@ -158,3 +158,11 @@ def test_a_test_file_that_is_also_trained_on_is_named(tmp_path):
     files = {"train/a.txt": TEXT, "train/b.txt": "same", "test/c.txt.gz": gzip.compress(b"same"), "test/d.txt": "other"}
     with pytest.warns(UserWarning, match=r"also in the training set .*: 1 \('test/c.txt.gz'\)"):
         read_corpus(write(tmp_path, files))
+
+
+@pytest.mark.parametrize("name", ["held/b.txt", "b", "held"])
+@pytest.mark.parametrize(("content", "cause"), [(b"", "is empty"), ("привет".encode("cp1251"), "is not text in UTF-8")])
+def test_a_chosen_test_file_without_text_is_explained(tmp_path, name, content, cause):
+    write(tmp_path, {"a.txt": TEXT, "held/b.txt": content})
+    with pytest.raises(ValueError, match=rf"has no text to test on: .*b\.txt {cause}"):
+        read_corpus(tmp_path, [name])

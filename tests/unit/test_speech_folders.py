@@ -77,6 +77,7 @@ def test_two_folders_of_labels_need_the_option(tmp_path):
     ("names", "message"),
     [
         (["a.wav", "a.txt"], r"a\.wav has no label file, .* --data\.labels"),
+        (["a.wav", "a_aligned.lab"], r"The names of the label files, such as a_aligned\.lab, differ"),
         (["a.ogg", "a.lab"], r"a\.ogg is in the format \.ogg"),
         (["anna/u.wav", "ben/u.wav", "grids/u.phn"], "could belong to anna/u.wav or ben/u.wav"),
     ],
@@ -133,7 +134,7 @@ def test_a_doubtful_split_names_the_option(tmp_path, names, doubt):
         ("other/1 train/1", ["other"], "other"),
         ("dev/1 other/1 train-a/1 train-b/1", ["other"], "other | dev"),
         ("x/anna/1 x/ben/1 y/anna/1 y/eve/1", ["anna"], "x/anna y/anna"),
-        ("1/2/u 2/3/u", ["2"], "2"),
+        ("a,b/1 c/1", ["a?b"], "a,b"),
         ("p1_a p1_b p2_a p3_a", ["p1_*", "p2_a.wav"], "p1_a.wav p1_b.wav p2_a.wav"),
         ("a/1 b/1", ["{folder}/a/"], "a"),
     ],
@@ -161,3 +162,20 @@ def test_a_test_recording_may_be_named_without_its_suffix(tmp_path):
 def test_a_test_folder_without_labels_is_told_from_a_missing_one(tmp_path):
     with pytest.raises(ValueError, match="exists in .*, but has no labeled recordings"):
         held_out(write(tmp_path, ["eve/1.wav"]), "a/1 b/1", ["eve"])
+
+
+def test_a_namesake_of_the_test_set_is_not_trained_on_silently(tmp_path):
+    with pytest.warns(UserWarning, match=r"same name as the test set .* \('extra/anna'\)"):
+        assert held_out(tmp_path, "anna/1 ben/1 extra/anna/1", ["anna"]) == "anna"
+    assert held_out(tmp_path, "", ["anna", "extra/anna"]) == "anna extra"
+
+
+def test_a_comma_in_the_name_of_the_test_set_is_explained(tmp_path):
+    with pytest.raises(ValueError, match=r"To choose 'Doe,Jo', write 'Doe\?Jo'"):
+        held_out(tmp_path, "Doe,Jo/1 ben/1", ["Doe", "Jo"])
+
+
+@pytest.mark.parametrize("names", [["anna/u1.wav", "ben/u1.lab"], ["clips/anna/u1.wav", "aligned/ben/u1.lab"]])
+def test_folders_that_may_be_two_speakers_are_not_paired_silently(tmp_path, names):
+    with pytest.warns(UserWarning, match=f"may be different speakers.*{' with '.join(names)}"):
+        pairs(write(tmp_path, names))

@@ -157,6 +157,8 @@ def parse_mapping(text: str, source: object) -> dict[Any, Any]:
         problem = str(error.problem or error.context)
         problem = f"{error.context}, {problem}" if problem.startswith("but ") else problem
         problem = "found a tab, but YAML only allows spaces here" if "'\\t'" in problem else problem
+        if error.context == "while scanning an alias" or problem.startswith("found undefined alias"):
+            problem = f"{problem}. YAML reads * as an alias, so put quotes around a value that begins with it."
         raise ValueError(f"{source}{line}: {problem}") from error
     except yaml.reader.ReaderError as error:
         number = next(n for n, line in enumerate(text.split("\n"), start=1) if chr(error.character) in line)

@@ -20,11 +20,12 @@ from jsonargparse import ArgumentError
 import hvd_gossip
 from hvd_gossip.cli.commands import COMMANDS, SINGLE_PROCESS_COMMANDS, is_first_rank
 from hvd_gossip.cli.parsers import config_first, make_parser, read_group_files
-from hvd_gossip.cli.usage_errors import check_arguments, check_command
+from hvd_gossip.cli.usage_errors import check_arguments, check_command, repeated_options
 from hvd_gossip.comm.runtime import launcher, mpi as MPI
 from hvd_gossip.compat.spellings import current_arguments
 from hvd_gossip.compat.warning import KEEPS_WORKING
-from hvd_gossip.utils.options import plain
+from hvd_gossip.utils.options import load_argument, plain
+from hvd_gossip.utils.spec_string import split_names
 
 __all__ = ["main"]
 
@@ -117,9 +118,21 @@ def parse(argv: Sequence[str] | None) -> tuple[str, Any]:
         except (ArgumentError, OverflowError):
             check_arguments(words[0], words[1:])
             raise
-        return arguments.command, plain(parser.instantiate(arguments)[arguments.command])
+        options = plain(parser.instantiate(arguments)[arguments.command])
+        settle_repetitions(options, repeated_options(words[0], words[1:]))
+        return arguments.command, options
     except (ArgumentError, TypeError, ValueError, OSError) as error:
         exit_with_error(str(error))
+
+
+def settle_repetitions(options: Any, repeated: dict[str, list[str]]) -> None:
+    """Join all values of --data.test, so that no test data is trained on, and warn of other values that are dropped."""
+    for name, texts in repeated.items():
+        if name == "data.test" and options.data.test:
+            values = [load_argument(text) if text.startswith("[") else text for text in texts[:-1] if text != "null"]
+            options.data.test = [part for value in (*values, options.data.test) for part in split_names(value)]
+        elif is_first_rank():
+            warnings.warn(f"The option {name} is given {len(texts)} times. Only {texts[-1]} is used.", stacklevel=1)
 
 
 def format_warning(message: Warning | str, category: type[Warning], filename: str, *rest: Any, **more: Any) -> str:

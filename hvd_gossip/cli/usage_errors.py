@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from collections import Counter
 from typing import NoReturn
 
 from hvd_gossip.cli.launch import RANK_COMMANDS
@@ -10,7 +11,7 @@ from hvd_gossip.cli.parsers import SUBCOMMANDS
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.options import Parser, convert, flatten, load_argument, unknown_option
 
-__all__ = ["check_arguments", "check_command"]
+__all__ = ["check_arguments", "check_command", "repeated_options"]
 
 EXAMPLES = {"graph": "ring torus -n 16", "report": "runs/*", "dbench": "experiment.yaml"}
 """Arguments that show what a subcommand needs."""
@@ -65,6 +66,20 @@ def check_arguments(command: str, words: list[str]) -> None:
             raise ValueError(
                 f"The {name} argument is missing. Example: hvd-gossip {command} {EXAMPLES[command]}. {advice}"
             )
+
+
+def repeated_options(command: str, words: list[str]) -> dict[str, list[str]]:
+    """Return the values of each option that is given several different ones, of which the parser keeps the last."""
+    flags = Counter(word.partition("=")[0] for word in words if word.startswith("-"))
+    if flags.total() == len(flags):
+        # Building a parser takes time.
+        return {}
+    parser = SUBCOMMANDS[command][0]()
+    given = vars(Splitter(parser).parse_known_args(words)[0])
+    # Files, groups and the spelling with a plus add to what came before.
+    names = [name for name, option in parser.options.items() if option.flags and option.nargs is None]
+    names = [name for name in names if parser.options[name].hint not in (None, dict) and not name.endswith("+")]
+    return {name: given[name] for name in names if len(set(given[name] or ())) > 1}
 
 
 def check_group(parser: Parser, group: str, text: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -79,7 +78,7 @@ def load(
         360
     """
     check_name(name)
-    given: dict[str, Any] = {"labels": labels, "tier": tier, "test": split_names(test)}
+    given: dict[str, Any] = {"labels": labels, "tier": tier, "test": spec_string.split_names(test)}
     options = {option: value for option, value in given.items() if value}
     check_folder_options(name, folder, options)
     return user_task.load(name, folder) if is_user_task(name) else TASKS[name](folder, **options)
@@ -92,13 +91,6 @@ def check_folder_options(name: str, folder: str | None, options: Iterable[str]) 
             raise ValueError(f"--data.{option} does not apply to task {name!r}. Remove the option.")
         if folder is None:
             raise ValueError(f"--data.{option} requires --data.folder. Set the folder, or remove the option.")
-
-
-def split_names(names: str | Sequence[str] | None) -> list[str]:
-    """Return the names in a list or in a comma-separated string."""
-    if isinstance(names, str | os.PathLike):
-        return [name.strip() for name in str(names).split(",") if name.strip()]
-    return [str(name) for name in names or ()]
 
 
 def is_user_task(name: str) -> bool:

@@ -5,12 +5,24 @@ from __future__ import annotations
 import difflib
 import inspect
 import math
+import os
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import accumulate
 from typing import Any
 
-__all__ = ["Option", "build", "check_choice", "convert", "label", "make", "parse", "split", "with_option"]
+__all__ = [
+    "Option",
+    "build",
+    "check_choice",
+    "convert",
+    "label",
+    "make",
+    "parse",
+    "split",
+    "split_names",
+    "with_option",
+]
 
 Option = bool | int | float | str
 """The value of an option."""
@@ -244,3 +256,10 @@ def make(
         message = str(error)
         prefix = "" if message.startswith((f"{what} '{name}", f'{what} "{name}')) else f"{what} {text!r}: "
         raise ValueError(prefix + message) from error
+
+
+def split_names(names: str | Sequence[str] | None) -> list[str]:
+    """Return the names in a list or in a comma-separated string."""
+    if isinstance(names, str | os.PathLike):
+        return [name.strip() for name in str(names).split(",") if name.strip()]
+    return [str(name) for name in names or ()]

@@ -148,3 +148,20 @@ def test_an_implementation_is_named_in_any_script(name):
     experiment_file.save(experiment, Path())
     assert run_specs(experiment)[0].name == f"{name}-n2-s1"
     assert experiment_file.outline(Path()).implementations == (name,)
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_repeated_test_sets_add_up_and_other_repeated_options_warn():
+    words = ["--data.test", "anna,ben", "--data.test=[007, eve]", "--data.test", "zoe", "--seed=1", "--seed=1"]
+    words += ["--config", "{epochs: 3}", "--config", "{task: acoustic}"]
+    assert from_flags(*words).data.test == ["anna", "ben", "007", "eve", "zoe"]
+    with pytest.warns(UserWarning, match=r"data\.folder is given 2 times\. Only b is used"):
+        assert from_flags("--data.folder=a", "--data.folder", "b").data.folder == "b"
+    # These options belong to the program.
+    assert parse(["launch", "-n", "2", "nice", "-n", "3", "true"])[1].n == 2
+
+
+@pytest.mark.parametrize("value", ["* - phones", "*phones"])
+def test_a_wildcard_at_the_start_needs_quotes(value):
+    with pytest.raises(ValueError, match="line 1: .* put quotes around"):
+        yaml_files.parse_mapping(f"tier: {value}", "a.yaml")

@@ -103,11 +103,15 @@ def check_end(hosts: Cluster) -> None:
     """Let a job finish, and check its status, its steps and what it leaves behind."""
     assert hosts.finish() == 0 and "trained" in hosts.output, "the job has failed"
     assert "AssertionError" not in hosts.output, "a check of the script has failed"
-    # Rank 0 writes each step down before it commits, so none may be missing. The last commit may be cut off.
+    # Rank 0 writes each step down before it commits. A step that it died in is missing, but must then be taken again.
+    kept: list[int] = []
+    for record in hosts.steps:
+        kept = [step for step in kept if step < record["step"]]
+        kept.append(record["step"])
+    assert kept == list(range(1, len(kept) + 1)), "a step has been skipped"
+    # The last commit may be cut off.
     lost = [old["step"] + 1 - new["step"] for old, new in pairwise(hosts.steps)]
-    assert min(lost) >= 0 and max(lost) <= 2 * COMMIT_STEPS, (
-        f"restarts have lost {[count for count in lost if count]} steps"
-    )
+    assert max(lost) <= 2 * COMMIT_STEPS, f"restarts have lost {[count for count in lost if count]} steps"
     assert hosts.steps[-1]["loss"] < hosts.steps[0]["loss"] / 2, "the model has not learned"
     left = [path for number in HOSTS for path in hosts.memory(number).glob("hvd_gossip-elastic-*")]
     assert not left, f"the job has left {left}"

@@ -45,5 +45,7 @@ def test_one_rank_keeps_its_gradient(monkeypatch):
             model.zero_grad()
             model(inputs).backward()
             assert torch.equal(model.module.weight.grad[0], inputs)
+        # PyTorch can deadlock if a model is the last owner of a Gloo group, with or without a hook.
+        del model
     finally:
         dist.destroy_process_group()

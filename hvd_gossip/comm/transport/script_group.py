@@ -65,6 +65,10 @@ class ScriptGroup:
     def start_mean(self, values: Tensor) -> Future[Tensor]:
         """Start to replace a tensor by its exact mean, as DistributedDataParallel does without a hook."""
         work = dist.all_reduce(values.div_(self.size), group=self._group, async_op=True)
+        if self.blocks_host:
+            # Gloo's thread would need the GIL to free a callback, and a model that is deleted after
+            # `destroy_process_group` joins that thread while it holds the GIL.
+            return self.start(work.wait, values)
         return work.get_future().then(lambda future: future.value()[0])
 
     def start(self, exchange: Callable[[], None], values: Tensor) -> Future[Tensor]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import faulthandler
 import os
 from collections import defaultdict
 
@@ -16,6 +17,7 @@ os.environ["TRITON_INTERPRET"] = "1"
 
 SAMPLE_STRIDE = 7
 """A prime, so that a sample does not keep meeting the same value of a short factor."""
+STDERR = pytest.StashKey[int]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -29,6 +31,19 @@ def pytest_configure(config: pytest.Config) -> None:
     examples = 100 if config.option.exhaustive else 30
     settings.register_profile("seeded", derandomize=True, deadline=None, max_examples=examples)
     settings.load_profile("seeded")
+    config.stash[STDERR] = os.dup(2)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_timeout_set_timer(item: pytest.Item, settings) -> None:
+    """Also end a test that hangs while it holds the GIL, which pytest-timeout cannot do."""
+    if not item.config.option.usepdb:
+        faulthandler.dump_traceback_later(1.5 * settings.timeout, exit=True, file=item.config.stash[STDERR])
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_timeout_cancel_timer() -> None:
+    faulthandler.cancel_dump_traceback_later()
 
 
 @pytest.hookimpl(trylast=True)

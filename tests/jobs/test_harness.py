@@ -46,6 +46,14 @@ def test_a_rank_that_hangs_ends_the_run(session):
     assert "is done here, but not on every rank" in job.err
 
 
+def test_a_hang_that_holds_the_gil_ends_the_run(run, tmp_path):
+    for name in ("conftest.py", "case_selection.py"):
+        shutil.copy(ROOT / "tests" / name, tmp_path)
+    (tmp_path / "test_made_up.py").write_text("import ctypes\ndef test_stuck(): ctypes.PyDLL(None).pause()")
+    job = run(0, "-m", "pytest", "--timeout=3", "--timeout-method=thread", f"--rootdir={tmp_path}", tmp_path)
+    assert job.status == 1 and "in test_stuck" in job.err
+
+
 def test_results_of_several_runs_are_added_up(tmp_path):
     import subprocess
 

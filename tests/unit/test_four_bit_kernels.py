@@ -127,6 +127,7 @@ def test_the_trial_on_a_gpu_runs_each_kernel_and_would_pass(job, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 def test_every_kernel_compiles_for_gpus_with_exact_arithmetic(tmp_path):
     pytest.importorskip("triton", reason="Triton is not installed")
     environment = os.environ | {"TRITON_INTERPRET": "0", "TRITON_CACHE_DIR": str(tmp_path)}

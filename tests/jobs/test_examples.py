@@ -118,6 +118,7 @@ def test_language_model(example):
     assert bits[-1] < min(bits[0], bits_without_context())
 
 
+@pytest.mark.exhaustive
 def test_sharded_language_model(example):
     """A tiny GPT-2 whose tokens are bytes stands in for the pretrained model, so that nothing is downloaded."""
     transformers = pytest.importorskip("transformers")

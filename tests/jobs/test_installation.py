@@ -37,6 +37,7 @@ def build(kind: str, folder: Path) -> Path:
     return folder / kind
 
 
+@pytest.mark.exhaustive
 def test_the_sdist_has_what_the_readme_names_and_its_wheel_knows_its_version(tmp_path):
     shutil.copytree(ROOT, tmp_path / "copy", ignore=BUILT)
     (tmp_path / "copy" / COMMIT_FILE).write_text("1798137000:502d5da\n")

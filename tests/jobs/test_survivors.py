@@ -153,6 +153,7 @@ OTHER_GOSSIP_PATHS = {
 """The same points once more, with the other kind of average."""
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "path", [*GOSSIP_PATHS, *(pytest.param(path, marks=pytest.mark.exhaustive) for path in OTHER_GOSSIP_PATHS)]
 )

@@ -79,6 +79,7 @@ def simulated(graph: Topology, values: torch.Tensor, compression) -> tuple[torch
     return mix_once(mixer, values.clone()), mixer
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("compression", COMPRESSIONS, ids=str)
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 def test_named_graphs_give_the_bits_of_the_direct_exchange(here, dtype, compression):

@@ -83,6 +83,7 @@ def costs_of_a_step(costs, wrap):
     )
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("per_node", [1, 2])
 def test_the_costs_of_a_step(here, cuda, per_node, monkeypatch):
     if per_node == here.size:
@@ -181,6 +182,7 @@ HABITS = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("compression", ["auto", "int4"])
 @pytest.mark.parametrize("habit", HABITS)
 def test_the_host_does_not_wait(cuda, habit, compression):

@@ -71,6 +71,7 @@ def test_the_trajectory_is_the_same_to_the_last_bit(here, path, algorithm, graph
     assert distances[0] == distances[1]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("algorithm", "parts"), WAYS)
 def test_what_people_do_around_a_step(here, path, algorithm, parts):
     """Evaluation, accumulation, averaged models, and a state that is loaded, in the midst of exchanges."""

@@ -134,7 +134,7 @@ def addresses(script):
     return [p.data_ptr() for p in script.parameters]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(5)
 @pytest.mark.usefixtures("own_squares")
 def test_with_equal_data_a_script_gets_what_it_gets_alone(here, case):
     spec, seed, script = case
@@ -160,7 +160,7 @@ def test_with_equal_data_a_script_gets_what_it_gets_alone(here, case):
         torch.testing.assert_close(got, expected, msg=lambda text: f"{text}\n{[action.__name__ for action in done]}")
 
 
-@pytest.mark.sampled(2, shift=1)
+@pytest.mark.sampled(5, shift=1)
 def test_parameters_stay_where_they_are_and_at_a_rate_of_zero_as_they_were_written(here, case):
     _, seed, script = case
     draw, seen = random.Random(seed), []
@@ -187,7 +187,7 @@ def test_parameters_stay_where_they_are_and_at_a_rate_of_zero_as_they_were_writt
         assert [p.untyped_storage().nbytes() for p in script.parameters] == [p.nbytes for p in script.parameters]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(7)
 @pytest.mark.filterwarnings("ignore:rank .*not finite")
 @pytest.mark.usefixtures("own_squares")
 def test_wrappers_rollbacks_and_conversions_leave_the_model_that_a_script_gets_alone(here, case):

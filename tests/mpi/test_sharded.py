@@ -125,6 +125,7 @@ METHODS = [
 ]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("kind", "options"), METHODS, ids=str)
 @pytest.mark.usefixtures("own_squares")
 def test_a_sharded_replica_equals_a_simulated_one(here, mesh, kind, options):

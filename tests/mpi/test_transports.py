@@ -74,6 +74,7 @@ def compare(here, transport, is_exact=True, **options):
     assert options.get("overlap") or ours.gossip.traffic.bytes == theirs.gossip.traffic.bytes
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("entry", [entry for entry in ENTRIES if entry != "allreduce"])
 def test_every_synchronous_algorithm_equals_mpi(here, transport, entry):
     can = algorithm(entry).capabilities

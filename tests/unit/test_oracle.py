@@ -99,7 +99,7 @@ def movements(seed, algorithm):
     return moved, f"{kind.__name__}({options}) in {dtype}, {passes} passes, clipping: {clips}"
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize("seed", range(48))
 def test_each_tensor_moves_as_with_allreduce(seed):
     expected, _ = movements(seed, "allreduce")

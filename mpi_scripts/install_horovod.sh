@@ -113,6 +113,13 @@ build() {
   fail "Horovod did not build (its first errors are above); the full log is $log"
 }
 
+# Open MPI 5 takes the value of an option with one dash for the program to start. Other MPIs accept two dashes too.
+repair_horovodrun() {
+  local packages
+  packages=$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
+  sed -i "/^_NO_BINDING_ARGS/s/'-\([a-z]\)/'--\1/g" "$packages/horovod/runner/mpi_run.py"
+}
+
 main() {
   case ${1:?name the environment} in
     --settings) build_variables; toolkit_version; return ;;
@@ -128,6 +135,7 @@ main() {
   # horovod.torch imports these packages; the wheel's own requirements are left out.
   pip_install cffi cloudpickle packaging psutil pyyaml
   pip_install --no-deps --force-reinstall "$folder"/horovod-"$horovod"-*.whl
+  repair_horovodrun
   problem=$("$venv/bin/python" -c 'from horovod.torch import init' 2>&1) ||
     fail "Horovod from $folder does not load (${problem##*$'\n'}). Delete this folder to rebuild it."
 }

@@ -58,9 +58,13 @@ def test_a_horovod_script_needs_only_another_import_line(run, tmp_path, n, loss_
     assert gossip["checksum"] != theirs["checksum"]
 
 
-def test_horovodrun():
+@pytest.mark.parametrize(
+    "launcher",
+    [["horovodrun"], pytest.param(["bash", ROOT / "mpi_scripts" / "horovodrun.sh"], marks=pytest.mark.exhaustive)],
+)
+def test_horovodrun(launcher):
     done = subprocess.run(
-        ["bash", ROOT / "mpi_scripts" / "horovodrun.sh", "-np", "2", sys.executable, SCRIPTS / "horovod_ranks.py"],
+        [*launcher, "-np", "2", sys.executable, SCRIPTS / "horovod_ranks.py"],
         capture_output=True, text=True, timeout=90, check=False, env=os.environ,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr

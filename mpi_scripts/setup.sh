@@ -100,6 +100,9 @@ add_mpi_to_base() {
   "$HVD_GOSSIP_BASE/bin/python" -m venv --without-pip "$venv"
   printf '%s\n' "$line" >"$("$venv/bin/python" -c "$packages")/base.pth"
   "$venv/bin/python" -m pip install -qq --disable-pip-version-check --no-deps --ignore-installed "${!wheel}" 'mpi4py>=4.1'
+  # The command of the base would load the other MPI.
+  printf '%s\n' '#!/bin/sh' 'exec "$(dirname "$0")/python" -m hvd_gossip "$@"' >"$venv/bin/hvd-gossip"
+  chmod +x "$venv/bin/hvd-gossip"
   echo "$mpi" >"$venv/.mpi"
 }
 

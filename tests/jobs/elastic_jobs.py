@@ -31,6 +31,8 @@ class Cluster:
         self.environment = {**os.environ, **settings, "PRTE_MCA_hwloc_default_binding_policy": "none"}
         self.environment |= {"HYDRA_LAUNCHER": "ssh", "HYDRA_LAUNCHER_EXEC": str(self.agent), "HYDRA_IFACE": "bridge"}
         self.environment |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "eth0"}
+        # MPICH's UCX would see the devices of the real machine, and use shared memory between hosts.
+        self.environment |= {"UCX_TLS": "self,tcp", "UCX_NET_DEVICES": "eth0"}
         stack.callback(lambda: [self.thaw(number) for number in self._hosts])
 
     def list(self, *numbers: int) -> None:

@@ -70,6 +70,8 @@ def serve(folder: str) -> list[str]:
     """Fork a process for each request until the standard input ends. Return its command in that process."""
     import gc
 
+    # Collections would take a seventh of the time of these imports.
+    gc.disable()
     for name in LIBRARIES:
         __import__(name)
     if has_opened_gpu():
@@ -78,6 +80,7 @@ def serve(folder: str) -> list[str]:
     listener = socket.create_server(f"{folder}/{SOCKET}", family=socket.AF_UNIX, backlog=256)
     # Otherwise the first collection in each fork would copy all of these pages.
     gc.freeze()
+    gc.enable()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     print("ready", flush=True)
     while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:

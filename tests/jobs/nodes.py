@@ -178,6 +178,8 @@ def connect(host: Process, number: int, folder: Path) -> None:
     ip(f"link set port{number} master bridge up")
     for arguments in ("link set lo up", f"address add 10.0.0.{number}/24 dev eth0", "link set eth0 up"):
         ip(arguments, "nsenter", "--target", process, "--net")
+    # This is the host's TMPDIR, where the processes of its last life have left files named after the same process IDs.
+    shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(exist_ok=True)
     (folder / "process").write_text(process)
 

@@ -18,7 +18,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from itertools import pairwise
+from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +36,8 @@ SERVERS = {
     "torchft": "from torchft.coordination import LighthouseServer; "
     f"server = LighthouseServer('{SERVER}:{PORT}', 3, join_timeout_ms=500, heartbeat_timeout_ms=500)",
 }
-# With their default timeouts, both rivals would wait for 5 to 30 s after each death.
+# With their default timeouts, both rivals would wait for 5 to 30 s after each death. torchrun may now take busy hosts
+# for dead and admit no new one, but with twice the time for a heartbeat it loses more.
 RENDEZVOUS = "is_host=0,last_call_timeout=1,keep_alive_interval=1,keep_alive_max_attempt=2"
 WORKERS = {
     "torchrun": "env TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 torchrun --nnodes 3:4 --max-restarts 1000 --rdzv-id job "
@@ -108,7 +109,10 @@ def measure(method: str, deaths: int, period: float) -> None:
     seconds = statistics.quantiles(lengths, n=4)[0]
     share = sum(step["size"] for step in steps) * seconds / (len(HOSTS) * (end - begin))
     pauses = " ".join(f"{length - seconds:.1f}" for length in lengths if length > 2 * seconds)
-    print(f"{method:9} useful {share:6.1%}  step {1e3 * seconds:.0f} ms  pauses (s) {pauses}", flush=True)
+    sizes = " ".join(str(size) for size, _ in groupby(step["size"] for step in steps))
+    print(
+        f"{method:9} useful {share:6.1%}  step {1e3 * seconds:.0f} ms  hosts {sizes}  pauses (s) {pauses}", flush=True
+    )
 
 
 def main() -> None:

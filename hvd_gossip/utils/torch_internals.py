@@ -6,6 +6,7 @@ which must not import PyTorch.
 
 from __future__ import annotations
 
+import ctypes
 import dis
 import functools
 import importlib
@@ -97,7 +98,10 @@ STORAGE_LOADER = ("torch.storage", "_load_from_bytes")
 
 def count_tensors(storage: torch.UntypedStorage) -> int:
     """Return how many tensors use a storage."""
-    return torch._C._storage_Use_Count(storage._cdata) - 1
+    if hasattr(torch._C, "_storage_Use_Count"):
+        return torch._C._storage_Use_Count(storage._cdata) - 1
+    # CPU builds of PyTorch 2.6 and 2.7 lack that function. Their reference count follows the pointer to the vtable.
+    return ctypes.c_uint32.from_address(storage._cdata + ctypes.sizeof(ctypes.c_void_p)).value - 1
 
 
 def version_of(tensor: Tensor) -> int:

@@ -84,7 +84,10 @@ def test_set_seal_copies_nothing_and_leaves_shared_memory_alone():
     assert internals.set_seal(torch.from_numpy(torch.ones(3).numpy())) is None
 
 
-def test_count_tensors():
+@pytest.mark.parametrize("is_old_cpu_build", [False, True])
+def test_count_tensors(monkeypatch, is_old_cpu_build):
+    if is_old_cpu_build:
+        monkeypatch.delattr(torch._C, "_storage_Use_Count", raising=False)
     tensor = torch.zeros(4)
     storage = tensor.untyped_storage()
     assert internals.count_tensors(storage) == 1

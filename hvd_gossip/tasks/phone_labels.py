@@ -96,6 +96,8 @@ def has_times(lines: Collection[str]) -> bool:
     """Return whether lines hold times, even in columns that no format has. A transcript may contain numbers too."""
     if any(map(begins_with_times, lines)):
         return True
+    if len(lines) < 2:
+        return False
     counts = [sum(map(is_number, line.split())) for line in lines]
     return all(count and len(line.split()) <= 2 * count for count, line in zip(counts, lines, strict=True))
 
@@ -177,8 +179,8 @@ def parse_line(path: Path, number: int, line: str, form: str) -> tuple[float, fl
         raise ValueError(f"{path}, line {number}: expected {form}, but got {line[:80]!r}.")
     fields = [field.split() for field in line.split("\t")]
     is_tabbed = len(fields) > 2 and fields[:2] == [words[:1], words[1:2]]
-    # Between tabs, a label may contain spaces.
-    rest = takewhile(lambda word: not is_number(word), fields[2][1:]) if is_tabbed else ()
+    # Between tabs, a label may contain spaces. A single digit is a tone, but other numbers are scores.
+    rest = takewhile(lambda word: len(word) == 1 or not is_number(word), fields[2][1:]) if is_tabbed else ()
     return float(words[0]), float(words[1]), " ".join([words[2], *rest])
 
 

@@ -33,6 +33,7 @@ __all__ = ["recorded_speech"]
 RECIPE = Recipe(epochs=10, batch_size=32, lr=0.1)
 FRAME_BYTES = 4 * MEL_BINS + 8
 """The size of a frame's features and label on disk."""
+UNLABELED = "skipping unlabeled frames, or those of another tier's speaker, in recordings"
 OTHER_ENCODING = "label files that are not UTF-8 are read as Windows-1252, which garbles any other encoding"
 
 Splits = dict[str, list[Recording]]
@@ -65,7 +66,7 @@ def recorded_speech(
         key.append((name, file_stamps(folder, files)))
     options = [repr((labels, tier, list(test)))] if labels or tier or test else []
     entry = cached(folder, key, partial(store_splits, folder, splits, tier), options)
-    warn_of(folder, "skipping unlabeled frames in recordings", entry.values["partly_labeled"])
+    warn_of(folder, UNLABELED, entry.values["partly_labeled"])
     warn_of(folder, "phones that do not occur in the training set", entry.values["untrained_phones"])
     warn_of(folder, f"{OTHER_ENCODING} (save them as UTF-8)", entry.values["not_unicode"])
     warn_of(folder, COPIES, entry.values["copies"])

@@ -177,6 +177,7 @@ def by_utterance(folder: Path, paths: list[Path], suffixes: tuple[str, ...]) -> 
         for path in paths:
             if path.suffix.lower() == suffix and chosen.setdefault(utterance_name(path), path) != path:
                 skipped.append(path)
+    skipped = [path for path in skipped if not is_transcript(folder / path)]
     advice = " (--data.labels chooses a folder)" if suffixes == LABEL_SUFFIXES else ""
     warn_of(folder, f"skipping files of utterances that already have a file of this kind{advice}", skipped)
     return chosen

@@ -10,6 +10,7 @@ import fnmatch
 import math
 import re
 import unicodedata
+from bisect import bisect
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,7 +31,7 @@ TEXT_TIER = re.compile(r"word|sentence|utterance|syllable|ortho|^ORT\b", re.IGNO
 MAX_PHONE_LENGTH = 6
 """Longer labels are usually words or sentences."""
 MAX_PHONE_SECONDS = 0.3
-PAUSES = frozenset(("", "sil", "SIL", "sp", "pau", "h#", "<p:>"))
+PAUSES = frozenset(("", "sil", "SIL", "<sil>", "silence", "silent", "sp", "pau", "pause", "h#", "<p:>"))
 
 
 class Interval(NamedTuple):
@@ -228,14 +229,29 @@ def is_like_a_word(interval: Interval) -> bool:
 def speech_of_others(tiers: list[Tier], chosen: Tier) -> list[Interval]:
     """Return the intervals in which the speakers of other tiers talk, in the order of time."""
     others = [tier for tier in tiers if tier is not chosen and is_other_speaker(tier, chosen)]
-    return sorted(interval for tier in others for interval in tier.intervals if interval.text not in PAUSES)
+    return sorted(turn for tier in others for turn in find_turns(tier))
+
+
+def find_turns(tier: Tier) -> list[Interval]:
+    """Return the stretches of a tier between its pauses."""
+    turns: list[Interval] = []
+    for interval in sorted(tier.intervals):
+        if interval.text in PAUSES:
+            continue
+        if turns and turns[-1].end >= interval.start:
+            turns[-1] = turns[-1]._replace(end=interval.end)
+        else:
+            turns.append(interval)
+    return turns
 
 
 def is_other_speaker(tier: Tier, chosen: Tier) -> bool:
-    """Return whether two tiers seem to belong to different speakers, like "anna - phones" and "ben - words"."""
+    """Return whether a tier names another speaker, as "ben - words" does, or is silent during most chosen phones."""
     speakers = {name.rpartition(" - ")[0] for name in (tier.name, chosen.name)}
     if "" not in speakers:
         return len(speakers) > 1
-    # Tiers such as "phones A" and "phones B", or "anna" and "ben", are named alike.
-    are_alike = bool(PHONE_TIERS[1].fullmatch(tier.name)) == bool(PHONE_TIERS[1].fullmatch(chosen.name))
-    return are_alike and not is_transcript(tier)
+    edges = [time for turn in find_turns(tier) for time in (turn.start, turn.end)]
+    centers = [(start + end) / 2 for start, end, text in chosen.intervals if text not in PAUSES]
+    # A time lies within a turn if an odd number of edges come before it.
+    covered = sum(bisect(edges, center) % 2 for center in centers)
+    return 2 * covered <= len(centers)

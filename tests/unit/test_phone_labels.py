@@ -75,10 +75,10 @@ def test_states_are_reduced_to_their_phones(tmp_path, labels):
     assert [phone for _, _, phone in read(tmp_path / "a.lab", text)] == ["a", "a", "i"]
 
 
-@pytest.mark.parametrize("names", [("anna - phones", "ben - phones"), ("phones A", "phones B"), ("anna", "ben")])
+@pytest.mark.parametrize("names", [("anna - phones", "ben - phones"), ("phones", "interviewer"), ("anna", "ben")])
 def test_the_speech_of_another_speaker_is_not_silence(tmp_path, names):
     own = [(0, 0.1, "a"), (0.1, 0.5, "")]
-    other = [(0, 0.2, ""), (0.2, 0.3, "i"), (0.3, 0.4, "a"), (0.4, 0.5, "sil")]
+    other = [(0, 0.2, ""), (0.2, 0.3, "how are"), (0.3, 0.4, "you"), (0.4, 0.5, "sil")]
     text = grid(**{names[0]: own, names[1]: other}, sentence=[(0, 0.5, "a ia")])
     assert read(tmp_path / "a.TextGrid", text, tier=names[0]) == ((0, 0.1, "a"), (0.1, 0.2, "sil"), (0.4, 0.5, "sil"))
 
@@ -88,8 +88,8 @@ def test_a_textgrid_may_leave_the_start_of_its_recording_unlabeled(tmp_path):
 
 
 def test_a_label_between_tabs_may_contain_a_space(tmp_path):
-    text = "0\t0.1\tt s\tWORD\n0.1\t0.3\tt -7.5\n0.3 0.5 s WORD"
-    assert [phone for _, _, phone in read(tmp_path / "a.lab", text)] == ["t s", "t", "s"]
+    text = "0\t0.1\tt s\tWORD\n0.1\t0.3\tt -7.5\n0.3 0.4 s WORD\n0.4\t0.5\ta 2"
+    assert [phone for _, _, phone in read(tmp_path / "a.lab", text)] == ["t s", "t", "s", "a 2"]
 
 
 def test_a_tier_is_chosen_by_name_or_pattern(tmp_path):
@@ -108,7 +108,7 @@ def test_a_tier_is_chosen_by_name_or_pattern(tmp_path):
         ("a.lab", "0 0.2 a\n0.5 i", ", line 2: expected START END PHONE, but got '0.5 i'"),
         ("a.lab", "0.1 sil\n0.5 a", ", line 1: expected START END PHONE, but got '0.1 sil'"),
         ("a.lab", "sil 0 0.1\na 0.1 0.5", ", line 1: expected START END PHONE, but got 'sil 0 0.1'"),
-        ("a.lab", "please call 911", " has no times"),
+        ("a.lab", "10 dollars", " has no times"),
         ("a.lab", "#\n" + FILES["seconds.lab"], ", line 1: '#' ends the header of Festival's format, but the labels"),
         ("a.lab", "signal a\n#\n" + FILES["htk.lab"], ", line 2: '#' ends the header"),
         ("a.TextGrid", grid(anna=[(0, 0.1, ""), (0.1, 0.5, "no")]), ": the only tier, 'anna', holds a transcript"),

@@ -129,7 +129,7 @@ def test_unlabeled_frames_are_excluded_with_a_warning_on_every_load(folder):
     write_corpus(folder, "ab")
     write_text(folder / "a.lab", columns(10**7, [(0, 0.05, "sil"), (0.05, 0.1, "a"), (0.45, 0.5, "i")]))
     for _ in range(2):
-        with pytest.warns(UserWarning, match=r"skipping unlabeled frames in recordings: 1 \('a.wav'\)"):
+        with pytest.warns(UserWarning, match=r"skipping unlabeled frames.* in recordings: 1 \('a.wav'\)"):
             task = load_folder(folder)
         assert task.train.labels.tolist() == [
             [2] * 4 + [0] * 5 + [PADDING] * 12,
@@ -179,8 +179,7 @@ def test_a_textgrid_is_preferred_to_the_transcript_beside_it(folder):
     write_text(folder / "a.lab", "the words that were spoken")
     write_text(folder / "a.TextGrid", textgrid())
     write_text(folder / "._a.wav", "left by macOS")
-    with pytest.warns(UserWarning, match=r"1 \('a.lab'\)"):
-        assert load_folder(folder).train.labels.flatten().tolist() == WINDOW_LABELS
+    assert load_folder(folder).train.labels.flatten().tolist() == WINDOW_LABELS
 
 
 @pytest.mark.parametrize(

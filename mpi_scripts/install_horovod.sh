@@ -116,7 +116,7 @@ build() {
 # Open MPI 5 takes the value of an option with one dash for the program to start. Other MPIs accept two dashes too.
 repair_horovodrun() {
   local packages
-  packages=$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
+  packages=$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
   sed -i "/^_NO_BINDING_ARGS/s/'-\([a-z]\)/'--\1/g" "$packages/horovod/runner/mpi_run.py"
 }
 

@@ -90,6 +90,7 @@ def test_the_mpicc_of_an_activated_environment_is_not_the_sites(setup, tmp_path)
 
 
 STUBS = {
+    "horovod/runner/mpi_run.py": "_NO_BINDING_ARGS = ['-bind-to none', '-map-by slot']",
     "venv/bin/hvd-gossip": "",
     "venv/bin/python": 'case $2 in *purelib*) echo "$HOME" ;; *platform*) echo py ;; *.cuda*) exit $CPU ;; esac',
     "venv/bin/pip": """[ "$1" = wheel ] || exit 0
@@ -132,6 +133,11 @@ def test_horovod_is_built_for_cuda_once_for_each_set_of_settings(built, tmp_path
     assert Path(variables["HOROVOD_NCCL_LIB"], "libnccl.so").samefile(tmp_path / "nvidia/nccl/lib/libnccl.so.2")
     assert "building Horovod" in built(HOROVOD_BUILD_CUDA_CC_LIST="80")[0]
     assert "reusing the wheel" in built()[0]
+
+
+def test_the_options_of_horovodrun_get_two_dashes(built, tmp_path):
+    built()
+    assert "['--bind-to none', '--map-by slot']" in (tmp_path / "horovod/runner/mpi_run.py").read_text()
 
 
 def test_a_pytorch_for_cpus_gets_a_horovod_for_cpus(built):

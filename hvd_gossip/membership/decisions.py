@@ -32,9 +32,9 @@ __all__ = ["Limits", "Membership"]
 MAX_FAILURES = 3
 """So many attempts in a row may fail for a reason other than a lost host."""
 MAX_KILLS = 10
-KILLED_STATUSES = (9, 15, 137, 143)
-"""SIGKILL and SIGTERM, as MPICH and Open MPI report them. They usually come from outside, so more of them may follow
-each other. But a script that runs out of memory gets them too."""
+KILLED_STATUSES = (9, 15, 137, 143, 255)
+"""SIGKILL and SIGTERM, as MPICH and Open MPI report them; on several hosts, MPICH gives 255. They usually come from
+outside, so more of them may follow each other. But a script that runs out of memory gets them too."""
 PROGRESS_COMMITS = 3
 """An attempt with so many commits ends such a row. A script that always fails at one place may commit just before."""
 CONNECT_SECONDS = 120.0

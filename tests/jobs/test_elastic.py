@@ -191,6 +191,7 @@ def test_own_states_and_handlers_and_random_numbers_survive_restarts(tmp_path):
         ("", "exit 2", 2, 1, ""),
         ("", "exit 7", 7, 3, "failed 3 times in a row"),
         ("", "exit 137", 137, 10, "failed 10 times in a row"),
+        ("", "exit 255", 255, 10, "failed 10 times in a row"),
         ("--reset-limit 1", "exit 7", 1, 2, "--reset-limit allows only 1 restarts"),
         ("--slots-per-host 1 -np 2 --elastic-timeout 2", "exit 0", 1, 0, "has waited 2 s (--elastic-timeout)"),
     ],

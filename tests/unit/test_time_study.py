@@ -65,7 +65,7 @@ def test_short_timings_project_to_the_time_of_a_complete_run(tmp_path):
     for name in RIVALS:
         step = 0.1 if name == "DDP, fp16" else 1.0
         assert times[name].mean == pytest.approx(5 + step * times[name].run.steps)
-    assert len(times[design.DEFAULT].seconds) == len(times["DDP, fp16"].seconds) == len(design.SEEDS)
+    assert len(times[design.GOSSIP].seconds) == len(times["DDP, fp16"].seconds) == len(design.SEEDS)
     for command in study.measured.rows:
         arguments = shlex.split(command)
         make_parser().parse_args(arguments[arguments.index("bench") :])

@@ -127,7 +127,10 @@ def parse_lab(path: Path, lines: dict[int, str], duration: float) -> tuple[list[
     # A file that was cut out of a master label file ends with a period.
     if lines and lines[max(lines)] == ".":
         del lines[max(lines)]
-    segments = without_context(without_states(path, parse_columns(path, lines), list(lines.values())))
+    rows = parse_columns(path, lines)
+    if len({row.end for row in rows}) == 1 < len({row.start for row in rows}) and rows[0].start > 0:
+        raise ValueError(f"{path} seems to have Festival's columns END COLOR PHONE. Add a line '#' before them.")
+    segments = without_context(without_states(path, rows, list(lines.values())))
     # Many tools write HTK's columns in seconds. In HTK's own unit, such times would end within the first frame.
     is_in_seconds = all(segment.end <= 10 * duration for segment in segments)
     return segments, 1 if is_in_seconds else HTK_UNITS_PER_SECOND

@@ -109,6 +109,7 @@ def test_a_tier_is_chosen_by_name_or_pattern(tmp_path):
         ("a.lab", "0.1 sil\n0.5 a", ", line 1: expected START END PHONE, but got '0.1 sil'"),
         ("a.lab", "sil 0 0.1\na 0.1 0.5", ", line 1: expected START END PHONE, but got 'sil 0 0.1'"),
         ("a.lab", "10 dollars", " has no times"),
+        ("a.lab", "0.2 125 a\n0.5 125 i", " seems to have Festival's columns END COLOR PHONE. Add a line"),
         ("a.lab", "#\n" + FILES["seconds.lab"], ", line 1: '#' ends the header of Festival's format, but the labels"),
         ("a.lab", "signal a\n#\n" + FILES["htk.lab"], ", line 2: '#' ends the header"),
         ("a.TextGrid", grid(anna=[(0, 0.1, ""), (0.1, 0.5, "no")]), ": the only tier, 'anna', holds a transcript"),

@@ -3,6 +3,8 @@
 It owns the job's folder in the host's memory, which outlives the ranks. It reads orders from its standard input and
 writes reports to its standard output, one JSON object per line. When its input ends or has been silent for SECONDS, it
 kills the ranks and removes the folder.
+
+It also reports which ranks wait for others, so the host that does not wait is the one that has stalled.
 """
 
 from __future__ import annotations

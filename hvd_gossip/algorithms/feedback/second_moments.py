@@ -8,6 +8,9 @@ update is then linear in the gradient, as that of SGD is, and averages keep both
 The optimizer's own step stays as it is. It adds `weight * own` to its second moment, and this module adds
 `weight * (mean - own)`, before that step if possible. The squares travel in the format of
 `hvd_gossip.compression.few_bits`, in which each parameter begins a new block.
+
+For Adam variants with `beta1 >= 0.8` and without `amsgrad`, the mean may be delayed, and a square counts as at least
+that of the momentum times the gain. Otherwise the gain would lengthen the steps of values with little gradient noise.
 """
 
 from __future__ import annotations

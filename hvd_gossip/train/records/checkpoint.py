@@ -298,7 +298,7 @@ class Checkpoints:
         if not 0 < size <= self._size or len(digests) != size:
             raise ValueError(
                 f"checkpoint {place} was saved by {size} ranks, but this job has {self.group.size}. Start the same "
-                "number of ranks, or use another run folder."
+                "number of ranks, pass --elastic true, or use another run folder."
             )
         other = [name for name, value in self.identity.items() if config.get(name, value) != value]
         if other or (manifest["epoch"], manifest["step"]) != position:

@@ -95,6 +95,10 @@ def test_a_rank_that_has_skipped_a_step_and_waits_for_a_result_ends_the_job(run,
     assert "still call optimizer.step()" in job.err
 
 
+def test_an_old_wait_in_a_freed_optimizer_is_no_deadlock(run):
+    assert run(2, SCRIPTS / "late_with_two_optimizers.py").check().err == ""
+
+
 def test_ranks_may_be_slow_while_collectives_are_unfinished(run):
     assert run(3, SCRIPTS / "slow_beside_collectives.py").check().err == ""
 

@@ -113,3 +113,11 @@ def test_the_work_is_linear_in_the_number_of_ranks(wait, monkeypatch):
     assert sum(map(len, dependencies(statements).values())) <= 3 * n
     assert find_deadlock({0: Statement(1, {"step": 0}), **statements}) == (1, 0)
     assert next(comparisons) <= 8 * n
+
+
+@pytest.mark.parametrize("operation", ["second", None])
+@pytest.mark.parametrize(("freed_with", "found"), [("world", None), ("other ranks", (0, 1))])
+def test_a_wait_is_over_once_both_ranks_have_freed_an_optimizer(operation, freed_with, found):
+    old = Statement(1, {"first": 3}, "first", [1], releases={"world": 0})
+    new = Statement(1, {"second": 1}, operation, [0], releases={"world": 0, freed_with: 1})
+    assert find_deadlock({0: old, 1: new}) == found

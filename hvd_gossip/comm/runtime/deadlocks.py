@@ -34,6 +34,7 @@ class Statement(NamedTuple):
             operation in their `begun`, so that the size of a statement does not grow with the job.
         where: the operation in words, which follow the name of a missing rank.
         has_joined: whether it takes part in the operations of others meanwhile.
+        releases: how many optimizers it has freed with each set of ranks. Their operations then leave `begun`.
     """
 
     world: int
@@ -42,6 +43,7 @@ class Statement(NamedTuple):
     ranks: Sequence[int] | None = ()
     where: str = ""
     has_joined: bool = False
+    releases: Mapping[str, int] = {}
 
     @property
     def awaited(self) -> tuple[str, int]:
@@ -49,11 +51,17 @@ class Statement(NamedTuple):
         assert self.operation is not None
         return self.operation, self.begun[self.operation]
 
+    def is_later_than(self, other: Statement) -> bool:
+        """Return whether both ranks have met to free an optimizer since the other one spoke, so its wait is over."""
+        return any(self.releases.get(name, 0) > count for name, count in other.releases.items())
+
     def is_missing_in(self, other: Statement) -> bool:
         """Return whether the rank has not begun the operation that another one waits in, and cannot do so meanwhile."""
         if self.has_joined or other.operation is None:
             return False
         name, count = other.awaited
+        if name not in self.begun and self.is_later_than(other):
+            return False
         return self.begun.get(name, count if other.ranks is None else 0) < count
 
 

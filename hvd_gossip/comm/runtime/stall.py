@@ -309,6 +309,7 @@ class StallReporter:
     Attributes:
         comm: the ranks.
         name: the same.
+        releases: how often these ranks have freed an optimizer together.
     """
 
     def __init__(self, comm: Intracomm, name: str | None = None) -> None:
@@ -319,6 +320,7 @@ class StallReporter:
         self._told: dict[int, list[int]] = {}
         self._relays = Counter[int]()
         self.counts: dict[str, Callable[[], int]] = {}
+        self.releases = 0
         if name is not None:
             monitor.reporters.append(self)
 

@@ -106,7 +106,8 @@ class StallInspector:
             if key == self._last or (statement.operation and not MPI.Request.Testall(self._sent)):
                 return
             self._last = key
-            self._send(statement)
+            releases = {reporter.name: reporter.releases for reporter in self._reporters if reporter.name}
+            self._send(statement._replace(releases=releases))
 
     def _send(self, statement: Statement) -> None:
         self._statements[self._rank] = statement

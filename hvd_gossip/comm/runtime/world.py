@@ -231,6 +231,7 @@ class Resources:
         self.world._cleanups.remove(self._free)
         self.world._communicators.start_sweep()
         finish_sweeps()
+        self.world.stall_reporter.releases += 1
         for operation in self._reported:
             self.world.stall_reporter.counts.pop(operation, None)
         reporters = self.world.monitor.reporters

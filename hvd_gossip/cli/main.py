@@ -119,7 +119,7 @@ def parse(argv: Sequence[str] | None) -> tuple[str, Any]:
             check_arguments(words[0], words[1:])
             raise
         options = plain(parser.instantiate(arguments)[arguments.command])
-        settle_repetitions(options, repeated_options(words[0], words[1:]))
+        settle_repetitions(options, repeated_options(parser.commands[arguments.command], words[1:]))
         return arguments.command, options
     except (ArgumentError, TypeError, ValueError, OSError) as error:
         exit_with_error(str(error))

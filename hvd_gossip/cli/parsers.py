@@ -47,7 +47,8 @@ def make_parser(command: str | None = None) -> Parser:
     subcommands = parser.add_subcommands(required=True, dest="command")
     for name, (build, text) in SUBCOMMANDS.items():
         is_parsed = command in (None, name)
-        subcommands.add_subcommand(name, build() if is_parsed else Parser(), help=text)
+        parser.commands[name] = build() if is_parsed else Parser()
+        subcommands.add_subcommand(name, parser.commands[name], help=text)
     return parser
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-from collections import Counter
 from typing import NoReturn
 
 from hvd_gossip.cli.launch import RANK_COMMANDS
@@ -68,13 +67,8 @@ def check_arguments(command: str, words: list[str]) -> None:
             )
 
 
-def repeated_options(command: str, words: list[str]) -> dict[str, list[str]]:
+def repeated_options(parser: Parser, words: list[str]) -> dict[str, list[str]]:
     """Return the values of each option that is given several different ones, of which the parser keeps the last."""
-    flags = Counter(word.partition("=")[0] for word in words if word.startswith("-"))
-    if flags.total() == len(flags):
-        # Building a parser takes time.
-        return {}
-    parser = SUBCOMMANDS[command][0]()
     given = vars(Splitter(parser).parse_known_args(words)[0])
     # Files, groups and the spelling with a plus add to what came before.
     names = [name for name, option in parser.options.items() if option.flags and option.nargs is None]

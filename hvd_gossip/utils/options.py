@@ -84,10 +84,12 @@ class Parser(ArgumentParser):
 
     Attributes:
         options: by dotted name, to tell what is wrong with arguments that were refused.
+        commands: the parsers of its subcommands, by name.
     """
 
     def __init__(self, **settings: Any) -> None:
         self.options: dict[str, Option] = {"help": Option(["-h", "--help"], nargs=0)}
+        self.commands: dict[str, Parser] = {}
         super().__init__(**{**settings, "exit_on_error": False, "parser_mode": "hvd_gossip"})
 
     def add_option(self, *flags: Any, **settings: Any) -> Any:

@@ -157,6 +157,8 @@ def test_repeated_test_sets_add_up_and_other_repeated_options_warn():
     assert from_flags(*words).data.test == ["anna", "ben", "007", "eve", "zoe"]
     with pytest.warns(UserWarning, match=r"data\.folder is given 2 times\. Only b is used"):
         assert from_flags("--data.folder=a", "--data.folder", "b").data.folder == "b"
+    with pytest.warns(UserWarning, match="epochs is given 2 times"):
+        assert from_flags("--epoch=2", "--epochs=3").epochs == 3
     # These options belong to the program.
     assert parse(["launch", "-n", "2", "nice", "-n", "3", "true"])[1].n == 2
 

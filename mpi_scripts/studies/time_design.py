@@ -12,7 +12,6 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
-from itertools import islice
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -39,15 +38,14 @@ SPEECHES = "$SPEECHES"
 HOSTS = 16
 STEP_SECONDS = 0.4
 """A step costs a rank up to 30 ms of processor time, so 16 ranks then use about half of two cores."""
-STEP_SPREAD = 0.2
 SEEDS = (1, 2, 3)
 REFERENCE_STEPS = 1000
 RUNG = 1.05
 """The factor from one length of a schedule to the next."""
 LOWEST_RUNG, HIGHEST_RUNG = -14, 21
 """The longest schedule has 2,786 steps. One epoch of the text has 2,850."""
-GLOO_SECONDS = 0.05
-"""What an allreduce by Gloo takes beyond its link's time where 16 hosts share two cores."""
+ALLREDUCE_SECONDS = 0.05
+"""What an allreduce takes beyond its link's time where 16 hosts share two cores."""
 
 
 class Data(NamedTuple):
@@ -76,15 +74,21 @@ class Condition(NamedTuple):
 
     Attributes:
         mbit: the bandwidth of each link in Mbit/s.
-        slow_rank: the first host computes this many times as long as the others.
+        hosts: one of `PACING`.
     """
 
     mbit: float
-    slow_rank: float = 1
+    hosts: str
+
+    def __str__(self) -> str:
+        return f"{self.hosts}, {self.mbit:g} Mbit/s"
 
 
-EQUAL, SLOW_LINK, STRAGGLER = "equal hosts", "slow links", "straggler"
-CONDITIONS = {EQUAL: Condition(10), SLOW_LINK: Condition(1), STRAGGLER: Condition(10, 3)}
+EVEN, UNEVEN, STRAGGLER = "even", "uneven", "straggler"
+PACING = {EVEN: (0.02, 1), UNEVEN: (0.2, 1), STRAGGLER: (0.2, 3)}
+"""The standard deviation of a step as a fraction of its mean, and how many times slower the first host is."""
+FAST_MBIT, SLOW_MBIT = 10, 1
+CONDITIONS = [Condition(mbit, hosts) for mbit in (FAST_MBIT, SLOW_MBIT) for hosts in PACING]
 
 Knobs = Mapping[str, Sequence[Any]]
 
@@ -105,7 +109,7 @@ class Entry(NamedTuple):
     level: int | None = -1
 
 
-ALLREDUCE, GOSSIP, ALONE = "DDP", "gossip", "no communication"
+ALLREDUCE, DEFAULT, GOSSIP, ALONE = "DDP", "4-bit mean", "gossip", "no communication"
 ASYNCHRONOUS, DILOCO, DILOCO_INT4 = "AD-PSGD", "DiLoCo", "DiLoCo, 4 bits"
 METHODS = {
     ALLREDUCE: Entry("ddp:buckets=1", level=0),
@@ -118,6 +122,7 @@ METHODS = {
         level=-2,
     ),
     DILOCO_INT4: Entry("diloco:period={setting},compression=int4", (2, 4, 8, 16)),
+    DEFAULT: Entry("default", level=None),
     GOSSIP: Entry("gossip:algorithm=auto", level=None),
     ASYNCHRONOUS: Entry("gossip:graph=random_matching,algorithm=(adpsgd:rate=2,gain=true),compression=bf16"),
     ALONE: Entry("gossip:algorithm=solo", level=-4),
@@ -153,7 +158,7 @@ class Run:
     level: int
     rung: int = 0
     seed: int = TUNING_SEED
-    condition: str | None = None
+    condition: Condition | None = None
 
     @property
     def rate(self) -> float:
@@ -164,6 +169,11 @@ class Run:
     def steps(self) -> int:
         """The length of the schedule."""
         return round(REFERENCE_STEPS * RUNG**self.rung)
+
+    @property
+    def period(self) -> int:
+        """The number of steps from one average to the next."""
+        return int(spec_string.parse(self.spec)[1].get("period", 1))
 
     @property
     def schedules(self) -> list[int]:
@@ -182,8 +192,8 @@ class Run:
         if self.seed == TUNING_SEED:
             options["validation"] = data.validation
         if self.condition:
-            options |= {"step_seconds": STEP_SECONDS, "step_spread": STEP_SPREAD}
-            options["slow_rank"] = CONDITIONS[self.condition].slow_rank
+            spread, slow_rank = PACING[self.condition.hosts]
+            options |= {"step_seconds": STEP_SECONDS, "step_spread": spread, "slow_rank": slow_rank}
         return options
 
     @property
@@ -195,7 +205,7 @@ class Run:
     @property
     def mbit(self) -> float:
         """The bandwidth of the links."""
-        return CONDITIONS[self.condition or EQUAL].mbit
+        return self.condition.mbit if self.condition else FAST_MBIT
 
     @property
     def command(self) -> str:
@@ -234,19 +244,27 @@ def score_of(results: Results, runs: Sequence[Run]) -> float:
     return score(runs[0].task, values(results, runs))
 
 
-def tuned_settings(results: Results, task: str, name: str) -> Iterator[Run]:
+def tuned_rate(results: Results, run: Run) -> Run:
+    """Return a run with the best learning rate near its own."""
+    for change in (-1, 1):
+        while score_of(results, [other := replace(run, level=run.level + change)]) > score_of(results, [run]):
+            run = other
+    return run
+
+
+def tuned_settings(results: Results, task: str, name: str, condition: Condition | None = None) -> Iterator[Run]:
     """Yield each setting of a method with the learning rate and the knobs that are best after the reference steps."""
     entry = METHODS[name]
     if entry.level is None:
         yield Run(task, name, entry.spec, reference(results, task).level)
         return
     if name == DILOCO_INT4:
-        # Rounding hardly changes what a step learns, so each period keeps the values that were tuned with bf16.
-        for run in islice(tuned_settings(results, task, DILOCO), len(entry.settings)):
-            yield replace(run, name=name, spec=run.spec.replace("bf16", "int4"))
+        # Rounding hardly changes what a step learns, so each period keeps the outer optimizer tuned with bf16.
+        for _, run in zip(entry.settings, tuned_settings(results, task, DILOCO), strict=False):
+            yield tuned_rate(results, replace(run, name=name, spec=run.spec.replace("bf16", "int4")))
         return
     ladders = list(entry.knobs.values())
-    condition = STRAGGLER if name == ASYNCHRONOUS else None
+    condition = condition if name == ASYNCHRONOUS else None
     best: Any = (entry.level, *(len(ladder) // 2 for ladder in ladders))
 
     def neighbors(point: tuple[int, ...], tried: list[tuple[int, ...]]) -> list[tuple[int, ...]]:
@@ -311,13 +329,13 @@ def estimated(results: Results, run: Run) -> tuple[Run, float]:
     return replace(run, rung=math.ceil(min(HIGHEST_RUNG, rung))), REFERENCE_STEPS * RUNG ** min(rung, 999)
 
 
-def best_setting(results: Results, task: str, name: str, condition: str) -> Run:
+def best_setting(results: Results, task: str, name: str, condition: Condition) -> Run:
     """Return the setting with the shortest estimated time. Settings beyond one that misses the target are not tried."""
     found = []
-    for tuned in [reference(results, task)] if name == ALLREDUCE else tuned_settings(results, task, name):
+    for tuned in [reference(results, task)] if name == ALLREDUCE else tuned_settings(results, task, name, condition):
         run, steps = estimated(results, tuned)
         is_missed = steps > REFERENCE_STEPS * RUNG**HIGHEST_RUNG
-        found.append((is_missed, steps * modeled_step(run, condition, GLOO_SECONDS), run))
+        found.append((is_missed, steps * modeled_step(run, condition, ALLREDUCE_SECONDS), run))
         if is_missed:
             break
     return min(found, key=lambda entry: entry[:2])[2]
@@ -343,15 +361,15 @@ def shortest(results: Results, run: Run) -> Run:
 
 
 @cache
-def chosen(results: Results, task: str, name: str, condition: str) -> Run:
+def chosen(results: Results, task: str, name: str, condition: Condition) -> Run:
     """Return the setting and the schedule with which a method trains in a condition."""
     return shortest(results, best_setting(results, task, name, condition))
 
 
-def conditions_of(name: str) -> list[str]:
-    """Return where a method is measured."""
-    only = {ALONE: [EQUAL], DILOCO_INT4: [EQUAL, SLOW_LINK], ASYNCHRONOUS: [STRAGGLER]}
-    return only.get(name, [EQUAL, SLOW_LINK, STRAGGLER])
+def conditions_of(name: str) -> list[Condition]:
+    """Return where a method competes. DiLoCo with bf16 only serves to tune that with 4 bits, which is faster."""
+    only = {ALONE: CONDITIONS[:1], DILOCO: [], ASYNCHRONOUS: [Condition(FAST_MBIT, STRAGGLER)]}
+    return only.get(name, CONDITIONS)
 
 
 @cache
@@ -362,29 +380,28 @@ def parameter_shapes(task: str) -> list[tuple[int, ...]]:
 
 
 @cache
-def slowest_seconds(period: int, slow_rank: float) -> float:
+def slowest_seconds(period: int, hosts: str, seed: int = TUNING_SEED, steps: int = 1024) -> float:
     """Return the mean computation of a step on the host that takes the longest for a period."""
-    times = paced_times(STEP_SECONDS, STEP_SPREAD, slow_rank, TUNING_SEED, HOSTS)
-    lengths = np.array([times(step) for step in range(1024)])
-    return float(lengths.reshape(-1, period, HOSTS).mean(axis=1).max(axis=1).mean())
+    times = paced_times(STEP_SECONDS, *PACING[hosts], seed, HOSTS)
+    lengths = np.array([times(step) for step in range(steps)])
+    periods = np.add.reduceat(lengths, range(0, steps, period))
+    return float(periods.max(axis=1).sum() / steps)
 
 
-def modeled_step(run: Run, condition: str, overhead: float = 0.0) -> float:
-    """Return the seconds of a blocking method's step at the physical limit, plus an overhead per Gloo allreduce."""
+def modeled_step(run: Run, condition: Condition, overhead: float = 0.0) -> float:
+    """Return the seconds of a blocking method's step at the physical limit, plus an overhead per allreduce."""
     kind, options = spec_string.parse(run.spec)
-    mbit, slow_rank = CONDITIONS[condition]
     sizes = [math.prod(shape) for shape in parameter_shapes(run.task)]
     if rank := options.get("rank"):
         # The hook compresses a matrix only if that halves it.
         factors = [int(rank) * sum(shape) if len(shape) == 2 else math.inf for shape in parameter_shapes(run.task)]
         sizes = [int(factor) if 2 * factor < size else size for factor, size in zip(factors, sizes, strict=True)]
     width = 2 if options.get("fp16") or options.get("compression") else 4
-    if options.get("compression") == "int4":
+    if options.get("compression") == "int4" or run.name == DEFAULT:
         width = BLOCK_BYTES / BLOCK
-    exchange = 2 * (HOSTS - 1) / HOSTS * width * sum(sizes) * 8 / (mbit * 1e6)
-    period = int(options.get("period", 1))
-    times = StepTimes(HOSTS, slowest_seconds(period, slow_rank))
-    overheads = overhead * {"power_sgd": 3, "diloco": 0, "gossip": 0}.get(kind, 1)
-    if kind in ("horovod", "ddp"):
+    exchange = 2 * (HOSTS - 1) / HOSTS * width * sum(sizes) * 8 / (condition.mbit * 1e6)
+    times = StepTimes(HOSTS, slowest_seconds(run.period, condition.hosts))
+    overheads = overhead * (3 if kind == "power_sgd" else 1)
+    if kind in ("horovod", "ddp", "default"):
         return times.during_backward(exchange) + overheads
-    return times.in_turn(exchange + overheads, period)
+    return times.in_turn(exchange + overheads, run.period)

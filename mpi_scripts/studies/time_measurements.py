@@ -1,9 +1,9 @@
 """The runs on emulated hosts that the study of time to accuracy needs, and the times that follow from them.
 
-Complete runs of everything would take days. All rivals are timed for a few dozen steps, which gives their time for the
-schedule that the simulator has found. Our methods run in full, and so does the fastest rival of gossip. The page
-needs the first seed of our methods, and uses the other complete runs as far as they have been measured. Like those of
-`time_design`, the functions raise `MissingRunsError`.
+Complete runs of everything would take days. Methods whose steps are all alike are first timed for a few dozen steps,
+which gives their time for the schedule that the simulator has found. A rival is left out if even its physical limit is
+slower than another rival. Gossip and AD-PSGD adapt during training, so they always run in full. In the main conditions,
+our method and the fastest rival run in full with every seed.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from enum import Enum
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
@@ -18,42 +19,47 @@ from typing import NamedTuple
 from results import Results, number, numbers
 from time_design import (
     ALLREDUCE,
-    ALONE,
     ASYNCHRONOUS,
-    DILOCO,
+    CONDITIONS,
+    DEFAULT,
     DILOCO_INT4,
-    EQUAL,
+    EVEN,
+    FAST_MBIT,
     GOSSIP,
     HIGHEST_RUNG,
-    METHODS,
     SEEDS,
-    SLOW_LINK,
+    SLOW_MBIT,
     STRAGGLER,
     TASKS,
+    UNEVEN,
+    Condition,
     MissingRunsError,
     Run,
     chosen,
     conditions_of,
     modeled_step,
     rungs_short,
+    slowest_seconds,
 )
 
-from hvd_gossip.utils import spec_string
-
-HOROVOD = "Horovod, fp16"
-VARIANTS = {
-    HOROVOD: ("horovod:fp16=true",),
-    ALLREDUCE: ("ddp:buckets=1", "ddp:buckets=2"),
-    "DDP, fp16": ("ddp:fp16=true,buckets=1", "ddp:fp16=true,buckets=2"),
+HOROVOD, DDP_FP16 = "Horovod, fp16", "DDP, fp16"
+ALLREDUCES = {ALLREDUCE: "ddp:buckets=2", DDP_FP16: "ddp:fp16=true,buckets=2", HOROVOD: "horovod:fp16=true"}
+"""The rivals that take the steps of allreduce. With a single bucket, DDP overlaps nothing."""
+RIVALS = (*ALLREDUCES, "DDP, PowerSGD", "local SGD", DILOCO_INT4)
+OURS = (DEFAULT, GOSSIP, ASYNCHRONOUS)
+MAIN = {
+    Condition(FAST_MBIT, EVEN): DEFAULT,
+    Condition(FAST_MBIT, UNEVEN): GOSSIP,
+    Condition(FAST_MBIT, STRAGGLER): ASYNCHRONOUS,
+    Condition(SLOW_MBIT, EVEN): GOSSIP,
 }
-"""The rivals that take the steps of allreduce, with the settings that change only the time of a step."""
-RIVALS = (*VARIANTS, "DDP, PowerSGD", "local SGD", DILOCO, DILOCO_INT4)
-OURS = {EQUAL: GOSSIP, SLOW_LINK: GOSSIP, STRAGGLER: ASYNCHRONOUS}
-"""The method that runs in full with every seed."""
-CASES = [(task, condition) for condition in OURS for task in TASKS]
+"""Where one of our methods runs with every seed."""
+CASES = [(task, condition) for condition in CONDITIONS for task in TASKS]
 FIRST_STEPS = 4
-"""DDP rebuilds its buckets during these, and PowerSGD does not compress yet."""
-TIMED_SECONDS = 30
+"""DDP rebuilds its buckets during these, and PowerSGD and the 4-bit mean do not compress yet."""
+TIMED_SECONDS = 20
+ASYNCHRONOUS_RUNGS = {"speech": 1, "text": 2}
+"""Hosts that share two cores complete up to a tenth fewer steps in an asynchronous schedule than simulated ones."""
 
 
 @dataclass(frozen=True)
@@ -63,10 +69,18 @@ class Timing(Run):
     @property
     def schedules(self) -> list[int]:
         """The lengths of both, in whole periods."""
-        period = int(spec_string.parse(self.spec)[1].get("period", 1))
-        first = period * math.ceil(FIRST_STEPS / period)
-        periods = math.ceil(TIMED_SECONDS / (period * modeled_step(self, self.condition or EQUAL)))
-        return [first, first + period * periods]
+        assert self.condition
+        first = self.period * math.ceil(FIRST_STEPS / self.period)
+        periods = math.ceil(TIMED_SECONDS / (self.period * modeled_step(self, self.condition)))
+        return [first, first + self.period * periods]
+
+
+class Source(Enum):
+    """How a time was found. The values mark it in tables and pictures."""
+
+    COMPLETE = ""
+    PROJECTED = "≈ "
+    LIMIT = "> "
 
 
 class Time(NamedTuple):
@@ -74,13 +88,13 @@ class Time(NamedTuple):
 
     Attributes:
         run: its setting and schedule.
-        seconds: of each complete run, or a single projection.
-        is_projected: whether no complete run was timed.
+        seconds: of each complete run, or a single projection or limit.
+        source: which of these it is.
     """
 
     run: Run
     seconds: Sequence[float]
-    is_projected: bool
+    source: Source
 
     @property
     def mean(self) -> float:
@@ -88,102 +102,139 @@ class Time(NamedTuple):
         return fmean(self.seconds)
 
 
-def fastest_rival(times: dict[str, Time], without: str | None = None) -> Time:
-    """Return the shortest time among the rivals, or among all but one."""
-    rivals = [time for name, time in times.items() if name in RIVALS and name != without]
-    return min(rivals, key=lambda time: time.mean)
+def fastest(times: dict[str, Time], names: Sequence[str]) -> Time:
+    """Return the shortest time of those of the named methods that have run."""
+    measured = [time for name, time in times.items() if name in names and time.source is not Source.LIMIT]
+    return min(measured, key=lambda time: time.mean)
+
+
+def physical_limit(run: Run) -> Time:
+    """Return the time of a synchronous schedule if only the computation and the payload take time."""
+    assert run.condition
+    if run.name == GOSSIP:
+        # At best, it hides all exchanges and waits for the slowest host only at the end.
+        step = slowest_seconds(run.steps, run.condition.hosts, run.seed, run.steps)
+    else:
+        step = modeled_step(run, run.condition)
+    return Time(run, [run.steps * step], Source.LIMIT)
+
+
+def computation(run: Run, steps: int) -> float:
+    """Return the seconds that the first steps of a blocking method compute, or wait for hosts that do."""
+    assert run.condition
+    return steps * slowest_seconds(run.period, run.condition.hosts, run.seed, steps)
+
+
+def extrapolated(run: Run, early: float, late: float) -> float:
+    """Return a total at the end of a run, given its values after the two schedules of the run's timing."""
+    first, last = Timing(**vars(run)).schedules
+    return early + (run.steps - first) * (late - early) / (last - first)
 
 
 class Study(NamedTuple):
-    """The results of the simulator and of the emulated hosts."""
+    """The results of the simulator and of the emulated hosts. A missing timing raises `MissingRunsError`."""
 
     simulated: Results
     measured: Results
-
-    def complete(self, run: Run) -> Time | None:
-        """Return the time of those seeds of a run that have been measured in full, or None."""
-        rows = [self.measured.rows[seed.command] for seed in self.measured_seeds(run)]
-        return Time(run, [number(row, "seconds") for row in rows], False) if rows else None
 
     def measured_seeds(self, run: Run) -> list[Run]:
         """Return the seeds of a run that have been measured in full."""
         return [seed for seed in run.seeds() if seed.command in self.measured.rows]
 
-    def projected(self, run: Run) -> Time:
-        """Return the time that follows from the first steps of a run."""
+    def totals(self, run: Run, column: str) -> list[float]:
+        """Return a column of the complete runs."""
+        return [number(self.measured.rows[seed.command], column) for seed in self.measured_seeds(run)]
+
+    def timed(self, run: Run, column: str) -> dict[int, float]:
+        """Return a column of a run's timing, by the length of the schedule."""
         timing = Timing(**vars(run))
         if timing.command not in self.measured.rows:
             raise MissingRunsError([timing])
-        first, last = timing.schedules
-        early, late = numbers(self.measured.rows[timing.command], "seconds")
-        return Time(run, [early + (run.steps - first) * (late - early) / (last - first)], True)
+        return dict(zip(timing.schedules, numbers(self.measured.rows[timing.command], column), strict=True))
 
-    def scheduled(self, task: str, name: str, condition: str) -> Run:
-        """Return the run with the first seed that the simulator has chosen."""
-        run = chosen(self.simulated, task, ALLREDUCE if name in VARIANTS else name, condition)
-        return replace(run, name=name, seed=SEEDS[0], condition=condition)
+    def complete(self, run: Run) -> Time | None:
+        """Return the time of those seeds of a run that have been measured in full, or None."""
+        seconds = self.totals(run, "seconds")
+        return Time(run, seconds, Source.COMPLETE) if seconds else None
 
-    def rival_times(self, task: str, condition: str) -> dict[str, Time]:
-        """Return the projected time of each rival with its best setting."""
-        times = {}
-        for name in RIVALS:
+    def projected(self, run: Run) -> Time:
+        """Return the time that follows from the first steps of a run, whose random lengths are known."""
+        excess = [seconds - computation(run, steps) for steps, seconds in self.timed(run, "seconds").items()]
+        return Time(run, [computation(run, run.steps) + extrapolated(run, *excess)], Source.PROJECTED)
+
+    def megabytes(self, run: Run) -> float:
+        """Return what a host sends during a whole run, with all headers."""
+        return fmean(self.totals(run, "megabytes") or [extrapolated(run, *self.timed(run, "megabytes").values())])
+
+    def scheduled(self, task: str, name: str, condition: Condition) -> Run:
+        """Return a method's run with the first seed. Our schedules grow if the measured seeds miss the target."""
+        run = chosen(self.simulated, task, ALLREDUCE if name in ALLREDUCES else name, condition)
+        run = replace(run, name=name, spec=ALLREDUCES.get(name, run.spec), seed=SEEDS[0], condition=condition)
+        if name == ASYNCHRONOUS:
+            run = replace(run, rung=run.rung + ASYNCHRONOUS_RUNGS[task])
+        while name in OURS and self.measured_seeds(run) == run.seeds():
+            short = rungs_short(self.simulated, run.seeds(), self.measured)
+            if short <= 0:
+                break
+            if run.rung + short > HIGHEST_RUNG:
+                raise SystemExit(f"On the hosts, {name} is far from the target: {run.command}")
+            run = replace(run, rung=run.rung + math.ceil(short))
+        return run
+
+    def rival_times(self, task: str, condition: Condition) -> dict[str, Time]:
+        """Return the time of each rival. Horovod is always timed, and in the first condition all rivals are."""
+        limits = [physical_limit(self.scheduled(task, name, condition)) for name in RIVALS]
+        times: dict[str, Time] = {}
+        for limit in sorted(limits, key=lambda time: time.mean):
+            run = limit.run
+            may_win = all(limit.mean < time.mean for time in times.values())
+            if may_win or run.name == HOROVOD or condition == CONDITIONS[0]:
+                times[run.name] = self.complete(run) or self.projected(run)
+            else:
+                times[run.name] = limit
+        return times
+
+    def times(self, task: str, condition: Condition) -> dict[str, Time]:
+        """Return the time of every method, as far as it is known."""
+        times = self.rival_times(task, condition)
+        for name in OURS:
             if condition not in conditions_of(name):
                 continue
             run = self.scheduled(task, name, condition)
-            variants = [self.projected(replace(run, spec=spec)) for spec in VARIANTS.get(name, [run.spec])]
-            times[name] = min(variants, key=lambda time: time.mean)
-        return times
-
-    def our_time(self, task: str, condition: str) -> Time:
-        """Return the time of our method. Its schedule grows if the measured seeds miss the target on average."""
-        run = self.scheduled(task, OURS[condition], condition)
-        while True:
-            time = self.complete(run)
-            if time is None:
-                raise MissingRunsError([run])
-            if len(time.seconds) < len(SEEDS):
-                return time
-            short = rungs_short(self.simulated, run.seeds(), self.measured)
-            if short <= 0:
-                return time
-            if run.rung + short > HIGHEST_RUNG:
-                return time._replace(seconds=[math.inf])
-            run = replace(run, rung=run.rung + math.ceil(short))
-
-    def times(self, task: str, condition: str) -> dict[str, Time]:
-        """Return the time of every method in a condition. The control misses the target however long it trains."""
-        times = self.rival_times(task, condition)
-        times = {name: self.complete(time.run) or time for name, time in times.items()}
-        for name in METHODS:
-            if name in RIVALS or condition not in conditions_of(name):
-                continue
-            run = self.scheduled(task, name, condition)
-            if name == OURS[condition]:
-                times[name] = self.our_time(task, condition)
-            elif name == ALONE:
-                times[name] = Time(run, [math.inf], True)
-            else:
+            if time := self.complete(run):
+                times[name] = time
+            elif name == DEFAULT:
                 times[name] = self.projected(run)
+            elif name == GOSSIP and condition.hosts == STRAGGLER:
+                times[name] = physical_limit(run)
         return times
 
     def missing(self) -> Iterator[Run]:
-        """Yield the runs that the page needs next, those for the table of ratios first."""
-        questions = [(method, case) for case in CASES for method in (self.rival_times, self.our_time)]
-        questions += [(self.times, case) for case in CASES]
-        for question, arguments in questions:
+        """Yield the timings that the page needs next."""
+        for case in CASES:
             try:
-                question(*arguments)
+                self.times(*case)
             except MissingRunsError as error:
                 yield from error.runs
 
-    def remaining(self) -> Iterator[Run]:
-        """Yield the missing runs, and then the complete runs that are left, seed by seed."""
-        yield from self.missing()
-        runs = [self.our_time(*case).run for case in CASES]
-        runs += [fastest_rival(self.times(*case)).run for case in CASES if OURS[case[1]] == GOSSIP]
+    def planned(self) -> Iterator[Run]:
+        """Yield the complete runs: first those that no projection can replace, and then pairs, seed by seed."""
+        main = [(task, condition) for task, condition in CASES if condition in MAIN]
+        for task, condition in sorted(CASES, key=lambda case: MAIN.get(case[1], DEFAULT) == DEFAULT):
+            name = ASYNCHRONOUS if condition.hosts == STRAGGLER else GOSSIP
+            if condition in conditions_of(name):
+                yield self.scheduled(task, name, condition)
         for seed in SEEDS:
-            seeded = (replace(run, seed=seed) for run in runs)
-            yield from (run for run in seeded if run.command not in self.measured.rows)
+            for task, condition in main:
+                yield replace(self.scheduled(task, MAIN[condition], condition), seed=seed)
+                # A straggler alone determines the time of the rivals.
+                if condition.hosts != STRAGGLER:
+                    yield replace(fastest(self.times(task, condition), RIVALS).run, seed=seed)
+
+    def remaining(self) -> Iterator[Run]:
+        """Yield the runs that are left. Each result can change the later ones, so take only the first."""
+        yield from self.missing()
+        yield from (run for run in self.planned() if run.command not in self.measured.rows)
 
 
 def read(folder: Path) -> Study:

@@ -2,208 +2,223 @@
 
 from __future__ import annotations
 
+import csv
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from layout import Table
+from results import PAGES
 from time_design import (
-    ALONE,
+    ALLREDUCE,
+    ASYNCHRONOUS,
     CONDITIONS,
-    DILOCO_INT4,
-    EQUAL,
+    DEFAULT,
+    EVEN,
     GOSSIP,
     HOSTS,
-    METHODS,
     METRICS,
-    SLOW_LINK,
+    PACING,
     STEP_SECONDS,
-    STEP_SPREAD,
+    STRAGGLER,
     TASKS,
+    UNEVEN,
+    Condition,
     MissingRunsError,
-    Run,
-    chosen,
-    modeled_step,
-    parameter_shapes,
     score,
     targets,
-    values,
 )
-from time_measurements import CASES, HOROVOD, OURS, RIVALS, Study, Time, fastest_rival, read as read_study
+from time_measurements import (
+    ALLREDUCES,
+    CASES,
+    DDP_FP16,
+    HOROVOD,
+    MAIN,
+    OURS,
+    RIVALS,
+    Source,
+    Study,
+    Time,
+    fastest,
+    physical_limit,
+    read as read_study,
+)
 
 from hvd_gossip.utils import plotting, spec_string
 
-NAMES = (*RIVALS, *(name for name in METHODS if name not in RIVALS))
-SETTINGS = ("buckets", "rank", "period")
-"""The options of a rival that depend on the condition."""
+NAMES = (*RIVALS, *OURS)
+COLORS = dict(zip(OURS, plotting.COLORS, strict=False))
+HOST_TITLES = {EVEN: "even hosts", UNEVEN: "steps vary by 20 %", STRAGGLER: "one host 3× slower"}
+FP16, OTHER = "Horovod or DDP, fp16", "best other rival"
+HEADLINE_LABELS = {DEFAULT: "one line: 4-bit mean", GOSSIP: "one word: gossip"}
+
+Bars = dict[str, tuple[float, Source]]
+"""The length of each method's bar, and how it was found."""
 
 
 def read(folder: Path) -> Study:
-    """Return the results, if they are complete."""
+    """Return the results, if all timings are there."""
     study = read_study(folder)
     if run := next(study.missing(), None):
         raise SystemExit(str(MissingRunsError([run])))
     return study
 
 
-def physical_limit(run: Run, condition: str) -> float:
-    """Return the seconds that a rival needs for its schedule if only the pacing and the payload take time."""
-    return run.steps * modeled_step(run, condition)
+def ideal_seconds(study: Study, task: str, condition: Condition) -> float:
+    """Return the time in which all hosts compute the batches of allreduce's schedule, if none of them ever waits."""
+    _, slow_rank = PACING[condition.hosts]
+    speed = (HOSTS - 1 + 1 / slow_rank) / HOSTS
+    return study.scheduled(task, ALLREDUCE, condition).steps * STEP_SECONDS / speed
+
+
+def ratio_text(ours: Time | None, rival: Time) -> str:
+    """Return the ratio of the mean times, in bold if every seed of our method has run in full."""
+    if ours is None:
+        return "–"
+    text = f"{ours.source.value}{ours.mean / rival.mean:.2f}"
+    return f"**{text}**" if len(ours.seconds) == len(ours.run.seeds()) else text
+
+
+def ratios_table(study: Study) -> Table:
+    """Return the ratios of our methods and of two limits to the fastest rival."""
+    table = [["Mbit/s", "hosts", "task", "fastest rival", "seconds", *OURS, "limit", "rivals' limit"]]
+    for task, condition in CASES:
+        times = study.times(task, condition)
+        rival = fastest(times, RIVALS)
+        case = [f"{condition.mbit:g}", condition.hosts, task]
+        seconds = f"{rival.source.value}{rival.mean:,.0f}"
+        ratios = [ratio_text(times.get(name), rival) for name in OURS]
+        rivals_limit = min(physical_limit(times[name].run).mean for name in RIVALS)
+        limits = [f"{limit / rival.mean:.2f}" for limit in (ideal_seconds(study, task, condition), rivals_limit)]
+        table.append([*case, rival.run.name, seconds, *ratios, *limits])
+    return table
 
 
 def metric_text(task: str, metrics: list[float]) -> str:
     """Return the mean accuracy, or the perplexity of the mean loss."""
     mean = score(task, metrics)
-    return f"{100 * mean:.1f} %" if METRICS[task].higher_is_better else f"{math.exp(-mean):.2f}"
+    return f"{100 * mean:.2f} %" if METRICS[task].higher_is_better else f"{math.exp(-mean):.3f}"
 
 
-def control_text(study: Study, task: str) -> str:
-    """Return the result of the longest schedule without communication."""
-    return metric_text(task, values(study.simulated, chosen(study.simulated, task, ALONE, EQUAL).seeds()))
-
-
-def ratio_text(ours: Time, rival: Time) -> str:
-    """Return the ratio of the mean times, with the range over our seeds."""
-    spread = f"{min(ours.seconds) / rival.mean:.2f} to {max(ours.seconds) / rival.mean:.2f}"
-    return f"{ours.mean / rival.mean:.2f} ({spread if len(ours.seconds) > 1 else 'one seed'})"
-
-
-def ratios_table(study: Study) -> Table:
-    """Return our ratios to the fastest rival, to the fastest without 4-bit DiLoCo, and to the best limit of any."""
-    table = [["condition", "our method", "task", "fastest rival", "ratio (range)", "without 4 bits", "to the limit"]]
+def complete_table(study: Study) -> Table:
+    """Return the complete runs of the main conditions, with the target of their seeds."""
+    table = [["Mbit/s", "hosts", "task", "method", "steps", "seconds by seed", "result", "target"]]
     for task, condition in CASES:
+        if condition not in MAIN:
+            continue
         times = study.times(task, condition)
-        ours = times[OURS[condition]]
-        rival = fastest_rival(times)
-        limit = min(physical_limit(times[name].run, condition) for name in RIVALS if name in times)
-        ratios = [f"{ours.mean / seconds:.2f}" for seconds in (fastest_rival(times, DILOCO_INT4).mean, limit)]
-        table.append([condition, ours.run.name, task, rival.run.name, ratio_text(ours, rival), *ratios])
+        for run in (study.scheduled(task, MAIN[condition], condition), fastest(times, RIVALS).run):
+            if not (seeds := [seed.seed for seed in study.measured_seeds(run)]):
+                continue
+            case = [f"{condition.mbit:g}", condition.hosts, task]
+            seconds = ", ".join(f"{value:.0f}" for value in study.totals(run, "seconds"))
+            result = metric_text(task, study.totals(run, "metric"))
+            target = metric_text(task, targets(study.simulated, task, seeds))
+            table.append([*case, run.name, f"{run.steps:,}", seconds, result, target])
     return table
 
 
-def methods_table(study: Study, text: Callable[[Time], str]) -> Table:
-    """Return a row for each method, with a cell for each task and condition."""
-    columns = [study.times(*case) for case in CASES]
-    header = ["", *(f"{condition}, {task}" for task, condition in CASES)]
-    rows = [[name, *(text(times[name]) if name in times else "–" for times in columns)] for name in NAMES]
-    return [header, *rows]
+def traffic_table(study: Study) -> Table:
+    """Return what a host sends until full accuracy, in the first condition in which a method has run."""
 
+    def megabytes(task: str, name: str) -> float:
+        times = (study.times(task, condition).get(name) for condition in CONDITIONS)
+        return next((study.megabytes(time.run) for time in times if time and time.source is not Source.LIMIT), math.nan)
 
-def seconds_text(time: Time) -> str:
-    """Return the mean seconds, marked if they are projected."""
-    if math.isinf(time.mean):
-        return "never"
-    return f"{'≈ ' * time.is_projected}{time.mean:,.0f}"
+    def cell(task: str, name: str) -> str:
+        sent = megabytes(task, name)
+        return "–" if math.isnan(sent) else f"{sent:.0f} ({sent / megabytes(task, ALLREDUCE):.2f})"
 
-
-def settings_text(time: Time) -> str:
-    """Return the length of a schedule, and the setting that was tuned for it."""
-    _, options = spec_string.parse(time.run.spec)
-    settings = [f" ({options[key]})" for key in SETTINGS if key in options]
-    return f"{time.run.steps:,}{''.join(settings)}"
-
-
-def accuracy_table(study: Study) -> Table:
-    """Return the targets, what our methods have reached on the emulated hosts, and what the control reaches."""
-
-    def row(name: str, condition: str) -> list[str]:
-        results = study.measured
-        runs = [study.our_time(task, condition).run for task in TASKS]
-        if any(study.measured_seeds(run) != run.seeds() for run in runs):
-            # The target is a mean over all seeds, which only the simulator has so far.
-            results = study.simulated
-            runs = [chosen(results, task, name, condition) for task in TASKS]
-            name += " (simulated)"
-        return [name, *(metric_text(run.task, values(results, run.seeds())) for run in runs)]
-
-    # What gossip learns does not depend on the links.
-    conditions = {name: condition for condition, name in OURS.items()}
-    return [
-        ["", "speech (frame accuracy)", "text (perplexity)"],
-        ["target", *(metric_text(task, targets(study.simulated, task)) for task in TASKS)],
-        *(row(name, condition) for name, condition in conditions.items()),
-        [f"{ALONE} (simulated)", *(control_text(study, task) for task in TASKS)],
-    ]
+    return [["", *TASKS], *([name, *(cell(task, name) for task in TASKS)] for name in NAMES)]
 
 
 def tables(folder: Path) -> dict[str, Table]:
     """Return the tables of the page by their names."""
     study = read(folder)
-    return {
-        "ratios": ratios_table(study),
-        "seconds": methods_table(study, seconds_text),
-        "accuracy": accuracy_table(study),
-        "settings": methods_table(study, settings_text),
-    }
+    return {"ratios": ratios_table(study), "complete runs": complete_table(study), "traffic": traffic_table(study)}
 
 
-def draw_times(axis: Any, study: Study, task: str, condition: str) -> None:
-    """Draw a bar for each method, and a dotted line at the fastest rival."""
-    times = study.times(task, condition)
-    longest = max(time.mean for time in times.values() if math.isfinite(time.mean)) / 60
-    # The white box keeps the dotted line out of the labels.
-    style = {"fontsize": 8, "va": "center", "bbox": {"facecolor": "white", "linewidth": 0, "pad": 0.5}}
-    margin = 0.015 * longest
-    for place, name in enumerate(NAMES):
-        if name == ALONE:
-            target = metric_text(task, targets(study.simulated, task))
-            text = f"never: {control_text(study, task)}, target {target}"
-            axis.text(margin, place, text, **style)
-        elif name in times:
-            time = times[name]
-            color = "0.6" if name in RIVALS else plotting.COLORS[0]
-            axis.barh(place, time.mean / 60, height=0.7, color=color)
-            axis.text(time.mean / 60 + margin, place, minutes_text(time), **style)
-        else:
-            axis.text(margin, place, "not run", color="0.45", **style)
-    axis.axvline(fastest_rival(times).mean / 60, ymin=1.2 / len(NAMES), color="black", linestyle=":", linewidth=1)
-    axis.set_xlim(0, 1.22 * longest)
+def draw_bars(axis: Any, names: Sequence[str], bars: Bars, suffix: Callable[[str], str] = lambda _: "") -> None:
+    """Draw a labeled bar for each method. The label of the shortest is bold, and a limit is pale."""
+    shortest = min(length for length, source in bars.values() if source is not Source.LIMIT)
+    for name, (length, source) in bars.items():
+        alpha = 0.35 if source is Source.LIMIT else 1
+        bar = axis.barh(names.index(name), length, height=0.7, color=COLORS.get(name, "0.6"), alpha=alpha)
+        weight = "bold" if length == shortest else "normal"
+        axis.bar_label(bar, [f"{source.value}{length:.1f}{suffix(name)}"], padding=2, fontsize=9, fontweight=weight)
+    for name in set(names) - bars.keys():
+        axis.text(0, names.index(name), " not run", va="center", fontsize=8, color="0.5")
+    axis.set_yticks(range(len(names)), names)
+    axis.set_ylim(len(names) - 0.5, -0.5)
+    axis.set_xticks([])
+    axis.tick_params(left=False)
+    axis.margins(x=0.5)
+    axis.spines[["top", "right", "bottom"]].set_visible(False)
+
+
+def fine_tuning_bars() -> Bars:
+    """Return the seconds of a step of distilgpt2, as `fine_tuning.py` has measured them."""
+    with (PAGES / "fine_tuning.csv").open() as file:
+        steps = {row["method"]: float(row["step (s)"]) for row in csv.DictReader(file)}
+    steps[FP16] = steps[DDP_FP16]
+    steps[OTHER] = min(seconds for name, seconds in steps.items() if "PowerSGD" in name)
+    return {name: (steps[name], Source.COMPLETE) for name in (FP16, OTHER, DEFAULT, GOSSIP)}
+
+
+def mean_bars(study: Study, condition: Condition) -> Bars:
+    """Return the mean minutes of both tasks. Each task has its own best rivals."""
+    others = [name for name in RIVALS if name not in ALLREDUCES]
+    groups = {FP16: [HOROVOD, DDP_FP16], OTHER: others} | {name: [name] for name in OURS}
+    columns = [study.times(task, condition) for task in TASKS]
+    bars = {}
+    for label, names in groups.items():
+        if all(names[0] in times for times in columns):
+            best = [min((times[name] for name in names), key=lambda time: time.mean) for times in columns]
+            source = max((time.source for time in best), key=list(Source).index)
+            bars[label] = fmean(time.mean for time in best) / 60, source
+    return bars
 
 
 def headline_picture(study: Study) -> Any:
-    """Return the minutes of gossip, of Horovod and of the fastest other rival, for the README."""
-    figure = plotting.blank_figure(8.4, 3.3)
-    rows = figure.subplots(len(TASKS), 2)
-    for axes, task in zip(rows, TASKS, strict=True):
-        for axis, condition in zip(axes, (EQUAL, SLOW_LINK), strict=True):
-            times = study.times(task, condition)
-            shown = [times[HOROVOD], fastest_rival(times, HOROVOD), times[GOSSIP]]
-            names = [shown[0].run.name, shown[1].run.name, GOSSIP]
-            bars = axis.barh(names, [time.mean / 60 for time in shown], color=["0.6", "0.6", plotting.COLORS[0]])
-            axis.bar_label(bars, list(map(minutes_text, shown)), padding=3, fontsize=9)
-            axis.set_title(f"{task}, {CONDITIONS[condition].mbit:g} Mbit/s", fontsize=10)
-            axis.invert_yaxis()
-            axis.margins(x=0.3)
-            axis.set_xticks([])
-            axis.spines[["top", "right", "bottom"]].set_visible(False)
-    figure.suptitle("Minutes to full accuracy")
-    figure.supxlabel(f"{HOSTS} emulated hosts, about 60,000 parameters; ≈: projected from the first steps", size=9)
+    """Return the picture of the README, which shows where each of our methods wins."""
+    names = [FP16, OTHER, DEFAULT, GOSSIP, ASYNCHRONOUS]
+    figure = plotting.blank_figure(10, 2.7)
+    left, right = figure.subfigures(1, 2, width_ratios=[1, 1.9])
+    left.suptitle("distilgpt2: seconds per step", x=0.98, ha="right", fontsize=10, fontweight="bold")
+    axis = left.subplots()
+    draw_bars(axis, names, fine_tuning_bars())
+    axis.set_yticklabels([HEADLINE_LABELS.get(name, name) for name in names])
+    axis.set_title("1 Gbit/s,\n4 hosts", fontsize=9, loc="left")
+    right.suptitle(f"Two small models on {HOSTS} hosts: minutes to full accuracy", fontsize=10, fontweight="bold")
+    for axis, condition in zip(right.subplots(1, len(MAIN)), MAIN, strict=True):
+        draw_bars(axis, names, mean_bars(study, condition))
+        axis.set_yticklabels([])
+        axis.set_title(f"{condition.mbit:g} Mbit/s,\n{HOST_TITLES[condition.hosts]}", fontsize=9, loc="left")
+    figure.supxlabel("Emulated hosts without GPUs.   ≈ projected from the first steps   > physical limit", size=9)
     return figure
 
 
-def minutes_text(time: Time) -> str:
-    """Return the mean minutes, marked if they are projected."""
-    return f"{'≈ ' * time.is_projected}{time.mean / 60:.1f}"
+def setting_text(time: Time) -> str:
+    """Return the tuned rank or period of a rival."""
+    _, options = spec_string.parse(time.run.spec)
+    return "".join(f" ({options[key]})" for key in ("rank", "period") if key in options)
 
 
 def full_picture(study: Study) -> Any:
     """Return the minutes of all methods, in a plot for each task and condition."""
-    figure = plotting.blank_figure(10, 7.2)
-    rows = figure.subplots(len(TASKS), len(OURS), sharey=True)
-    for axes, task in zip(rows, TASKS, strict=True):
-        for axis, condition in zip(axes, OURS, strict=True):
-            draw_times(axis, study, task, condition)
-            mbit, slow_rank = CONDITIONS[condition]
-            straggler = f", one host {slow_rank:g}× slower" if slow_rank > 1 else ""
-            axis.set_title(f"{mbit:g} Mbit/s{straggler}", fontsize=10)
-        parameters = sum(map(math.prod, parameter_shapes(task)))
-        axes[0].set_ylabel(f"{task}, {parameters:,} parameters", fontweight="bold")
-        axes[0].set_yticks(range(len(NAMES)), NAMES)
-        axes[0].set_ylim(len(NAMES) - 0.5, -0.5)
-    figure.supxlabel("minutes (blue: hvd_gossip; dotted: fastest rival; ≈: projected from the first steps)", size=10)
-    pacing = f"steps paced to {1e3 * STEP_SECONDS:.0f} ms ± {100 * STEP_SPREAD:.0f} %"
-    figure.suptitle(f"Time to full accuracy on {HOSTS} emulated hosts, {pacing}")
+    figure = plotting.blank_figure(10, 9)
+    axes = figure.subplots(len(CASES) // len(PACING), len(PACING), sharey=True)
+    cases = sorted(CASES, key=lambda case: (-case[1].mbit, case[0]))
+    for axis, (task, condition) in zip(axes.flat, cases, strict=True):
+        times = study.times(task, condition)
+        settings = {name: setting_text(time) for name, time in times.items()}
+        bars = {name: (time.mean / 60, time.source) for name, time in times.items()}
+        draw_bars(axis, NAMES, bars, settings.__getitem__)
+        axis.set_title(f"{task}, {condition.mbit:g} Mbit/s, {HOST_TITLES[condition.hosts]}", fontsize=10, loc="left")
+    figure.suptitle(f"Minutes to full accuracy on {HOSTS} emulated hosts")
+    figure.supxlabel("≈ projected from the first steps    > physical limit    (tuned rank or period)", size=10)
     return figure
 
 

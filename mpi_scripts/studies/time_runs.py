@@ -6,13 +6,16 @@
 from __future__ import annotations
 
 import argparse
+import json
 import math
+import re
 import subprocess
 import sys
 import time
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from multiprocessing import get_context
 from pathlib import Path
+from statistics import fmean
 
 import torch
 from results import PAGES, ROOT, TUNING_SEED, Results
@@ -21,6 +24,7 @@ from time_measurements import Study, read
 from time_simulation import simulate
 
 from hvd_gossip import torch as hvd
+from hvd_gossip.bench.methods import MakeOptimizer, Training
 from hvd_gossip.bench.race import Race
 from hvd_gossip.bench.run import choose_methods
 from hvd_gossip.comm.runtime import world as worlds
@@ -77,6 +81,49 @@ def fill_simulated(results: Results, jobs: int) -> None:
                 print(run.spec, *row.values(), flush=True)
 
 
+def sent_bytes() -> int:
+    """Return what this host has sent. Unlike the device, its rate limiter counts the headers of every packet."""
+    [queue] = json.loads(subprocess.check_output(["tc", "-s", "-j", "qdisc", "show", "dev", "eth0"]))
+    return int(queue["bytes"])
+
+
+def processor() -> str:
+    """Return the name of this machine's processor."""
+    found = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    return found[1] if found else ""
+
+
+def measured_row(world: worlds.World, run: Run) -> dict[str, object]:
+    """Train on all hosts, and return the time and the traffic of each schedule."""
+    [method] = choose_methods(world, run.config).values()
+    megabytes = []
+
+    def counted(model: torch.nn.Module, local: MakeOptimizer) -> Training:
+        training = method(model, local)
+        before = sent_bytes()
+
+        def free() -> None:
+            training.free()
+            megabytes.append(fmean(world.allgather(sent_bytes() - before)) / 1e6)
+
+        return training._replace(free=free)
+
+    race = Race(world, run.config)
+    race.run({run.name: counted}, run.seed)
+    [curve] = race.curves[run.name]
+    return {
+        "task": run.task,
+        "method": run.name,
+        "condition": run.condition,
+        "seed": run.seed,
+        "steps": curve.steps,
+        "seconds": curve.seconds,
+        "megabytes": megabytes,
+        "metric": curve.values[-1],
+        "processor": processor(),
+    }
+
+
 def measure_on_ranks(study: Study) -> None:
     """Run what is missing for as long as it needs the links of this job."""
     hvd.init()
@@ -88,18 +135,7 @@ def measure_on_ranks(study: Study) -> None:
 
     run = first = next_run()
     while run and first and run.mbit == first.mbit:
-        race = Race(world, run.config)
-        race.run(choose_methods(world, run.config), run.seed)
-        [[curve]] = race.curves.values()
-        row = {
-            "task": run.task,
-            "method": run.name,
-            "condition": run.condition,
-            "seed": run.seed,
-            "steps": curve.steps,
-            "seconds": curve.seconds,
-            "metric": curve.values[-1],
-        }
+        row = measured_row(world, run)
         if world.rank == 0:
             study.measured.add(run.command, row)
             print(run.spec, *row.values(), flush=True)

@@ -83,7 +83,15 @@ def train_centralized(config: BenchConfig, workload: Workload, model: nn.Module,
 
 def build_simulator(workload: Workload, model: nn.Module, hosts: int, kind: str, options: dict[str, Any]) -> Simulator:
     """Return the simulator of a method of `bench`."""
-    algorithm = options.get("algorithm", "auto") if kind == "gossip" else spec_string.label(kind, **options)
+    if kind == "default":
+        algorithm = "allreduce"
+        compression = "int4"
+    elif kind == "gossip":
+        algorithm = options.get("algorithm", "auto")
+        compression = COMPRESSION_DTYPES.get(options.get("compression", "auto"), "auto")
+    else:
+        algorithm = spec_string.label(kind, **options)
+        compression = None
     # Rivals are measured as their papers define them.
     warnings.filterwarnings("ignore", "steps of .* shorter")
     sim = Simulator(
@@ -93,7 +101,7 @@ def build_simulator(workload: Workload, model: nn.Module, hosts: int, kind: str,
         lambda replica, inputs, targets: workload.task.loss(replica(inputs), targets),
         algorithm=algorithm,
         graph=options.get("graph", "auto"),
-        compression=COMPRESSION_DTYPES.get(options.get("compression", "auto"), "auto") if kind == "gossip" else None,
+        compression=compression,
         uneven=algorithm.startswith(("adpsgd", "a2cid2")),
     )
     sim.span_nodes()

@@ -14,9 +14,10 @@ sys.path.append(str(Path(__file__).parents[2] / "mpi_scripts" / "studies"))
 import time_design as design
 import time_runs
 from results import PAGES, Results
-from time_measurements import RIVALS, Study, Timing, read
+from time_measurements import DDP_FP16, MAIN, RIVALS, Source, Study, Timing, computation, physical_limit, read
 
 SIMULATED = Results("time_simulated", PAGES)
+EVEN, UNEVEN, STRAGGLER, SLOW, *_ = design.CONDITIONS
 
 
 def test_no_simulation_is_missing():
@@ -31,61 +32,82 @@ def test_every_method_reaches_full_accuracy_and_the_control_is_far_from_it(task)
             assert short > 20 if name == design.ALONE else short <= 0, (name, condition)
 
 
-@pytest.mark.parametrize(("method", "condition"), [("gossip", design.EQUAL), ("AD-PSGD", design.STRAGGLER)])
+@pytest.mark.parametrize(("method", "condition"), [("4-bit mean", EVEN), ("gossip", UNEVEN), ("AD-PSGD", STRAGGLER)])
 def test_recommend_assumes_the_steps_that_the_study_has_found(method, condition):
     study = read(PAGES)
 
     def relative_steps(task):
-        return study.our_time(task, condition).run.steps / study.scheduled(task, "DDP", condition).steps
+        return study.scheduled(task, method, condition).steps / study.scheduled(task, "DDP", condition).steps
 
     # An asynchronous schedule is a time, in which the straggler takes fewer steps.
-    taken = (design.HOSTS - 1 + 1 / design.CONDITIONS[condition].slow_rank) / design.HOSTS
-    assert STEPS[method] == pytest.approx(taken * max(map(relative_steps, design.TASKS)), abs=0.01)
+    _, slow_rank = design.PACING[condition.hosts]
+    taken = (design.HOSTS - 1 + 1 / slow_rank) / design.HOSTS
+    assert STEPS.get(method, 1) == pytest.approx(taken * max(map(relative_steps, design.TASKS)), abs=0.01)
 
 
-def measure(folder, step_seconds, metric):
-    """Return a study with planted measurements, in which the first step takes five seconds longer."""
-    study = Study(SIMULATED, Results("time_measured", folder))
-    while run := next(study.remaining(), None):
-        seconds = [5 + steps * step_seconds(run) for steps in run.schedules]
-        study.measured.add(run.command, {"seconds": seconds, "metric": metric(run)})
-    return study
+def plant(study, run, exchange=0.01, metric=None):
+    """Add a run whose steps take so many seconds beyond their computation. Its start takes 5 s and 7 MB."""
+    seconds = [5 + computation(run, steps) + steps * exchange for steps in run.schedules]
+    megabytes = [7 + steps * 0.5 for steps in run.schedules]
+    metric = metric or (0.9 if run.task == "speech" else 2.0)
+    study.measured.add(run.command, {"seconds": seconds, "megabytes": megabytes, "metric": metric})
 
 
-def good_metric(run):
-    return 0.9 if run.task == "speech" else 2.0
+@pytest.fixture
+def study(tmp_path):
+    return Study(SIMULATED, Results("time_measured", tmp_path))
+
+
+@pytest.mark.parametrize("name", [DDP_FP16, design.DILOCO_INT4])
+def test_a_short_timing_projects_to_a_complete_run_although_step_lengths_are_random(study, name):
+    run = study.scheduled("speech", name, STRAGGLER)
+    plant(study, Timing(**vars(run)))
+    assert study.megabytes(run) == pytest.approx(7 + 0.5 * run.steps)
+    plant(study, run)
+    assert study.projected(run).mean == pytest.approx(study.complete(run).mean, rel=1e-3)
+
+
+def test_a_rival_is_left_out_only_if_it_cannot_win():
+    study = read(PAGES)
+    times = study.rival_times("text", SLOW)
+    skipped = [time for time in times.values() if time.source is Source.LIMIT]
+    best = min(times.values(), key=lambda time: time.mean)
+    assert skipped and best.source is not Source.LIMIT
+    assert all(time == physical_limit(time.run) for time in skipped)
 
 
 @pytest.mark.exhaustive
-def test_short_timings_project_to_the_time_of_a_complete_run(tmp_path):
-    study = measure(tmp_path, lambda run: 0.1 if run.spec == "ddp:fp16=true,buckets=2" else 1.0, good_metric)
-    times = study.times("speech", design.EQUAL)
-    assert times["DDP, fp16"].run.spec == "ddp:fp16=true,buckets=2"
-    assert [name for name in RIVALS if not times[name].is_projected] == ["DDP, fp16"]
-    for name in RIVALS:
-        step = 0.1 if name == "DDP, fp16" else 1.0
-        assert times[name].mean == pytest.approx(5 + step * times[name].run.steps)
-    assert len(times[design.GOSSIP].seconds) == len(times["DDP, fp16"].seconds) == len(design.SEEDS)
+def test_our_method_and_the_fastest_rival_get_every_seed(study):
+    while run := next(study.remaining(), None):
+        plant(study, run, 0.01 if run.name == DDP_FP16 else 1.0)
+    for condition in (EVEN, UNEVEN):
+        times = study.times("speech", condition)
+        assert [name for name in RIVALS if times[name].source is Source.COMPLETE] == [DDP_FP16]
+        assert len(times[MAIN[condition]].seconds) == len(times[DDP_FP16].seconds) == len(design.SEEDS)
+    parser = make_parser("bench")
     for command in study.measured.rows:
         arguments = shlex.split(command)
-        make_parser().parse_args(arguments[arguments.index("bench") :])
+        parser.parse_args(arguments[arguments.index("bench") :])
 
 
-def test_a_schedule_grows_until_the_measured_seeds_reach_the_target(tmp_path):
-    simulated = design.chosen(SIMULATED, "speech", design.ASYNCHRONOUS, design.STRAGGLER)
-    target = max(design.targets(SIMULATED, "speech"))
+@pytest.mark.parametrize(("shortfall", "grows"), [(0.002, True), (-0.001, False)])
+def test_our_schedule_grows_if_the_measured_seeds_miss_the_target(study, shortfall, grows):
+    first = study.scheduled("speech", design.GOSSIP, UNEVEN)
+    for run, target in zip(first.seeds(), design.targets(SIMULATED, "speech"), strict=True):
+        plant(study, run, metric=target - shortfall)
+    assert (study.scheduled("speech", design.GOSSIP, UNEVEN).steps > first.steps) == grows
 
-    def metric(run):
-        is_short = (run.task, run.name) == ("speech", design.ASYNCHRONOUS) and run.rung <= simulated.rung
-        return target - 0.004 if is_short else good_metric(run)
 
-    study = measure(tmp_path, lambda run: 1.0, metric)
-    assert study.our_time("speech", design.STRAGGLER).run.steps > simulated.steps
+@pytest.mark.parametrize("task", design.TASKS)
+def test_diloco_in_4_bits_has_a_learning_rate_with_worse_ones_on_both_sides(task):
+    for run in design.tuned_settings(SIMULATED, task, design.DILOCO_INT4):
+        scores = [design.score_of(SIMULATED, [replace(run, level=run.level + change)]) for change in (-1, 0, 1)]
+        assert scores[1] == max(scores)
 
 
 @pytest.mark.parametrize("period", [2, 8, 64])
 def test_a_timing_covers_whole_periods(period):
-    timing = Timing("text", "local SGD", f"local_sgd:period={period}", 0, condition=design.EQUAL)
+    timing = Timing("text", "local SGD", f"local_sgd:period={period}", 0)
     for condition in design.CONDITIONS:
         first, last = replace(timing, condition=condition).schedules
         assert 0 < first < last and first % period == last % period == 0

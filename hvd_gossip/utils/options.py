@@ -90,7 +90,7 @@ class Parser(ArgumentParser):
     def __init__(self, **settings: Any) -> None:
         self.options: dict[str, Option] = {"help": Option(["-h", "--help"], nargs=0)}
         self.commands: dict[str, Parser] = {}
-        super().__init__(**{**settings, "exit_on_error": False, "parser_mode": "hvd_gossip"})
+        super().__init__(**{"allow_abbrev": True, **settings, "exit_on_error": False, "parser_mode": "hvd_gossip"})
 
     def add_option(self, *flags: Any, **settings: Any) -> Any:
         """Add an option as `add_argument` does, and remember it."""

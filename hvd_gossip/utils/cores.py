@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import platform
 from collections.abc import Iterator
 from pathlib import Path
 
-__all__ = ["count_cores", "is_bound", "usable_cores", "within_quota"]
+__all__ = ["count_cores", "is_bound", "processor_name", "usable_cores", "within_quota"]
 
 MEMBERSHIP = Path("/proc/self/cgroup")
 CGROUPS = Path("/sys/fs/cgroup")
@@ -34,6 +35,15 @@ def count_cores(cores: int) -> str:
         ('1 core', '8 cores')
     """
     return "1 core" if cores == 1 else f"{cores} cores"
+
+
+def processor_name() -> str:
+    """Return the model of the processor, or its architecture if the system does not name the model."""
+    with contextlib.suppress(OSError):
+        for line in Path("/proc/cpuinfo").read_text().splitlines():
+            if line.startswith("model name"):
+                return line.partition(":")[2].strip()
+    return platform.machine()
 
 
 def within_quota(cores: int) -> int:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import gc
 import os
-import platform
 import statistics
 import threading
 import time
@@ -29,6 +28,7 @@ from torch.overrides import TorchFunctionMode
 
 from hvd_gossip import tasks
 from hvd_gossip.sim import Simulator
+from hvd_gossip.utils.cores import processor_name, usable_cores
 
 OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
     "sgd": lambda p: torch.optim.SGD(p, lr=0.01, momentum=0.9, weight_decay=1e-4),
@@ -38,9 +38,7 @@ OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
 
 def machine() -> str:
     """Return processor, cores, threads and the version of PyTorch, which belong to published numbers."""
-    names = [line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name")]
-    name = names[0].partition(":")[2].strip() if names else platform.machine()
-    return f"{name}, {len(os.sched_getaffinity(0))} cores, {torch.get_num_threads()} threads, torch {torch.__version__}"
+    return f"{processor_name()}, {usable_cores()} cores, {torch.get_num_threads()} threads, torch {torch.__version__}"
 
 
 def resident() -> int:

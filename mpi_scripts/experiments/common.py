@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import platform
 from collections.abc import Callable
 from datetime import date
-from pathlib import Path
 
 import numpy as np
 import torch
@@ -19,6 +17,7 @@ from hvd_gossip.sim import Simulator
 from hvd_gossip.sim.stack import Stack
 from hvd_gossip.tasks import load
 from hvd_gossip.train.backends.sampling import DirichletSampler
+from hvd_gossip.utils.cores import processor_name, usable_cores
 
 Callback = Callable[[int, Stack], bool]
 """A function that is called after each step with the number of steps and the replicas; True ends the run."""
@@ -119,9 +118,7 @@ def parser_of_runs_to_a_loss(description: str | None) -> argparse.ArgumentParser
 
 def machine() -> str:
     """Return date, processor and version of PyTorch, which belong to published numbers."""
-    lines = Path("/proc/cpuinfo").read_text().splitlines()
-    cores = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
-    return f"{date.today()}, {len(cores)} cores of {(cores or [platform.machine()])[0]}, torch {torch.__version__}"
+    return f"{date.today()}, {usable_cores()} cores of {processor_name()}, torch {torch.__version__}"
 
 
 def spread(values: list[float], scale: float = 1.0, digits: int = 2) -> str:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import argparse
 import json
 import math
-import re
 import subprocess
 import sys
 import time
@@ -29,7 +28,7 @@ from hvd_gossip.bench.race import Race
 from hvd_gossip.bench.run import choose_methods
 from hvd_gossip.comm.runtime import world as worlds
 from hvd_gossip.utils.allocator import keep_freed_memory
-from hvd_gossip.utils.cores import usable_cores
+from hvd_gossip.utils.cores import processor_name, usable_cores
 
 
 def simulated_row(run: Run) -> dict[str, object]:
@@ -87,12 +86,6 @@ def sent_bytes() -> int:
     return int(queue["bytes"])
 
 
-def processor() -> str:
-    """Return the name of this machine's processor."""
-    found = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
-    return found[1] if found else ""
-
-
 def measured_row(world: worlds.World, run: Run) -> dict[str, object]:
     """Train on all hosts, and return the time and the traffic of each schedule."""
     [method] = choose_methods(world, run.config).values()
@@ -120,7 +113,7 @@ def measured_row(world: worlds.World, run: Run) -> dict[str, object]:
         "seconds": curve.seconds,
         "megabytes": megabytes,
         "metric": curve.values[-1],
-        "processor": processor(),
+        "processor": processor_name(),
     }
 
 

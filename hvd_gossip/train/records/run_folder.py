@@ -27,7 +27,7 @@ from hvd_gossip.tasks import Task
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records.checkpoint import check_format, complete_checkpoints
-from hvd_gossip.utils.cores import count_cores, usable_cores
+from hvd_gossip.utils.cores import count_cores, processor_name, usable_cores
 from hvd_gossip.utils.files import write
 from hvd_gossip.utils.version import version as own_version
 from hvd_gossip.utils.yaml_files import read_mapping, values_of
@@ -228,12 +228,7 @@ def installed_version(package: str) -> str | None:
 
 def machine() -> str:
     """Return the processor, the cores that this process may use, and the system."""
-    try:
-        lines = Path("/proc/cpuinfo").read_text().splitlines()
-    except OSError:
-        lines = []
-    name = next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), platform.machine())
-    return f"{name}, {count_cores(usable_cores())}, {platform.system()} {platform.release()}"
+    return f"{processor_name()}, {count_cores(usable_cores())}, {platform.system()} {platform.release()}"
 
 
 def read_about(folder: Path) -> dict[str, Any]:

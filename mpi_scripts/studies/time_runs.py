@@ -117,7 +117,7 @@ def measured_row(world: worlds.World, run: Run) -> dict[str, object]:
     }
 
 
-def measure_on_ranks(study: Study) -> None:
+def measure_on_ranks(study: Study, mbit: float) -> None:
     """Run what is missing for as long as it needs the links of this job."""
     hvd.init()
     torch.set_num_threads(1)
@@ -126,20 +126,18 @@ def measure_on_ranks(study: Study) -> None:
     def next_run() -> Run | None:
         return world.bcast(next(study.remaining(), None) if world.rank == 0 else None)
 
-    run = first = next_run()
-    while run and first and run.mbit == first.mbit:
+    while (run := next_run()) and run.mbit == mbit:
         row = measured_row(world, run)
         if world.rank == 0:
             study.measured.add(run.command, row)
             print(run.spec, *row.values(), flush=True)
-        run = next_run()
 
 
 def fill_measured(folder: Path) -> None:
     """Start one job on emulated hosts after the other, until nothing is missing."""
     while run := next(read(folder).remaining(), None):
         hosts = [sys.executable, SLOW_HOSTS, f"--hosts={HOSTS}", f"--mbit={run.mbit:g}"]
-        job = [*hosts, sys.executable, __file__, "measure", "--on_ranks", f"--out={folder}"]
+        job = [*hosts, sys.executable, __file__, "measure", f"--on_links={run.mbit}", f"--out={folder}"]
         if status := subprocess.run(job, cwd=ROOT, check=False).returncode:
             sys.exit(status)
 
@@ -150,14 +148,14 @@ def main() -> None:
     parser.add_argument("stage", choices=["simulate", "measure"])
     parser.add_argument("--out", type=Path, default=PAGES, help="folder of the CSV files; an empty one begins anew")
     parser.add_argument("--jobs", type=int, default=usable_cores(), help="simulations at the same time")
-    parser.add_argument("--on_ranks", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--on_links", type=float, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     folder = arguments.out.resolve()
     study = read(folder)
     if arguments.stage == "simulate":
         fill_simulated(study.simulated, max(1, arguments.jobs))
-    elif arguments.on_ranks:
-        measure_on_ranks(study)
+    elif arguments.on_links:
+        measure_on_ranks(study, arguments.on_links)
     elif missing_simulations(study.simulated):
         sys.exit("The methods are not tuned yet. Run the stage simulate first.")
     else:

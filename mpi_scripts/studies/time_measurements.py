@@ -2,8 +2,8 @@
 
 Complete runs of everything would take days. Methods whose steps are all alike are first timed for a few dozen steps,
 which gives their time for the schedule that the simulator has found. A rival is left out if even its physical limit is
-slower than another rival. Gossip and AD-PSGD adapt during training, so they always run in full. In the main conditions,
-our method and the fastest rival run in full with every seed.
+clearly slower than another rival. Gossip and AD-PSGD adapt during training, so they always run in full. In the main
+conditions, our method and the fastest rival run in full with every seed.
 """
 
 from __future__ import annotations
@@ -58,6 +58,8 @@ CASES = [(task, condition) for condition in CONDITIONS for task in TASKS]
 FIRST_STEPS = 4
 """DDP rebuilds its buckets during these, and PowerSGD and the 4-bit mean do not compress yet."""
 TIMED_SECONDS = 20
+LIMIT_MARGIN = 1.1
+"""A rival can beat its modeled limit by a few percent, because early hosts send while the others still compute."""
 ASYNCHRONOUS_RUNGS = {"speech": 1, "text": 2}
 """Hosts that share two cores complete up to a tenth fewer steps in an asynchronous schedule than simulated ones."""
 
@@ -187,7 +189,7 @@ class Study(NamedTuple):
         times: dict[str, Time] = {}
         for limit in sorted(limits, key=lambda time: time.mean):
             run = limit.run
-            may_win = all(limit.mean < time.mean for time in times.values())
+            may_win = all(limit.mean < LIMIT_MARGIN * time.mean for time in times.values())
             if may_win or run.name == HOROVOD or condition == CONDITIONS[0]:
                 times[run.name] = self.complete(run) or self.projected(run)
             else:

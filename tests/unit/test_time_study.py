@@ -74,6 +74,7 @@ def test_a_rival_is_left_out_only_if_it_cannot_win():
     best = min(times.values(), key=lambda time: time.mean)
     assert skipped and best.source is not Source.LIMIT
     assert all(time == physical_limit(time.run) for time in skipped)
+    assert all(time.mean >= 1.1 * best.mean for time in skipped)
 
 
 @pytest.mark.exhaustive

@@ -140,6 +140,8 @@ def fill_measured(folder: Path) -> None:
         job = [*hosts, sys.executable, __file__, "measure", f"--on_links={run.mbit}", f"--out={folder}"]
         if status := subprocess.run(job, cwd=ROOT, check=False).returncode:
             sys.exit(status)
+        if run.command not in read(folder).measured.rows:
+            sys.exit("The job did not record the next run. If the study's code has changed meanwhile, start again.")
 
 
 def main() -> None:

@@ -3,7 +3,7 @@
 Complete runs of everything would take days. Methods whose steps are all alike are first timed for a few dozen steps,
 which gives their time for the schedule that the simulator has found. A rival is left out if even its physical limit is
 clearly slower than another rival. Gossip and AD-PSGD adapt during training, so they always run in full. In the main
-conditions, our method and the fastest rival run in full with every seed.
+conditions without a straggler, our method and the fastest rival run in full with every seed.
 """
 
 from __future__ import annotations
@@ -45,6 +45,8 @@ from time_design import (
 HOROVOD, DDP_FP16 = "Horovod, fp16", "DDP, fp16"
 ALLREDUCES = {ALLREDUCE: "ddp:buckets=2", DDP_FP16: "ddp:fp16=true,buckets=2", HOROVOD: "horovod:fp16=true"}
 """The rivals that take the steps of allreduce. With a single bucket, DDP overlaps nothing."""
+BUCKETS = (2, 4, 8)
+"""DDP with fp16 tries these on the fast links. On the slow ones, it is far behind with any number."""
 RIVALS = (*ALLREDUCES, "DDP, PowerSGD", "local SGD", DILOCO_INT4)
 OURS = (DEFAULT, GOSSIP, ASYNCHRONOUS)
 MAIN = {
@@ -53,7 +55,7 @@ MAIN = {
     Condition(FAST_MBIT, STRAGGLER): ASYNCHRONOUS,
     Condition(SLOW_MBIT, EVEN): GOSSIP,
 }
-"""Where one of our methods runs with every seed."""
+"""The main conditions, each with the method of ours that is meant for it."""
 CASES = [(task, condition) for condition in CONDITIONS for task in TASKS]
 FIRST_STEPS = 4
 """DDP rebuilds its buckets during these, and PowerSGD and the 4-bit mean do not compress yet."""
@@ -183,6 +185,13 @@ class Study(NamedTuple):
             run = replace(run, rung=run.rung + math.ceil(short))
         return run
 
+    def tuned_buckets(self, run: Run) -> Run:
+        """Return a rival's run with the number of buckets that gives the shortest projected time."""
+        if run.name != DDP_FP16 or run.mbit != FAST_MBIT:
+            return run
+        runs = [replace(run, spec=f"ddp:fp16=true,buckets={buckets}") for buckets in BUCKETS]
+        return min(runs, key=lambda run: self.projected(run).mean)
+
     def rival_times(self, task: str, condition: Condition) -> dict[str, Time]:
         """Return the time of each rival. Horovod is always timed, and in the first condition all rivals are."""
         limits = [physical_limit(self.scheduled(task, name, condition)) for name in RIVALS]
@@ -191,6 +200,7 @@ class Study(NamedTuple):
             run = limit.run
             may_win = all(limit.mean < LIMIT_MARGIN * time.mean for time in times.values())
             if may_win or run.name == HOROVOD or condition == CONDITIONS[0]:
+                run = self.tuned_buckets(run)
                 times[run.name] = self.complete(run) or self.projected(run)
             else:
                 times[run.name] = limit
@@ -221,7 +231,8 @@ class Study(NamedTuple):
 
     def planned(self) -> Iterator[Run]:
         """Yield the complete runs: first those that no projection can replace, and then pairs, seed by seed."""
-        main = [(task, condition) for task, condition in CASES if condition in MAIN]
+        # More seeds add little with a straggler: it determines the rivals' time, and AD-PSGD's schedule is a time.
+        main = [(task, condition) for task, condition in CASES if condition in MAIN and condition.hosts != STRAGGLER]
         for task, condition in sorted(CASES, key=lambda case: MAIN.get(case[1], DEFAULT) == DEFAULT):
             name = ASYNCHRONOUS if condition.hosts == STRAGGLER else GOSSIP
             if condition in conditions_of(name):
@@ -229,9 +240,7 @@ class Study(NamedTuple):
         for seed in SEEDS:
             for task, condition in main:
                 yield replace(self.scheduled(task, MAIN[condition], condition), seed=seed)
-                # A straggler alone determines the time of the rivals.
-                if condition.hosts != STRAGGLER:
-                    yield replace(fastest(self.times(task, condition), RIVALS).run, seed=seed)
+                yield replace(fastest(self.times(task, condition), RIVALS).run, seed=seed)
 
     def remaining(self) -> Iterator[Run]:
         """Yield the runs that are left. Each result can change the later ones, so take only the first."""

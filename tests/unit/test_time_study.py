@@ -67,6 +67,13 @@ def test_a_short_timing_projects_to_a_complete_run_although_step_lengths_are_ran
     assert study.projected(run).mean == pytest.approx(study.complete(run).mean, rel=1e-3)
 
 
+def test_ddp_competes_with_its_fastest_number_of_buckets(study):
+    run = study.scheduled("speech", DDP_FP16, EVEN)
+    for buckets, exchange in {2: 0.2, 4: 0.1, 8: 0.15}.items():
+        plant(study, replace(Timing(**vars(run)), spec=f"ddp:fp16=true,buckets={buckets}"), exchange)
+    assert study.tuned_buckets(run).spec == "ddp:fp16=true,buckets=4"
+
+
 def test_a_rival_is_left_out_only_if_it_cannot_win():
     study = read(PAGES)
     times = study.rival_times("text", SLOW)

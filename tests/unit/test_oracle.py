@@ -11,6 +11,9 @@ import pytest
 import torch
 from torch import nn, optim
 
+from hvd_gossip.algorithms.feedback import optimizer_kinds
+from hvd_gossip.algorithms.feedback.second_moments import SecondMoments
+from hvd_gossip.compression.few_bits.reference import raise_squares
 from hvd_gossip.sim import Simulator
 
 REPLICAS, STEPS = 4, 60
@@ -99,22 +102,66 @@ def movements(seed, algorithm):
     return moved, f"{kind.__name__}({options}) in {dtype}, {passes} passes, clipping: {clips}"
 
 
-@pytest.mark.sampled(9)
-@pytest.mark.parametrize("seed", range(48))
-def test_each_tensor_moves_as_with_allreduce(seed):
-    expected, _ = movements(seed, "allreduce")
-    found, description = movements(seed, ONE_GROUP)
+def share_exact_squares(monkeypatch):
+    """Give the replicas the mean of their squared gradients without rounding it."""
+    pack = SecondMoments._pack
+    means = {}
+
+    def remember_means(self, blocks, trained, values, floors):
+        means.update({member.position: 0 for member in trained[0]})
+        for block, members, gradients in zip(blocks, trained, values, strict=True):
+            for member, gradient in zip(members, gradients, strict=True):
+                if gradient is None:
+                    continue
+                squares = gradient.double().square()
+                if floor := floors and floors.of(block, member, gradient):
+                    squares = raise_squares(squares, *floor, floors.limit)
+                means[member.position] += squares / REPLICAS
+        return pack(self, blocks, trained, values, floors)
+
+    def replace_squares(_, shares, is_before_update=False):
+        for share in shares:
+            change = means[share.member.position] - share.values.double().square()
+            moments = optimizer_kinds.second_moments(
+                share.block.optimizer, share.group, share.member.parameter, is_before_update
+            )
+            for moment, weight, _ in moments:
+                moment.add_(change.view_as(moment), alpha=weight)
+
+    monkeypatch.setattr(SecondMoments, "_pack", remember_means)
+    monkeypatch.setattr(SecondMoments, "_replace", replace_squares)
+
+
+def compare(found, expected, description, blurred=()):
+    """Check the direction and the length of each tensor's movement, with wider bounds for the `blurred` tensors."""
     # The gain is one number for a tensor, and so cannot match each coordinate. SGD needs none.
     is_exact = description.startswith("SGD") and "bfloat16" not in description
-    # A known limit: three levels are coarse for a block that has both used rows and rows with only a coupled weight
-    # decay. Adagrad suffers most, since it takes its largest steps before most rows have been used.
-    is_blurred = "'weight_decay': 0.1" in description and not description.startswith(("SGD", "AdamW"))
     for name in SHAPES:
-        least_cosine, slack = (0.85, 0.3) if is_blurred and name == "rare_rows" else (0.92, 0.2)
+        least_cosine, slack = (0.85, 0.3) if name in blurred else (0.92, 0.2)
         cosine = torch.cosine_similarity(found[name].flatten(), expected[name].flatten(), dim=0).item()
         length = (found[name].norm() / expected[name].norm()).item()
         assert cosine > (0.9999 if is_exact else least_cosine), f"direction of {name} with {description}"
         assert length == pytest.approx(1, abs=1e-3 if is_exact else slack), f"length of {name} with {description}"
+
+
+@pytest.mark.sampled(9)
+@pytest.mark.parametrize("seed", range(48))
+def test_each_tensor_moves_as_with_allreduce(seed, monkeypatch):
+    expected, _ = movements(seed, "allreduce")
+    found, description = movements(seed, ONE_GROUP)
+    # Three levels are coarse for the squares of rare gradients: beside rows that have only a coupled weight decay, and
+    # while the sizes rest on a few means. The latter shows most with Adagrad and RMSprop.
+    blurred = []
+    if description.startswith(("Adagrad", "RMSprop")):
+        blurred = ["rare_rows", "head"]
+    elif "'weight_decay': 0.1" in description and not description.startswith(("SGD", "AdamW")):
+        blurred = ["rare_rows"]
+    compare(found, expected, description, blurred)
+    if blurred:
+        # The wider bounds must not hide anything but the rounding.
+        share_exact_squares(monkeypatch)
+        found, _ = movements(seed, ONE_GROUP)
+        compare(found, expected, f"exact squares and {description}")
 
 
 def test_bfloat16_weights_lose_no_more_of_their_small_steps_than_with_allreduce():

@@ -39,6 +39,8 @@ STATE = re.compile(r"(?P<phone>.*?)(?:(?:^|_)s(?:tate)?_?\d{1,2}|\[\d{1,2}\])")
 """A state of a hidden Markov model, as in `s2`, `a_s2` or `a[2]`."""
 IN_CONTEXT = re.compile(r"[^-+]+-([^-+]+)\+.+")
 """A phone with its neighbors, as in the triphones of HTK and the full-context labels of HTS."""
+SPLIT_CHARACTER = re.compile(r"[^\0-\x7f]\xa0")
+"""A character of two bytes whose second one Windows-1252 takes for a no-break space."""
 
 
 class Segment(NamedTuple):
@@ -108,8 +110,15 @@ def begins_with_times(line: str) -> bool:
 
 
 def numbered_lines(path: Path) -> dict[int, str]:
-    """Return the lines that are not blank, by their numbers."""
-    text = unicodedata.normalize("NFC", "".join(examine(path).pieces()))
+    """Return the lines that are not blank, by their numbers.
+
+    Raises:
+        ValueError: a wrong guess of the encoding would cut a label short, and so merge different classes.
+    """
+    file = examine(path)
+    text = unicodedata.normalize("NFC", "".join(file.pieces()))
+    if file.has_windows_bytes and SPLIT_CHARACTER.search(text):
+        raise ValueError(f"{path} seems to be in an encoding such as Shift-JIS or GBK. Save it as UTF-8.")
     return {number: line.strip() for number, line in enumerate(text.split("\n"), start=1) if line.strip()}
 
 

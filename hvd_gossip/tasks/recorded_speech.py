@@ -33,7 +33,7 @@ __all__ = ["recorded_speech"]
 RECIPE = Recipe(epochs=10, batch_size=32, lr=0.1)
 FRAME_BYTES = 4 * MEL_BINS + 8
 """The size of a frame's features and label on disk."""
-UNLABELED = "skipping unlabeled frames, or those of another tier's speaker, in recordings"
+UNLABELED = "recordings in which unlabeled frames, or those of another tier's speaker, are skipped"
 OTHER_ENCODING = "label files that are not UTF-8 are read as Windows-1252, which garbles any other encoding"
 
 Splits = dict[str, list[Recording]]

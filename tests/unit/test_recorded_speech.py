@@ -129,7 +129,7 @@ def test_unlabeled_frames_are_excluded_with_a_warning_on_every_load(folder):
     write_corpus(folder, "ab")
     write_text(folder / "a.lab", columns(10**7, [(0, 0.05, "sil"), (0.05, 0.1, "a"), (0.45, 0.5, "i")]))
     for _ in range(2):
-        with pytest.warns(UserWarning, match=r"skipping unlabeled frames.* in recordings: 1 \('a.wav'\)"):
+        with pytest.warns(UserWarning, match=r"recordings in which unlabeled frames.* are skipped: 1 \('a.wav'\)"):
             task = load_folder(folder)
         assert task.train.labels.tolist() == [
             [2] * 4 + [0] * 5 + [PADDING] * 12,
@@ -327,10 +327,21 @@ def test_the_russian_festival_voice_is_read():
     assert (nearest == task.test.labels[is_labeled]).float().mean() > 0.35
 
 
-@pytest.mark.parametrize(("phone", "encoding"), [("あ", "shift_jis"), ("č", "cp1250"), ("ж", "cp1251")])
+@pytest.mark.parametrize(("phone", "encoding"), [("い", "shift_jis"), ("č", "cp1250"), ("ж", "cp1251")])
 def test_labels_in_an_old_encoding_are_not_garbled_silently(folder, phone, encoding):
     for path in write_corpus(folder, ["u1", "u2"]).glob("*.lab"):
         path.write_text(columns(10**7).replace("a", phone), encoding=encoding)
     for _ in ("computed", "cached"):
         with pytest.warns(UserWarning, match=r"any other encoding \(save them as UTF-8\): 2"):
             load_folder(folder)
+
+
+@pytest.mark.parametrize(("phone", "encoding"), [("あー", "shift_jis"), ("あ", "shift_jis"), ("儬", "gbk")])
+def test_labels_that_a_wrong_encoding_would_cut_short_are_refused(folder, phone, encoding):
+    assert b"\xa0" in phone.encode(encoding)
+    for path in write_corpus(folder, ["u1", "u2"]).glob("*.lab"):
+        path.write_text(columns(10**7).replace("a", phone), encoding=encoding)
+    with pytest.raises(
+        ValueError, match=r"\.lab seems to be in an encoding such as Shift-JIS or GBK\. Save it as UTF-8"
+    ):
+        load_folder(folder)

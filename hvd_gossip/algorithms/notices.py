@@ -46,6 +46,8 @@ def describe_mean(optimizer: torch.optim.Optimizer, compression: object, is_roun
         if "muon" in type(optimizer).__name__.lower():
             text += '; Muon amplifies rounding errors, so compression="bf16" can give a slightly lower loss'
         return text
+    if is_auto(compression) and not spans_nodes:
+        return 'averaging gradients exactly, since all ranks are on one node; compression="int4" forces 4 bits'
     how = "exactly" if compression is None or is_auto(compression) else f"in {str(compression).removeprefix('torch.')}"
     # Horovod's examples pass `Compression.none`.
     advice = "; leaving out the argument compression is faster between nodes" if spans_nodes else ""

@@ -304,6 +304,16 @@ def test_the_first_line_says_that_muon_amplifies_rounding(name, compression, mon
     assert sum('compression="bf16"' in line for line in lines) == is_told
 
 
+@several_ranks
+@pytest.mark.parametrize("compression", ["auto", "none"])
+def test_the_first_line_says_why_one_node_takes_no_4_bits(compression, monkeypatch):
+    lines = []
+    monkeypatch.setattr("hvd_gossip.torch.engine.runner.logger.info", lines.append)
+    Script(compression=compression).train(range(2))
+    is_told = (compression, hvd.rank()) == ("auto", 0)
+    assert sum("exactly, since all ranks are on one node" in line for line in lines) == is_told
+
+
 def test_a_state_of_gossip_goes_on_gossiping():
     first, resumed = Script(algorithm="gossip"), Script()
     first.train(range(3))

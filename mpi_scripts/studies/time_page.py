@@ -52,7 +52,8 @@ NAMES = (*RIVALS, *OURS)
 COLORS = dict(zip(OURS, plotting.COLORS, strict=False))
 HOST_TITLES = {EVEN: "even hosts", UNEVEN: "steps vary by 20 %", STRAGGLER: "one host 3× slower"}
 FP16, OTHER = "Horovod or DDP, fp16", "best other rival"
-HEADLINE_LABELS = {DEFAULT: "one line: 4-bit mean", GOSSIP: "one word: gossip"}
+HEADLINE_LABELS = {DEFAULT: "one line: 4-bit mean", GOSSIP: "one word: gossip", ASYNCHRONOUS: "our AD-PSGD"}
+MARKS = "≈ projected from the first steps    > not run: the bar is its physical limit"
 
 Bars = dict[str, tuple[float, Source]]
 """The length of each method's bar, and how it was found."""
@@ -73,12 +74,18 @@ def ideal_seconds(study: Study, task: str, condition: Condition) -> float:
     return study.scheduled(task, ALLREDUCE, condition).steps * STEP_SECONDS / speed
 
 
+def least_certain(times: Sequence[Time]) -> Source:
+    """Return the source that marks a value which is computed from these times."""
+    return max((time.source for time in times), key=list(Source).index)
+
+
 def ratio_text(ours: Time | None, rival: Time) -> str:
-    """Return the ratio of the mean times, in bold if every seed of our method has run in full."""
+    """Return the ratio of the mean times, in bold if every seed of both methods has run in full."""
     if ours is None:
         return "–"
-    text = f"{ours.source.value}{ours.mean / rival.mean:.2f}"
-    return f"**{text}**" if len(ours.seconds) == len(ours.run.seeds()) else text
+    text = f"{least_certain([ours, rival]).value}{ours.mean / rival.mean:.2f}"
+    has_all_seeds = all(len(time.seconds) == len(time.run.seeds()) for time in (ours, rival))
+    return f"**{text}**" if has_all_seeds else text
 
 
 def ratios_table(study: Study) -> Table:
@@ -176,8 +183,7 @@ def mean_bars(study: Study, condition: Condition) -> Bars:
     for label, names in groups.items():
         if all(names[0] in times for times in columns):
             best = [min((times[name] for name in names), key=lambda time: time.mean) for times in columns]
-            source = max((time.source for time in best), key=list(Source).index)
-            bars[label] = fmean(time.mean for time in best) / 60, source
+            bars[label] = fmean(time.mean for time in best) / 60, least_certain(best)
     return bars
 
 
@@ -191,12 +197,13 @@ def headline_picture(study: Study) -> Any:
     draw_bars(axis, names, fine_tuning_bars())
     axis.set_yticklabels([HEADLINE_LABELS.get(name, name) for name in names])
     axis.set_title("1 Gbit/s,\n4 hosts", fontsize=9, loc="left")
-    right.suptitle(f"Two small models on {HOSTS} hosts: minutes to full accuracy", fontsize=10, fontweight="bold")
+    title = f"Mean of two small models on {HOSTS} hosts: minutes to full accuracy"
+    right.suptitle(title, fontsize=10, fontweight="bold")
     for axis, condition in zip(right.subplots(1, len(MAIN)), MAIN, strict=True):
         draw_bars(axis, names, mean_bars(study, condition))
         axis.set_yticklabels([])
         axis.set_title(f"{condition.mbit:g} Mbit/s,\n{HOST_TITLES[condition.hosts]}", fontsize=9, loc="left")
-    figure.supxlabel("Emulated hosts without GPUs.   ≈ projected from the first steps   > physical limit", size=9)
+    figure.supxlabel(f"Emulated hosts without GPUs.    {MARKS}", size=9)
     return figure
 
 
@@ -218,7 +225,7 @@ def full_picture(study: Study) -> Any:
         draw_bars(axis, NAMES, bars, settings.__getitem__)
         axis.set_title(f"{task}, {condition.mbit:g} Mbit/s, {HOST_TITLES[condition.hosts]}", fontsize=10, loc="left")
     figure.suptitle(f"Minutes to full accuracy on {HOSTS} emulated hosts")
-    figure.supxlabel("≈ projected from the first steps    > physical limit    (tuned rank or period)", size=10)
+    figure.supxlabel(f"{MARKS}    (tuned rank or period)", size=10)
     return figure
 
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Create the environment, train 4 replicas on the digits by Horovod's allreduce, by the default algorithm and by gossip
-# on a ring, and compare the three runs. Where Horovod does not work, MPI's allreduce takes its place.
+# Create the environment, train 4 replicas on the digits by Horovod's allreduce, by gossip (the command's default) and
+# by D-PSGD on a ring, and compare the three runs. Where Horovod does not work, MPI's allreduce takes its place.
 #
 #   bash mpi_scripts/quickstart.sh [options of hvd-gossip train, for all three runs]
 #

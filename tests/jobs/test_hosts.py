@@ -184,9 +184,10 @@ def test_a_run_goes_on_without_a_host_that_has_died(python, tmp_path):
 
 @pytest.mark.exhaustive
 @pytest.mark.skipif(not Path(FASHION).exists(), reason="Debian's package dataset-fashion-mnist is not installed")
-def test_the_default_learns_fashion_mnist_on_four_hosts_after_a_rank_is_killed(python, tmp_path):
+def test_gossip_learns_fashion_mnist_on_four_hosts_after_a_rank_is_killed(python, tmp_path):
     train = [*python, shutil.which("hvd-gossip"), "train", "--task", "fashion_mnist", "--data.folder", FASHION]
-    options = ["--data.fraction", "0.04", "--epochs", "3", "--evaluate_every", "3"]
+    # Evaluating all replicas on the whole test set would take longer than training.
+    options = ["--data.fraction", "0.04", "--data.validation", "0.2", "--epochs", "3", "--evaluate_every", "3"]
     options += ["--on_failure", "continue", "--failures", "2@25", "--run", tmp_path / "run"]
     with nodes.hosts(4, 1) as (settings, _):
         finish(start(4, "--with-ft", "ulfm", *train, *options, **settings)).check()

@@ -32,7 +32,8 @@ def test_the_steps_of_the_tutorial_are_one_program(here, monkeypatch, algorithm)
     monkeypatch.setattr(sys, "argv", ["train.py", "--algorithm", algorithm])
     variables = run_code("tutorial.rst", *examples("tutorial.rst"))
     assert variables["accuracy"] > 0.9
-    assert (variables["distance"] > 0) == (algorithm == "gossip" and here.size > 1)
+    # With two ranks, a pair is the whole job.
+    assert (variables["distance"] > 0) == (algorithm == "gossip" and here.size > 2)
     check_checkpoint(variables, "digits.pt")
 
 

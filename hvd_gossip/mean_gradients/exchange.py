@@ -7,6 +7,7 @@ computed by one rank and copied to the others, so all ranks get the same bits.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal, TypeAlias
 
@@ -26,6 +27,7 @@ from hvd_gossip.comm.transport.staging import Staging
 from hvd_gossip.comm.transport.torch_group import TorchGroup
 from hvd_gossip.compression import four_bits
 from hvd_gossip.compression.four_bits import BLOCK, BLOCK_BYTES, count_blocks
+from hvd_gossip.mean_gradients.errors import VALUES, carry_over, find_errors, key_of, sum_at
 from hvd_gossip.mean_gradients.stages import FIRST_DTYPE, factor_of, sum_of_rows
 from hvd_gossip.mixing.dtypes import INT4, accumulation_dtype, sent_dtype
 from hvd_gossip.mixing.kernels.clique_average import WireFormat
@@ -37,7 +39,7 @@ __all__ = ["BucketMean", "Compression", "Network", "RankNetwork"]
 
 SLICE_BYTES = 512 << 10
 """What an owner gets of a piece over MPI. Python's time per piece then hardly counts."""
-ALIGNED_BLOCKS = 8
+ALIGNED_BLOCKS = 16
 """So many packed blocks fill a multiple of 16 bytes. NCCL copies other messages byte by byte."""
 
 Compression: TypeAlias = torch.dtype | Literal["auto"] | None
@@ -91,6 +93,11 @@ class Network:
         self.share = [self.teams[0].group.place, self.teams[0].group.owners] if self.has_node_stage else [0, 1]
         self.staging = Staging()
 
+    def weights_in_sums(self) -> dict[str, float]:
+        """Return the weight of this rank's packed gradients in each packed sum."""
+        first = self.packed_depth or 0
+        return {sum_at(depth): math.prod(self.factors[first : depth + 1]) for depth in range(first, len(self.factors))}
+
 
 class RankNetwork(Network):
     """The network of the ranks of MPI, with the transport that they have chosen. All ranks create it together."""
@@ -117,6 +124,7 @@ class BucketMean:
         self.sizes: Tensor | None = None
         self.errors: dict[str, Tensor] = {}
         self._has_sizes = False
+        self._is_loaded = False
         self.discard()
 
     def discard(self) -> None:
@@ -163,6 +171,9 @@ class BucketMean:
             for sizes, packed in self.packed_means:
                 four_bits.learn_sizes(sizes, packed, age)
         if age is not None:
+            if self._is_loaded:
+                carry_over(self.errors, self.new_errors, self.network.weights_in_sums())
+                self._is_loaded = False
             self.errors = self.new_errors
             self.sizes = self.sizes if self._has_sizes else self._first_sizes
         self.discard()
@@ -212,13 +223,10 @@ class BucketMean:
     def state_of(self, key: str, first_block: int, blocks: int, device: torch.device) -> tuple[Tensor, Tensor]:
         """Return the errors with this key, and the sizes of their blocks."""
         assert self.sizes is not None
-        # A checkpoint may have been loaded on another device, or with other pieces.
+        # A checkpoint may have been loaded on another device.
         self.sizes = self.sizes.to(device)
         sizes = self.sizes[first_block * BLOCK : (first_block + blocks) * BLOCK]
-        errors = self.errors.get(key)
-        if errors is None or errors.shape != sizes.shape:
-            errors = torch.zeros_like(sizes, dtype=torch.bfloat16)
-        return errors.to(device), sizes
+        return find_errors(self.errors, key, sizes), sizes
 
     def state_dict(self) -> dict[str, Any]:
         return {"sizes": self.sizes, "errors": self.errors}
@@ -229,6 +237,7 @@ class BucketMean:
         self.sizes = None if sizes is None else sizes.to(torch.int16, copy=True)
         errors = state.get("errors", {}) if is_own else {}
         self.errors = {key: values.bfloat16() for key, values in errors.items()}
+        self._is_loaded = True
 
 
 class Floats(WireFormat):
@@ -275,7 +284,7 @@ class FourBits(WireFormat):
     def encode(self, values: Tensor) -> Tensor:
         self._sent = values
         if self._packs:
-            key = f"values from {self._first_block}"
+            key = key_of(VALUES, self._first_block)
             blocks = count_blocks(len(values))
             errors, self._sizes = self._bucket.state_of(key, self._first_block, blocks, values.device)
             self._sent, self._bucket.new_errors[key] = four_bits.pack(values, errors, self._sizes)
@@ -288,7 +297,7 @@ class FourBits(WireFormat):
             return own
         group = bucket.network.teams[self._depth].group
         first_block = self._first_block + (own.storage_offset() - self._sent.storage_offset()) // BLOCK_BYTES
-        key = f"sum {self._depth} from {first_block}"
+        key = key_of(sum_at(self._depth), first_block)
         errors, sizes = bucket.state_of(key, first_block, len(own) // BLOCK_BYTES, own.device)
         parts[group.place] = own
         total, bucket.new_errors[key] = four_bits.add_up(parts, bucket.network.factors[self._depth], errors, sizes)

@@ -80,8 +80,7 @@ class FourBitMixer(ExactMeanMixer):
                 parts = inputs[group[0] : group[-1] + 1]
                 total, self._errors[key] = four_bits.add_up(parts, factor_of(stage), self._errors_of(key, sizes), sizes)
                 vectors.append(total)
-        mean = four_bits.unpack(vectors[0], sizes)
-        four_bits.learn_sizes(sizes, vectors[0], self._age)
+        mean = four_bits.unpack(vectors[0], sizes, age=self._age)
         self.traffic.count_allreduce(vectors[0], self.size)
         return mean
 

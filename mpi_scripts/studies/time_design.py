@@ -397,7 +397,10 @@ def modeled_step(run: Run, condition: Condition, overhead: float = 0.0) -> float
         factors = [int(rank) * sum(shape) if len(shape) == 2 else math.inf for shape in parameter_shapes(run.task)]
         sizes = [int(factor) if 2 * factor < size else size for factor, size in zip(factors, sizes, strict=True)]
     width = 2 if options.get("fp16") or options.get("compression") else 4
-    if options.get("compression") == "int4" or run.name == DEFAULT:
+    if options.get("compression") == "int4":
+        # DiLoCo's blocks have a shorter header than those of the 4-bit mean.
+        width = 4.25 / 8
+    if run.name == DEFAULT:
         width = BLOCK_BYTES / BLOCK
     exchange = 2 * (HOSTS - 1) / HOSTS * width * sum(sizes) * 8 / (condition.mbit * 1e6)
     times = StepTimes(HOSTS, slowest_seconds(run.period, condition.hosts))

@@ -123,9 +123,9 @@ def test_the_default_of_a_script_sends_4_bits_between_hosts_and_keeps_the_replic
     default, exact = results["auto"], results["none"]
     assert len(set(default["replicas"])) == len(set(exact["replicas"])) == 1
     assert "drifted apart" not in job.err
-    # Each of two hosts sends one copy of the gradients. A value takes 4.25 of its 32 bits, and packets have headers.
+    # Each of two hosts sends one copy of the gradients. A value takes 4.375 of its 32 bits, and packets have headers.
     assert exact["sent copies"] == pytest.approx(1, abs=0.03)
-    assert 4.25 / 32 < default["sent copies"] < 0.145
+    assert 4.375 / 32 < default["sent copies"] < 0.145
     assert default["loss"] == pytest.approx(exact["loss"], rel=0.02)
 
 

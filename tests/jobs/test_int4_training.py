@@ -20,7 +20,7 @@ def test_four_bits_need_no_horovod_equal_the_simulation_and_resume_exactly(run, 
     assert all(torch.equal(first[name], second[name]) for name in first)
     parameters = json.loads((whole / "about.json").read_text())["parameters"]
     # Each of two ranks sends the size of one model.
-    assert records(whole)[-1]["bytes_per_step"] == pytest.approx(parameters * 4.25 / 8, rel=0.03)
+    assert records(whole)[-1]["bytes_per_step"] == pytest.approx(parameters * 4.375 / 8, rel=0.03)
 
     simulate("-n", "2", *OPTIONS, "--run", tmp_path / "simulated").check()
     for ours, theirs in zip(records(whole), records(tmp_path / "simulated"), strict=True):

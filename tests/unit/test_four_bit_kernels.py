@@ -89,7 +89,7 @@ def test_pieces_change_no_bit(name, monkeypatch):
 def test_a_nan_with_all_bits_set_stays_one_in_bfloat16(monkeypatch):
     use("triton", monkeypatch)
     packed = torch.full((four_bits.BLOCK_BYTES,), 0xFF, dtype=torch.uint8)
-    packed[-1] = 0x7F
+    packed[-3:-1] = torch.tensor([0, 0xFC])
     sizes = torch.zeros(64, dtype=torch.int16)
     assert four_bits.unpack(packed, sizes, torch.zeros(64, dtype=torch.bfloat16)).isnan().all()
 

@@ -101,7 +101,7 @@ def test_a_mean_sends_an_eighth_of_the_bytes():
     mean_of(mixer, noise(1, 16, LENGTH))
     exact = 2 * 15 / 16 * 4 * LENGTH
     assert first / exact == 0.5
-    assert (mixer.traffic.bytes - first) / exact == pytest.approx(4.25 / 32, abs=1e-3)
+    assert (mixer.traffic.bytes - first) / exact == pytest.approx(4.375 / 32, abs=1e-3)
 
 
 def test_buckets_cover_each_value_once_and_wait_for_all_their_tensors(monkeypatch):

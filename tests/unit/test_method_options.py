@@ -15,7 +15,7 @@ from hvd_gossip.train.options import ClockConfig, TrainConfig
 from hvd_gossip.train.records import log, run_folder
 
 BASE = {"task": "small.py", "n": 4, "epochs": 2, "progress": "none"}
-PART_OF_BYTES = 4.25 / 32
+PART_OF_BYTES = 4.375 / 32
 
 
 @pytest.fixture(autouse=True)

@@ -4,13 +4,22 @@ Each value has a *size*, which is its usual magnitude relative to the other valu
 sizes from the means that they have all received, so sizes are never sent. A size is an integer that counts 1/256 of a
 doubling, and so is the same on all hardware.
 
-A value is divided by the *unit* that its size stands for, and rounded to one of 15 even levels. The largest value of
-a block of 64 sets the *step* between the levels. A block takes 34 bytes: 64 codes, and its step in bfloat16.
-The codes fill eight words of 32 bits. Word k holds those of the values k, k + 8, k + 16 and so on, from its lowest bit.
+A value is rounded to one of 15 even levels. The highest is its *range*, and their distance is its *step*. In a block
+of 64 values, the ranges are proportional to the sizes and just wide enough for all values, but none exceeds the *top*,
+which is the block's largest magnitude. The *cap* is the size at which they reach it::
+
+    range = top * 2 ** (min(size - cap, 0) / 256)
+
+The power is linear between powers of two. Whatever the sizes are, rounding thus moves no value by more than 1/14 of
+the top, which is itself rounded by at most 1/128.
+
+A block takes 35 bytes. The codes fill 16 words of 16 bits, and word k holds those of the values k, k + 16, k + 32 and
+k + 48, from its lowest bit. The *header* follows, with 10 bits for the cap and 14 for the top. Packed blocks are never
+stored, so this layout may change. Sizes and errors are stored.
 
 - Code 0 marks a value without a gradient. It stays exactly zero, and its size does not change.
 - What is rounded away is kept as an *error* in bfloat16, and added to the next gradient.
-- A block with values that are not finite has an infinite step, and keeps only these values. It changes no size, and
+- A block with values that are not finite has an infinite top, and keeps only these values. It changes no size, and
   leaves no error.
 
 Three sets of kernels give the same bits: `cpu` in C, `gpu` in Triton, and `reference` in PyTorch's operators.
@@ -44,7 +53,7 @@ def first_sizes(mean: Tensor) -> Tensor:
     """Return the sizes that one mean gradient suggests."""
     sizes = mean.new_empty(count_blocks(len(mean)) * BLOCK, dtype=torch.int16)
     for at, _ in pieces(len(mean), BLOCK_BYTES):
-        reference.first_sizes(sizes[at], in_float32(mean[at]))
+        plain_kernels(mean).first_sizes(sizes[at], in_float32(mean[at]))
     return sizes
 
 
@@ -56,7 +65,7 @@ def pack(values: Tensor, errors: Tensor, sizes: Tensor) -> tuple[Tensor, Tensor]
         >>> sizes = first_sizes(values)
         >>> packed, errors = pack(values, torch.zeros(64, dtype=torch.bfloat16), sizes)
         >>> len(packed), torch.allclose(unpack(packed, sizes) + errors, values, rtol=0.01, atol=0)
-        (34, True)
+        (35, True)
     """
     assert len(errors) == len(sizes) == count_blocks(len(values)) * BLOCK
     packed, new_errors = allocate(errors)
@@ -85,32 +94,31 @@ def unpack(packed: Tensor, sizes: Tensor, out: Tensor | None = None, age: int | 
     if out is None:
         out = torch.empty_like(sizes, dtype=torch.float32)
     assert len(sizes) == len(packed) // BLOCK_BYTES * BLOCK == count_blocks(len(out)) * BLOCK
+    growth = None if age is None else growth_at(age)
     if fused := KERNELS.triton(packed.device):
-        fused.unpack(out, packed, sizes, None if age is None else growth_at(age))
+        fused.unpack(out, packed, sizes, growth)
         return out
     kernels = plain_kernels(packed)
     for at, place in pieces(len(out), BLOCK_BYTES):
         target = out[at]
         values = target if is_in_float32(target) else torch.empty_like(sizes[at], dtype=torch.float32)
-        kernels.unpack(values, packed[place], sizes[at])
+        kernels.unpack(values, packed[place], sizes[at], growth)
         if values is not target:
             target.copy_(values[: len(target)])
-        if age is not None:
-            kernels.learn_sizes(sizes[at], packed[place], growth_at(age))
     return out
 
 
 def learn_sizes(sizes: Tensor, packed: Tensor, age: int) -> None:
     """Let sizes that have followed `age` packed means follow another one, in place.
 
-    They depend only on its codes. So they do not see the loss scale, and an outlier is no more than the highest level.
+    They do not depend on its tops. So they ignore the loss scale, and an outlier is no more than the highest level.
     """
     assert len(sizes) == len(packed) // BLOCK_BYTES * BLOCK
     if fused := KERNELS.triton(packed.device):
         fused.unpack(None, packed, sizes, growth_at(age))
         return
     for at, place in pieces(len(sizes), BLOCK_BYTES):
-        plain_kernels(packed).learn_sizes(sizes[at], packed[place], growth_at(age))
+        plain_kernels(packed).unpack(None, packed[place], sizes[at], growth_at(age))
 
 
 def growth_at(age: int) -> int:

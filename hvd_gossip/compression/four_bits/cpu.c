@@ -1,218 +1,347 @@
 /* The kernels of cpu.py. __init__.py describes the format. Each makes one pass over memory.
  *
  * They use only operations that IEEE 754 defines exactly, so all processors and PyTorch's operators give the same bits.
+ * The loops over a block have no branches, so that compilers vectorize them for the widest registers of a processor.
  */
 
 #include "../../mixing/kernels/blocks.h"
 
-#define BLOCK_BYTES (BLOCK / 2 + 2)
+#define HALF (BLOCK / 2)
+#define QUARTER (BLOCK / 4)
+#define BLOCK_BYTES (HALF + 3)
 /* So many blocks pass each phase together, since each phase of one block has to wait for its largest value. */
 #define GROUP 4
 /* The processor would not fetch the next blocks by itself while it computes the later phases of a group. */
-#define AHEAD (12 * VECTORS)
-#define LEVELS 7
-#define ZERO 8
-#define MAX_SIZE (48 * 256)
-#define ERROR_LIMIT 0.5f
+#define AHEAD (12 * BLOCK)
+#define CACHE_LINE 64
+/* Subtracting this from the bits of a float halves it, as ERROR_LIMIT in reference.py does. */
+#define HALVING (1 << 23)
 #define ODD 0x9e3779b97f4a7c15
 
-/* Values in their units. `present` is -1 for those that have a gradient, and 0 for the others. */
+/* reference.py explains these constants. */
+#define LEVELS 7
+#define ZERO 8
+#define DOUBLING 256
+#define MAX_SIZE (48 * DOUBLING)
+#define CHANCE_BELOW (-4 * DOUBLING)
+#define CHANCE_ABOVE (3 * DOUBLING / 2)
+#define SIZE_SHIFT 15
+#define TOP_SHIFT 17
+#define CAP_SHIFT 19
+#define CAP_BITS 10
+#define MIN_RANGE 0x02000000
+#define NEAR_OVERFLOW 0x7f000000
+
+#define EACH_VALUE(i) for (int i = 0; i < BLOCK; i++)
+/* GCC would unroll so short a loop before it vectorizes. */
+#define EACH_WORD(i) _Pragma("GCC unroll 4") for (int i = 0; i < QUARTER; i++)
+#define PREFETCH(block, is_written) \
+    EACH(line, (int)sizeof *(block) * BLOCK / CACHE_LINE) \
+    __builtin_prefetch((const char *)((block) + AHEAD) + line * CACHE_LINE, is_written)
+
+/* The words of a block, with four codes each. */
+typedef uint16_t Quads __attribute__((vector_size(2 * QUARTER), aligned(1), may_alias));
+typedef int32_t WideQuads __attribute__((vector_size(4 * QUARTER), aligned(4), may_alias));
+
+/* Both numbers count in the bits of a float. */
 typedef struct {
-    floats values[VECTORS];
-    floats units[VECTORS];
-    ints present[VECTORS];
-    ints top;
-} Block;
+    int32_t top, cap;
+} Header;
 
-INLINE floats
-units_of(words sizes)
+/* `present` is -1 for the values that have a gradient, and 0 for the others. */
+typedef struct {
+    float values[BLOCK];
+    int32_t offsets[BLOCK];
+    int32_t present[BLOCK];
+    Header header;
+} __attribute__((aligned(CACHE_LINE))) Block;
+
+INLINE int32_t
+bits_of(float value)
 {
-    return (floats)((widen(sizes) << 15) + ONE);
+    int32_t bits;
+    memcpy(&bits, &value, sizeof bits);
+    return bits;
 }
 
-/* Word k of a packed block holds the codes of lane k, that of the first vector in its lowest bits. */
-INLINE ints
-codes_of(const uint8_t *packed, int vector)
+INLINE float
+float_of(int32_t bits)
 {
-    return (*(const ints *)packed >> 4 * vector) & 15;
+    float value;
+    memcpy(&value, &bits, sizeof value);
+    return value;
 }
 
-INLINE floats
-step_of(const uint8_t *packed)
+INLINE int32_t
+min(int32_t a, int32_t b)
 {
-    uint16_t step;
-    memcpy(&step, packed + BLOCK / 2, sizeof step);
-    return from_bfloat16((ints){0} + step);
+    return a < b ? a : b;
 }
 
-INLINE void
-store_block(uint8_t *packed, ints codes, uint16_t step)
+INLINE int32_t
+max(int32_t a, int32_t b)
 {
-    *(ints *)packed = codes;
-    memcpy(packed + BLOCK / 2, &step, sizeof step);
+    return a > b ? a : b;
 }
 
-INLINE floats
-values_of(ints codes, floats step)
+INLINE int32_t
+range_of(Header header, int32_t offset)
 {
-    return (floats)((ints)(__builtin_convertvector(codes - ZERO, floats) * step) & (codes != 0));
+    return header.top - header.cap + min(offset, header.cap);
 }
 
-INLINE void
-store_non_finite(uint8_t *packed, words *new_errors, const Block *block)
+INLINE float
+step_of(Header header, int32_t offset, float factor)
 {
-    naturals all = {0};
-    EACH(i, VECTORS) {
-        const ints bits = (ints)block->values[i];
-        const ints infinity = (ZERO - LEVELS) + ((bits > 0) & 2 * LEVELS);
-        const ints codes = (((bits & MAGNITUDE) == INFINITE) & infinity) | (((bits & MAGNITUDE) > INFINITE) & ZERO);
-        all |= (naturals)codes << 4 * i;
-        new_errors[i] = (words){0};
+    return float_of(range_of(header, offset)) * (factor * (1.0f / LEVELS));
+}
+
+INLINE float
+value_of(int32_t code, float step)
+{
+    const float value = (float)(code - ZERO) * step;
+    return code ? value : 0;
+}
+
+INLINE Header
+find_header(const Block *block)
+{
+    int32_t top = MIN_RANGE;
+    int32_t base = MIN_RANGE;
+    EACH_VALUE(i) {
+        const int32_t magnitude = bits_of(block->values[i]) & MAGNITUDE;
+        top = max(top, magnitude);
+        base = max(base, magnitude - block->offsets[i]);
     }
-    store_block(packed, (ints)all, INFINITE >> 16);
+    return (Header){top, top - base};
 }
 
-/* Add the old errors to a block whose values are finite, and replace its `top` by its step. */
-INLINE void
-add_errors(Block *block, const words *errors)
+INLINE Header
+round_header(Header exact)
 {
-    const ints limit = (ints)((floats)block->top * ERROR_LIMIT);
-    EACH(i, VECTORS) {
-        const ints error = (ints)(from_bfloat16(widen(errors[i])) / block->units[i]);
-        const ints limited = minimum(error & MAGNITUDE, limit) | (error & ~MAGNITUDE);
-        block->values[i] = (floats)((ints)(block->values[i] + (floats)limited) & block->present[i]);
+    const int32_t top = min(exact.top + (1 << (TOP_SHIFT - 1)), INFINITE - 1) >> TOP_SHIFT << TOP_SHIFT;
+    const int32_t cap = max(exact.cap + (top - exact.top), 0) >> CAP_SHIFT << CAP_SHIFT;
+    return (Header){top, cap};
+}
+
+INLINE void
+load_codes(int32_t *codes, Quads packed)
+{
+    int32_t quads[QUARTER];
+    *(WideQuads *)quads = __builtin_convertvector(packed, WideQuads);
+    EACH(k, 4)
+        EACH_WORD(i) codes[k * QUARTER + i] = quads[i] >> 4 * k & 15;
+}
+
+INLINE Header
+load_header(const uint8_t *packed)
+{
+    const int32_t fields = packed[HALF] | packed[HALF + 1] << 8 | packed[HALF + 2] << 16;
+    return (Header){fields >> CAP_BITS << TOP_SHIFT, (fields & ((1 << CAP_BITS) - 1)) << CAP_SHIFT};
+}
+
+INLINE void
+store_block(uint8_t *restrict packed, const int32_t *restrict codes, Header header)
+{
+    int32_t quads[QUARTER];
+    EACH_WORD(i) quads[i] = codes[i] | codes[QUARTER + i] << 4 | codes[HALF + i] << 8 | codes[3 * QUARTER + i] << 12;
+    *(Quads *)packed = __builtin_convertvector(*(const WideQuads *)quads, Quads);
+    const int32_t fields = header.top >> TOP_SHIFT << CAP_BITS | header.cap >> CAP_SHIFT;
+    EACH(i, 3) packed[HALF + i] = (uint8_t)(fields >> 8 * i);
+}
+
+INLINE void
+add_errors(Block *restrict block, const uint16_t *restrict errors)
+{
+    const Header header = block->header;
+    if (header.top >= NEAR_OVERFLOW)
+        return;
+    EACH_VALUE(i) {
+        const int32_t limit = range_of(header, block->offsets[i]) - HALVING;
+        const int32_t error = (int32_t)((uint32_t)errors[i] << 16) & block->present[i];
+        block->values[i] += float_of(min(error & MAGNITUDE, limit) | (error & ~MAGNITUDE));
     }
-    const ints exact = (ints)((floats)largest(block->values) / LEVELS);
-    block->top = (ints)from_bfloat16(to_bfloat16((floats)maximum(exact, (ints){0} + SMALLEST)));
+    block->header = find_header(block);
 }
 
 INLINE void
-store_rounded(uint8_t *packed, words *new_errors, const Block *block)
+store_rounded(uint8_t *restrict packed, uint16_t *restrict new_errors, const Block *restrict block)
 {
-    const floats step = (floats)block->top;
-    const floats inverse = 1 / step;
-    naturals all = {0};
-    EACH(i, VECTORS) {
-        const floats shifted = block->values[i] * inverse + ROUNDER;
-        all |= (naturals)(((ints)shifted + ZERO) & 15 & block->present[i]) << 4 * i;
-        new_errors[i] = narrow(to_bfloat16((block->values[i] - (shifted - ROUNDER) * step) * block->units[i]));
+    const Header header = round_header(block->header);
+    int32_t codes[BLOCK];
+    EACH_VALUE(i) {
+        const float step = step_of(header, block->offsets[i], 1);
+        const float shifted = block->values[i] / step + (ROUNDER + ZERO);
+        const uint32_t error = bits_of(block->values[i] - (shifted - (ROUNDER + ZERO)) * step);
+        codes[i] = bits_of(shifted) & 15 & block->present[i];
+        new_errors[i] = (uint16_t)((error + 0x8000) >> 16);
     }
-    store_block(packed, (ints)all, (uint16_t)(block->top[0] >> 16));
+    store_block(packed, codes, header);
+}
+
+static void
+store_non_finite(uint8_t *packed, uint16_t *new_errors, const Block *block)
+{
+    int32_t codes[BLOCK];
+    EACH_VALUE(i) {
+        const int32_t magnitude = bits_of(block->values[i]) & MAGNITUDE;
+        const int32_t infinity = block->values[i] > 0 ? ZERO + LEVELS : ZERO - LEVELS;
+        codes[i] = magnitude < INFINITE ? 0 : magnitude == INFINITE ? infinity : ZERO;
+        new_errors[i] = 0;
+    }
+    store_block(packed, codes, (Header){INFINITE, 0});
 }
 
 INLINE void
-round_group(uint8_t *packed, words *new_errors, Block *group, const words *errors, size_t count)
+round_group(uint8_t *packed, uint16_t *new_errors, Block *group, const uint16_t *errors, size_t count)
 {
-    for (size_t b = 0; b < count; b++)
-        if (group[b].top[0] < INFINITE)
-            add_errors(group + b, errors + b * VECTORS);
-    for (size_t b = 0; b < count; b++)
-        if (group[b].top[0] < INFINITE)
-            store_rounded(packed + b * BLOCK_BYTES, new_errors + b * VECTORS, group + b);
+    for (size_t b = 0; b < count; b++, errors += BLOCK) {
+        PREFETCH(errors, 0);
+        add_errors(group + b, errors);
+    }
+    for (size_t b = 0; b < count; b++, packed += BLOCK_BYTES, new_errors += BLOCK) {
+        PREFETCH(new_errors, 1);
+        __builtin_prefetch(packed + AHEAD, 1);
+        if (group[b].header.top < INFINITE)
+            store_rounded(packed, new_errors, group + b);
         else
-            store_non_finite(packed + b * BLOCK_BYTES, new_errors + b * VECTORS, group + b);
+            store_non_finite(packed, new_errors, group + b);
+    }
+}
+
+CLONES void
+pack(uint8_t *packed, uint16_t *new_errors, const float *values, const uint16_t *errors, const int16_t *sizes,
+     size_t blocks)
+{
+    for (size_t first = 0; first < blocks; first += GROUP) {
+        const size_t count = blocks - first < GROUP ? blocks - first : GROUP;
+        Block group[GROUP];
+        for (Block *block = group; block < group + count; block++, values += BLOCK, sizes += BLOCK) {
+            PREFETCH(values, 0);
+            PREFETCH(sizes, 0);
+            EACH_VALUE(i) {
+                block->values[i] = values[i];
+                block->offsets[i] = sizes[i] << SIZE_SHIFT;
+                block->present[i] = bits_of(values[i]) & MAGNITUDE ? -1 : 0;
+            }
+            block->header = find_header(block);
+        }
+        round_group(packed + first * BLOCK_BYTES, new_errors + first * BLOCK, group, errors + first * BLOCK, count);
+    }
 }
 
 INLINE void
-prefetch_state(words *new_errors, const words *errors, const words *sizes, size_t at)
+sum_parts(Block *restrict block, const uint8_t *restrict part, size_t members, size_t stride, float factor)
 {
-    EACH(i, 2) {
-        __builtin_prefetch(sizes + at + 4 * i);
-        __builtin_prefetch(errors + at + 4 * i);
-        __builtin_prefetch(new_errors + at + 4 * i, 1);
+    float total[BLOCK];
+    int32_t codes[BLOCK];
+    Quads seen = *(const Quads *)part;
+    Header header = load_header(part);
+    load_codes(codes, seen);
+    EACH_VALUE(i) total[i] = value_of(codes[i], step_of(header, block->offsets[i], factor));
+    while (--members) {
+        part += stride;
+        __builtin_prefetch(part + AHEAD);
+        header = load_header(part);
+        load_codes(codes, *(const Quads *)part);
+        EACH_VALUE(i) total[i] += value_of(codes[i], step_of(header, block->offsets[i], factor));
+        seen |= *(const Quads *)part;
+    }
+    load_codes(codes, seen);
+    EACH_VALUE(i) {
+        block->values[i] = total[i];
+        block->present[i] = codes[i] ? -1 : 0;
     }
 }
 
 CLONES void
-pack(uint8_t *packed, words *new_errors, const floats *values, const words *errors, const words *sizes, size_t blocks)
+add_up(uint8_t *packed, uint16_t *new_errors, const uint8_t *parts, const uint16_t *errors, const int16_t *sizes,
+       size_t blocks, size_t members, size_t stride, float factor)
 {
     for (size_t first = 0; first < blocks; first += GROUP) {
         const size_t count = blocks - first < GROUP ? blocks - first : GROUP;
         Block group[GROUP];
-        for (size_t b = 0; b < count; b++) {
-            const size_t at = (first + b) * VECTORS;
-            EACH(i, 4) __builtin_prefetch(values + at + AHEAD + 2 * i);
-            prefetch_state(new_errors, errors, sizes, at + AHEAD);
-            EACH(i, VECTORS) {
-                group[b].units[i] = units_of(sizes[at + i]);
-                group[b].values[i] = values[at + i] / group[b].units[i];
-                group[b].present[i] = ((ints)values[at + i] & MAGNITUDE) != 0;
-            }
-            group[b].top = largest(group[b].values);
+        for (Block *block = group; block < group + count; block++, parts += BLOCK_BYTES, sizes += BLOCK) {
+            PREFETCH(sizes, 0);
+            EACH_VALUE(i) block->offsets[i] = sizes[i] << SIZE_SHIFT;
+            sum_parts(block, parts, members, stride, factor);
+            block->header = find_header(block);
         }
-        round_group(packed + first * BLOCK_BYTES, new_errors + first * VECTORS, group, errors + first * VECTORS, count);
+        round_group(packed + first * BLOCK_BYTES, new_errors + first * BLOCK, group, errors + first * BLOCK, count);
+    }
+}
+
+INLINE int32_t
+rounded_mean(int32_t total, int32_t count)
+{
+    /* Nearly all blocks are full, and a division by a constant is much faster. */
+    return count == BLOCK ? (total + HALF) / BLOCK : (total + count / 2) / max(count, 1);
+}
+
+INLINE void
+learn_sizes(int16_t *restrict sizes, const int32_t *restrict codes, Header header, int16_t growth)
+{
+    /* These numbers fit 16 bits, so a register holds twice as many of them as of the values. */
+    int16_t changes[BLOCK];
+    int16_t present[BLOCK];
+    uint16_t total = 0;
+    uint16_t count = 0;
+    EACH_VALUE(i) {
+        const float shrink = float_of(ONE - max((sizes[i] << SIZE_SHIFT) - header.cap, 0));
+        const int16_t level = (int16_t)bits_of((float)(codes[i] - ZERO) * shrink + ROUNDER);
+        present[i] = (int16_t)codes[i] ? -1 : 0;
+        changes[i] = (int16_t)(level * level * growth) & present[i];
+        total += changes[i];
+        count -= present[i];
+    }
+    const int16_t mean = (int16_t)rounded_mean(total, count);
+    EACH_VALUE(i) {
+        const int16_t size = (int16_t)(sizes[i] + changes[i] - (mean & present[i]));
+        sizes[i] = size < 0 ? 0 : size > MAX_SIZE ? MAX_SIZE : size;
+    }
+}
+
+/* Write the values unless they are NULL, and let the sizes learn unless `growth` is 0. */
+CLONES void
+unpack(float *restrict values, const uint8_t *restrict packed, int16_t *restrict sizes, size_t blocks, int32_t growth)
+{
+    for (size_t b = 0; b < blocks; b++, packed += BLOCK_BYTES, sizes += BLOCK) {
+        int32_t codes[BLOCK];
+        const Header header = load_header(packed);
+        load_codes(codes, *(const Quads *)packed);
+        __builtin_prefetch(packed + AHEAD);
+        PREFETCH(sizes, 0);
+        if (values) {
+            PREFETCH(values, 1);
+            EACH_VALUE(i) values[i] = value_of(codes[i], step_of(header, sizes[i] << SIZE_SHIFT, 1));
+            values += BLOCK;
+        }
+        if (growth && header.top < INFINITE)
+            learn_sizes(sizes, codes, header, (int16_t)growth);
     }
 }
 
 CLONES void
-add_up(uint8_t *packed, words *new_errors, const uint8_t *parts, const words *errors, const words *sizes, size_t blocks,
-       size_t members, size_t stride, float factor)
+first_sizes(int16_t *restrict sizes, const float *restrict mean, size_t blocks)
 {
-    for (size_t first = 0; first < blocks; first += GROUP) {
-        const size_t count = blocks - first < GROUP ? blocks - first : GROUP;
-        Block group[GROUP];
-        for (size_t b = 0; b < count; b++) {
-            floats total[VECTORS] = {{0}};
-            uint8_t any[BLOCK / 2] = {0};
-            prefetch_state(new_errors, errors, sizes, (first + b) * VECTORS + AHEAD);
-            for (size_t member = 0; member < members; member++) {
-                const uint8_t *part = parts + member * stride + (first + b) * BLOCK_BYTES;
-                const floats step = step_of(part) * factor;
-                EACH(i, VECTORS) total[i] += values_of(codes_of(part, i), step);
-                *(ints *)any |= *(const ints *)part;
-            }
-            EACH(i, VECTORS) {
-                group[b].units[i] = units_of(sizes[(first + b) * VECTORS + i]);
-                group[b].values[i] = total[i];
-                group[b].present[i] = codes_of(any, i) != 0;
-            }
-            group[b].top = largest(total);
+    for (size_t b = 0; b < blocks; b++, sizes += BLOCK, mean += BLOCK) {
+        int32_t logarithms[BLOCK];
+        int32_t seen[BLOCK];
+        int32_t total = 0;
+        int32_t count = 0;
+        PREFETCH(mean, 0);
+        EACH_VALUE(i) {
+            const int32_t magnitude = bits_of(mean[i]) & MAGNITUDE;
+            seen[i] = magnitude > 0 && magnitude < INFINITE ? -1 : 0;
+            logarithms[i] = magnitude >> SIZE_SHIFT;
+            total += logarithms[i] & seen[i];
+            count -= seen[i];
         }
-        round_group(packed + first * BLOCK_BYTES, new_errors + first * VECTORS, group, errors + first * VECTORS, count);
-    }
-}
-
-CLONES void
-unpack(floats *restrict values, const uint8_t *restrict packed, const words *restrict sizes, size_t blocks)
-{
-    for (size_t b = 0; b < blocks; b++, values += VECTORS, packed += BLOCK_BYTES, sizes += VECTORS) {
-        const floats step = step_of(packed);
-        EACH(i, 4) __builtin_prefetch(values + AHEAD + 2 * i, 1);
-        EACH(i, 2) __builtin_prefetch(sizes + AHEAD + 4 * i);
-        EACH(i, VECTORS) values[i] = values_of(codes_of(packed, i), step) * units_of(sizes[i]);
-    }
-}
-
-/* Sizes and their changes fit 16 bits, so a register holds twice as many of them as of the values. */
-CLONES void
-learn_sizes(int16_t *restrict sizes, const uint8_t *restrict packed, size_t blocks, int32_t growth)
-{
-    for (size_t first = 0; first < blocks; first += GROUP) {
-        const size_t count = blocks - first < GROUP ? blocks - first : GROUP;
-        int16_t codes[GROUP][BLOCK], means[GROUP];
-        for (size_t b = 0; b < count; b++, packed += BLOCK_BYTES) {
-            const ints all = *(const ints *)packed & ((ints)step_of(packed) < INFINITE);
-            const words halves[] = {narrow(all), narrow(all >> 16)};
-            EACH(i, VECTORS) ((words *)codes[b])[i] = (halves[i / 4] >> 4 * (i % 4)) & 15;
-        }
-        for (size_t b = 0; b < count; b++) {
-            uint16_t squares = 0, present = 0;
-            for (int i = 0; i < BLOCK; i++) {
-                const int16_t level = codes[b][i] ? codes[b][i] - ZERO : 0;
-                squares += (uint16_t)(level * level);
-                present += codes[b][i] != 0;
-            }
-            means[b] = present ? (int16_t)((squares * growth + present / 2) / present) : 0;
-        }
-        for (size_t b = 0; b < count; b++, sizes += BLOCK) {
-            EACH(i, 2) __builtin_prefetch(sizes + (AHEAD + 4 * i) * LANES, 1);
-            const int16_t mean = means[b];
-            for (int i = 0; i < BLOCK; i++) {
-                const int16_t level = codes[b][i] - ZERO;
-                const int16_t change = (int16_t)(level * level * (int16_t)growth - mean);
-                const int16_t size = (int16_t)(sizes[i] + (codes[b][i] ? change : 0));
-                sizes[i] = size < 0 ? 0 : size > MAX_SIZE ? MAX_SIZE : size;
-            }
+        const int32_t center = rounded_mean(total, count);
+        EACH_VALUE(i) {
+            const int32_t deviation = (logarithms[i] - center) & seen[i];
+            const int32_t chance = min(max(deviation, CHANCE_BELOW), CHANCE_ABOVE);
+            sizes[i] = (int16_t)min(max(deviation - chance + MAX_SIZE / 2, 0), MAX_SIZE);
         }
     }
 }

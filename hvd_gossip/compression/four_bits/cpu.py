@@ -11,7 +11,7 @@ from torch import Tensor
 from hvd_gossip.compression.four_bits.reference import BLOCK
 from hvd_gossip.utils.compiled import load_library
 
-__all__ = ["add_up", "fingerprint", "learn_sizes", "library", "pack", "unpack"]
+__all__ = ["add_up", "fingerprint", "first_sizes", "library", "pack", "unpack"]
 
 
 @lru_cache(maxsize=1)
@@ -21,6 +21,11 @@ def library() -> Any:
     if functions:
         functions.fingerprint.restype = ctypes.c_uint64
     return functions
+
+
+def first_sizes(sizes: Tensor, mean: Tensor) -> None:
+    """Write the sizes that one mean gradient suggests."""
+    library().first_sizes(address(sizes), address(mean), blocks_of(sizes))
 
 
 def pack(packed: Tensor, new_errors: Tensor, values: Tensor, errors: Tensor, sizes: Tensor) -> None:
@@ -36,14 +41,10 @@ def add_up(packed: Tensor, new_errors: Tensor, parts: Tensor, factor: float, err
     library().add_up(*tensors, blocks_of(sizes), members, stride, ctypes.c_float(factor))
 
 
-def unpack(values: Tensor, packed: Tensor, sizes: Tensor) -> None:
-    """Write the values of a packed vector."""
-    library().unpack(*map(address, (values, packed, sizes)), blocks_of(sizes))
-
-
-def learn_sizes(sizes: Tensor, packed: Tensor, growth: int) -> None:
-    """Let sizes follow the codes of a packed vector."""
-    library().learn_sizes(address(sizes), address(packed), blocks_of(sizes), ctypes.c_int32(growth))
+def unpack(values: Tensor | None, packed: Tensor, sizes: Tensor, growth: int | None) -> None:
+    """Write the values unless they are None, and let the sizes learn unless `growth` is None."""
+    out = None if values is None else address(values)
+    library().unpack(out, address(packed), address(sizes), blocks_of(sizes), ctypes.c_int32(growth or 0))
 
 
 def fingerprint(tensor: Tensor) -> int:

@@ -1,7 +1,7 @@
 """The kernels in Triton, for GPUs of NVIDIA and AMD. Each is one launch, and makes one pass over memory.
 
-Values may have any floating-point dtype, and their last block may be incomplete. Packed blocks are aligned to only 2
-bytes, so they are read as 16-bit words. Tensors in bfloat16 are passed as such words too.
+Values may have any floating-point dtype, and their last block may be incomplete. Packed blocks are not aligned, so they
+are read as bytes. Tensors in bfloat16 are passed as 16-bit words. `reference` explains the arithmetic.
 """
 
 from __future__ import annotations
@@ -24,18 +24,26 @@ from hvd_gossip.mixing.kernels.gpu_tiles import (
     from_bfloat16,
     launch,
     magnitude_of,
-    to_bfloat16,
     to_words,
 )
 
 __all__ = ["add_up", "fingerprint", "pack", "unpack"]
 
-WORDS = tl.constexpr(reference.BLOCK_BYTES // 2)
+BLOCK_BYTES = tl.constexpr(reference.BLOCK_BYTES)
+HALF = tl.constexpr(reference.BLOCK // 2)
 LEVELS = tl.constexpr(reference.LEVELS)
 ZERO = tl.constexpr(reference.ZERO)
 MAX_SIZE = tl.constexpr(reference.MAX_SIZE)
 ERROR_LIMIT = tl.constexpr(reference.ERROR_LIMIT)
-SMALLEST = tl.constexpr(0x00800000)
+SIZE_SHIFT = tl.constexpr(reference.SIZE_SHIFT)
+TOP_SHIFT = tl.constexpr(reference.TOP_SHIFT)
+CAP_SHIFT = tl.constexpr(reference.CAP_SHIFT)
+CAP_BITS = tl.constexpr(reference.CAP_BITS)
+CAP_MASK = tl.constexpr((1 << reference.CAP_BITS) - 1)
+TOP_ROUNDER = tl.constexpr(1 << (reference.TOP_SHIFT - 1))
+PER_LEVEL = tl.constexpr(1 / reference.LEVELS)
+MIN_RANGE = tl.constexpr(reference.MIN_RANGE)
+NEAR_OVERFLOW = tl.constexpr(reference.NEAR_OVERFLOW)
 ODD = tl.constexpr(0x2545F4914F6CDD1D)
 FINGERPRINT_TILE = tl.constexpr(4096)
 
@@ -49,14 +57,14 @@ def pack(packed: Tensor, new_errors: Tensor, values: Tensor, errors: Tensor, siz
 def add_up(packed: Tensor, new_errors: Tensor, parts: Tensor, factor: float, errors: Tensor, sizes: Tensor) -> None:
     """Write the packed sum of the rows of a matrix times a factor, and what is rounded away."""
     tensors = map(as_words, (packed, new_errors, parts, errors, sizes))
-    launch(add_up_kernel, count_tiles(sizes), *tensors, len(sizes), len(parts), parts.stride(0) // 2, factor)
+    launch(add_up_kernel, count_tiles(sizes), *tensors, len(sizes), len(parts), parts.stride(0), factor)
 
 
 def unpack(values: Tensor | None, packed: Tensor, sizes: Tensor, growth: int | None) -> None:
     """Write the values unless they are None, and let the sizes learn unless `growth` is None."""
     # The kernel takes a pointer even if it writes no values.
     out = sizes if values is None else as_words(values)
-    arguments = (out, as_words(packed), sizes, len(out), growth or 0)
+    arguments = (out, packed, sizes, len(out), growth or 0)
     launch(unpack_kernel, count_tiles(sizes), *arguments, writes=values is not None, learns=growth is not None)
 
 
@@ -72,50 +80,54 @@ def count_tiles(sizes: Tensor) -> int:
 
 
 def as_words(tensor: Tensor) -> Tensor:
-    return tensor.view(torch.int16) if tensor.dtype in (torch.uint8, torch.bfloat16) else tensor
+    return tensor.view(torch.int16) if tensor.dtype == torch.bfloat16 else tensor
 
 
 @triton.jit
 def pack_kernel(packed, new_errors, values, errors, sizes, length):
     rows, at = find_tile()
     is_used = rows * BLOCK < length
-    units = units_of(tl.load(sizes + at, is_used, 0))
+    offsets = offsets_of(tl.load(sizes + at, is_used, 0))
     loaded = tl.load(values + at, at < length, 0)
     numbers = from_bfloat16(loaded) if loaded.dtype == tl.int16 else loaded.to(tl.float32)
     is_present = magnitude_of(numbers) != 0
-    round_blocks(packed, new_errors, tl.div_rn(numbers, units), is_present, errors, units, is_used)
+    round_blocks(packed, new_errors, numbers, is_present, errors, offsets, is_used)
 
 
 @triton.jit(do_not_specialize=["members"])
 def add_up_kernel(packed, new_errors, parts, errors, sizes, length, members, stride, factor):
     rows, at = find_tile()
     is_used = rows * BLOCK < length
+    offsets = offsets_of(tl.load(sizes + at, is_used, 0))
+    scale = tl.full((1, 1), PER_LEVEL, tl.float32) * factor
     total = tl.zeros((ROWS, BLOCK), tl.float32)
     seen = tl.zeros((ROWS, BLOCK), tl.int32)
     for _ in range(members):
-        codes, steps = load_blocks(parts, is_used)
-        total += values_of(codes, steps * factor)
+        codes, top, cap = load_blocks(parts, is_used)
+        total += values_of(codes, ranges_of(top, cap, offsets) * scale)
         seen |= codes
         parts += stride
-    units = units_of(tl.load(sizes + at, is_used, 0))
-    round_blocks(packed, new_errors, total, seen != 0, errors, units, is_used)
+    round_blocks(packed, new_errors, total, seen != 0, errors, offsets, is_used)
 
 
 @triton.jit(do_not_specialize=["growth"])
 def unpack_kernel(values, packed, sizes, length, growth, writes: tl.constexpr, learns: tl.constexpr):
     rows, at = find_tile()
     is_used = rows * BLOCK < length
-    codes, steps = load_blocks(packed, is_used)
+    codes, top, cap = load_blocks(packed, is_used)
     old_sizes = tl.load(sizes + at, is_used, 0)
+    offsets = offsets_of(old_sizes)
     if writes:
-        numbers = values_of(codes, steps) * units_of(old_sizes)
+        numbers = values_of(codes, steps_of(top, cap, offsets))
         if values.dtype.element_ty == tl.int16:
             tl.store(values + at, to_words(numbers), at < length)
         else:
             tl.store(values + at, numbers.to(values.dtype.element_ty), at < length)
     if learns:
-        is_counted = (codes != 0) & (magnitude_of(steps) < INFINITE)
-        changes = tl.where(is_counted, growth * (codes - ZERO) * (codes - ZERO), 0)
+        is_counted = (codes != 0) & (top < INFINITE)
+        shrink = float_of(tl.minimum(cap - offsets, 0) + ONE)
+        levels = (bits_of(values_of(codes, shrink) + (ROUNDER + ZERO)) & 15) - ZERO
+        changes = tl.where(is_counted, growth * levels * levels, 0)
         counts = tl.sum(is_counted.to(tl.int32), 1)[:, None]
         means = (tl.sum(changes, 1)[:, None] + counts // 2) // tl.maximum(counts, 1)
         new_sizes = old_sizes.to(tl.int32) + tl.where(is_counted, changes - means, 0)
@@ -132,27 +144,42 @@ def fingerprint_kernel(total, words, length):
 
 
 @triton.jit
-def round_blocks(packed, new_errors, values, is_present, errors, units, is_used):
-    """Round values that are given in their units, and store them packed and their new errors."""
+def round_blocks(packed, new_errors, values, is_present, errors, offsets, is_used):
+    """Round values with their old errors, and store them packed and their new errors."""
     _, at = find_tile()
-    top = tl.max(magnitude_of(values), 1)[:, None]
-    limit = bits_of(float_of(top) * ERROR_LIMIT)
-    error = bits_of(tl.div_rn(from_bfloat16(tl.load(errors + at, is_used, 0)), units))
-    limited = float_of(tl.minimum(error & MAGNITUDE, limit) | (error & ~MAGNITUDE))
-    wanted = tl.where(is_present, values + limited, 0.0)
-    largest = float_of(tl.max(magnitude_of(wanted), 1)[:, None])
-    exact = tl.div_rn(largest, tl.full((ROWS, 1), LEVELS, tl.float32))
-    step_words = to_bfloat16(float_of(tl.maximum(bits_of(exact), SMALLEST)))
-    steps = from_bfloat16(step_words)
-    shifted = wanted * tl.div_rn(tl.full((ROWS, 1), 1, tl.float32), steps) + ROUNDER
-    codes = tl.where(is_present, (bits_of(shifted) + ZERO) & 15, 0)
-    remainders = to_bfloat16((wanted - (shifted - ROUNDER) * steps) * units)
+    wanted = add_errors(values, is_present, from_bfloat16(tl.load(errors + at, is_used, 0)), offsets)
+    exact_top, exact_cap = find_header(wanted, offsets)
+    top = tl.minimum(exact_top + TOP_ROUNDER, INFINITE - 1) >> TOP_SHIFT << TOP_SHIFT
+    cap = tl.maximum(exact_cap + (top - exact_top), 0) >> CAP_SHIFT << CAP_SHIFT
+    steps = steps_of(top, cap, offsets)
+    shifted = tl.div_rn(wanted, steps) + (ROUNDER + ZERO)
+    codes = tl.where(is_present, bits_of(shifted) & 15, 0)
+    remainders = wanted - (shifted - (ROUNDER + ZERO)) * steps
+    words = (bits_of(remainders) + 0x8000) >> 16
 
-    is_finite = top < INFINITE
+    is_finite = exact_top < INFINITE
     infinity = tl.where(bits_of(values) > 0, ZERO + LEVELS, ZERO - LEVELS)
     special = tl.where(magnitude_of(values) == INFINITE, infinity, tl.where(magnitude_of(values) > INFINITE, ZERO, 0))
-    store_blocks(packed, tl.where(is_finite, codes, special), tl.where(is_finite, step_words, INFINITE >> 16), is_used)
-    tl.store(new_errors + at, tl.where(is_finite, remainders, 0).to(tl.int16), is_used)
+    codes = tl.where(is_finite, codes, special)
+    store_blocks(packed, codes, tl.where(is_finite, top, INFINITE), tl.where(is_finite, cap, 0), is_used)
+    tl.store(new_errors + at, tl.where(is_finite, words, 0).to(tl.int16), is_used)
+
+
+@triton.jit
+def add_errors(values, is_present, errors, offsets):
+    top, cap = find_header(values, offsets)
+    limits = bits_of(ranges_of(top, cap, offsets) * ERROR_LIMIT)
+    limited = float_of(tl.minimum(magnitude_of(errors), limits) | (bits_of(errors) & ~MAGNITUDE))
+    return tl.where(is_present & (top < NEAR_OVERFLOW), values + limited, values)
+
+
+@triton.jit
+def find_header(values, offsets):
+    """Return the tops and the caps of a tile as columns."""
+    magnitudes = magnitude_of(values)
+    top = tl.maximum(tl.max(magnitudes, 1), MIN_RANGE)[:, None]
+    base = tl.maximum(tl.max(magnitudes - offsets, 1), MIN_RANGE)[:, None]
+    return top, top - base
 
 
 @triton.jit
@@ -164,22 +191,31 @@ def find_tile():
 
 @triton.jit
 def load_blocks(packed, is_used):
-    """Return the codes of a tile, and its steps as a column."""
+    """Return the codes of a tile, and its tops and caps as columns."""
     rows, _ = find_tile()
+    blocks = packed + rows * BLOCK_BYTES
     columns = tl.arange(0, BLOCK)[None, :]
-    words = tl.load(packed + rows * WORDS + columns % 8 * 2 + columns // 32, is_used, 0)
-    codes = (words.to(tl.int32) >> (columns // 8 % 4 * 4)) & 15
-    return codes, from_bfloat16(tl.load(packed + rows * WORDS + (WORDS - 1), is_used, 0))
+    pairs = tl.load(blocks + columns % 16 * 2 + columns // HALF, is_used, 0)
+    codes = (pairs.to(tl.int32) >> (columns // 16 % 2 * 4)) & 15
+    fields = tl.zeros((ROWS, 1), tl.int32)
+    for byte in tl.static_range(3):
+        fields |= tl.load(blocks + HALF + byte, is_used, 0).to(tl.int32) << (8 * byte)
+    top = fields >> CAP_BITS << TOP_SHIFT
+    cap = (fields & CAP_MASK) << CAP_SHIFT
+    return codes, top, cap
 
 
 @triton.jit
-def store_blocks(packed, codes, step_words, is_used):
+def store_blocks(packed, codes, top, cap, is_used):
     rows, _ = find_tile()
-    shifted = codes << (tl.arange(0, BLOCK)[None, :] // 8 % 4 * 4)
-    words = tl.reshape(tl.sum(tl.reshape(shifted, (ROWS, 2, 4, 8)), 2), (ROWS, 16))
-    columns = tl.arange(0, 16)[None, :]
-    tl.store(packed + rows * WORDS + columns % 8 * 2 + columns // 8, words.to(tl.int16), is_used)
-    tl.store(packed + rows * WORDS + (WORDS - 1), step_words.to(tl.int16), is_used)
+    blocks = packed + rows * BLOCK_BYTES
+    shifted = codes << (tl.arange(0, BLOCK)[None, :] // 16 % 2 * 4)
+    pairs = tl.reshape(tl.sum(tl.reshape(shifted, (ROWS, 2, 2, 16)), 2), (ROWS, HALF))
+    columns = tl.arange(0, HALF)[None, :]
+    tl.store(blocks + columns % 16 * 2 + columns // 16, pairs.to(tl.uint8), is_used)
+    fields = top >> TOP_SHIFT << CAP_BITS | cap >> CAP_SHIFT
+    for byte in tl.static_range(3):
+        tl.store(blocks + HALF + byte, (fields >> (8 * byte)).to(tl.uint8), is_used)
 
 
 @triton.jit
@@ -188,5 +224,15 @@ def values_of(codes, steps):
 
 
 @triton.jit
-def units_of(sizes):
-    return float_of((sizes.to(tl.int32) << 15) + ONE)
+def offsets_of(sizes):
+    return sizes.to(tl.int32) << SIZE_SHIFT
+
+
+@triton.jit
+def ranges_of(top, cap, offsets):
+    return float_of(top - cap + tl.minimum(offsets, cap))
+
+
+@triton.jit
+def steps_of(top, cap, offsets):
+    return ranges_of(top, cap, offsets) * PER_LEVEL

@@ -5,15 +5,17 @@ All vectors consist of whole blocks, and values are in float32. Temporary tensor
 
 from __future__ import annotations
 
-import math
+from typing import NamedTuple
 
+import numpy as np
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 
-__all__ = ["BLOCK", "BLOCK_BYTES", "add_up", "first_sizes", "learn_sizes", "pack", "unpack"]
+__all__ = ["BLOCK", "BLOCK_BYTES", "add_up", "first_sizes", "pack", "unpack"]
 
 BLOCK = 64
-BLOCK_BYTES = BLOCK // 2 + 2
+BLOCK_BYTES = BLOCK // 2 + 3
 LEVELS = 7
 """The number of levels on each side of zero."""
 ZERO = 8
@@ -21,19 +23,44 @@ ZERO = 8
 DOUBLING = 256
 MAX_SIZE = 48 * DOUBLING
 ERROR_LIMIT = 0.5
-"""An error counts at most as this part of the largest value of its block, so an outlier leaves almost nothing."""
+"""An error counts at most as this part of its value's range, so an outlier leaves almost nothing."""
 CHANCE = (-4 * DOUBLING, 3 * DOUBLING // 2)
 """By so much, one sample of equally distributed values may lie below and above their geometric mean."""
-SMALLEST = torch.finfo(torch.float32).tiny
+
+# The bits of a positive float are ordered as its values are, and close to its logarithm. So adding to them multiplies
+# the float, and ranges can be computed with integers, which neither round nor underflow.
+SIZE_SHIFT = 15
+"""Turns a size into an *offset*, which can be added to the bits of a float."""
+TOP_SHIFT = 17
+CAP_SHIFT = 19
+"""So many low bits of the top and of the cap are not sent."""
+CAP_BITS = 10
+MAGNITUDE = 0x7FFFFFFF
+INFINITE = 0x7F800000
+ONE = 0x3F800000
+MIN_RANGE = 0x02000000
+"""About 1e-37, which keeps steps from being denormal or zero."""
+NEAR_OVERFLOW = 0x7F000000
+"""A block with a value of this magnitude drops its old errors, which could make it infinite."""
+
+
+class Header(NamedTuple):
+    """Two columns with one integer for each block.
+
+    Attributes:
+        top: the bits of the largest magnitude.
+        cap: the offset from which on a value's range is the top.
+    """
+
+    top: Tensor
+    cap: Tensor
 
 
 def first_sizes(sizes: Tensor, mean: Tensor) -> None:
     """Write the sizes that one mean gradient suggests."""
-    magnitudes = mean.abs().view(-1, BLOCK)
-    is_seen = (magnitudes > 0) & magnitudes.isfinite()
-    # The bits of a float are close to its logarithm.
-    logarithms = magnitudes.view(torch.int32) >> 15
-    deviations = deviations_of(logarithms, is_seen)
+    magnitudes = magnitudes_of(mean.view(-1, BLOCK))
+    is_seen = (magnitudes > 0) & (magnitudes < INFINITE)
+    deviations = deviations_of(magnitudes >> SIZE_SHIFT, is_seen)
     deviations -= deviations.clamp(*CHANCE)
     sizes.copy_((deviations + MAX_SIZE // 2).clamp_(0, MAX_SIZE).view(-1))
 
@@ -41,33 +68,35 @@ def first_sizes(sizes: Tensor, mean: Tensor) -> None:
 def pack(packed: Tensor, new_errors: Tensor, values: Tensor, errors: Tensor, sizes: Tensor) -> None:
     """Write values in 4 bits, and what is rounded away."""
     blocks = values.view(-1, BLOCK)
-    units = units_of(sizes)
-    round_blocks(packed, new_errors, blocks / units, blocks != 0, errors, units)
+    round_blocks(packed, new_errors, blocks, blocks != 0, errors, offsets_of(sizes))
 
 
 def add_up(packed: Tensor, new_errors: Tensor, parts: Tensor, factor: float, errors: Tensor, sizes: Tensor) -> None:
     """Write the packed sum of the rows of a matrix times a factor, and what is rounded away."""
-    units = units_of(sizes)
-    total = torch.zeros_like(units)
-    is_present = torch.zeros_like(units, dtype=torch.bool)
+    offsets = offsets_of(sizes)
+    total = torch.zeros_like(offsets, dtype=torch.float32)
+    is_present = torch.zeros_like(offsets, dtype=torch.bool)
     for part in parts:
-        codes, steps = load_blocks(part)
-        total += values_of(codes, steps * factor)
+        codes, header = load_blocks(part)
+        total += values_of(codes, steps_of(header, offsets, factor))
         is_present |= codes != 0
-    round_blocks(packed, new_errors, total, is_present, errors, units)
+    round_blocks(packed, new_errors, total, is_present, errors, offsets)
 
 
-def unpack(values: Tensor, packed: Tensor, sizes: Tensor) -> None:
-    """Write the values of a packed vector."""
-    torch.mul(values_of(*load_blocks(packed)), units_of(sizes), out=values.view(-1, BLOCK))
-
-
-def learn_sizes(sizes: Tensor, packed: Tensor, growth: int) -> None:
-    """Let sizes follow the codes of a packed vector."""
-    codes, steps = load_blocks(packed)
-    changes = growth * (codes.int() - ZERO).square()
-    sizes += deviations_of(changes, (codes != 0) & steps.isfinite()).view(-1)
-    sizes.clamp_(0, MAX_SIZE)
+def unpack(values: Tensor | None, packed: Tensor, sizes: Tensor, growth: int | None) -> None:
+    """Write the values unless they are None, and let the sizes learn unless `growth` is None."""
+    codes, header = load_blocks(packed)
+    offsets = offsets_of(sizes)
+    if values is not None:
+        values.copy_(values_of(codes, steps_of(header, offsets)).view(-1))
+    if growth is not None:
+        # Sizes learn from the levels that the values would have without the cap. Otherwise the size of a block's
+        # largest value would grow forever.
+        shrink = (ONE - (offsets - header.cap).clamp_(min=0)).view(torch.float32)
+        levels = values_of(codes, shrink).round_().int()
+        is_counted = (codes != 0) & (header.top < INFINITE)
+        sizes += deviations_of(growth * levels.square(), is_counted).view(-1)
+        sizes.clamp_(0, MAX_SIZE)
 
 
 def deviations_of(numbers: Tensor, is_counted: Tensor) -> Tensor:
@@ -78,42 +107,84 @@ def deviations_of(numbers: Tensor, is_counted: Tensor) -> Tensor:
     return (numbers - means) * is_counted
 
 
-def units_of(sizes: Tensor) -> Tensor:
-    """Return about `2 ** (size / DOUBLING)` as blocks. Units are at least 1, so that no division overflows."""
-    return ((sizes.int() + 127 * DOUBLING) << 15).view(torch.float32).view(-1, BLOCK)
+def offsets_of(sizes: Tensor) -> Tensor:
+    return (sizes.int() << SIZE_SHIFT).view(-1, BLOCK)
+
+
+def magnitudes_of(values: Tensor) -> Tensor:
+    return values.view(torch.int32) & MAGNITUDE
+
+
+def find_header(values: Tensor, offsets: Tensor) -> Header:
+    """Return the header with the smallest ranges that cover all values."""
+    magnitudes = magnitudes_of(values)
+    top = magnitudes.amax(1, keepdim=True).clamp_(min=MIN_RANGE)
+    base = (magnitudes - offsets).amax(1, keepdim=True).clamp_(min=MIN_RANGE)
+    return Header(top, top - base)
+
+
+def round_header(exact: Header) -> Header:
+    """Round the top to the nearest finite number that can be sent, and the cap down, which widens the ranges."""
+    top = (exact.top + (1 << (TOP_SHIFT - 1))).clamp_(max=INFINITE - 1) >> TOP_SHIFT << TOP_SHIFT
+    cap = (exact.cap + (top - exact.top)).clamp_(min=0) >> CAP_SHIFT << CAP_SHIFT
+    return Header(top, cap)
+
+
+def ranges_of(header: Header, offsets: Tensor) -> Tensor:
+    """Return the bits of each value's highest level."""
+    return torch.minimum(offsets, header.cap).add_(header.top - header.cap)
+
+
+def steps_of(header: Header, offsets: Tensor, factor: float = 1.0) -> Tensor:
+    scale = np.float32(factor) * np.float32(1 / LEVELS)
+    return ranges_of(header, offsets).view(torch.float32).mul_(float(scale))
+
+
+def add_errors(values: Tensor, is_present: Tensor, errors: Tensor, offsets: Tensor) -> Tensor:
+    header = find_header(values, offsets)
+    limits = ranges_of(header, offsets).view(torch.float32).mul_(ERROR_LIMIT)
+    limited = errors.view(-1, BLOCK).float().clamp_(-limits, limits)
+    return torch.where(is_present & (header.top < NEAR_OVERFLOW), values + limited, values)
 
 
 def round_blocks(
-    packed: Tensor, new_errors: Tensor, values: Tensor, is_present: Tensor, errors: Tensor, units: Tensor
+    packed: Tensor, new_errors: Tensor, values: Tensor, is_present: Tensor, errors: Tensor, offsets: Tensor
 ) -> None:
-    """Round blocks of values that are given in their units, and write them packed and their new errors."""
-    top = values.abs().amax(1, keepdim=True)
-    limit = top * ERROR_LIMIT
-    wanted = values + (errors.view(-1, BLOCK) / units).clamp_(-limit, limit)
-    wanted.masked_fill_(~is_present, 0)
-    # A GPU would multiply by the reciprocal of a plain number.
-    steps = wanted.abs().amax(1, keepdim=True) / torch.full_like(top, LEVELS)
-    steps = steps.clamp_(min=SMALLEST).bfloat16()
-    levels = (wanted * steps.float().reciprocal()).round_()
-    remainders = (wanted - levels * steps) * units
+    """Round blocks of values with their old errors, and write them packed and their new errors."""
+    wanted = add_errors(values, is_present, errors, offsets)
+    exact = find_header(wanted, offsets)
+    header = round_header(exact)
+    steps = steps_of(header, offsets)
+    levels = (wanted / steps).round_()
+    remainders = wanted - levels * steps
+    # This rounds to bfloat16 with ties away from zero, which takes fewer instructions in C than ties to even.
+    words = (remainders.view(torch.int32) + 0x8000) >> 16
     codes = (levels + ZERO) * is_present
 
-    is_finite = top.isfinite()
+    is_special = exact.top >= INFINITE
     special = (values.nan_to_num(0, LEVELS, -LEVELS) + ZERO) * ~values.isfinite()
-    codes = torch.where(is_finite, codes, special).to(torch.uint8)
-    steps.masked_fill_(~is_finite, math.inf)
-    new_errors.copy_(remainders.masked_fill_(~is_finite, 0).view(-1))
-    low, high = codes.view(-1, 4, 2, 8).unbind(2)
+    header.top.masked_fill_(is_special, INFINITE)
+    header.cap.masked_fill_(is_special, 0)
+    store_blocks(packed, torch.where(is_special, special, codes).to(torch.uint8), header)
+    new_errors.view(torch.int16).copy_(words.masked_fill_(is_special, 0).view(-1))
+
+
+def store_blocks(packed: Tensor, codes: Tensor, header: Header) -> None:
+    low, high = codes.view(-1, 2, 2, 16).unbind(2)
     pairs = (low | high << 4).transpose(1, 2).flatten(1)
-    torch.cat([pairs, steps.view(torch.uint8)], dim=1, out=packed.view(-1, BLOCK_BYTES))
+    fields = header.top >> TOP_SHIFT << CAP_BITS | header.cap >> CAP_SHIFT
+    torch.cat([pairs, fields.view(torch.uint8)[:, :3]], dim=1, out=packed.view(-1, BLOCK_BYTES))
 
 
-def load_blocks(packed: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the codes of packed blocks, and their steps as a column."""
-    pairs, steps = packed.view(-1, BLOCK_BYTES).split(BLOCK // 2, dim=1)
-    steps = steps.clone(memory_format=torch.contiguous_format).view(torch.bfloat16)
-    pairs = pairs.unflatten(1, (8, 4)).transpose(1, 2)
-    return torch.stack([pairs & 15, pairs >> 4], dim=2).view(-1, BLOCK), steps.float()
+def load_blocks(packed: Tensor) -> tuple[Tensor, Header]:
+    """Return the codes and the headers of packed blocks."""
+    pairs, rest = packed.view(-1, BLOCK_BYTES).split(BLOCK // 2, dim=1)
+    pairs = pairs.unflatten(1, (16, 2)).transpose(1, 2)
+    codes = torch.stack([pairs & 15, pairs >> 4], dim=2).reshape(-1, BLOCK)
+    fields = F.pad(rest, (0, 1)).view(torch.int32)
+    top = fields >> CAP_BITS << TOP_SHIFT
+    cap = (fields & ((1 << CAP_BITS) - 1)) << CAP_SHIFT
+    return codes, Header(top, cap)
 
 
 def values_of(codes: Tensor, steps: Tensor) -> Tensor:

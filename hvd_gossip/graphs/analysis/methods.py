@@ -89,7 +89,7 @@ def four_bit_method(training: Training, memory_bandwidth: float) -> Method:
     machine = training.machine
     nodes = math.ceil(training.n / machine.ranks_per_node)
     within = ring_allreduce_cost(machine.ranks_per_node, training.parameters, machine, training.bytes_per_parameter)
-    between = ring_allreduce_cost(nodes, training.parameters, replace(machine, ranks_per_node=1), 4.25 / 8)
+    between = ring_allreduce_cost(nodes, training.parameters, replace(machine, ranks_per_node=1), 4.375 / 8)
     kernels = KERNEL_BYTES[FOUR_BITS] * training.parameters / machine.ranks_per_node / memory_bandwidth
     seconds = training.times.during_backward(within.seconds + between.seconds) + kernels
     # Besides the buckets, a rank keeps sizes and errors for its slice, and the errors of the sums that it owns.

@@ -32,6 +32,7 @@ __all__ = [
     "choose_method",
     "is_unnamed",
     "method_to_continue",
+    "needs_exact_means",
 ]
 
 GOSSIP = "gossip"
@@ -102,6 +103,14 @@ def choose_default(default: str, optimizer: torch.optim.Optimizer, continued: st
     if default != GOSSIP and not hasattr(optimizer, "normalizes_gradients"):
         return default
     return AdaptiveGroups.name if has_tested_rule(optimizer) else Fallback.name
+
+
+def needs_exact_means(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether an optimizer is L-BFGS, of which many libraries have their own class.
+
+    It estimates the curvature from differences of gradients, which can be much smaller than the errors of 4 bits.
+    """
+    return any("lbfgs" in kind.__name__.lower() for kind in type(optimizer).__mro__)
 
 
 def method_to_continue(default: str, state: Mapping[str, Any]) -> str | None:

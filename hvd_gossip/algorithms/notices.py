@@ -7,6 +7,7 @@ import torch
 from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.loop import Feedback
+from hvd_gossip.algorithms.method_choice import needs_exact_means
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mixing.dtypes import INT4
@@ -49,6 +50,10 @@ def describe_mean(optimizer: torch.optim.Optimizer, compression: object, is_roun
     if is_auto(compression) and not spans_nodes:
         return 'averaging gradients exactly, since all ranks are on one node; compression="int4" forces 4 bits'
     how = "exactly" if compression is None or is_auto(compression) else f"in {str(compression).removeprefix('torch.')}"
+    if needs_exact_means(optimizer):
+        if compression is None:
+            return "averaging gradients exactly, since L-BFGS does not converge well with 4 bits"
+        return f"averaging gradients {how}; L-BFGS is sensitive to rounding, so leave out the argument compression"
     # Horovod's examples pass `Compression.none`.
     advice = "; leaving out the argument compression is faster between nodes" if spans_nodes else ""
     return f"averaging gradients {how}{advice}"

@@ -219,6 +219,32 @@ def test_resuming(name, source, monkeypatch):
     assert (result - expected).norm() <= (0 if source == "own" else 0.1) * (expected - middle).norm()
 
 
+def owed_to_the_mean(state):
+    """Return what the errors of all ranks will still add to the mean of a single bucket."""
+    (bucket,) = state["hvd_gossip"]["mean_gradients"]["buckets"]
+    owed = torch.zeros(len(bucket["sizes"]))
+    for key, errors in bucket["errors"].items():
+        begin = 64 * int(key.split()[-1])
+        owed[begin : begin + len(errors)] += errors.float() / (hvd.size() if key.startswith("values") else 1)
+    return sum(hvd.allgather_object(owed))
+
+
+@several_ranks
+@pytest.mark.parametrize("transport", ["mpi", "gloo"])
+def test_a_state_with_other_pieces_and_owners_loses_no_error(transport, monkeypatch):
+    saved = through_a_file(mean_errors(compression="int4")[1].state_dict())
+    monkeypatch.setattr(exchange, "SLICE_BYTES", 105)
+    parameter = nn.Parameter(torch.zeros(1000))
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([parameter], lr=0), compression="int4", transport=transport)
+    optimizer.load_state_dict(saved)
+    parameter.grad = gradient(4, hvd.rank())
+    exact = sum(hvd.allgather_object(parameter.grad)) / hvd.size()
+    optimizer.step()
+    paid = owed_to_the_mean(saved) - owed_to_the_mean(optimizer.state_dict())
+    # Errors are about 0.1, and are kept in bfloat16.
+    torch.testing.assert_close(parameter.grad - exact, paid[:1000], rtol=0, atol=0.002)
+
+
 @several_ranks
 def test_sizes_of_different_steps_are_not_used_together():
     script = Script(compression="int4")
@@ -312,6 +338,38 @@ def test_the_first_line_says_why_one_node_takes_no_4_bits(compression, monkeypat
     Script(compression=compression).train(range(2))
     is_told = (compression, hvd.rank()) == ("auto", 0)
     assert sum("exactly, since all ranks are on one node" in line for line in lines) == is_told
+
+
+@several_ranks
+@pytest.mark.parametrize("kind", [torch.optim.LBFGS, type("Subclass", (torch.optim.LBFGS,), {})])
+@pytest.mark.parametrize("compression", ["auto", "int4"])
+def test_lbfgs_gets_exact_means_even_from_a_state_of_4_bits(kind, compression, monkeypatch):
+    def train(script):
+        def closure():
+            script.optimizer.zero_grad()
+            loss = script.loss(0)
+            loss.backward()
+            return loss
+
+        script.optimizer.param_groups[0]["max_iter"] = 4
+        script.optimizer.step(closure)
+        return script.values()
+
+    pretend_nodes(monkeypatch, range(hvd.size()))
+    expected = train(Script(kind=kind, compression="none"))
+    rounded = Script(compression=compression)
+    rounded.train(range(3))
+    lines = []
+    monkeypatch.setattr("hvd_gossip.torch.engine.runner.logger.info", lines.append)
+    assert torch.equal(train(Script(kind=kind, compression=compression)), expected)
+    assert sum("exactly, since L-BFGS" in line for line in lines) == (hvd.rank() == 0)
+
+    resumed = Script(kind=kind, compression=compression)
+    state = resumed.optimizer.state_dict()
+    state["hvd_gossip"] = rounded.optimizer.state_dict()["hvd_gossip"]
+    resumed.optimizer.load_state_dict(state)
+    assert torch.equal(train(resumed), expected)
+    assert resumed.optimizer.gossip.feedback.bits is None
 
 
 def test_a_state_of_gossip_goes_on_gossiping():

@@ -14,7 +14,14 @@ from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
 from hvd_gossip.algorithms.automatic_graph import automatic_graph
 from hvd_gossip.algorithms.compatibility import Options, runs_in_background, why_mpi_only
 from hvd_gossip.algorithms.dpsgd import DPSGD
-from hvd_gossip.algorithms.method_choice import GOSSIP, PRECEDENCE, build_default, choose_default, method_to_continue
+from hvd_gossip.algorithms.method_choice import (
+    GOSSIP,
+    PRECEDENCE,
+    build_default,
+    choose_default,
+    method_to_continue,
+    needs_exact_means,
+)
 from hvd_gossip.algorithms.runner import prepare_schedule
 from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
 from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
@@ -33,6 +40,7 @@ from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import AUTO, DENSE, is_auto
 from hvd_gossip.graphs.resized import remaining_groups, resized
 from hvd_gossip.mean_gradients.exchange import Compression
+from hvd_gossip.mixing.dtypes import INT4
 from hvd_gossip.utils.logs import get_logger
 
 __all__ = ["MixerBuilder"]
@@ -262,8 +270,10 @@ class MixerBuilder:
             continued = AdaptiveGroups.name if isinstance(self._graph, GroupCycle) else DPSGD.name
         return build_default(choose_default(self.default, optimizer, continued), self._compression)
 
-    def gradient_compression(self, method: MeanGradients) -> Compression:
+    def gradient_compression(self, method: MeanGradients, optimizer: torch.optim.Optimizer) -> Compression:
         """Return the format in which a method averages gradients."""
+        if needs_exact_means(optimizer):
+            return None if method.compression is INT4 else method.compression
         return "auto" if self.chooses_compression and not isinstance(method, Fallback) else method.compression
 
     def settle(self, step_count: int, optimizer: torch.optim.Optimizer, use: Callable[[Schedule], None]) -> None:

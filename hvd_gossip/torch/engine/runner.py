@@ -261,7 +261,7 @@ class OptimizerRunner(Runner):
         method = self.algorithm
         if isinstance(method, MeanGradients):
             assert self._mixers is not None
-            compression = self._mixers.gradient_compression(method)
+            compression = self._mixers.gradient_compression(method, self.user_optimizer)
             if self._mean.agreement is None or self._mean.compression != compression:
                 parameters = dict(zip(self.parameters.places, self.parameters.tensors, strict=True))
                 with self.resources.collect():

@@ -71,8 +71,8 @@ class LocalOptimizers:
         shared: bool = False,
     ) -> None:
         self.stack, self._present = stack, gradients.present
-        self.rows: list[slice] = [slice(0, min(stack.n, block_rows(stack)))]
-        first = self._parameters(self.rows[0], squeeze=False)
+        # The class is found with one replica's parameters, since optimizers such as Muon refuse stacked ones.
+        first = self._parameters(slice(0, 1), squeeze=True)
         optimizer = factory(first)
         check_optimizer(optimizer, first)
         self.stacked = type(optimizer) in ELEMENTWISE and not separate

@@ -303,3 +303,24 @@ def test_the_command_lets_a_step_reuse_the_pages_of_the_last():
     """
     environment = {name: value for name, value in os.environ.items() if not name.startswith("MALLOC_")}
     assert int(subprocess.check_output([sys.executable, "-c", code], env=environment)) < 20
+
+
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this PyTorch has no Muon")
+@pytest.mark.parametrize("options", [{"algorithm": "allreduce"}, {"compression": "int4"}, {}], ids=str)
+def test_muon_gets_the_matrices_of_one_replica(options):
+    torch.manual_seed(0)
+    model = nn.Linear(8, 3, bias=False)
+    start = model.weight.detach().clone()
+    sim = Simulator(copy.deepcopy(model), 2, torch.optim.Muon, **options)
+    optimizer = torch.optim.Muon(model.parameters())
+    for _ in range(3):
+        inputs = torch.randn(6, 8)
+        labels = torch.randint(3, [6])
+        sim.step((inputs.expand(2, -1, -1), labels.expand(2, -1)))
+        optimizer.zero_grad()
+        cross_entropy(model(inputs), labels).backward()
+        optimizer.step()
+    found = sim.stack.averaged().weight
+    # The rows of this gradient add up to zero, so Muon turns any rounding into a step that all classes share.
+    error = (found - model.weight).diff(dim=0).norm() / (model.weight - start).diff(dim=0).norm()
+    assert error < (0.2 if "compression" in options else 0.05)

@@ -3,6 +3,7 @@
 import json
 import shutil
 import zlib
+from itertools import product
 
 import pytest
 from harness import ROOT, SCRIPTS, records
@@ -57,27 +58,31 @@ def test_a_script_continues_its_stored_states_with_the_previous_default(run):
     assert "hvd_gossip: algorithm dpsgd, since" in job.err and "'dpsgd:gain=true'" in job.err
 
 
-@pytest.mark.parametrize("name", ["default", "adamw_delayed"])
-@pytest.mark.parametrize("commit", ["2d6ca6c", "095e0aa"])
+@pytest.mark.parametrize(
+    ("commit", "name"), [*product(["2d6ca6c", "095e0aa", "9260c89"], ["default", "adamw_delayed"]), ("9260c89", "int4")]
+)
 def test_a_stored_run_of_the_default_goes_on_in_the_middle_of_its_epoch(train, tmp_path, monkeypatch, commit, name):
     folder = shutil.copytree(ROOT / f"tests/released/stored_{commit}", tmp_path / "stored")
     monkeypatch.chdir(folder)
     expected = json.loads((folder / "expected.json").read_text())["runs"][name]
     stored = records(folder / name)
-    job = train(expected["ranks"], *expected["options"].split(), "--run", name).check()
+    job = train(4, *expected["options"].split(), "--run", name).check()
     assert f"{len(stored)} of 6 epochs are already done, and" in job.out
     resumed = records(folder / name)
     assert resumed[: len(stored)] == stored
     # Other processors round differently.
     for entry, value in expected["resumed_last_record"].items():
-        assert resumed[-1][entry] == pytest.approx(value, abs=0.01)
+        # Times depend on the machine, and the bytes of 4 bits on the release.
+        if "seconds" not in entry and (name, entry) != ("int4", "bytes_per_step"):
+            assert resumed[-1][entry] == pytest.approx(value, abs=0.01), entry
 
 
-def test_stored_runs_of_gossip_are_reported(cli, tmp_path):
-    folder = shutil.copytree(ROOT / "tests/released/stored_095e0aa", tmp_path / "stored")
+@pytest.mark.parametrize("commit", ["095e0aa", "9260c89"])
+def test_stored_runs_are_reported(cli, tmp_path, commit):
+    folder = shutil.copytree(ROOT / f"tests/released/stored_{commit}", tmp_path / "stored")
     expected = json.loads((folder / "expected.json").read_text())["runs"]
     shown = cli(0, "report", *(folder / name for name in expected)).check().out
-    assert all(f"{100 * run['last_stored_record']['accuracy']:.2f}" in shown for run in expected.values()), shown
+    assert all(f"{100 * records(folder / name)[-1]['accuracy']:.2f}" in shown for name in expected), shown
 
 
 def check_stored_script(run, commit, wrapper, tolerance, name="script"):
@@ -111,8 +116,9 @@ def test_a_script_goes_on_gossiping_from_states_in_the_first_format_of_few_bits(
         assert found["losses"][1] == pytest.approx(then["losses"][1], abs=5e-4)
 
 
-def test_a_script_continues_its_stored_few_bit_averages(run):
-    check_stored_script(run, "few_bits", [], 1e-4)
+@pytest.mark.parametrize(("commit", "name"), [("few_bits", "script"), ("9260c89", "few_bits")])
+def test_a_script_continues_its_stored_few_bit_averages(run, commit, name):
+    check_stored_script(run, commit, [], 1e-4, name)
 
 
 def test_a_script_continues_its_stored_4_bit_means_exactly(run):
@@ -139,3 +145,37 @@ def test_a_sharded_script_goes_on_gossiping_from_its_stored_replicas(run):
     for found, then in zip(*check_sharded_script(run, "095e0aa", [], 0.01), strict=True):
         assert found[0] == pytest.approx(then[0], abs=1e-6)
         assert found[1] == pytest.approx(then[1], abs=1e-3)
+
+
+# The 4-bit mean of 9260c89 had no error bound, so only the first loss after resuming is the same.
+
+UNBOUNDED = ROOT / "tests/released/stored_9260c89"
+
+
+def test_a_script_continues_4_bit_means_without_a_bound(run):
+    for found, then in zip(*check_stored_script(run, "9260c89", [], 0.01), strict=True):
+        assert found["losses"][0] == pytest.approx(then["losses"][0], abs=1e-6)
+
+
+def test_a_sharded_script_continues_4_bit_means_without_a_bound(run):
+    for found, then in zip(*check_sharded_script(run, "9260c89", [], 0.01), strict=True):
+        assert found[0] == pytest.approx(then[0], abs=1e-6)
+
+
+def test_the_hook_continues_4_bit_means_without_a_bound(torchrun):
+    expected = json.loads((UNBOUNDED / "expected.json").read_text())["hook"]
+    job = torchrun(2, UNBOUNDED / "hook.py", UNBOUNDED / "hook").check()
+    assert "learned anew" not in job.err
+    assert json.loads(job.out)[0] == pytest.approx(expected[0], abs=1e-6)
+    assert json.loads(job.out) == pytest.approx(expected, abs=0.002)
+
+
+def test_an_elastic_job_continues_its_stored_commit(cli, python, tmp_path):
+    expected = json.loads((UNBOUNDED / "expected.json").read_text())["elastic"]
+    commits = shutil.copytree(UNBOUNDED / "commits", tmp_path / "commits")
+    for path in (commits, *commits.iterdir()):
+        path.chmod(0o700)
+    options = ["-np", 2, "--min-np", 2, "--host-discovery-script", "echo localhost:2", "--commit-folder", commits]
+    job = cli(0, "launch", *options, *python, UNBOUNDED / "elastic.py").check()
+    assert json.loads(job.out)["12"] == pytest.approx(expected["12"], abs=1e-6)
+    assert json.loads(job.out) == pytest.approx(expected, abs=0.01)

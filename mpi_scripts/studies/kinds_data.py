@@ -31,6 +31,7 @@ ITEMS = 1000
 TASKS = 4
 FEATURES = 16
 TARGETS = 4
+PHRASE_LENGTH = 6
 
 
 class Data(NamedTuple):
@@ -107,9 +108,14 @@ def library_modules() -> list[str]:
     return [path.read_text(encoding="utf-8", errors="ignore") for path in paths]
 
 
+def words_of(text: str) -> list[str]:
+    """Return the words of a text in lowercase."""
+    return re.findall(r"[a-z]+", text.lower())
+
+
 def encode_words(text: str, size: int) -> Tensor:
     """Return the words of a text as numbers below `size`, where 0 stands for all rare words."""
-    words = re.findall(r"[a-z]+", text.lower())
+    words = words_of(text)
     frequent = Counter(words).most_common(size - 1)
     numbers = {word: number for number, (word, _) in enumerate(frequent, start=1)}
     return torch.tensor([numbers.get(word, 0) for word in words])
@@ -140,6 +146,23 @@ def next_tokens(tokens: Tensor, length: int, *, at_every_position: bool) -> Data
 def library_words(size: int, length: int, *, at_every_position: bool = False) -> Data:
     """Return the words of Python's library, each to be predicted from the words before it."""
     return next_tokens(encode_words(" ".join(library_modules()), size), length, at_every_position=at_every_position)
+
+
+def phrases_of_modules(size: int) -> Data:
+    """Return runs of a few words from the ten longest modules of Python's library, labeled with their module.
+
+    The words are numbered at random, so that rare ones lie between frequent ones, as in an alphabetical vocabulary.
+    """
+    modules = sorted(library_modules(), key=len)[-CLASSES:]
+    lengths = torch.tensor([len(words_of(module)) for module in modules])
+    generator = seeded(16)
+    numbers = torch.randperm(size, generator=generator)
+    words = numbers[encode_words(" ".join(modules), size)]
+    phrases = words.unfold(0, PHRASE_LENGTH, PHRASE_LENGTH)
+    labels = torch.repeat_interleave(lengths)[::PHRASE_LENGTH]
+    order = torch.randperm(len(phrases), generator=generator)
+    test, train = order.tensor_split([len(order) // TEST_STRIDE])
+    return sampled((phrases[train], labels[train]), (phrases[test], labels[test]))
 
 
 def library_characters(length: int) -> Data:

@@ -24,7 +24,7 @@ from kinds_runs import (
     stored_row,
 )
 from layout import Table, signed
-from model_kinds import HELD_OUT, KINDS, OTHER_OPTIMIZERS, TUNING
+from model_kinds import HELD_OUT, KINDS, OTHER_OPTIMIZERS, RARE_GRADIENTS, TUNING
 from results import Results
 
 HEADER = [
@@ -141,6 +141,7 @@ def tables(folder: Path) -> dict[str, Table]:
         "tuning kinds": half_table(results, TUNING),
         "held-out kinds": half_table(results, HELD_OUT),
         "other optimizers": [row[:-GOSSIP_COLUMNS] for row in half_table(results, OTHER_OPTIMIZERS)],
+        "rare gradients": half_table(results, RARE_GRADIENTS),
         "more seeds": more_seeds_table(results),
         "constant rate": constant_rate_table(results),
     }

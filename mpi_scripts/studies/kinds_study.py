@@ -32,10 +32,10 @@ from kinds_runs import (
     train,
 )
 from layout import as_rst
-from model_kinds import HELD_OUT, KINDS, OTHER_OPTIMIZERS, TUNING
+from model_kinds import HELD_OUT, KINDS, OTHER_OPTIMIZERS, RARE_GRADIENTS, TUNING
 from results import PAGES, Results, Row, cell, number
 
-GROUPS = {"tuning": TUNING, "held_out": HELD_OUT, "other_optimizers": OTHER_OPTIMIZERS}
+GROUPS = {"tuning": TUNING, "held_out": HELD_OUT, "other_optimizers": OTHER_OPTIMIZERS, "rare": RARE_GRADIENTS}
 
 
 def baseline_row(results: Results, run: Run) -> Row:
@@ -113,7 +113,7 @@ def parse(argv: Sequence[str] | None) -> argparse.Namespace:
         nargs="+",
         default=["small"],
         choices=[*KINDS, "small", *GROUPS],
-        help="small (the default) stands for all but the pretrained models, and the last three for its parts",
+        help="small (the default) stands for all but the pretrained models, and the last four for its parts",
     )
     parser.add_argument("--replicas", nargs="+", type=int, help="default: the numbers that the study uses for a kind")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)

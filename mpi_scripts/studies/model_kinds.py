@@ -25,10 +25,13 @@ from hvd_gossip.train.optimizers import MuonWithAdamW, mark_hidden_layers
 TUNING = "tuning"
 HELD_OUT = "held out"
 OTHER_OPTIMIZERS = "other optimizers"
+RARE_GRADIENTS = "rare gradients"
 IMAGE = (1, 14, 14)
 PIXELS = 14 * 14
 WORDS = 800
 LSTM_WORDS = 500
+BAG_WORDS = 1536
+PENALTY = 1e-6
 WORD_CONTEXT = 3
 CHARACTER_CONTEXT = 3
 
@@ -84,13 +87,19 @@ def squared_error(model: Model, *batch: Tensor) -> Tensor:
     return (model(*inputs) - targets).square().mean()
 
 
+def penalized(criterion: Callable[[Tensor, Tensor], Tensor], model: Model, inputs: Tensor, labels: Tensor) -> Tensor:
+    """Return the loss of a `WithPenalty`, including its penalty."""
+    outputs, penalty = model(inputs)
+    return criterion(outputs, labels) + penalty
+
+
 @dataclass(frozen=True)
 class Kind:
     """A model with its data and its training recipe.
 
     Attributes:
         title: the description in the table.
-        half: `TUNING` or `HELD_OUT`, or `OTHER_OPTIMIZERS` for a kind that belongs to neither.
+        half: `TUNING` or `HELD_OUT`, or `OTHER_OPTIMIZERS` or `RARE_GRADIENTS` for a kind that belongs to neither.
         model: returns the model with new random weights.
         data: returns the data.
         optimizer: a key of `OPTIMIZERS`.
@@ -217,6 +226,28 @@ class TaskHeads(nn.Module):
     def forward(self, inputs: Tensor, tasks: Tensor) -> Tensor:
         hidden = torch.tanh(self.trunk(inputs))
         return sum(self.heads[task](hidden) * (tasks == task)[:, None] for task in set(tasks.tolist()))
+
+
+class BagOfWords(nn.Linear):
+    """Logistic regression on the counts of words."""
+
+    def __init__(self) -> None:
+        super().__init__(BAG_WORDS, CLASSES)
+
+    def forward(self, words: Tensor) -> Tensor:
+        return self.weight.T[words].sum(dim=1) + self.bias
+
+
+class WithPenalty(nn.Module):
+    """Returns a model's outputs and an L2 penalty. A rarely used weight then has a tiny gradient in most steps."""
+
+    def __init__(self, build: Callable[[], nn.Module]) -> None:
+        super().__init__()
+        self.model = build()
+
+    def forward(self, inputs: Tensor) -> tuple[Tensor, Tensor]:
+        squares = sum(parameter.square().sum() for parameter in self.parameters())
+        return self.model(inputs), PENALTY * squares
 
 
 KINDS = {
@@ -399,4 +430,23 @@ KINDS |= {
     "autoencoder_muon": with_optimizer("autoencoder", "Muon", first_rate=0.02),
     "recommender_adagrad": with_optimizer("recommender", "Adagrad", first_rate=0.32),
     "classes_adagrad": with_optimizer("classes", "Adagrad", first_rate=0.16),
+    "rare_words": Kind(
+        "bag of words, L2 penalty",
+        RARE_GRADIENTS,
+        partial(WithPenalty, BagOfWords),
+        partial(kinds_data.phrases_of_modules, BAG_WORDS),
+        "Adam",
+        first_rate=0.04,
+        steps=500,
+        batch_size=16,
+        loss=partial(penalized, F.cross_entropy),
+    ),
+    "rare_users": replace(
+        KINDS["recommender"],
+        title="recommender, L2 penalty",
+        half=RARE_GRADIENTS,
+        model=partial(WithPenalty, Recommender),
+        loss=partial(penalized, F.binary_cross_entropy_with_logits),
+        replicas=(4, 16),
+    ),
 }

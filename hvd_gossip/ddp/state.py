@@ -14,6 +14,7 @@ from torch.nn import Module
 
 from hvd_gossip.comm.transport.batches import BatchBackend
 from hvd_gossip.comm.transport.script_group import ScriptGroup
+from hvd_gossip.compression.base import all_finite
 from hvd_gossip.mean_gradients.exchange import BucketMean, Compression, Network
 from hvd_gossip.mixing.dtypes import INT4, as_real
 from hvd_gossip.mixing.traffic import Traffic
@@ -59,7 +60,7 @@ class VectorMean:
             mean.take(values.detach, self.age or 0)
         if self.age is not None:
             self.age += 1
-        elif all(bool(values.isfinite().all()) for values in pieces):
+        elif all(map(all_finite, pieces)):
             self.age = 0
 
 

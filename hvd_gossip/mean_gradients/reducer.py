@@ -20,6 +20,7 @@ from torch import Tensor
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.bit_vote import Vote
+from hvd_gossip.compression.base import all_finite
 from hvd_gossip.mean_gradients.buckets import Buckets, Destination
 from hvd_gossip.mean_gradients.edits import SentGradients
 from hvd_gossip.mean_gradients.exchange import BucketMean, RankNetwork
@@ -229,7 +230,7 @@ class Reducer:
 
 def first_tag(means: Sequence[Tensor]) -> int | None:
     """Return the tag of the sizes that some means suggest, or None unless they are finite. This waits for a GPU."""
-    if not all(bool(mean.isfinite().all()) for mean in means):
+    if not all(map(all_finite, means)):
         return None
     # Unlike fingerprints, these sums are the same on all devices.
     return digest([int(mean.view(torch.int32).sum(dtype=torch.int32)) for mean in means]) % 2**32

@@ -10,6 +10,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from hvd_gossip.compression import four_bits
+from hvd_gossip.compression.base import all_finite
 from hvd_gossip.mean_gradients.stages import FIRST_DTYPE, factor_of, sum_of_rows
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import real_rows
@@ -43,7 +44,7 @@ class FourBitMixer(ExactMeanMixer):
             means = [self._average(index, real_rows(buffer)) for index, buffer in enumerate(buffers)]
             if self._sizes:
                 self._age += 1
-            elif all(bool(mean.isfinite().all()) for mean in means):
+            elif all(map(all_finite, means)):
                 self._sizes = list(map(four_bits.first_sizes, means))
 
     def _average(self, index: int, rows: Tensor) -> Tensor:

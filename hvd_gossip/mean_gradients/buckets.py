@@ -19,6 +19,8 @@ MIN_BUCKET_LENGTH = 1 << 13
 """A shorter bucket would cost more in the headers of its messages than its overlap saves."""
 MAX_BUCKET_LENGTH = 6 << 20
 """About the 25 MB of DistributedDataParallel."""
+MIN_DIRECT_LENGTH = 1 << 17
+"""Copying so many values takes a CPU about as long as one more call of a kernel."""
 
 
 class Part(NamedTuple):
@@ -167,15 +169,19 @@ class Destination:
                 self._new[index] = gradient
             self._vectors[index] = flat_view(gradient)
 
-    def memory_for(self, bucket: Bucket) -> Tensor:
-        """Return where the mean of a bucket may be unpacked: in its gradient, if it lies within one."""
-        member, begin, end, padding = bucket.parts[0]
-        if len(bucket.parts) == 1 and not padding and member in self._vectors:
-            return self._vectors[member][begin:end]
-        return self._buckets.memory_for(bucket)
+    def direct_targets(self, bucket: Bucket) -> list[Tensor]:
+        """Return the parts of the gradients that fill a bucket, or nothing if its mean should be copied to them."""
+        targets = []
+        for member, begin, end, padding in bucket.parts:
+            if padding or (end - begin) % BLOCK or member not in self._vectors:
+                return []
+            targets.append(self._vectors[member][begin:end])
+        # Unpacking takes a call for each part. A GPU copies faster than its host launches kernels.
+        are_long = bucket.end - bucket.begin >= len(targets) * MIN_DIRECT_LENGTH
+        return targets if len(targets) == 1 or (are_long and targets[0].is_cpu) else []
 
     def write(self, bucket: Bucket, mean: Tensor) -> None:
-        """Copy the mean of a bucket to its gradients, unless it lies there."""
+        """Copy the mean of a bucket to its gradients."""
         targets = []
         sources = []
         offset = 0
@@ -184,7 +190,7 @@ class Destination:
                 targets.append(self._vectors[member][begin:end])
                 sources.append(mean[offset : offset + end - begin])
             offset += end - begin + padding
-        if targets and targets[0].data_ptr() != sources[0].data_ptr():
+        if targets:
             torch._foreach_copy_(targets, sources)
 
     def close(self) -> None:

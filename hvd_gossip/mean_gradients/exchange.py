@@ -8,6 +8,7 @@ computed by one rank and copied to the others, so all ranks get the same bits.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal, TypeAlias
 
@@ -163,13 +164,30 @@ class BucketMean:
         mean = self.values
         if mean is None:
             mean = allocate()
-            begin = 0
-            for sizes, packed in self.packed_means:
-                four_bits.unpack(packed, sizes, mean[begin : begin + len(sizes)], age)
-                begin += len(sizes)
-        elif age is not None:
+            self.unpack_into([mean], age)
+            return mean
+        if age is not None:
             for sizes, packed in self.packed_means:
                 four_bits.learn_sizes(sizes, packed, age)
+        self._finish(age)
+        return mean
+
+    def unpack_into(self, vectors: Sequence[Tensor], age: int | None) -> None:
+        """Take a mean that is still packed, and spread it over vectors that each begin with a new block."""
+        unfilled = deque(vectors)
+        for sizes, packed in self.packed_means:
+            while len(sizes):
+                vector = unfilled.popleft()
+                if len(vector) > len(sizes):
+                    unfilled.appendleft(vector[len(sizes) :])
+                    vector = vector[: len(sizes)]
+                blocks = count_blocks(len(vector))
+                four_bits.unpack(packed[: blocks * BLOCK_BYTES], sizes[: blocks * BLOCK], vector, age)
+                packed = packed[blocks * BLOCK_BYTES :]
+                sizes = sizes[blocks * BLOCK :]
+        self._finish(age)
+
+    def _finish(self, age: int | None) -> None:
         if age is not None:
             if self._is_loaded:
                 carry_over(self.errors, self.new_errors, self.network.weights_in_sums())
@@ -177,7 +195,6 @@ class BucketMean:
             self.errors = self.new_errors
             self.sizes = self.sizes if self._has_sizes else self._first_sizes
         self.discard()
-        return mean
 
     def average(self, depth: int, vector: Tensor, first_block: int = 0) -> None:
         """Replace a vector by its mean over the groups of this stage and of all later ones."""

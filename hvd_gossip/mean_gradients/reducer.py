@@ -153,8 +153,13 @@ class Reducer:
         kinds = vote.any_bits()
         destination = Destination(self.buckets, kinds[::2], kinds[1::2])
         for bucket, mean in zip(self.buckets.all, self._means, strict=True):
-            values = mean.take(partial(destination.memory_for, bucket), age)
-            destination.write(bucket, values if factor == 1 else values.mul_(factor))
+            if mean.values is None and (targets := destination.direct_targets(bucket)):
+                mean.unpack_into(targets, age)
+                if factor != 1:
+                    torch._foreach_mul_(targets, factor)
+            else:
+                values = mean.take(partial(self.buckets.memory_for, bucket), age)
+                destination.write(bucket, values if factor == 1 else values.mul_(factor))
         destination.close()
 
     def drop_errors(self) -> None:

@@ -118,7 +118,7 @@ def test_buckets_cover_each_value_once_and_wait_for_all_their_tensors(monkeypatc
     for bucket, values in zip(flat.all, copies, strict=True):
         assert 0 < len(values) <= 512
         assert set(values.unique().tolist()) - {0} <= {index + 1 for index in bucket.members}
-        destination.write(bucket, torch.mul(values, 2, out=destination.memory_for(bucket)))
+        destination.write(bucket, 2 * values)
     destination.close()
     assert all((parameter.grad == 2 * (index + 1)).all() for index, parameter in enumerate(parameters))
 

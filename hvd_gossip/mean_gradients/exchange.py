@@ -228,7 +228,7 @@ class BucketMean:
             blocks = len(vector)
         for number, values in enumerate(vector.split(blocks * block_length)):
             begin = first_block + number * blocks
-            wire_format = FourBits(self, depth, begin, unit) if is_packed else Floats(self, depth, dtype, values.dtype)
+            wire_format = FourBits(self, depth, begin, unit) if is_packed else Floats(self, depth, dtype)
             yield Piece(wire_format, values, values, (0, 0))
 
     def count(self, depth: int, sent: Tensor, own: Tensor) -> None:
@@ -260,13 +260,13 @@ class BucketMean:
 class Floats(WireFormat):
     """One piece that travels as floating-point numbers."""
 
+    is_in_place = True
     unit = BLOCK
 
-    def __init__(self, bucket: BucketMean, depth: int, dtype: torch.dtype, own_dtype: torch.dtype) -> None:
+    def __init__(self, bucket: BucketMean, depth: int, dtype: torch.dtype) -> None:
         self._bucket = bucket
         self._depth = depth
         self._dtype = dtype
-        self.is_in_place = dtype == own_dtype
 
     def encode(self, values: Tensor) -> Tensor:
         # Values that are too large for float16 have to become infinite, so that a GradScaler lowers its scale.
@@ -290,6 +290,8 @@ class Floats(WireFormat):
 
 class FourBits(WireFormat):
     """One piece that travels in 4 bits. The first such stage packs its values, and later ones get packed sums."""
+
+    is_in_place = True
 
     def __init__(self, bucket: BucketMean, depth: int, first_block: int, unit_blocks: int) -> None:
         self.unit = unit_blocks * BLOCK_BYTES
@@ -317,13 +319,13 @@ class FourBits(WireFormat):
         key = key_of(sum_at(self._depth), first_block)
         errors, sizes = bucket.state_of(key, first_block, len(own) // BLOCK_BYTES, own.device)
         parts[group.place] = own
-        total, bucket.new_errors[key] = four_bits.add_up(parts, bucket.network.factors[self._depth], errors, sizes)
-        bucket.average(self._depth + 1, total, first_block)
-        return total
+        factor = bucket.network.factors[self._depth]
+        _, bucket.new_errors[key] = four_bits.add_up(parts, factor, errors, sizes, out=own)
+        bucket.average(self._depth + 1, own, first_block)
+        return own
 
     def apply(self, out: Tensor, own: Tensor, result: Tensor) -> None:
         if not self._packs:
-            out.copy_(result)
             return
         self._bucket.packed_means.append((self._sizes, result))
         if self._bucket.values is not None:

@@ -25,7 +25,8 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:The gradients were changed before"),
 ]
 BUCKETS = 12
-BUCKET_LENGTH = 2048
+BUCKET_LENGTH = 4 * 16 * 64
+"""Four ranks own equal slices of whole aligned units."""
 PARAMETERS = BUCKETS * BUCKET_LENGTH
 
 

@@ -73,6 +73,7 @@ class Piece:
         self._bounds = [length // unit * place // group.owners * unit for place in range(group.owners)]
         self._bounds += [length] * (group.size + 1 - group.owners)
         self._owned = slice(self._bounds[group.place], self._bounds[group.place + 1])
+        self._encoded = encoded
         self.own = encoded[self._owned]
         # Only the last slice may end within a unit, but each of its rows has to be aligned too.
         self.received = encoded.new_empty(group.size, self.own.numel() + -self.own.numel() % unit)
@@ -81,12 +82,12 @@ class Piece:
 
     def gather(self, group: Group, results: Tensor) -> tuple[Slices, Slices]:
         """Return what this rank sends to the members, and where it receives the results of the other owners."""
-        del self.own
         if self.wire_format.is_in_place:
-            self.received = self.values
+            self.received = self._encoded
         else:
             self.received = results.new_empty(self._bounds[-1])
             self.received[self._owned].copy_(results if results.dim() == 1 else results[group.place])
+        del self.own, self._encoded
         return rows(results, group.destinations), self._slices(self.received, group.sources)
 
     def complete(self, wait: Callable[[], None]) -> bool:

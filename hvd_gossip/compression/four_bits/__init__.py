@@ -68,7 +68,8 @@ def pack(values: Tensor, errors: Tensor, sizes: Tensor) -> tuple[Tensor, Tensor]
         (35, True)
     """
     assert len(errors) == len(sizes) == count_blocks(len(values)) * BLOCK
-    packed, new_errors = allocate(errors)
+    packed = allocate_packed(sizes)
+    new_errors = torch.empty_like(errors)
     if fused := KERNELS.triton(values.device):
         fused.pack(packed, new_errors, values, errors, sizes)
         return packed, new_errors
@@ -77,10 +78,13 @@ def pack(values: Tensor, errors: Tensor, sizes: Tensor) -> tuple[Tensor, Tensor]
     return packed, new_errors
 
 
-def add_up(parts: Tensor, factor: float, errors: Tensor, sizes: Tensor) -> tuple[Tensor, Tensor]:
+def add_up(
+    parts: Tensor, factor: float, errors: Tensor, sizes: Tensor, out: Tensor | None = None
+) -> tuple[Tensor, Tensor]:
     """Return the packed sum of the packed rows of a matrix times a factor, and the errors for the next call."""
     assert len(errors) == len(sizes) == parts.shape[1] // BLOCK_BYTES * BLOCK
-    packed, new_errors = allocate(errors)
+    packed = allocate_packed(sizes) if out is None else out
+    new_errors = torch.empty_like(errors)
     if fused := KERNELS.triton(parts.device):
         fused.add_up(packed, new_errors, parts, factor, errors, sizes)
         return packed, new_errors
@@ -125,9 +129,8 @@ def growth_at(age: int) -> int:
     return GROWTH + EARLY_GROWTH // (age + 4)
 
 
-def allocate(errors: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the memory for a packed vector and its errors."""
-    return errors.new_empty(errors.numel() // BLOCK * BLOCK_BYTES, dtype=torch.uint8), torch.empty_like(errors)
+def allocate_packed(sizes: Tensor) -> Tensor:
+    return sizes.new_empty(len(sizes) // BLOCK * BLOCK_BYTES, dtype=torch.uint8)
 
 
 def is_in_float32(values: Tensor) -> bool:

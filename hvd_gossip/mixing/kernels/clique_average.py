@@ -23,7 +23,7 @@ class WireFormat(ABC):
     """What the members of a group send, how the owner of a slice reduces it, and how they apply the result.
 
     Attributes:
-        is_in_place: whether `reduce` writes into the member's values, and the other slices arrive there too. This saves
+        is_in_place: whether `reduce` writes into the encoded vector, and the other slices arrive there too. This saves
             a copy. Otherwise an exchange that fails leaves each piece either averaged or unchanged.
         unit: each slice of an encoded vector begins at a multiple of so many values.
     """

@@ -116,6 +116,14 @@ class Buckets:
                 pieces.append(self._zeros[bucket.buffer][:padding])
         return torch.cat(pieces, out=memory)
 
+    def view_of(self, bucket: Bucket) -> Tensor | None:
+        """Return the gradient of a bucket without a copy, if it lies within one tensor in main memory."""
+        member, begin, end, padding = bucket.parts[0]
+        gradient = self.parameters[member].grad
+        if len(bucket.parts) > 1 or padding or gradient is None or not gradient.is_cpu:
+            return None
+        return flat_view(gradient)[begin:end] if self.is_stored_alike(member, gradient) else None
+
     def _flat_gradient(self, index: int) -> Tensor | None:
         gradient = self.parameters[index].grad
         if gradient is None:

@@ -135,14 +135,15 @@ class BucketMean:
         self._first_sizes: Tensor | None = None
         self.values: Tensor | None = None
 
-    def run(self, values: Tensor, has_sizes: bool) -> None:
-        """Average a real vector, which may be overwritten. `has_sizes` is the same on all ranks."""
+    def run(self, values: Tensor, has_sizes: bool, may_overwrite: bool = True) -> None:
+        """Average a real vector. `has_sizes` is the same on all ranks."""
         network = self.network
         self.discard()
         self._has_sizes = has_sizes
         is_staged = network.backend.needs_staging and accelerator.is_on_device(values)
         # A mean that stays packed until it is taken needs an eighth of the memory, and one pass less.
         if is_staged or not has_sizes or network.packed_depth != 0:
+            values = values if may_overwrite else values.clone()
             self.values = values
         if network.group and network.packed_depth is None:
             dtype = sent_dtype(values.dtype, network.dtype)

@@ -21,7 +21,7 @@ from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.bit_vote import Vote
 from hvd_gossip.compression.base import all_finite
-from hvd_gossip.mean_gradients.buckets import Buckets, Destination
+from hvd_gossip.mean_gradients.buckets import MAX_BUCKET_LENGTH, Buckets, Destination
 from hvd_gossip.mean_gradients.edits import SentGradients
 from hvd_gossip.mean_gradients.exchange import BucketMean, RankNetwork
 from hvd_gossip.mean_gradients.rounds import Rounds
@@ -92,6 +92,9 @@ class Reducer:
             return
         self._open()
         self._complete.add(index)
+        if len(self._complete) == len(self._indices) and parameter.is_cpu and parameter.numel() > MAX_BUCKET_LENGTH:
+            # No computation is left to overlap with, and the step can send a large embedding without a copy or a check.
+            return
         members = set()
         while (bucket := self.rounds.next_bucket) and self._complete.issuperset(bucket.members):
             self.rounds.send_next()

@@ -109,16 +109,25 @@ class Rounds:
         bucket, mean = self._unsent.popleft()
         self._submit(mean, self._buckets.gather(bucket))
 
-    def _submit(self, mean: BucketMean, values: Tensor) -> None:
+    def _submit(self, mean: BucketMean, values: Tensor, is_copy: bool = True) -> None:
         assert self._thread is not None
-        task = accelerator.enqueued_beside(partial(self._average, mean, values), values)
+        task = accelerator.enqueued_beside(partial(self._average, mean, values, is_copy), values)
         self._tasks.append(self._thread.submit(self._run_in_thread, task, self._tasks[-1:]))
 
     def send_rest(self) -> None:
         """Hand all other buckets to the second thread, if it has begun this round."""
         while self.has_begun and self._unsent:
-            self.send_next()
+            bucket, mean = self._unsent.popleft()
+            self._submit(mean, *self._read_in_step(bucket))
         self._buckets.end_gathering()
+
+    def _read_in_step(self, bucket: Bucket) -> tuple[Tensor, bool]:
+        """Return the gradients of a bucket while the script cannot change them, and whether they are a copy."""
+        # Packing only reads them. All other exchanges write the mean over their input.
+        view = self._buckets.view_of(bucket) if self._network.packed_depth == 0 else None
+        if view is None:
+            return self._buckets.gather(bucket), True
+        return view, False
 
     def rest(self) -> None:
         """Wait briefly for the second thread. Its calls of MPI also advance what the main thread has started."""
@@ -134,7 +143,7 @@ class Rounds:
                 del self._tasks[0]
             while self._unsent:
                 bucket, mean = self._unsent.popleft()
-                self._average(mean, self._buckets.gather(bucket))
+                self._average(mean, *self._read_in_step(bucket))
         finally:
             self._is_awaited = False
             self._unsent.clear()
@@ -150,11 +159,11 @@ class Rounds:
         finally:
             self._set_blocked(False)
 
-    def _average(self, mean: BucketMean, values: Tensor) -> None:
+    def _average(self, mean: BucketMean, values: Tensor, is_copy: bool) -> None:
         with profile_range("exchange"), torch.inference_mode(False), torch.no_grad(), self._waiting_for:
             stall.wait(self._vote.is_done)
             if not self._vote.any("leaves"):
-                mean.run(values, self.has_sizes)
+                mean.run(values, self.has_sizes, may_overwrite=is_copy)
 
     def _is_deferred(self) -> bool:
         """Return whether the script does not wait for the round yet, so that a long wait is no stall."""

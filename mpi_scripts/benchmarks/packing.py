@@ -58,6 +58,7 @@ def gradient_operations(length: int) -> dict[str, Callable[[], object]]:
         "sum": add_up,
         "unpack": lambda values, errors, sizes, packed: four_bits.unpack(packed, sizes, values),
         "learn": lambda values, errors, sizes, packed: four_bits.learn_sizes(sizes, packed, 100),
+        "first sizes": lambda values, errors, sizes, packed: four_bits.first_sizes(values),
     }
     return {name: partial(run, kernel) for name, kernel in kernels.items()}
 

@@ -212,6 +212,38 @@ def test_overlap_changes_no_bit(monkeypatch):
     assert torch.equal(Script(compression="int4").train(range(6)), overlapped)
 
 
+@several_ranks
+@pytest.mark.filterwarnings("ignore:The gradients were changed")
+@pytest.mark.parametrize("edited_layer", [None, 0, 4])
+@pytest.mark.parametrize("loses_sizes", [False, True])
+def test_a_large_first_layer_travels_without_a_copy_and_with_the_same_bits(edited_layer, loses_sizes, monkeypatch):
+    def before_step(script, step):
+        if (step, hvd.rank()) == (3, 1) and edited_layer is not None:
+            script.model[edited_layer].weight.grad.data.mul_(3)
+
+    def train():
+        script = Script(compression="int4")
+        script.train(range(3))
+        if loses_sizes:
+            # The next round then writes means over its input, and an edit lets it run twice.
+            reducer_of(script)._tag = None
+        return script.train(range(3, 6), before_step)
+
+    def note_view(self, bucket):
+        views.append(view_of(self, bucket))
+        return views[-1]
+
+    views = []
+    view_of = buckets.Buckets.view_of
+    monkeypatch.setattr(buckets, "MAX_BUCKET_LENGTH", 64)
+    monkeypatch.setattr(buckets.Buckets, "view_of", lambda self, bucket: None)
+    expected = train()
+    monkeypatch.setattr(reducer, "MAX_BUCKET_LENGTH", 64)
+    monkeypatch.setattr(buckets.Buckets, "view_of", note_view)
+    assert torch.equal(train(), expected)
+    assert any(view is not None for view in views)
+
+
 @pytest.mark.parametrize("name", ["own", "pairs"])
 @pytest.mark.parametrize("source", ["own", "rank 0", "broadcast", "only rank 0"])
 def test_resuming(name, source, monkeypatch):

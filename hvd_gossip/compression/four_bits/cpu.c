@@ -136,7 +136,9 @@ load_codes(int32_t *codes, Quads packed)
 INLINE Header
 load_header(const uint8_t *packed)
 {
-    const int32_t fields = packed[HALF] | packed[HALF + 1] << 8 | packed[HALF + 2] << 16;
+    uint32_t last_word;
+    memcpy(&last_word, packed + BLOCK_BYTES - sizeof last_word, sizeof last_word);
+    const int32_t fields = last_word >> 8;
     return (Header){fields >> CAP_BITS << TOP_SHIFT, (fields & ((1 << CAP_BITS) - 1)) << CAP_SHIFT};
 }
 

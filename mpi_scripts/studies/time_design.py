@@ -23,7 +23,6 @@ from small_acoustic import VOICE
 from hvd_gossip.bench.options import BenchConfig
 from hvd_gossip.bench.pacing import paced_times
 from hvd_gossip.bench.workload import full_accuracy
-from hvd_gossip.compression.four_bits import BLOCK, BLOCK_BYTES
 from hvd_gossip.dbench.experiment import to_arguments
 from hvd_gossip.dbench.tuning import local_search
 from hvd_gossip.graphs.analysis.step_time import StepTimes
@@ -397,11 +396,9 @@ def modeled_step(run: Run, condition: Condition, overhead: float = 0.0) -> float
         factors = [int(rank) * sum(shape) if len(shape) == 2 else math.inf for shape in parameter_shapes(run.task)]
         sizes = [int(factor) if 2 * factor < size else size for factor, size in zip(factors, sizes, strict=True)]
     width = 2 if options.get("fp16") or options.get("compression") else 4
-    if options.get("compression") == "int4":
-        # DiLoCo's blocks have a shorter header than those of the 4-bit mean.
-        width = 4.25 / 8
-    if run.name == DEFAULT:
-        width = BLOCK_BYTES / BLOCK
+    if options.get("compression") == "int4" or run.name == DEFAULT:
+        # This sets the lengths of the stored runs, so it leaves out the 35th byte of the 4-bit mean's blocks.
+        width = 34 / 64
     exchange = 2 * (HOSTS - 1) / HOSTS * width * sum(sizes) * 8 / (condition.mbit * 1e6)
     times = StepTimes(HOSTS, slowest_seconds(run.period, condition.hosts))
     overheads = overhead * (3 if kind == "power_sgd" else 1)

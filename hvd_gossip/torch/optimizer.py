@@ -96,6 +96,7 @@ def DistributedOptimizer(
         compression: one of `Compression`, or its name. With "auto", the default and "gossip" send a few bits per value
             between nodes, and everything else is exact, as with "none". "fp16" and "bf16" send 16-bit floats, and
             "int4" averages gradients in 4 bits between all ranks. `algorithm="allreduce"` does not support "bf16".
+            L-BFGS gets exact means instead of 4 bits.
         backward_passes_per_step: the number of backward passes whose gradients accumulate before `step`. The default
             method allows any number. With others, as in Horovod, one more pass raises an AssertionError, and so does
             `zero_grad` between `backward` and `step`.

@@ -82,12 +82,14 @@ def test_the_bound_holds_after_any_history(history):
     for step in range(200):
         parts = []
         exact = 0
-        for rank, row in enumerate(history(step, 2)):
+        rows = history(step, 2)
+        for rank, row in enumerate(rows):
             packed, errors[rank] = four_bits.pack(row, errors[rank], sizes)
             exact += check_rounding(row, packed, errors[rank], sizes) / 2
             parts.append(packed)
         total, errors[2] = four_bits.add_up(torch.stack(parts), 0.5, errors[2], sizes)
-        check_rounding(exact, total, errors[2], sizes)
+        mean = check_rounding(exact, total, errors[2], sizes)
+        assert (largest(mean - rows.mean(0)) <= 1.6 * largest(rows).amax(0)).all()
         four_bits.learn_sizes(sizes, total, step)
 
 

@@ -86,6 +86,7 @@ def costs_of_a_step(costs, wrap):
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("per_node", [1, 2])
+@pytest.mark.timeout(300)
 def test_the_costs_of_a_step(here, cuda, per_node, monkeypatch):
     if per_node == here.size:
         pytest.skip("4 bits need two nodes")
@@ -142,6 +143,7 @@ def pretended_process_group(here, monkeypatch):
 
 
 @pytest.mark.ranks(4, reason="the interpreter is slow")
+@pytest.mark.timeout(300)
 def test_the_costs_of_the_hook(here, cuda, monkeypatch):
     # The last block is incomplete, so that the last slice is too.
     length = BUCKET_LENGTH - 3

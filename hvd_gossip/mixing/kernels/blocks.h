@@ -29,7 +29,6 @@
 #define VECTORS (BLOCK / LANES)
 #define MAGNITUDE 0x7fffffff
 #define INFINITE 0x7f800000
-#define SMALLEST 0x00800000
 #define ONE 0x3f800000
 /* Adding this number rounds a small float to the nearest integer, which then stands in the low bits of the sum. */
 #define ROUNDER 12582912.0f

@@ -84,7 +84,10 @@ def test_stored_runs_are_reported(cli, tmp_path, commit):
     folder = shutil.copytree(ROOT / f"tests/released/stored_{commit}", tmp_path / "stored")
     expected = json.loads((folder / "expected.json").read_text())["runs"]
     shown = cli(0, "report", *(folder / name for name in expected)).check().out
-    assert all(f"{100 * records(folder / name)[-1]['accuracy']:.2f}" in shown for name in expected), shown
+    for name, run in expected.items():
+        # The expectations of 9260c89 do not repeat the last stored record.
+        last = records(folder / name)[-1] if commit == "9260c89" else run["last_stored_record"]
+        assert f"{100 * last['accuracy']:.2f}" in shown, shown
 
 
 def check_stored_script(run, commit, wrapper, tolerance, name="script"):

@@ -19,7 +19,7 @@ from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.runtime.communicators import retire
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.bit_vote import Vote
-from hvd_gossip.mean_gradients.edits import HeldMean
+from hvd_gossip.mean_gradients.edits import read_fingerprints, take_fingerprints
 from hvd_gossip.mean_gradients.exchange import RankNetwork
 from hvd_gossip.mean_gradients.reducer import Reducer
 from hvd_gossip.mean_gradients.stragglers import Stragglers
@@ -62,7 +62,6 @@ class Agreement:
         # Its waits keep `needs_all` also among the peers of a shard, because only such waits notice a rank that joins.
         self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("steps"))
         self.reducer = Reducer(world, parameters, network)
-        self.held_mean = HeldMean(self._parameters)
         self._stragglers = Stragglers(self._ranks)
         self._traffic = network.traffic
         self._holds_mean = False
@@ -91,10 +90,7 @@ class Agreement:
         vote = self._meet(None, scale)
         while self._drops_mean(vote):
             vote = self._meet(None, scale)
-        if vote.differs("scale"):
-            return False
-        self.held_mean.hand_out()
-        return True
+        return not vote.differs("scale")
 
     def step(self, step: Step, scale: float) -> Vote:
         """Give all ranks the same unscaled gradients, and return the last vote."""
@@ -130,18 +126,9 @@ class Agreement:
                 self._scales_differ |= vote.differs("scale")
                 if self._drops_mean(vote):
                     self._drop_mean()
-                elif not vote.differs("scale") and (vote.any("has own") or self._means_differ(vote)):
+                elif not vote.differs("scale") and (vote.any("has own") or vote.differs("mean")):
                     self._average(vote, is_waiting=step is not None and vote.any("synchronizes"))
-        self.held_mean.forget()
         return vote
-
-    def _means_differ(self, vote: Vote) -> bool:
-        """Return whether the ranks hold different means. Different edits may have had the same result."""
-        if vote.differs("mean") and vote.any("knows edits"):
-            vote = Vote(self._ranks, {}, {"mean": self.held_mean.values() if self._holds_mean else None})
-            self._ranks.wait(vote.is_done, "compare its gradients (optimizer.step)")
-        self.held_mean.trusts_seals &= not vote.differs("mean")
-        return vote.differs("mean")
 
     def _vote(self, step: Step | None, scale: float | None) -> Vote:
         kinds = self.reducer.kinds()
@@ -152,14 +139,14 @@ class Agreement:
         has_own = self.reducer.rounds.is_open or (is_new and any(kinds))
         self._has_data |= has_own
         holds_mean = self._holds_mean and not has_own
-        history = self.held_mean.history() if holds_mean else None
-        mean = self.held_mean.values() if holds_mean and history is None else history
+        mean = None
+        if holds_mean:
+            mean = digest(read_fingerprints(take_fingerprints([parameter.grad for parameter in self._parameters])))
         flags = {
             "synchronizes": step is None,
             "has own": has_own,
             "outdated": has_own and not self.reducer.start(),
             "holds mean": holds_mean,
-            "knows edits": history is not None,
             "has discarded": self._has_discarded,
             "has waited": self._set_aside is not None,
             "has scaler": step and step.has_scaler,

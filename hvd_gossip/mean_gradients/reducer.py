@@ -22,7 +22,7 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.bit_vote import Vote
 from hvd_gossip.compression.base import all_finite
 from hvd_gossip.mean_gradients.buckets import MAX_BUCKET_LENGTH, Buckets, Destination
-from hvd_gossip.mean_gradients.edits import SentGradients
+from hvd_gossip.mean_gradients.edits import WatchedGradients
 from hvd_gossip.mean_gradients.exchange import BucketMean, RankNetwork
 from hvd_gossip.mean_gradients.rounds import Rounds
 
@@ -65,7 +65,7 @@ class Reducer:
         self._last_passes: Counter[int] = Counter()
         self._arrivals: dict[int, None] = {}
         self._complete: set[int] = set()
-        self._sent = SentGradients(self.buckets.parameters)
+        self._sent = WatchedGradients(self.buckets.parameters)
         self._is_outdated = False
         self._round_count = 0
         # The first step may still find that a loaded state continues with another method.
@@ -100,9 +100,7 @@ class Reducer:
             self.rounds.send_next()
             members.update(bucket.members)
         self.buckets.end_gathering()
-        for member in members:
-            if member not in self._sent:
-                self._sent.add(member)
+        self._sent.add([member for member in members if member not in self._sent])
 
     def _open(self, uses_sizes: bool = True) -> None:
         if self.rounds.is_open:
@@ -117,7 +115,7 @@ class Reducer:
         """Send the rest of the gradients. Return whether those that were sent earlier are still the same."""
         self._open()
         self.rounds.send_rest()
-        are_same = not self._is_outdated and self._sent.are_unchanged()
+        are_same = not (self._is_outdated or self._sent.find_changed())
         # Nothing watches the rest, so it counts as outdated if the ranks have to vote again.
         self._is_outdated = self.rounds.has_begun
         return are_same

@@ -8,7 +8,6 @@ from __future__ import annotations
 import functools
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -87,26 +86,13 @@ def average_gradients(tensors: list[Tensor]) -> list[Tensor]:
     return tensors + added
 
 
-@contextmanager
-def known_edit(parameters: list[Tensor], name: str, arguments: tuple, options: dict[str, Any]) -> Iterator[None]:
-    """Tell the runners what happens to their mean inside, so that ranks can compare it without waiting for a GPU."""
-    with ExitStack() as stack:
-        if not any(isinstance(value, Tensor) for value in (*arguments, *options.values())):
-            for runner in list(_runners):
-                stack.enter_context(runner.editing_mean(parameters, (name, arguments, options)))
-        yield
-
-
 def clipping_mean(clip: Callable[..., Any]) -> Callable[..., Any]:
     def clip_mean(parameters: Any, *arguments: Any, **options: Any) -> Any:
         listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         if can_wait():
             average_parameters(listed)
-        if torch.compiler.is_compiling():
-            return clip(listed or parameters, *arguments, **options)
-        with known_edit(listed, clip.__name__, arguments, options):
-            # PyTorch warns of an empty generator.
-            return clip(listed or parameters, *arguments, **options)
+        # PyTorch warns of an empty generator.
+        return clip(listed or parameters, *arguments, **options)
 
     return clip_mean
 

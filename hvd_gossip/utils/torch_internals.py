@@ -15,7 +15,7 @@ import json
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Collection, Hashable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from types import FrameType
@@ -70,13 +70,11 @@ __all__ = [
     "mark_step_as_wrapped",
     "non_persistent_buffers",
     "outside_transforms",
-    "read_seal",
     "register_backend",
     "register_first_post_hook",
     "save_from_lowest_rank",
     "set_found_overflow",
     "set_handles_scaling",
-    "set_seal",
     "skip_compilation",
     "sparse_entries",
     "start_batch",
@@ -107,25 +105,6 @@ def count_tensors(storage: torch.UntypedStorage) -> int:
 def version_of(tensor: Tensor) -> int:
     """Return a number that grows with each in-place operation on a tensor."""
     return tensor._version
-
-
-def set_seal(tensor: Tensor) -> Hashable | None:
-    """Mark the memory of a tensor, and return what `read_seal` gives until something asks for write access to it.
-
-    The mark is that of copy-on-write memory. The copy is dropped at once, so a write only removes the mark. Unlike the
-    version counter, it also notices writes through `.data` and by kernels of other libraries.
-    """
-    # This fails for memory from an unusual allocator, which then has no seal.
-    with suppress(RuntimeError):
-        torch._lazy_clone(tensor.detach())
-    return read_seal(tensor)
-
-
-def read_seal(tensor: Tensor) -> Hashable | None:
-    """Return what identifies a sealed tensor and its version, or None if it has no seal."""
-    if tensor.layout != torch.strided or not vars(torch._C)["_is_cow_tensor"](tensor):
-        return None
-    return tensor.untyped_storage()._cdata, tensor.stride(), tensor.is_conj(), tensor.is_neg(), tensor._version
 
 
 def sparse_entries(tensor: Tensor) -> tuple[Tensor, Tensor]:

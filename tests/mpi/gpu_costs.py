@@ -19,7 +19,7 @@ MODULES = [
     f"hvd_gossip.{name}"
     for name in ("compression.four_bits.gpu", "compression.few_bits.gpu", "mixing.kernels.gpu_updates")
 ]
-WITHOUT_WORK = ("empty", "detach", "set_", "_lazy_clone", "lift_fresh", "_unsafe_view", "resize_")
+WITHOUT_WORK = ("empty", "detach", "set_", "lift_fresh", "_unsafe_view", "resize_")
 WITHOUT_READING = ("copy_", "_foreach_copy_", "zero_", "fill_", "new_zeros", "zeros_like")
 """These do not read their first argument."""
 
@@ -53,7 +53,7 @@ class Costs:
         name = function.__name__.partition(".")[0]
         if function.namespace != "aten" or function.is_view:
             return
-        if not function._schema.is_mutable and name != "_lazy_clone":
+        if not function._schema.is_mutable:
             for tensor in tensors_in(result):
                 self._add_memory(tensor)
         if not any(word in name for word in WITHOUT_WORK):

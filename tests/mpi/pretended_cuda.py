@@ -20,6 +20,7 @@ from pretended_gpu import StrictGroup, check_batches
 from torch import Tensor
 from torch._C import _functorch
 from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import _disable_current_modes
 
 import hvd_gossip
 from hvd_gossip.comm.transport import torch_group
@@ -258,11 +259,7 @@ class DeviceRules(TorchFunctionMode):
         if device is None:
             return function(*args, **kwargs)
         self._check(name, device, args, kwargs, tensors)
-        # The `foreach` kernels of a GPU write without asking for write access, which would end copy-on-write.
-        shared = [tensor for tensor in tensors if name.startswith("_foreach") and torch._C._is_cow_tensor(tensor)]
         result = function(*args, **kwargs)
-        for tensor in shared:
-            torch._lazy_clone(tensor.detach())
         is_in_place = name.endswith("_") and not name.endswith("__")
         if is_in_place or name == "_group_tensors_by_device_and_dtype":
             return result
@@ -272,7 +269,9 @@ class DeviceRules(TorchFunctionMode):
         source = device_of(tensor)
         if name == "pin_memory":
             assert source == CPU, "only tensors in main memory can be pinned"
-            return tensor.clone()
+            # The host makes this copy, so it must not count as a launch.
+            with _disable_current_modes():
+                return tensor.clone()
         if name != "to":
             args = args or (kwargs.pop("device", None) or name,)
         if args and isinstance(args[0], Tensor):

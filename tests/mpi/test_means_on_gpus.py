@@ -17,7 +17,7 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.comm.transport import script_group, torch_group
 from hvd_gossip.comm.transport.torch_group import LAUNCH_ORDER
 from hvd_gossip.ddp import Int4State, int4_hook
-from hvd_gossip.mean_gradients import buckets, edits, reducer
+from hvd_gossip.mean_gradients import buckets, reducer
 from hvd_gossip.mean_gradients.simulated import FourBitMixer
 
 pytestmark = [
@@ -28,6 +28,8 @@ BUCKETS = 12
 BUCKET_LENGTH = 4 * 16 * 64
 """Four ranks own equal slices of whole aligned units."""
 PARAMETERS = BUCKETS * BUCKET_LENGTH
+FINGERPRINT_BYTES = 8
+"""Each gradient is read when it is sent, and again in the step."""
 
 
 @pytest.fixture
@@ -101,12 +103,12 @@ def test_the_costs_of_a_step(here, cuda, per_node, monkeypatch):
     # DistributedDataParallel keeps one copy in its buckets.
     assert ours.copies - (plain.copies + 1) <= most_copies(here.size)
     if per_node == 1:
-        assert 35 < ours.bytes - plain.bytes <= 40
+        assert 35 < ours.bytes - plain.bytes - FINGERPRINT_BYTES <= 40
         batches = 2 * BUCKETS
         assert ours.launches - plain.launches + batches <= 12 * BUCKETS
     # Between nodes, the sizes learn in a pass of their own.
     passes = 19.6 if per_node == 1 else 22.2
-    assert ours.kernel_bytes == pytest.approx((passes + 6.5 / nodes) / per_node, rel=0.01)
+    assert ours.kernel_bytes == pytest.approx(FINGERPRINT_BYTES + (passes + 6.5 / nodes) / per_node, rel=0.01)
     state = ours.optimizer.state_dict()["hvd_gossip"]["mean_gradients"]["buckets"]
     kept = sum(tensor.nbytes for bucket in state for tensor in (bucket["sizes"], *bucket["errors"].values()))
     assert kept / PARAMETERS == pytest.approx((4 + 2 / nodes) / per_node)
@@ -188,7 +190,7 @@ HABITS = {
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("compression", ["auto", "int4"])
 @pytest.mark.parametrize("habit", HABITS)
-def test_the_host_does_not_wait(cuda, habit, compression):
+def test_the_host_waits_once_per_step_and_once_more_after_clipping(cuda, habit, compression):
     def before_step(script, step):
         HABITS[habit](script)
 
@@ -197,7 +199,7 @@ def test_the_host_does_not_wait(cuda, habit, compression):
     cuda.waits.clear()
     cuda.is_behind = True
     result = script.train(range(2, 6), before_step)
-    assert waits_of_package(cuda) == {}
+    assert sum(waits_of_package(cuda).values()) == 4 * (1 + ("clipping" in habit))
     cuda.is_behind = False
     expected = Script(compression=compression).train(range(6), before_step)
     torch.testing.assert_close(result, expected, rtol=0, atol=1e-6)
@@ -207,6 +209,7 @@ EDITS = {
     "in place": lambda parameter: parameter.grad.neg_(),
     "data": lambda parameter: parameter.grad.data.neg_(),
     "foreach": lambda parameter: torch._foreach_neg_([parameter.grad]),
+    "foreach data": lambda parameter: torch._foreach_neg_([parameter.grad.data]),
     "replaced": lambda parameter: setattr(parameter, "grad", -parameter.grad),
     "replaced data": lambda parameter: setattr(parameter.grad, "data", -parameter.grad),
     "transposed": lambda parameter: setattr(parameter, "grad", parameter.grad.t()),
@@ -226,28 +229,6 @@ def test_a_rare_edit_on_one_rank_counts(cuda, name, is_mean):
     result = Script(device="cuda", compression="int4").train(range(5), edit)
     assert_equal_on_all_ranks(result)
     assert torch.equal(result, Script(compression="int4").train(range(5), edit))
-
-
-@pytest.mark.parametrize("is_mean", [False, True], ids=["own", "mean"])
-def test_a_habit_that_breaks_no_seal_counts(cuda, is_mean):
-    def edit(script, step):
-        if is_mean:
-            script.optimizer.synchronize()
-        torch._foreach_mul_([p.grad.data for p in script.model.parameters()], 1 + hvd.rank())
-
-    result = Script(device="cuda", compression="int4").train(range(8), edit)
-    assert torch.equal(result, Script(compression="int4").train(range(8), edit))
-
-
-def test_a_late_habit_that_breaks_no_seal_is_found_by_the_next_comparison(cuda, monkeypatch):
-    def edit(script, step):
-        torch._foreach_zero_([p.grad.data for p in script.model.parameters()])
-
-    monkeypatch.setattr(edits, "CHECKED_EVERY", 3)
-    script = Script(device="cuda", kind=lambda parameters: torch.optim.SGD(parameters, lr=0.01))
-    script.train(range(2))
-    before = script.train(range(2, 4), edit)
-    assert torch.equal(script.train(range(4, 12), edit), before)
 
 
 def test_clipping_on_some_ranks_that_changes_nothing_costs_no_second_mean(cuda):

@@ -18,7 +18,7 @@ from kernel_choice import use_kernels
 
 from hvd_gossip.compression import few_bits, four_bits
 from hvd_gossip.compression.four_bits import cpu
-from hvd_gossip.mean_gradients.edits import fingerprint, read_fingerprints
+from hvd_gossip.mean_gradients.edits import read_fingerprints, take_fingerprints
 from hvd_gossip.mixing.kernels import segments, updates
 
 # The interpreter computes with NumPy, which warns of infinities.
@@ -162,7 +162,7 @@ def test_a_fingerprint_notices_any_changed_value(dtype, name, monkeypatch):
     for index, other in enumerate(changed):
         other[divmod(index, 3)] *= -1
     tensors = [values, values.clone(), -values, None, *changed]
-    first, same, *others = read_fingerprints(list(map(fingerprint, tensors)))
+    first, same, *others = read_fingerprints(take_fingerprints(tensors))
     assert first == same
     assert first not in others
 
@@ -175,4 +175,4 @@ def test_a_fingerprint_notices_edits_that_keep_the_sum_of_the_bits(length, name,
     # The gradient of a classifier with two classes has this form.
     values = torch.stack([row, -row])
     changed = [values, -values, values.flip(1), values.roll(1), values.view(-1, 2).t()]
-    assert len(set(read_fingerprints(list(map(fingerprint, changed))))) == len(changed)
+    assert len(set(read_fingerprints(take_fingerprints(changed)))) == len(changed)

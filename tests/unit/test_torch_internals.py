@@ -55,35 +55,6 @@ def mesh():
     dist.destroy_process_group()
 
 
-WRITES = {
-    "in place": lambda tensor: tensor.mul_(2),
-    "data": lambda tensor: tensor.data.mul_(2),
-    "view": lambda tensor: tensor.data[1:].zero_(),
-    "address": lambda tensor: tensor.data_ptr(),
-    "transposed": lambda tensor: setattr(tensor, "data", tensor.t()),
-    "replaced": lambda tensor: setattr(tensor, "data", tensor.clone()),
-}
-
-
-@pytest.mark.parametrize("name", WRITES)
-def test_set_seal_and_read_seal(name):
-    tensor = torch.ones(3, 3)
-    assert internals.read_seal(tensor) is None
-    seal = internals.set_seal(tensor)
-    assert torch.cat([tensor, tensor]).sum() + tensor.norm() == 21
-    assert internals.read_seal(tensor) == seal is not None
-    WRITES[name](tensor)
-    assert internals.read_seal(tensor) != seal
-
-
-def test_set_seal_copies_nothing_and_leaves_shared_memory_alone():
-    tensor = torch.ones(3)
-    address = tensor.data_ptr()
-    internals.set_seal(tensor)
-    assert tensor.mul_(2).data_ptr() == address
-    assert internals.set_seal(torch.from_numpy(torch.ones(3).numpy())) is None
-
-
 @pytest.mark.parametrize("is_old_cpu_build", [False, True])
 def test_count_tensors(monkeypatch, is_old_cpu_build):
     if is_old_cpu_build:

@@ -6,6 +6,9 @@ are read as bytes. Tensors in bfloat16 are passed as 16-bit words. `reference` e
 
 from __future__ import annotations
 
+import struct
+from collections.abc import Sequence
+
 import torch
 import triton
 import triton.language as tl
@@ -14,18 +17,24 @@ from torch import Tensor
 from hvd_gossip.compression.four_bits import reference
 from hvd_gossip.mixing.kernels.gpu_tiles import (
     BLOCK,
+    ENTRY,
     INFINITE,
     MAGNITUDE,
     ONE,
     ROUNDER,
     ROWS,
+    address_of,
     bits_of,
+    factor_of,
+    find_segment,
     float_of,
     from_bfloat16,
     launch,
     magnitude_of,
     to_words,
 )
+from hvd_gossip.mixing.kernels.segments import Segment, build_table
+from hvd_gossip.utils import accelerator
 
 __all__ = ["add_up", "fingerprint", "pack", "unpack"]
 
@@ -45,7 +54,6 @@ PER_LEVEL = tl.constexpr(1 / reference.LEVELS)
 MIN_RANGE = tl.constexpr(reference.MIN_RANGE)
 NEAR_OVERFLOW = tl.constexpr(reference.NEAR_OVERFLOW)
 ODD = tl.constexpr(0x2545F4914F6CDD1D)
-FINGERPRINT_TILE = tl.constexpr(4096)
 
 
 def pack(packed: Tensor, new_errors: Tensor, values: Tensor, errors: Tensor, sizes: Tensor) -> None:
@@ -68,11 +76,14 @@ def unpack(values: Tensor | None, packed: Tensor, sizes: Tensor, growth: int | N
     launch(unpack_kernel, count_tiles(sizes), *arguments, writes=values is not None, learns=growth is not None)
 
 
-def fingerprint(words: Tensor) -> Tensor:
-    """Return a number that changes with a vector of integers and with their order."""
-    total = words.new_zeros((), dtype=torch.int64)
-    launch(fingerprint_kernel, triton.cdiv(len(words), FINGERPRINT_TILE.value), total, words, len(words))
-    return total
+def fingerprint(vectors: Sequence[Tensor], seeds: Sequence[int]) -> Sequence[Tensor]:
+    """Return a number for each vector of integers that changes with its values, their order and its seed."""
+    table, tiles = build_table([Segment([words], len(words), factor=index) for index, words in enumerate(vectors)])
+    # The sums lie behind the table, so that they need no launch of their own to start from the seeds.
+    table += struct.pack(f"{len(seeds)}q", *seeds)
+    entries = accelerator.to_device(torch.frombuffer(bytearray(table), dtype=torch.int64), vectors[0].device)
+    launch(fingerprint_kernel, tiles, entries, len(vectors), is_short=vectors[0].dtype == torch.int16)
+    return entries[-len(seeds) :].unbind()
 
 
 def count_tiles(sizes: Tensor) -> int:
@@ -134,13 +145,18 @@ def unpack_kernel(values, packed, sizes, length, growth, writes: tl.constexpr, l
         tl.store(sizes + at, tl.minimum(tl.maximum(new_sizes, 0), MAX_SIZE).to(tl.int16), is_used)
 
 
-@triton.jit
-def fingerprint_kernel(total, words, length):
-    at = tl.program_id(0).to(tl.int64) * FINGERPRINT_TILE + tl.arange(0, FINGERPRINT_TILE)
-    mixed = (tl.load(words + at, at < length, 0).to(tl.int64) + (at << 32)).to(tl.uint64) * ODD
+@triton.jit(do_not_specialize=["count"])
+def fingerprint_kernel(table, count, is_short: tl.constexpr):
+    segment, length, _, at = find_segment(table, count)
+    if is_short:
+        words = tl.load(address_of(segment, 0, 0, tl.int16) + at, at < length, 0)
+    else:
+        words = tl.load(address_of(segment, 0, 0, tl.int32) + at, at < length, 0)
+    mixed = (words.to(tl.int64) + (at << 32)).to(tl.uint64) * ODD
     mixed = (mixed ^ (mixed >> 32)) * ODD
+    total = table + count * ENTRY + factor_of(segment).to(tl.int32)
     # Integer sums do not depend on the order in which the programs finish.
-    tl.atomic_add(total, tl.sum(mixed ^ (mixed >> 32), 0).to(tl.int64), sem="relaxed")
+    tl.atomic_add(total, tl.sum(tl.sum(mixed ^ (mixed >> 32), 1), 0).to(tl.int64), sem="relaxed")
 
 
 @triton.jit

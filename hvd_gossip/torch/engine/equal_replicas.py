@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from hvd_gossip.algorithms.kept_weights import find_tensors
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.broadcast import broadcast_
-from hvd_gossip.mean_gradients.edits import CHECKED_EVERY, fingerprint, read_fingerprints
+from hvd_gossip.mean_gradients.edits import read_fingerprints, take_fingerprints
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.torch_internals import tree_map, version_of
@@ -22,6 +22,8 @@ from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["EqualReplicas", "copy_replica", "options_of"]
 
+CHECKED_EVERY = 100
+"""The most steps between two comparisons of the parameters on a GPU."""
 FIRST_CHECKS = 2
 """Replicas may differ without a warning in so many steps. Optimizer states that differ show only after an update."""
 
@@ -63,8 +65,8 @@ class EqualReplicas:
         """Return a number that differs between replicas that may differ, or None while they are not compared."""
         if self._steps < self._paused_until:
             return None
-        # Reading the values on a GPU would make the host wait, so only the writes that PyTorch has counted show here.
-        values = read_fingerprints([fingerprint(parameter) for parameter in parameters if parameter.is_cpu])
+        # Reading the values on a GPU would take another pass, so only the writes that PyTorch has counted show here.
+        values = read_fingerprints(take_fingerprints([parameter for parameter in parameters if parameter.is_cpu]))
         return hash((step_count, *values, *self._count_writes(parameters)))
 
     def _count_writes(self, parameters: Sequence[Tensor]) -> list[int]:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -452,11 +451,6 @@ class OptimizerRunner(Runner):
         # All ranks have the same gradient now, and so skip the same steps.
         self.backward_passes.is_unused = False
         return True
-
-    def editing_mean(self, parameters: Sequence[Tensor], description: object) -> AbstractContextManager[None]:
-        """Return a context for an edit of gradients whose result depends only on them and on its description."""
-        agreement = self._mean.agreement
-        return agreement.held_mean.editing(parameters, description) if agreement else nullcontext()
 
     def synchronize_once(self) -> None:
         """Average gradients for a framework that clips them, unless the script has; the step does not do so again."""

@@ -53,7 +53,8 @@ if __name__ == "__main__":
     gpu.unpack(torch.zeros(64, dtype=torch.float16), packed, sizes, None)
     gpu.unpack(None, packed, sizes, 3)
     gpu.add_up(packed, errors, packed.expand(2, -1), 0.5, errors, sizes)
-    gpu.fingerprint(sizes.int())
+    for words in (sizes, sizes.int()):
+        gpu.fingerprint([words], [0])
     assert {build["kernel"] for build in builds} == {
         name for module in modules for name in vars(module) if name.endswith("_kernel")
     }

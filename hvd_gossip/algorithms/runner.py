@@ -148,10 +148,10 @@ class Runner(ABC):
         self.feedback = feedback
         self._show_constant_feedback()
 
-    def _show_constant_feedback(self, bits: int | None = None) -> None:
+    def _show_constant_feedback(self) -> None:
         """Let scripts that monitor gossip read `feedback` while gradients are averaged too."""
         if isinstance(self.algorithm, MeanGradients):
-            self.feedback = cast("Feedback", ConstantFeedback(self.mixer.size, bits=bits))
+            self.feedback = cast("Feedback", ConstantFeedback(self.mixer.size))
 
     def replace_mixer(self, mixer: Mixer) -> None:
         """Average with another mixer from now on, and reset the algorithm's state."""

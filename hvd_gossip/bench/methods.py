@@ -17,7 +17,6 @@ from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import horovod as horovod_transport
 from hvd_gossip.comm.transport.default_group import start_default_group
-from hvd_gossip.torch.engine.asynchronous import AsynchronousRunner
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [
@@ -164,7 +163,7 @@ def gossip(model: nn.Module, local: MakeOptimizer, overlap: bool = False, **opti
         optimizer = hvd.DistributedOptimizer(local(model.parameters()), overlap=model if overlap else None, **options)
     runner = optimizer.gossip
     runner.names_method = False
-    if not isinstance(runner, AsynchronousRunner):
+    if not runner.requested_algorithm.asynchronous:
         return Training(model, optimizer, runner.cancel_pending)
     return Training(model, optimizer, runner.cancel_pending, is_asynchronous=True, free=runner.mixer.free)
 

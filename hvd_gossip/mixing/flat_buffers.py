@@ -13,11 +13,11 @@ from hvd_gossip.mixing.layout import Layout, Slot, alias
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import count_tensors
 
-__all__ = ["FlatGradients", "FlatParameters"]
+__all__ = ["Claim", "FlatGradients", "FlatParameters"]
 
 
-_owners: weakref.WeakValueDictionary[int, FlatParameters] = weakref.WeakValueDictionary()
-"""Of several optimizers that train a parameter, the last one has it in its buffers.
+_owners: weakref.WeakValueDictionary[int, Claim] = weakref.WeakValueDictionary()
+"""Of several optimizers that train a parameter, only the last one may have it in its buffers.
 
 The keys are ids: `torch.utils.swap_tensors` refuses a tensor to which there is a weak reference."""
 
@@ -37,7 +37,22 @@ def is_packed(parameter: Tensor) -> bool:
     return accelerator.has_streams(parameter) and parameter.nbytes < parameter.untyped_storage().nbytes()
 
 
-class FlatParameters:
+class Claim:
+    """Takes parameters from the optimizers that have had them so far, for as long as this object lives.
+
+    Attributes:
+        is_superseded: whether a later optimizer has any of the parameters.
+    """
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self.is_superseded = False
+        for key in map(id, parameters):
+            if (owner := _owners.get(key, self)) is not self:
+                owner.is_superseded = True
+            _owners[key] = self
+
+
+class FlatParameters(Claim):
     """Parameters in flat buffers, each with a storage of its own there; values, shapes and strides stay.
 
     A parameter can also be *outside*: a script has replaced its `.data`, or has kept a tensor over its memory, which
@@ -51,20 +66,15 @@ class FlatParameters:
 
     Attributes:
         buffers: one contiguous vector for each dtype and device; gaps between parameters start as zeros.
-        is_superseded: whether a later optimizer has any of the parameters.
     """
 
     def __init__(self, parameters: Sequence[Tensor], keeps_aliases: bool = False) -> None:
+        super().__init__(parameters)
         self.parameters, self._keeps_aliases = list(parameters), keeps_aliases
         self._layout, self._ids = Layout(self.parameters), list(map(id, self.parameters))
         self._users = Counter(self._layout.slots)
         self._outside: list[int] = []
         self._borrowed: list[tuple[Tensor, Tensor]] = []
-        self.is_superseded = False
-        for key in self._ids:
-            if (owner := _owners.get(key, self)) is not self:
-                owner.is_superseded = True
-            _owners[key] = self
         self.buffers = self._layout.allocate()
         self.move_to(self.buffers)
 

@@ -13,7 +13,7 @@ from hvd_gossip.algorithms import Algorithm, algorithm as build_algorithm
 from hvd_gossip.algorithms.adaptive_groups import build_controllers
 from hvd_gossip.algorithms.base import LearningRates, LocalOptimizer
 from hvd_gossip.algorithms.compatibility import Options, check_options, is_named, momentum_of, requires_closure
-from hvd_gossip.algorithms.feedback.loop import Feedback
+from hvd_gossip.algorithms.feedback.loop import Feedback, initial_state
 from hvd_gossip.algorithms.method_choice import GOSSIP, build_default, choose_default, choose_method, method_to_continue
 from hvd_gossip.algorithms.notices import describe_fallback, warn_of_short_steps
 from hvd_gossip.algorithms.optimizer_state import StateTensors
@@ -267,7 +267,7 @@ class Simulator(Runner):
         self._continued = method_to_continue(GOSSIP, state)
         self._follow_default()
         if self.feedback:
-            self.feedback.load_state_dict(state.get("feedback") or self.feedback.initial_state())
+            self.feedback.load_state_dict(state.get("feedback") or initial_state(self.feedback.size))
         if self._four_bits:
             self._four_bits.load_state_dict(state.get("mean_gradients", {}))
 

@@ -46,7 +46,10 @@ def wrap_functions() -> None:
 
 def waiting_runners() -> Iterator[OptimizerRunner]:
     """Yield the runners that have yet to average the gradients of their next step."""
-    return (runner for runner in list(_runners) if runner.has_gradients_to_average)
+    for runner in list(_runners):
+        is_in_use = not runner.is_shut_down and runner.parameters.optimizer_reference() is not None
+        if is_in_use and runner.backward_passes.await_mean:
+            yield runner
 
 
 def wholes_of(runner: OptimizerRunner) -> list[Tensor]:
@@ -111,7 +114,7 @@ def unscaling_mean(unscale: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(unscale)
     def unscale_mean(self: torch.amp.GradScaler, optimizer: torch.optim.Optimizer) -> None:
         runner = getattr(optimizer, "gossip", None)
-        if self.is_enabled() and isinstance(runner, OptimizerRunner) and runner.has_gradients_to_average:
+        if self.is_enabled() and isinstance(runner, OptimizerRunner) and runner in waiting_runners():
             runner.synchronize(self.get_scale())
         unscale(self, optimizer)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, cast
 
 import torch
@@ -15,11 +14,9 @@ from hvd_gossip.algorithms.feedback.local_update import whole_of
 from hvd_gossip.comm.collectives.process_set import ProcessSet
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.torch.accelerate import synchronize_before_clipping
-from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp, Sum
+from hvd_gossip.torch.collective_ops.reduce_op import ReduceOp
 from hvd_gossip.torch.distributed_checkpoint import attach_state, detach_state, save_first_replica
-from hvd_gossip.torch.engine.backward_passes import Stage
-from hvd_gossip.torch.engine.feedback import Closure
-from hvd_gossip.torch.engine.registry import are_parameters_averaged, set_graph
+from hvd_gossip.torch.engine.registry import are_parameters_averaged
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.optimizer_templates import prepare_template
@@ -30,7 +27,6 @@ from hvd_gossip.utils.torch_internals import (
     mark_step_as_wrapped,
     set_handles_scaling,
 )
-from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["GossipOptimizer", "check_optimizer", "make_distributed", "needs_closure"]
 
@@ -39,7 +35,7 @@ class GossipOptimizer(torch.optim.Optimizer):
     """The methods and attributes that `DistributedOptimizer` adds to the optimizer it wraps.
 
     Attributes:
-        gossip: The object that runs `step`. It holds the algorithm, the mixer and the flat parameter buffers.
+        gossip: The object that runs `step`. It holds the algorithm, the step count and the traffic so far.
         op: The value passed to `DistributedOptimizer`. Like the other options that Horovod exposes as attributes, it is
             there for scripts to read.
     """
@@ -75,117 +71,7 @@ class GossipOptimizer(torch.optim.Optimizer):
         if not getattr(self, "state", True) and is_creating_optimizer_state():
             return super().step()
         mark_step_as_called(self)
-        passes = self.gossip.backward_passes
-        if self.gossip.takes_own_mean:
-            return self._step_with_own_mean(closure)
-        if self._steps_with_mean and passes.stage is Stage.SYNCHRONIZED and not passes.skips_synchronize:
-            passes.stage = Stage.OWN
-            warn_user(
-                "optimizer.step() called without optimizer.skip_synchronize() after optimizer.synchronize(): gradients "
-                "are averaged twice; write `with optimizer.skip_synchronize(): optimizer.step()`"
-            )
-        with passes.step():
-            loss, closure = self._evaluate_early(closure)
-            if self._steps_with_mean:
-                self._check_order()
-
-            def update() -> None:
-                nonlocal loss
-                result = self._update(closure)
-                if closure is not None:
-                    loss = result
-
-            self.gossip.step(update)
-        return loss
-
-    @property
-    def _steps_with_mean(self) -> bool:
-        """Whether gradients are averaged, or would be with more ranks: a single one is held to the same rules."""
-        return self.gossip.requested_algorithm.centralized or self.gossip.shares_gradients
-
-    @property
-    def _takes_gradient_first(self) -> bool:
-        """Whether a closure is evaluated before the step, which then finds a delayed average complete."""
-        return self.gossip.needs_gradient_first or (self.gossip.may_delay and not needs_closure(self))
-
-    def _evaluate_early(self, closure: Closure | None) -> tuple[Any, Closure | None]:
-        """Evaluate a closure now if the algorithm needs that. Return its result, and the closure for the update."""
-        if closure is None:
-            return None, closure
-        if self.gossip.requested_algorithm.centralized and needs_closure(self):
-            self.gossip.backward_passes.stage = Stage.FINAL
-            return None, partial(self._evaluate_together, closure)
-        if self._takes_gradient_first:
-            with torch.enable_grad():
-                return closure(), None
-        return None, closure
-
-    def _update(self, closure: Closure | None) -> Any:
-        """Return the result of the wrapped optimizer's step."""
-        step: Callable[..., Any] = super().step
-        if self.gossip.kept_weights.is_needed:
-            step = partial(self.gossip.kept_weights.update, self, step)
-        if self.gossip.feedback:
-            return self.gossip.feedback.update(self.gossip.optimizer, step, closure)
-        return step() if closure is None else step(closure)
-
-    def _evaluate_together(self, closure: Callable[[], Any]) -> Any:
-        """Evaluate a closure, and average gradients and loss: by both an optimizer decides whether to call it again."""
-        self.gossip.backward_passes.reset(Stage.OWN)
-        loss = closure()
-        is_own = self.gossip.backward_passes.stage is not Stage.SYNCHRONIZED
-        self.gossip.synchronize_once()
-        return self._average_loss(loss, is_own)
-
-    def _average_loss(self, loss: Any, is_own: bool = True) -> Any:
-        # A rank that has joined steps without an optional closure, and would not take part in the mean of the loss.
-        if loss is None or not self.gossip.shares_gradients or not needs_closure(self):
-            return loss
-        mean = torch.as_tensor(loss, device=getattr(loss, "device", "cpu")).detach().clone()
-        self.gossip.mixer.allreduce_mean([mean.view(-1)])
-        return mean * self.gossip.mixer.size if is_own and self.op is Sum else mean
-
-    def _step_with_own_mean(self, closure: Closure | None) -> Any:
-        """Step with the mean gradient, whichever of `synchronize` and `skip_synchronize` the script has used.
-
-        A closure is left to the optimizer, which may evaluate it at other parameters, as SAM does.
-        """
-        runner = self.gossip
-        passes = runner.backward_passes
-        waits_for_closure = closure is not None and passes.stage is Stage.OWN and not passes.are_complete
-        if not waits_for_closure:
-            passes.warn_if_changed()
-        loss = None
-
-        def evaluate() -> Any:
-            assert closure is not None
-            passes.reset(Stage.OWN if runner.awaits_gradients else Stage.FINAL)
-            count = passes.count
-            value = closure()
-            # A closure may only return the loss of gradients that are averaged by then.
-            if runner.awaits_gradients or passes.count > count or needs_closure(self):
-                runner.agree_on_gradients()
-            return self._average_loss(value)
-
-        def update() -> None:
-            nonlocal loss
-            result = self._update(None if closure is None else evaluate)
-            if closure is not None:
-                loss = result
-
-        runner.awaits_gradients = waits_for_closure
-        with passes.step():
-            runner.step(update)
-        return loss
-
-    def _check_order(self) -> None:
-        """Decide whether the step has to average gradients, and tell of what was done in the wrong order."""
-        passes = self.gossip.backward_passes
-        if passes.skips_synchronize and passes.stage is Stage.OWN:
-            raise ValueError("skip_synchronize() was used without synchronize(). Call optimizer.synchronize() first.")
-        if passes.skips_synchronize or passes.stage is Stage.SYNCHRONIZED:
-            passes.stage = Stage.FINAL
-        passes.warn_if_changed()
+        return self.gossip.step(super().step, closure)
 
     def synchronize(self) -> None:
         """Average the gradients now, if the algorithm averages gradients.
@@ -250,7 +136,7 @@ class GossipOptimizer(torch.optim.Optimizer):
             ValueError: On every rank, if the graph differs between ranks or does not suit the algorithm. The previous
                 graph then stays in use.
         """
-        set_graph(self.gossip, graph)
+        self.gossip.set_graph(graph)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """Refuse copies: communicators belong to this process and this object."""

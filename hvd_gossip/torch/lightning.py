@@ -191,8 +191,9 @@ class GossipStrategy(ParallelStrategy):
         """Take a step whose hooks and clipping see the gradients that it uses: unscaled, and averaged if they are."""
         if isinstance(optimizer, GossipOptimizer):
             closure = partial(self._evaluate, optimizer, closure)
+            passes = optimizer.gossip.backward_passes
             is_manual = self.lightning_module is not None and not self.lightning_module.automatic_optimization
-            if is_manual and optimizer.gossip.takes_own_mean and optimizer.gossip.backward_passes.have_begun:
+            if is_manual and passes.await_mean and passes.have_begun:
                 # This method leaves the closure to the optimizer, which may ignore it.
                 optimizer.gossip.synchronize_once()
         return super().optimizer_step(optimizer, closure, model, **kwargs)

@@ -22,11 +22,8 @@ from hvd_gossip.algorithms.compatibility import (
 from hvd_gossip.algorithms.kept_weights import has_custom_step
 from hvd_gossip.algorithms.method_choice import choose_default, choose_method
 from hvd_gossip.algorithms.notices import warn_of_short_steps
-from hvd_gossip.comm.asynchronous.mixer import PairwiseMixer
-from hvd_gossip.comm.asynchronous.super_learners import SuperLearnerMixer
 from hvd_gossip.comm.collectives.process_set import ProcessSet, global_process_set, world_of
 from hvd_gossip.comm.mixers.allreduce import ALLREDUCE_BACKENDS
-from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.comm.transport.choice import check_transport
 from hvd_gossip.graphs import Schedule, Topology
@@ -36,9 +33,8 @@ from hvd_gossip.mixing.wide_parameters import is_narrow
 from hvd_gossip.torch.clipping import average_before_clipping
 from hvd_gossip.torch.collective_ops.reduce_op import Average, ReduceOp, Sum, reduction
 from hvd_gossip.torch.compression import sent_as
-from hvd_gossip.torch.engine.asynchronous import AsynchronousRunner, SuperLearnerRunner
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
-from hvd_gossip.torch.engine.overlap import overlap_exchanges
+from hvd_gossip.torch.engine.mixing.overlap import overlap_exchanges
 from hvd_gossip.torch.engine.registry import make_way_for, register_runner
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.surviving import SurvivingRunner
@@ -52,12 +48,6 @@ from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["DistributedOptimizer"]
 
-RUNNERS: dict[type, type[OptimizerRunner]] = {
-    PairwiseMixer: AsynchronousRunner,
-    SuperLearnerMixer: SuperLearnerRunner,
-    SurvivingMixer: SurvivingRunner,
-}
-"""What runs an algorithm with a mixer of this type; all others are run by `OptimizerRunner`."""
 STEP_SIZE_OPTIONS = {"d0", "reps_rel"}
 """Options of the optimizers that need no learning rate: Prodigy, D-Adaptation and DoG."""
 
@@ -90,8 +80,9 @@ def DistributedOptimizer(
     `algorithm="gossip"`, each rank steps with its own gradient, and the ranks average their parameters.
 
     Args:
-        optimizer: any `torch.optim.Optimizer`. Its parameters are moved into flat buffers. If `fully_shard` has sharded
-            them, the ranks of their mesh form one replica, and ranks that hold the same shard average with each other.
+        optimizer: any `torch.optim.Optimizer`. Gossip and named algorithms move its parameters into flat buffers. If
+            `fully_shard` has sharded them, the ranks of their mesh form one replica, and ranks that hold the same shard
+            average with each other.
         named_parameters: `model.named_parameters()`. The names appear in error messages.
         compression: one of `Compression`, or its name. With "auto", the default and "gossip" send a few bits per value
             between nodes, and everything else is exact, as with "none". "fp16" and "bf16" send 16-bit floats, and
@@ -228,18 +219,27 @@ def DistributedOptimizer(
     resources = Resources(ranks)
 
     def create_runner() -> OptimizerRunner:
-        with resources.collect():
-            mixer = mixers.build()
-        scale = ranks.size if reduction(op) is Sum else 1
-        kind = partial(ShardedRunner, sharding) if sharding else RUNNERS.get(type(mixer), OptimizerRunner)
-        return kind(optimizer, method, mixer, resources, names, scale, overlaps, backward_passes_per_step, mixers)
+        arguments = (
+            optimizer,
+            mixers,
+            resources,
+            names,
+            ranks.size if reduction(op) is Sum else 1,
+            backward_passes_per_step,
+        )
+        if sharding:
+            return ShardedRunner(sharding, *arguments)
+        # Asynchronous ranks need no recovery, since none of them waits for another.
+        if ranks.recovery and not method.asynchronous:
+            return SurvivingRunner(*arguments)
+        return OptimizerRunner(*arguments)
 
     # A rank that dies meanwhile lets the others begin again.
     runner = ranks.attempt(create_runner)
     if overlap is not None:
         overlap_exchanges(overlap, runner, parts)
-    register_runner(optimizer, runner, mixers, ranks)
-    if ranks.size > 1 and (default or runner.takes_own_mean):
+    register_runner(optimizer, runner, ranks)
+    if ranks.size > 1 and (default or options.compression is INT4):
         average_before_clipping(runner)
     distributed = make_distributed(optimizer, runner)
     distributed.op = op
@@ -247,6 +247,7 @@ def DistributedOptimizer(
     distributed.gradient_predivide_factor = gradient_predivide_factor
     distributed.sparse_as_dense = sparse_as_dense
     runner.before_step = FixedAttributes(distributed)
+    runner.needs_closure = options.needs_closure
     runner.check_gossip = partial(check_options, options=options)
     return distributed
 

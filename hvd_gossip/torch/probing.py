@@ -13,7 +13,7 @@ from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.metrics.probe import Probe, compute_probe
 from hvd_gossip.torch.averaging import averaged, check_averageable, consensus_distance
-from hvd_gossip.torch.engine.overlap import exchanges_paused
+from hvd_gossip.torch.engine.mixing.overlap import exchanges_paused
 from hvd_gossip.torch.engine.registry import cancel_exchanges
 
 __all__ = ["Loss", "Probe", "probe"]

@@ -55,10 +55,10 @@ def test_a_rank_without_gradients_has_no_state_to_average_and_nothing_hangs(here
 
 def test_it_is_moved_into_flat_buffers_once(here):
     _, optimizer = trained(here, "average_state")
-    first = optimizer.gossip.parameters._flat_state
+    first = optimizer.gossip.engine._buffers._flat_state
     assert (first is None) == (here.size == 1)
     optimizer.step()
-    assert optimizer.gossip.parameters._flat_state is first
+    assert optimizer.gossip.engine._buffers._flat_state is first
 
 
 def test_sixteen_bits_on_the_wire_are_refused(here):

@@ -13,7 +13,7 @@ from torch.nn.utils import clip_grad_norm_, parameters_to_vector
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.sim import Simulator
-from hvd_gossip.torch.engine import equal_replicas
+from hvd_gossip.torch.engine.mean import equal_replicas
 
 pytestmark = pytest.mark.usefixtures("initialized")
 

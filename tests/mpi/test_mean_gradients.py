@@ -30,7 +30,7 @@ def _small_buckets(monkeypatch):
 
 
 def reducer_of(script):
-    return script.optimizer.gossip._mean.agreement.reducer
+    return script.optimizer.gossip.engine.agreement.reducer
 
 
 def gradient(step, rank, length=1000):

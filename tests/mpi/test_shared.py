@@ -12,15 +12,14 @@ import pytest
 import torch
 from stragglers import straggler
 
+from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import stall
-from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.comm.transport import binding, shared_memory
 from hvd_gossip.graphs import FunctionSchedule, MatrixTopology, ring, schedule
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.kernels import weighted_average
-from hvd_gossip.torch.engine.runner import OptimizerRunner
 
 from .test_neighbor import stacked
 
@@ -309,11 +308,9 @@ def test_parameters_that_come_later_are_settled_anew(here):
 
     first, second = (torch.nn.Parameter(torch.full((1000,), float(here.rank))) for _ in range(2))
     optimizer = torch.optim.SGD([first], lr=0.0)
-    engine = OptimizerRunner(
-        optimizer, Update(), NeighborMixer(here, schedule("complete", here.size)), Resources(here), {}
-    )
-    engine.step(lambda: None)
+    hvd.DistributedOptimizer(optimizer, algorithm=Update(), graph="complete")
+    optimizer.step()
     optimizer.add_param_group({"params": [second]})
-    engine.step(lambda: None)
+    optimizer.step()
     for parameter in (first, second):
         assert parameter.detach().sub((here.size - 1) / 2).abs().max() < 1e-6

@@ -14,7 +14,7 @@ from hvd_gossip.graphs import schedule
 from hvd_gossip.mixing import link_controller
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.link_controller import LinkController, Pace
-from hvd_gossip.torch.engine.pending_work import PendingWork
+from hvd_gossip.torch.engine.mixing.pending_work import PendingWork
 
 from .test_optimizer import backward, model
 

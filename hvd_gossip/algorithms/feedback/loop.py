@@ -35,7 +35,7 @@ from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.base import Mixer
 from hvd_gossip.mixing.traffic import Traffic
 
-__all__ = ["Block", "Feedback", "Method"]
+__all__ = ["Block", "Feedback", "Method", "initial_state"]
 
 MAX_GAP, STEPS_PER_GAP = 7, 48
 """The gaps between measurements are random, so that no period can alias them. Their limit starts at one step, since
@@ -401,11 +401,6 @@ class Feedback:
         self.second_moments = SecondMoments(size)
         self.measurements.restart(means)
 
-    def initial_state(self) -> dict[str, Any]:
-        """Return the state before the first step."""
-        empty: dict[str, Any] = {"clipping": {}, "controller": None, "pending": [], "partial": None}
-        return {"size": self.size, "loop": asdict(FeedbackState()), "gains": asdict(Gains()), **empty}
-
     def state_dict(self) -> dict[str, Any]:
         """Return the state. A rank may call this alone."""
         return {
@@ -423,7 +418,7 @@ class Feedback:
         """Continue where `state_dict` was taken; unless they are asynchronous, all ranks call it in the same step."""
         if state["size"] != self.size:
             # The gain grows with the number of replicas, and a new running mean is right from its first measurement.
-            state = self.initial_state() | {name: state[name] for name in ("loop", "controller", "partial")}
+            state = initial_state(self.size) | {name: state[name] for name in ("loop", "controller", "partial")}
         self.state = FeedbackState(**copy.deepcopy(state["loop"]))
         self.gains = Gains(**copy.deepcopy(state["gains"]))
         self.clipping = Clipping(**state["clipping"])
@@ -439,3 +434,9 @@ class Feedback:
             self.controller.load_state_dict(state["controller"])
             self._replace_averages()
             self.averages.load_state_dict(state)
+
+
+def initial_state(size: int) -> dict[str, Any]:
+    """Return the state of the loop of so many replicas before the first step."""
+    empty: dict[str, Any] = {"clipping": {}, "controller": None, "pending": [], "partial": None}
+    return {"size": size, "loop": asdict(FeedbackState()), "gains": asdict(Gains()), **empty}

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
+from typing import Protocol
 
 import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
+from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
 from hvd_gossip.comm.runtime.stall import SKIPPING
 from hvd_gossip.utils.torch_internals import call_after_backward, is_in_backward, version_of
 from hvd_gossip.utils.user_warning import warn_user
@@ -35,11 +38,17 @@ class Stage(Enum):
     """They were averaged, and then reset."""
 
 
+class Listener(Protocol):
+    def add_gradient(self, parameter: Tensor) -> None: ...
+    def after_backward(self) -> None: ...
+
+
 class BackwardPasses:
     """Counts in how many calls of `backward` each parameter got a gradient since the last step.
 
     Args:
         allowed: at most so many.
+        listener: is told of them, and is not kept alive.
 
     Attributes:
         stage: of the gradients; each backward pass makes them this rank's own again.
@@ -47,21 +56,21 @@ class BackwardPasses:
         is_strict: whether too many passes and lost gradients are refused.
         allows_discarding: whether gradients may be lost although `is_strict` is set.
         is_lenient: whether neither is refused although `is_strict` is set.
-        after_gradient: called with each parameter that gets a gradient, and the number of allowed passes.
-        after_pass: called at the end of each backward pass.
+        clips_mean: whether PyTorch's functions for norms and clipping average the gradients first.
         is_unused: whether no step has followed the last backward pass.
         skipped: the most earlier gradients that no step has followed.
         count: the number of all passes so far.
         has_seen_step: whether the gradients of the last step came from a backward pass, and not from the script.
     """
 
-    def __init__(self, allowed: int) -> None:
+    def __init__(self, allowed: int, listener: Listener) -> None:
         self.allowed = allowed
-        self.after_pass: Callable[[], None] = lambda: None
+        self._listener = weakref.ref(listener)
         self.stage, self.skips_synchronize, self.is_strict = Stage.OWN, False, True
         self.allows_discarding = False
         self.is_lenient = False
-        self.after_gradient: Callable[[Tensor, int], None] = lambda parameter, allowed: None
+        self.clips_mean = False
+        self._is_in_step = False
         self.has_seen_step = False
         self.count = 0
         self.is_unused = False
@@ -73,6 +82,11 @@ class BackwardPasses:
         self._hooks: dict[int, RemovableHandle] = {}
         weakref.finalize(self, remove_hooks, self._hooks).atexit = False
 
+    def follow(self, method: Algorithm) -> None:
+        """Hold the script to the rules of a method."""
+        self.clips_mean = isinstance(method, MeanGradients)
+        self.is_lenient = self.clips_mean and not isinstance(method, Fallback)
+
     def watch(self, parameters: Iterable[Tensor]) -> None:
         """Count the gradients of these parameters, and forget earlier counts."""
         self.reset()
@@ -83,6 +97,7 @@ class BackwardPasses:
                 passes._count(parameter)
 
         remove_hooks(self._hooks)
+        self._is_superseded = False
         for parameter in parameters:
             key = id(parameter)
             if (earlier := _watchers.get(key)) and key in earlier._hooks:
@@ -98,13 +113,13 @@ class BackwardPasses:
     def _count(self, parameter: Tensor) -> None:
         key, is_first = id(parameter), not self._in_this_pass
         is_extra = self._counts.get(key, 0) >= self.allowed
-        if self.is_strict and is_extra and not self.is_lenient:
+        if self.is_strict and is_extra and not (self.is_lenient or self._is_in_step):
             raise AssertionError(
                 f"gradients were computed more than backward_passes_per_step = {self.allowed} times before step(). To "
                 f"accumulate gradients, pass the number of backward passes to DistributedOptimizer.{SKIPPING}"
             )
-        if not torch.compiler.is_compiling():
-            self.after_gradient(parameter, self.allowed)
+        if not torch.compiler.is_compiling() and (listener := self._listener()):
+            listener.add_gradient(parameter)
         if is_first:
             # An extra pass may follow `model.zero_grad()`, which does not tell the optimizer.
             self.skipped += self.is_unused and (not self._counts or (is_extra and self.is_lenient))
@@ -124,7 +139,8 @@ class BackwardPasses:
         self._in_this_pass.clear()
         ends = parameters[:1] + parameters[-1:]
         self._samples = [(p, id(g), version_of(g)) for p in ends if (g := p.grad) is not None]
-        self.after_pass()
+        if listener := self._listener():
+            listener.after_backward()
 
     @property
     def have_begun(self) -> bool:
@@ -140,6 +156,30 @@ class BackwardPasses:
     def are_complete(self) -> bool:
         """Whether the script has run all backward passes of the next step."""
         return self.is_strict and any(count >= self.allowed for count in self._counts.values())
+
+    @property
+    def await_mean(self) -> bool:
+        """Whether clipping has to average first: the gradients are this rank's own, and their step is still to come."""
+        if not self.clips_mean or self._is_superseded or self.stage is not Stage.OWN:
+            return False
+        return self.have_begun or not self.has_seen_step
+
+    def warn_if_averaged_twice(self) -> None:
+        """As in Horovod, let a step outside `skip_synchronize` average again after `synchronize`."""
+        if self.stage is Stage.SYNCHRONIZED and not self.skips_synchronize:
+            self.stage = Stage.OWN
+            warn_user(
+                "optimizer.step() called without optimizer.skip_synchronize() after optimizer.synchronize(): gradients "
+                "are averaged twice; write `with optimizer.skip_synchronize(): optimizer.step()`"
+            )
+
+    def check_order(self) -> None:
+        """Decide whether the step has to average the gradients, and report calls in the wrong order."""
+        if self.skips_synchronize and self.stage is Stage.OWN:
+            raise ValueError("skip_synchronize() was used without synchronize(). Call optimizer.synchronize() first.")
+        if self.skips_synchronize or self.stage is Stage.SYNCHRONIZED:
+            self.stage = Stage.FINAL
+        self.warn_if_changed()
 
     def warn_if_changed(self) -> None:
         """Warn once if gradients were written to since the last pass; clipping writes to all, so two are looked at."""
@@ -160,7 +200,7 @@ class BackwardPasses:
         Raises:
             AssertionError: there are some that neither `step` nor `synchronize` has used.
         """
-        if self._counts and self.is_strict and not (self.allows_discarding or self.is_lenient):
+        if self._counts and self.is_strict and not (self.allows_discarding or self.is_lenient or self._is_in_step):
             raise AssertionError(
                 "optimizer.zero_grad() was called after loss.backward() but before optimizer.step() or "
                 "optimizer.synchronize(): call one of them first; if the loss is for another optimizer, as in a GAN, "
@@ -193,11 +233,12 @@ class BackwardPasses:
     @contextmanager
     def step(self) -> Iterator[None]:
         """Take a step inside, whose closure may compute gradients as often as it likes."""
-        was_strict, self.is_strict = self.is_strict, False
+        was_in_step = self._is_in_step
+        self._is_in_step = True
         try:
             yield
         finally:
-            self.is_strict = was_strict
+            self._is_in_step = was_in_step
             self.has_seen_step = self.is_unused
             self.is_unused = False
             self.reset(Stage.OWN)

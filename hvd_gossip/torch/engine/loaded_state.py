@@ -13,7 +13,16 @@ from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.mixing.base import Buffers, copies
 from hvd_gossip.mixing.layout import Slot
 
-__all__ = ["Loaded", "Places", "carry_over", "common_step_count", "move_values", "places_of", "without_own_state"]
+__all__ = [
+    "Loaded",
+    "Places",
+    "carry_over",
+    "common_step_count",
+    "mark_as_mean",
+    "move_values",
+    "places_of",
+    "without_own_state",
+]
 
 OWN_STATE = ("algorithm", "writes", "places", "rank", "parameters_changed", "mean_gradients")
 """The entries of a runner's state that belong to the parameters of one rank."""
@@ -62,6 +71,16 @@ def without_own_state(state: Mapping[str, Any]) -> dict[str, Any]:
     if "feedback" in common:
         common["feedback"] = {**common["feedback"], "anchor": None, "source": None}
     return common
+
+
+def mark_as_mean(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a runner's state for a checkpoint that holds the mean of all replicas in place of this one."""
+    marked = dict(state)
+    if "writes" in state:
+        marked["writes"] = {**state["writes"], "is_of_mean": True}
+    if "feedback" in state:
+        marked["feedback"] = {**state["feedback"], "source": None}
+    return marked
 
 
 def places_of(positions: Sequence[int], slots: Sequence[Slot]) -> Places:

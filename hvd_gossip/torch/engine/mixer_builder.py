@@ -153,12 +153,14 @@ class MixerBuilder:
         group_size: the number of ranks of a group, "node", or None for no groups.
         overlap: whether averages can run in the background.
         transport: one of `TRANSPORTS`.
-        default: as in `Choice`. With one, `default_method` tells which method takes the place of this one.
+        default: as in `Choice`. With one, `method_for` tells which method takes the place of this one.
         chooses_compression: whether the user has named neither an algorithm nor a compression.
 
     Attributes:
         transport: what that has become, for the parameters that it has last been told.
         has_background: whether the mixer can run averages in the background.
+        overlaps: whether hooks of the model start these averages, and wait for them.
+        has_changed_graph: whether `set_graph` or a loaded state has replaced the first graph.
         automatic: what "auto" has become, or None where the user has named a graph.
 
     Raises:
@@ -182,12 +184,14 @@ class MixerBuilder:
         self.chooses_compression = chooses_compression
         self._graph_method = DPSGD() if default else method
         self._ranks = ranks
-        self._method = method
+        self.method = method
         self._has_groups = group_size is not None
         self._allreduce_backend = allreduce_backend
         self._compression = compression
         options = Options(overlap=overlap, on_failure=ranks.recovery is not None)
         self.has_background = ranks.size > 1 and runs_in_background(method, options)
+        self.overlaps = overlap and self.has_background
+        self.has_changed_graph = False
         self.transport = choice_of(ranks, method, transport, allreduce_backend)
         self._choose(graph)
         self._members, self._group_size = ranks.attempt(lambda: self._find_members(group_size))
@@ -196,7 +200,7 @@ class MixerBuilder:
         """Build mixers of this graph from now on."""
         self.automatic = None
         if is_auto(graph):
-            self.automatic = AutomaticGraph(self._ranks, self._method, self._has_groups, self.default)
+            self.automatic = AutomaticGraph(self._ranks, self.method, self._has_groups, self.default)
         self._graph = self.automatic.name if self.automatic else graph
 
     def _find_members(self, group_size: int | str | None) -> tuple[list[int], int]:
@@ -210,25 +214,35 @@ class MixerBuilder:
         members = ranks.recovery.numbers if ranks.recovery else list(range(ranks.size))
         return members, 1 if group_size is None else check_group_size(ranks, group_size)
 
-    def build(self) -> RankMixer:
-        """Build the mixer of the ranks that are left.
+    def build(self, has_first_graph: bool = False) -> RankMixer:
+        """Build the mixer of the ranks that are left, with the current graph or with the one that fits `method`.
 
         Raises:
             ValueError: on every rank, when the graph does not fit the algorithm or the number of ranks.
         """
-        if self._method.asynchronous:
+        if self.method.asynchronous:
             return self._build_pairwise()
-        mixer = self._build_synchronous()
+        return self._surviving(self._build_synchronous(AUTO if has_first_graph and self.default else self._graph))
+
+    def build_for_mean(self) -> RankMixer:
+        """Build a plain allreduce, which needs no communicator of its own. It averages the losses of closures."""
+        mixer = AllreduceMixer(self._ranks, "mpi", choice=self.transport)
+        mixer.set_schedule(schedule("complete", self._ranks.size))
+        return self._surviving(mixer)
+
+    def _surviving(self, mixer: RankMixer) -> RankMixer:
         recovery = self._ranks.recovery
         return SurvivingMixer(mixer, recovery) if recovery else mixer
 
-    def _build_synchronous(self) -> RankMixer:
-        if isinstance(self._method, MeanGradients):
-            return AllreduceMixer(self._ranks, "mpi", choice=self.transport)
-        if self._method.centralized:
+    def schedule(self) -> Schedule:
+        """Return the schedule of the current graph, on all ranks together."""
+        return self._prepare(self._graph)[0]
+
+    def _build_synchronous(self, requested: str | Topology | Schedule) -> RankMixer:
+        if self.method.centralized:
             return AllreduceMixer(self._ranks, self._allreduce_backend, self._compression, self.transport)
-        graph, groups = self._prepare(self._graph)
-        if self._method.capabilities.streams:
+        graph, groups = self._prepare(requested)
+        if self.method.capabilities.streams:
             return StreamingMixer(self._ranks, graph)
         sizes = groups if max(groups) > 1 else None
         return NeighborMixer(
@@ -237,7 +251,7 @@ class MixerBuilder:
 
     def _build_pairwise(self) -> RankMixer:
         graph, groups = self._prepare(self._graph)
-        options = self._method.pairing(graph)._asdict() | {"compression": self._compression}
+        options = self.method.pairing(graph)._asdict() | {"compression": self._compression}
         if self._group_size == 1:
             return PairwiseMixer(self._ranks, graph, **options)
         return SuperLearnerMixer(self._ranks, graph, groups, **options)
@@ -248,27 +262,33 @@ class MixerBuilder:
         Raises:
             ValueError: on every rank, as for `build`, or when the algorithm has no graph.
         """
-        if self._method.centralized:
-            raise ValueError(f"set_graph cannot be used with algorithm {self._method.name!r}, which has no graph.")
+        if self.method.centralized:
+            raise ValueError(f"set_graph cannot be used with algorithm {self.method.name!r}, which has no graph.")
         before = self.automatic, self._graph, self.default
         # A script that chooses graphs gossips, also once it has returned to "auto".
         self.default = self.default and GOSSIP
         self._choose(graph)
         try:
-            self._ranks.attempt(lambda: use(self._prepare(self._graph)[0]))
+            self._ranks.attempt(lambda: use(self.schedule()))
         except ValueError:
             self.automatic, self._graph, self.default = before
             raise
+        self.has_changed_graph = True
 
-    def default_method(self, optimizer: torch.optim.Optimizer) -> Algorithm | None:
-        """Return the algorithm of the next step, or None if the user has named one."""
+    def method_for(self, optimizer: torch.optim.Optimizer) -> Algorithm:
+        """Return the algorithm of the next step."""
         if not self.default:
-            return None
+            return self.method
         if self.automatic:
             continued = self.automatic.continued
         else:
             continued = AdaptiveGroups.name if isinstance(self._graph, GroupCycle) else DPSGD.name
         return build_default(choose_default(self.default, optimizer, continued), self._compression)
+
+    def state_dict(self, optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+        """Return the entries of the runner's state that name the method and the graph."""
+        graph = self.automatic.state_dict() if self.automatic else {}
+        return {"method": self.method_for(optimizer).name, **graph}
 
     def gradient_compression(self, method: MeanGradients, optimizer: torch.optim.Optimizer) -> Compression:
         """Return the format in which a method averages gradients."""
@@ -281,6 +301,7 @@ class MixerBuilder:
         if self.automatic and (name := self.automatic.settle(step_count, optimizer)) != self._graph:
             self._ranks.attempt(lambda: use(self._prepare(name)[0]))
             self._graph = name
+            self.has_changed_graph = True
 
     def _prepare(self, graph: str | Topology | Schedule) -> tuple[Schedule, list[int]]:
         """Return the schedule that the algorithm mixes with, and the number of ranks in each group."""

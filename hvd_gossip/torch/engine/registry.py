@@ -19,10 +19,7 @@ from torch import Tensor, nn
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.shutdown import takes_part
 from hvd_gossip.comm.runtime.world import Resources, World
-from hvd_gossip.graphs import Schedule, Topology
-from hvd_gossip.torch.engine.asynchronous import AsynchronousRunner
-from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
-from hvd_gossip.torch.engine.pending_work import finish_averages
+from hvd_gossip.torch.engine.mixing.pending_work import finish_averages
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.surviving import SurvivingRunner
 from hvd_gossip.utils.checksums import checksum
@@ -39,7 +36,6 @@ __all__ = [
     "parameters_restored",
     "register_runner",
     "replacing",
-    "set_graph",
 ]
 
 COLLECTED_EVERY = 4
@@ -52,18 +48,19 @@ class Entry:
     Args:
         optimizer: the user's.
         runner: takes its steps.
-        mixers: builds its mixer.
 
     Attributes:
         runner: returns it, or None; an asynchronous one stays, for other ranks still average with it.
         has_recovered: whether ranks have died; requests that were under way then never let go of their memory.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer, runner: OptimizerRunner, mixers: MixerBuilder) -> None:
-        self.optimizer, self.mixers, self.has_recovered = weakref.ref(optimizer), mixers, False
+    def __init__(self, optimizer: torch.optim.Optimizer, runner: OptimizerRunner) -> None:
+        self.optimizer = weakref.ref(optimizer)
+        self.has_recovered = False
+        self.is_asynchronous = runner.requested_algorithm.asynchronous
         self.resources: Resources = runner.resources
         self.runner: Callable[[], OptimizerRunner | None] = weakref.ref(runner)
-        if isinstance(runner, AsynchronousRunner):
+        if self.is_asynchronous:
             self.runner = lambda: runner
             weakref.finalize(optimizer, setattr, runner.backward_passes, "is_strict", False)
 
@@ -72,16 +69,14 @@ _entries: dict[World, list[Entry]] = {}
 _is_restored = False
 
 
-def register_runner(
-    optimizer: torch.optim.Optimizer, runner: OptimizerRunner, mixers: MixerBuilder, ranks: World
-) -> None:
+def register_runner(optimizer: torch.optim.Optimizer, runner: OptimizerRunner, ranks: World) -> None:
     """Let the functions of this module reach an optimizer."""
     if ranks not in _entries:
         _entries[ranks] = []
         ranks.register_cleanup(partial(_entries.__delitem__, ranks))
         if ranks.recovery:
             ranks.recovery.register(partial(recover, ranks))
-    _entries[ranks].append(Entry(optimizer, runner, mixers))
+    _entries[ranks].append(Entry(optimizer, runner))
     runner.register_for_join()
 
 
@@ -110,17 +105,9 @@ def recover(ranks: World) -> None:
     """Let optimizers go on with the ranks that are left, unless one of these has dropped them."""
     for entry in _entries[ranks]:
         optimizer, runner, entry.has_recovered = entry.optimizer(), entry.runner(), True
-        if not isinstance(runner, AsynchronousRunner) and all(ranks.allgather(optimizer is not None)):
+        if not entry.is_asynchronous and all(ranks.allgather(optimizer is not None)):
             assert isinstance(runner, SurvivingRunner)
-            runner.recover(entry.mixers.build())
-
-
-def set_graph(runner: OptimizerRunner, graph: str | Topology | Schedule) -> None:
-    """Let an optimizer average on another graph from its next step on."""
-    runner.resources.world.check_in_use()
-    entry = next(entry for entry in _entries[runner.resources.world] if entry.runner() is runner)
-    runner.cancel_pending()
-    entry.mixers.set_graph(graph, runner.set_schedule)
+            runner.recover()
 
 
 def active_runners() -> list[OptimizerRunner]:
@@ -131,7 +118,7 @@ def active_runners() -> list[OptimizerRunner]:
 
 def has_own_pace() -> bool:
     """Return whether there is an asynchronous optimizer."""
-    return any(isinstance(entry.runner(), AsynchronousRunner) for entries in _entries.values() for entry in entries)
+    return any(entry.is_asynchronous for entries in _entries.values() for entry in entries)
 
 
 def finish_exchanges() -> None:
@@ -195,7 +182,7 @@ def are_parameters_averaged() -> bool:
 @contextmanager
 def meeting() -> Iterator[None]:
     """Wait for all ranks inside; afterwards none averages with values that another one has overwritten before."""
-    runners = [runner for runner in active_runners() if isinstance(runner, AsynchronousRunner)]
+    runners = [runner for runner in active_runners() if runner.requested_algorithm.asynchronous]
     for runner in runners:
         with runner.flat:
             runner.mixer.follow()

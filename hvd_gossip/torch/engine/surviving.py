@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from hvd_gossip.comm.collectives.joined_steps import announce_step, tentative_step
-from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
-from hvd_gossip.comm.transport.background_means import Guard
-from hvd_gossip.torch.engine.equal_replicas import copy_replica
+from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.torch.engine.base import Closure, Update
+from hvd_gossip.torch.engine.replica_copy import copy_replica
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 
 __all__ = ["SurvivingRunner"]
@@ -25,9 +25,11 @@ class SurvivingRunner(OptimizerRunner):
 
     mixer: SurvivingMixer
 
-    def _needs_all_ranks(self) -> bool:
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
         # Both a recovery and `join` rely on step counts that mean the same on all ranks.
-        return self._world.size > 1
+        self.awaits_first_step = self._world.size > 1
+        self._lost_traffic = Traffic()
 
     def start(self) -> None:
         # A rank that has joined cannot take part in an operation while it waits in a step.
@@ -38,23 +40,28 @@ class SurvivingRunner(OptimizerRunner):
         with tentative_step(self._number, self.step_count + 1):
             super().synchronize(scale)
 
-    def step(self, update: Callable[[], None]) -> None:
+    def _take_step(self, update: Update, closure: Closure | None) -> Any:
         announce_step(self._number, self.step_count + 1)
         recovery = self._world.recovery
         assert recovery is not None
         if self.shares_gradients and self.step_count < self.rejoin_step:
             # This replica is the most advanced one already.
             self.step_count += 1
-            return
-        # A gradient that was not averaged everywhere would let equal replicas part.
-        super().step(lambda: None if recovery.has_failed and self.shares_gradients else update())
+            return None
+
+        def update_unless_failed(*arguments: Closure) -> Any:
+            # A gradient that was not averaged everywhere would let equal replicas part.
+            return None if recovery.has_failed and self.shares_gradients else update(*arguments)
+
+        result = super()._take_step(update_unless_failed, closure)
         recovery.repair()
+        return result
 
     def begin_step(self) -> None:
         self.mixer.is_alone = self.step_count < self.rejoin_step
         if self.rejoin_step and not self.mixer.is_alone:
             self.rejoin_step = 0
-            self.reset_state()
+            self.engine.reset_state()
         super().begin_step()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -65,25 +72,19 @@ class SurvivingRunner(OptimizerRunner):
             self.rejoin_step = min(self.rejoin_step, self.step_count)
 
     @property
-    def _guard(self) -> Guard:
-        return self.mixer.exchange
+    def traffic(self) -> Traffic:
+        return super().traffic.plus(self._lost_traffic)
 
-    def _is_replaced(self) -> bool:
-        return bool(self.mixer.exchange(super()._is_replaced))
-
-    def recover(self, mixer: RankMixer) -> None:
-        """Go on with the mixer of the ranks that are left, which all call this."""
-        # An average that was under way is dropped, on all ranks alike.
-        self.pending.use(mixer)
-        self._state.writes.disconnect()
-        self._mean.forget()
+    def recover(self) -> None:
+        """Continue with the ranks that are left, which all call this."""
         steps = self._world.allgather(self.step_count)
         self.rejoin_step = max(steps)
-        if self.shares_gradients:
+        if self._running.centralized:
             copy_replica(self._world, self.optimizer, self.parameters.tensors, steps.index(max(steps)))
-        self.replace_mixer(mixer)
-        self._flatten(self.parameters.find_trained())
-        self._follow_method()
-        if self._rank_feedback:
-            with self.resources.collect():
-                self._rank_feedback.recover(self._guard)
+        traffic = self.traffic
+        # The communicators of a closed engine still contain the dead rank.
+        self._engines = {type(self.engine): self.engine}
+        try:
+            self.engine.recover()
+        finally:
+            self._lost_traffic = traffic.since(self.engine.traffic)

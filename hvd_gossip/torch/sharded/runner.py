@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -16,12 +17,16 @@ from hvd_gossip.algorithms.feedback import statistics
 from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.measurements import Measurements
 from hvd_gossip.comm.runtime import world
-from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.background_means import Guard
+from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.flat_buffers import FlatGradients
-from hvd_gossip.torch.engine.feedback import RankFeedback
+from hvd_gossip.torch.engine.base import Engine
+from hvd_gossip.torch.engine.gradient_probe import GradientProbe
 from hvd_gossip.torch.engine.loaded_state import without_own_state
+from hvd_gossip.torch.engine.mean.engine import MeanEngine
+from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
+from hvd_gossip.torch.engine.mixing.engine import MixingEngine
+from hvd_gossip.torch.engine.mixing.feedback import RankFeedback
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.torch.sharded.local_view import LocalView, Shard, local_view
@@ -81,15 +86,23 @@ class ShardedMeasurements(Measurements):
 class ShardedFeedback(RankFeedback):
     """The feedback loop of a rank that holds a shard."""
 
-    def __init__(self, sharding: Sharding, guard: Guard, algorithm: Algorithm, *controllers: Controller | None) -> None:
+    def __init__(self, sharding: Sharding, *arguments: Any) -> None:
         self._sharding = sharding
-        super().__init__(sharding.peers, guard, algorithm, *controllers)
+        super().__init__(sharding.peers, *arguments)
 
     def _new_measurements(self, means: BackgroundMeans, is_asynchronous: bool) -> Measurements:
         return ShardedMeasurements(self._sharding, means, is_asynchronous)
 
+
+class ShardedProbe(GradientProbe):
+    """Takes the norm over all shards of a replica."""
+
+    def __init__(self, sharding: Sharding) -> None:
+        super().__init__()
+        self._sharding = sharding
+
     @torch.no_grad()
-    def _gradient_norm(self, optimizer: torch.optim.Optimizer) -> Tensor | None:
+    def gradient_norm(self, optimizer: torch.optim.Optimizer) -> Tensor | None:
         parameters = [p for p in parameters_of(optimizer) if isinstance(p, Shard)]
         gradients = [gradient for p in parameters if (gradient := p.grad) is not None]
         if not gradients:
@@ -99,15 +112,42 @@ class ShardedFeedback(RankFeedback):
         return square.sqrt()
 
 
+class ShardedMixingEngine(MixingEngine):
+    _runner: ShardedRunner
+
+    @property
+    def needs_gradient_first(self) -> bool:
+        """Return True: the gradients of plain parameters are averaged before the update."""
+        return True
+
+    def _new_feedback(self, *controllers: Controller | None) -> RankFeedback:
+        runner = self._runner
+        return ShardedFeedback(runner.sharding, self._guard, runner.gradient_probe, self.algorithm, *controllers)
+
+
+class ShardedMeanEngine(MeanEngine):
+    _runner: ShardedRunner
+
+    @torch.no_grad()
+    def _agree(self) -> bool:
+        updates = super()._agree()
+        # Each shard has rounded the plain gradients along with other neighbors.
+        if self.agreement and self.feedback.bits:
+            self._runner.average_plain_gradients()
+        return updates
+
+
+ENGINES: dict[type[Engine], type[Engine]] = {MixingEngine: ShardedMixingEngine, MeanEngine: ShardedMeanEngine}
+
+
 class ShardedRunner(OptimizerRunner):
     """Runs an algorithm on this rank's shards, with the ranks that hold the same shards of the other replicas.
 
     Args:
         sharding: this rank's place.
         optimizer: the user's, with sharded parameters.
-        algorithm: what is run.
-        mixer: averages over `sharding.peers`.
-        resources: of that mixer.
+        mixers: for `sharding.peers`.
+        resources: of those ranks.
         names: the names of the user's parameters by id.
         arguments: the others of `OptimizerRunner`.
     """
@@ -116,9 +156,8 @@ class ShardedRunner(OptimizerRunner):
         self,
         sharding: Sharding,
         optimizer: torch.optim.Optimizer,
-        algorithm: Algorithm,
-        mixer: Any,
-        resources: Any,
+        mixers: MixerBuilder,
+        resources: Resources,
         names: Mapping[int, str],
         *arguments: Any,
     ) -> None:
@@ -127,49 +166,40 @@ class ShardedRunner(OptimizerRunner):
         self._view: LocalView = view
         self._plain_gradients: FlatGradients | None = None
         names = {id(self._view.shard_of(p)): names[id(p)] for p in parameters_of(optimizer)}
-        super().__init__(view, algorithm, mixer, resources, names, *arguments)
+        super().__init__(view, mixers, resources, names, *arguments)
         # FSDP scripts skip a step by not calling it. With allreduce, all ranks have to see the same gradient first.
-        self.backward_passes.allows_discarding = not algorithm.centralized
+        self.backward_passes.allows_discarding = not mixers.method.centralized
         self.names_method &= sharding.mesh.get_local_rank() == 0
 
     @property
     def user_optimizer(self) -> torch.optim.Optimizer:
         return self._view.optimizer
 
-    @property
-    def needs_gradient_first(self) -> bool:
-        """Return True: the gradients of plain parameters are averaged before the update."""
-        return True
+    @cached_property
+    def gradient_probe(self) -> GradientProbe:
+        return ShardedProbe(self.sharding)
 
     @property
     def _joining_ranks(self) -> World:
         return world.current()
 
-    def _new_feedback(self, *controllers: Controller | None) -> RankFeedback:
-        return ShardedFeedback(self.sharding, self._guard, self.algorithm, *controllers)
+    def _engine_class_for(self, method: Algorithm) -> type[Engine]:
+        return ENGINES[super()._engine_class_for(method)]
 
-    def _flatten(self, tensors: list[Tensor]) -> None:
-        super()._flatten(tensors)
-        plain = [parameter for parameter in tensors if not isinstance(parameter, Shard)]
+    def select_parameters(self) -> None:
+        super().select_parameters()
+        plain = [parameter for parameter in self.parameters.tensors if not isinstance(parameter, Shard)]
         self._plain_gradients = FlatGradients(plain) if plain else None
 
     def begin_step(self) -> None:
         self._view.follow_memory()
         super().begin_step()
 
-    def _look_at_gradients(self) -> None:
-        self._average_plain_gradients()
-        super()._look_at_gradients()
+    def inspect_gradients(self, are_exchanged: bool, state: Any = None) -> None:
+        self.average_plain_gradients()
+        super().inspect_gradients(are_exchanged, state)
 
-    @torch.no_grad()
-    def agree_on_gradients(self) -> bool:
-        updates = super().agree_on_gradients()
-        if self._mean.bits:
-            # Each shard has rounded them along with other neighbors.
-            self._average_plain_gradients()
-        return updates
-
-    def _average_plain_gradients(self) -> None:
+    def average_plain_gradients(self) -> None:
         """FSDP ignores plain parameters, so their copies within a replica would drift apart."""
         if self._plain_gradients:
             for buffer in self._plain_gradients.gather():

@@ -15,10 +15,11 @@ import hvd_gossip.torch as hvd
 from hvd_gossip.cli.main import main
 from hvd_gossip.comm.runtime import recovery, world
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
+from hvd_gossip.torch.engine.mixing.engine import MixingEngine
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 
 STAGES = {
-    "step": (OptimizerRunner, "step", lambda runner, _: runner.step_count == 5),
+    "step": (OptimizerRunner, "step", lambda runner, *_: runner.step_count == 5),
     # The rank before this one has died, and still has its number.
     "notice": (world.World, "revoke", lambda _: hvd.rank() == 1),
     "agree": (recovery, "agree", lambda _, succeeded: hvd.rank() == 1 and not succeeded),
@@ -26,20 +27,20 @@ STAGES = {
     # It is gone.
     "adopt": (world.World, "adopt", lambda ranks, comm: ranks is world.current() and comm.rank == 0),
     "build": (MixerBuilder, "build", lambda _: hvd.rank() == 0),
-    "bind": (OptimizerRunner, "_bind", lambda _: hvd.rank() == 0),
+    "bind": (MixingEngine, "_bind", lambda _: hvd.rank() == 0),
     "confirm": (recovery, "agree", lambda _, succeeded: hvd.rank() == 0 and succeeded),
     "resume": (recovery, "Loss", lambda *_: hvd.rank() == 0),
-    "rejoin": (OptimizerRunner, "reset_state", lambda *_: hvd.rank() == 0),
+    "rejoin": (MixingEngine, "reset_state", lambda *_: hvd.rank() == 0),
 }
 
 
 def die_before(owner, name, condition):
     function = getattr(owner, name)
 
-    def dying(*arguments):
+    def dying(*arguments, **options):
         if condition(*arguments):
             os.kill(os.getpid(), signal.SIGKILL)
-        return function(*arguments)
+        return function(*arguments, **options)
 
     setattr(owner, name, dying)
 

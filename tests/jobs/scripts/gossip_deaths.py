@@ -26,7 +26,7 @@ from hvd_gossip.comm.transport.shared_memory import SharedBuffers
 from hvd_gossip.compression import few_bits
 from hvd_gossip.graphs.topologies import derived
 from hvd_gossip.mixing.kernels.clique_average import CliqueAverage
-from hvd_gossip.torch.engine.feedback import RankFeedback, shared_part
+from hvd_gossip.torch.engine.mixing.feedback import RankFeedback, shared_part
 
 STEPS_BETWEEN_DEATHS = 8
 POINTS = {

@@ -27,8 +27,8 @@ from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.mixing.packed_means import Packed
 from hvd_gossip.mixing.work import Work
 from hvd_gossip.mixing.writes import EarlyAverage
-from hvd_gossip.torch.engine.overlap import STEPS_BEFORE_WARNING, ParameterGuard, warn_of_blocking
-from hvd_gossip.torch.engine.writes import WatchedPartialAverage
+from hvd_gossip.torch.engine.mixing.overlap import STEPS_BEFORE_WARNING, ParameterGuard, warn_of_blocking
+from hvd_gossip.torch.engine.mixing.writes import WatchedPartialAverage
 from hvd_gossip.utils.torch_internals import outside_transforms
 
 __all__ = ["PendingWork", "finish_averages"]

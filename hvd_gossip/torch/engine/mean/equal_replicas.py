@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, MutableMapping, Sequence
-from numbers import Number
+from collections.abc import Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from hvd_gossip.algorithms.kept_weights import find_tensors
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.broadcast import broadcast_
 from hvd_gossip.mean_gradients.edits import read_fingerprints, take_fingerprints
-from hvd_gossip.torch.engine.trained_parameters import parameters_of
+from hvd_gossip.torch.engine.replica_copy import copy_replica
 from hvd_gossip.utils.checksums import checksum
-from hvd_gossip.utils.torch_internals import tree_map, version_of
+from hvd_gossip.utils.torch_internals import version_of
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["EqualReplicas", "copy_replica", "options_of"]
+__all__ = ["EqualReplicas", "options_of"]
 
 CHECKED_EVERY = 100
 """The most steps between two comparisons of the parameters on a GPU."""
@@ -39,7 +35,6 @@ class EqualReplicas:
 
     Attributes:
         loaded_steps: the step count that this rank has loaded itself before its first step.
-        idle_steps: the number of steps that this rank has taken only for the sake of others, as in `join`.
     """
 
     def __init__(self, world: World) -> None:
@@ -52,7 +47,6 @@ class EqualReplicas:
         self._states_differ = False
         self._warnings: set[str] = set()
         self.loaded_steps = 0
-        self.idle_steps = 0
 
     def restart(self, states_differ: bool = False) -> None:
         """Compare all values before the next update. If the optimizers' states differ, copy a replica in any case."""
@@ -105,9 +99,9 @@ class EqualReplicas:
             )
         return counts[root]
 
-    def share_options(self, optimizer: Optimizer) -> None:
+    def share_options(self, optimizer: Optimizer, own_idle_steps: int) -> None:
         """Give all ranks the same hyperparameters. The scheduler of a rank that has joined stays behind."""
-        idle_steps, options = zip(*self._world.allgather((self.idle_steps, options_of(optimizer))), strict=True)
+        idle_steps, options = zip(*self._world.allgather((own_idle_steps, options_of(optimizer))), strict=True)
         root = idle_steps.index(min(idle_steps))
         for (index, name), value in options[root].items():
             optimizer.param_groups[index][name] = value
@@ -140,78 +134,3 @@ def options_of(optimizer: Optimizer) -> dict[tuple[int, str], Any]:
             if all(isinstance(number, int | float) for number in numbers):
                 options[index, name] = group[name]
     return options
-
-
-@torch.no_grad()
-def copy_replica(world: World, optimizer: Optimizer, parameters: Sequence[Tensor], root: int) -> None:
-    """Give all ranks the parameters of one of them, and the state of its optimizer.
-
-    This does not use `load_state_dict`, which would round float32 master weights to the dtype of their parameters.
-    """
-    for parameter in parameters:
-        broadcast_(world, parameter.data, root)
-    optimizers = dict(inner_optimizers(optimizer))
-    for name in common_keys(world, list(optimizers)):
-        copy_state(world, optimizers[name], root)
-    # Master weights may also be attributes of the optimizer, or entries of its groups.
-    found = find_tensors(optimizer)
-    kept = {(name, len(pairs)): pairs for name, pairs in found.items() if name.startswith(("self.", "param_groups."))}
-    for key in common_keys(world, list(kept)):
-        for _, tensor in kept[key]:
-            broadcast_(world, tensor, root)
-
-
-def common_keys(world: World, keys: list[Any]) -> list[Any]:
-    """Return the keys that all ranks have, in the same order on all of them."""
-    return sorted(set(keys).intersection(*world.allgather(keys)))
-
-
-def inner_optimizers(optimizer: Optimizer) -> Iterator[tuple[str, Optimizer]]:
-    """Yield an optimizer and those that it wraps, by name. One that has only this rank's share is left out."""
-    yield "", optimizer
-    for name, value in vars(optimizer).items():
-        if isinstance(value, Optimizer) and len(parameters_of(value)) == len(parameters_of(optimizer)):
-            yield name, value
-
-
-def copy_state(world: World, optimizer: Optimizer, root: int) -> None:
-    """Copy the state of each parameter, and the numbers in the groups, where some optimizers keep their step size."""
-    for group in optimizer.param_groups:
-        numbers = {name: value for name, value in group.items() if isinstance(value, Number | Tensor)}
-        assign_entries(group, receive(world, numbers, root), torch.device("cpu"))
-    state: Any = getattr(optimizer, "state", {})
-    for parameter in parameters_of(optimizer):
-        entries = receive(world, state.get(parameter, {}), root)
-        if entries:
-            assign_entries(state.setdefault(parameter, {}), entries, parameter.device)
-        else:
-            state.pop(parameter, None)
-
-
-def receive(world: World, entries: dict[str, Any], root: int) -> dict[str, Any]:
-    """Return the entries of the root, with their tensors in main memory."""
-
-    def pack(value: Any) -> Any:
-        return local_values(value).to("cpu", copy=True) if isinstance(value, Tensor) else value
-
-    return world.bcast(tree_map(pack, entries) if world.rank == root else None, root)
-
-
-def assign_entries(own: MutableMapping[str, Any], entries: dict[str, Any], device: torch.device) -> None:
-    """Write entries into a dictionary. Tensors are overwritten where possible, since others may refer to them."""
-
-    def unpack(value: Any) -> Any:
-        # PyTorch keeps step counts in main memory.
-        return value.to(device) if isinstance(value, Tensor) and value.dim() else value
-
-    for name, value in entries.items():
-        old = own.get(name)
-        if isinstance(old, Tensor) and isinstance(value, Tensor) and local_values(old).shape == value.shape:
-            local_values(old).copy_(value)
-        else:
-            own[name] = tree_map(unpack, value)
-
-
-def local_values(tensor: Any) -> Tensor:
-    """Return this rank's part of a sharded tensor, and any other tensor as it is."""
-    return tensor.to_local() if hasattr(tensor, "to_local") else tensor

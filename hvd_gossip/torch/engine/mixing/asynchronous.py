@@ -14,9 +14,10 @@ from hvd_gossip.comm.runtime.failures import failures_ignored
 from hvd_gossip.comm.transport.background_means import Guard
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.mixing.base import Buffers
-from hvd_gossip.torch.engine.runner import OptimizerRunner
+from hvd_gossip.torch.engine.base import Closure, Owner, Update
+from hvd_gossip.torch.engine.mixing.engine import MixingEngine
 
-__all__ = ["AsynchronousRunner", "SuperLearnerRunner"]
+__all__ = ["AsynchronousEngine"]
 
 
 def ignoring_failures(call: Callable[[], Any]) -> Any:
@@ -26,14 +27,18 @@ def ignoring_failures(call: Callable[[], Any]) -> Any:
     return None
 
 
-class AsynchronousRunner(OptimizerRunner):
+class AsynchronousEngine(MixingEngine):
     """Runs an asynchronous algorithm: between two steps the parameters are a snapshot, and exchanges go on with a copy.
 
-    See `OptimizerRunner` for the arguments.
+    If the learners are groups of ranks, these step with the mean gradient of their group.
     """
 
     mixer: PairwiseMixer | SuperLearnerMixer
     waits_for_neighbors = False
+
+    def __init__(self, runner: Owner) -> None:
+        super().__init__(runner)
+        self.shares_gradients = isinstance(self.mixer, SuperLearnerMixer)
 
     @property
     def needs_gradient_first(self) -> bool:
@@ -54,29 +59,19 @@ class AsynchronousRunner(OptimizerRunner):
     def set_schedule(self, schedule: Schedule) -> None:
         self.mixer.set_schedule(schedule, self.requested_algorithm.pairing(schedule).momentum)
 
-    def step(self, update: Callable[[], None]) -> None:
-        """Take one whole step; `update` is the optimizer's own."""
+    def transform_gradient(self, g: Buffers) -> None:
+        if isinstance(self.mixer, SuperLearnerMixer):
+            self.mixer.average_gradients(g)
+        else:
+            super().transform_gradient(g)
 
-        def decayed_update() -> None:
-            with decayed_for(self.optimizer, self.mixer.elapsed):
-                update()
-
-        super().step(decayed_update if self.algorithm.has_global_momentum else update)
+    def _update(self, update: Update, closure: Closure | None) -> Any:
+        if not self.algorithm.has_global_momentum:
+            return super()._update(update, closure)
+        with decayed_for(self.optimizer, self.mixer.elapsed):
+            return super()._update(update, closure)
 
     def cancel_pending(self) -> None:
         """Complete all exchanges, on all ranks together, and make the newest parameters visible."""
-        with self.parameters.following_average(), self.flat as x:
+        with self._parameters.following_average(), self.flat as x:
             self.mixer.flush(x)
-
-
-class SuperLearnerRunner(AsynchronousRunner):
-    """Runs an asynchronous algorithm whose learners are groups of ranks: they step with the group's mean gradient.
-
-    See `OptimizerRunner` for the arguments.
-    """
-
-    mixer: SuperLearnerMixer
-    exchanges_gradients = shares_gradients = True
-
-    def transform_gradient(self, g: Buffers) -> None:
-        self.mixer.average_gradients(g)

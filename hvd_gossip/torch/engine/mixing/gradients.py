@@ -8,8 +8,8 @@ import torch
 
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.flat_buffers import FlatGradients
+from hvd_gossip.torch.engine.mixing.buffers import ParameterBuffers
 from hvd_gossip.torch.engine.non_finite import SharedOverflow
-from hvd_gossip.torch.engine.parameters import OptimizerParameters
 
 __all__ = ["GradientExchange"]
 
@@ -18,15 +18,16 @@ class GradientExchange:
     """Gathers the gradients in flat buffers, lets an algorithm replace them, and gives them back to the parameters.
 
     Args:
-        parameters: those of the optimizer.
+        buffers: hold the parameters.
         scale: the factor of exchanged gradients, which is n for a sum and otherwise 1.
 
     Attributes:
         shared_overflow: lets ranks that step with the same gradient skip the same steps.
     """
 
-    def __init__(self, parameters: OptimizerParameters, scale: int) -> None:
-        self._parameters = parameters
+    def __init__(self, buffers: ParameterBuffers, scale: int) -> None:
+        self._buffers = buffers
+        self._parameters = buffers.parameters
         self._scale = scale
         self._flat: FlatGradients | None = None
         self.shared_overflow = SharedOverflow()
@@ -49,7 +50,7 @@ class GradientExchange:
             overflow: whether the `GradScaler` of this rank has found an overflow.
         """
         if self._flat is None:
-            self._flat = self._parameters.flat.build_gradients()
+            self._flat = self._buffers.flat.build_gradients()
         parameters = self._parameters.tensors if is_shared else []
         with_graph = [(p, p.grad) for p in parameters if p.grad is not None and p.grad.requires_grad]
         buffers = self._flat.gather()

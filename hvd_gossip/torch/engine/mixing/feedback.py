@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict
 from functools import partial
@@ -13,33 +12,27 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.clipping import ClippingDetector
 from hvd_gossip.algorithms.feedback.controller import Controller
-from hvd_gossip.algorithms.feedback.local_update import Block, trained_parameters, whole_of
-from hvd_gossip.algorithms.feedback.loop import Feedback
+from hvd_gossip.algorithms.feedback.local_update import Block, trained_parameters
+from hvd_gossip.algorithms.feedback.loop import Feedback, initial_state
 from hvd_gossip.comm.runtime.collective_checks import digest
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.background_means import Guard, RankMeans
 from hvd_gossip.comm.transport.votes import Votes
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
-from hvd_gossip.torch.engine.missing_gradients import MissingGradients
-from hvd_gossip.torch.engine.non_finite import gradients_of, loss_scale
-from hvd_gossip.torch.engine.parameters import OptimizerParameters
-from hvd_gossip.torch.engine.trained_parameters import parameters_of
+from hvd_gossip.torch.engine.base import Closure
+from hvd_gossip.torch.engine.gradient_probe import GradientProbe
+from hvd_gossip.torch.engine.mixing.buffers import ParameterBuffers
+from hvd_gossip.torch.engine.mixing.missing_gradients import MissingGradients
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.torch_internals import (
-    backward_loss,
-    call_before_clipping,
     has_step_hooks,
     register_first_post_hook,
-    version_of,
 )
 
-__all__ = ["Closure", "RankFeedback"]
-
-Closure = Callable[[], Any]
+__all__ = ["RankFeedback"]
 
 
 class RankFeedback(Feedback):
@@ -52,6 +45,7 @@ class RankFeedback(Feedback):
     Args:
         world: the ranks, which create it together.
         guard: is given every call that needs other ranks.
+        probe: measures the backward passes.
         algorithm: what is run; the ranks of an asynchronous one have no state in common.
         controller: None to apply only the gain.
         alternative: the controller that continues a loaded state of another kind, or None.
@@ -61,6 +55,7 @@ class RankFeedback(Feedback):
         self,
         world: World,
         guard: Guard,
+        probe: GradientProbe,
         algorithm: Algorithm,
         controller: Controller | None,
         alternative: Controller | None = None,
@@ -69,11 +64,8 @@ class RankFeedback(Feedback):
         super().__init__(world.size, self._connect(guard), algorithm, controller, alternative)
         self._loaded: Mapping[str, Any] | None = None
         self._detector = ClippingDetector()
-        self._norm_before: Tensor | None = None
+        self._probe = probe
         self._norms: Tensor | None = None
-        self._is_norm_scaled = True
-        self._gradient_marks: list[tuple[int, int]] = []
-        self._measured_optimizer: weakref.ref[torch.optim.Optimizer] | None = None
 
     def _connect(self, guard: Guard) -> RankMeans:
         """Create the communicators, and ask for a meeting in the next step."""
@@ -88,10 +80,10 @@ class RankFeedback(Feedback):
         """Go on with the ranks that are left, which all call this."""
         self.resize(self._world.size, self._connect(guard), GroupCycle(self._world.nodes()))
 
-    def follow(self, parameters: OptimizerParameters) -> None:
-        """Work on these parameters, which have just been moved into new buffers."""
-        self.trained_ids = parameters.ids
-        self.averages.slots = parameters.flat.slots_of(parameters.flat.parameters)
+    def follow(self, buffers: ParameterBuffers) -> None:
+        """Work on the parameters that have just been moved into these buffers."""
+        self.trained_ids = buffers.parameters.ids
+        self.averages.slots = buffers.flat.slots_of(buffers.flat.parameters)
 
     def agree(self) -> bool:
         """Before a step, let loaded states take effect if all ranks have one; return whether they do."""
@@ -140,7 +132,7 @@ class RankFeedback(Feedback):
         """Continue where `state_dict` was taken, or anew after an empty state; a rank may call it alone."""
         # The optimizer's counts of its steps have changed, even if this state is left unused.
         self._updates = {}
-        state = {"rank": self._world.rank, "detector": {}, **(state or self.initial_state())}
+        state = {"rank": self._world.rank, "detector": {}, **(state or initial_state(self.size))}
         if self.measurements.is_asynchronous:
             self._restore({**state, "partial": None})
         else:
@@ -148,58 +140,21 @@ class RankFeedback(Feedback):
             self._wants_meeting = True
 
     def after_backward(self, optimizer: torch.optim.Optimizer) -> None:
-        """Take the loss, or the norm of the gradient before the script can clip it, as the optimizer needs."""
-        # A state that was loaded decides only in the step whether that is measured.
-        if not (self.is_measured or self._loaded is not None):
-            return
-        if self.controller and self._needs_gain(optimizer) and (loss := backward_loss()) is not None:
-            # Accumulated gradients belong to the sum of their losses.
-            magnitude = loss.detach().abs().float()
-            self.loss = magnitude if self.loss is None else self.loss + magnitude.to(self.loss.device)
-        if optimizer_kinds.is_linear(optimizer):
-            self._norm_before = self._gradient_norm(optimizer)
-            self._is_norm_scaled = True
-            self._gradient_marks = marks_of(gradients_of(optimizer))
-            self._measured_optimizer = weakref.ref(optimizer)
-            watch_clipping(self)
+        """Probe a backward pass if the next step may be measured. A loaded state decides that only in the step."""
+        if self.is_measured or self._loaded is not None:
+            self._probe.after_backward(optimizer, takes_loss=bool(self.controller) and self._uses_gain)
 
-    def before_clipping(self, parameters: Sequence[Tensor]) -> None:
-        """Take that norm again if the script has changed the gradients, for example divided them by a token count."""
-        optimizer = self._measured_optimizer() if self._measured_optimizer else None
-        if optimizer is None or self._norm_before is None or not self._gradient_marks:
-            return
-        own = {id(whole_of(parameter)) for parameter in parameters_of(optimizer)}
-        if own.isdisjoint(map(id, parameters)):
-            return
-        if marks_of(gradients_of(optimizer)) != self._gradient_marks:
-            self._norm_before = self._gradient_norm(optimizer)
-            # A script unscales its gradients before it clips them.
-            self._is_norm_scaled = False
-        # A script that clips its layers one by one changes the gradients with each call.
-        self._gradient_marks = []
-
-    @torch.no_grad()
-    def _gradient_norm(self, optimizer: torch.optim.Optimizer) -> Tensor | None:
-        """Return the norm of an optimizer's gradients on their device, or None if it has none or sparse ones."""
-        gradients = gradients_of(optimizer)
-        if not gradients or any(gradient.is_sparse for gradient in gradients):
-            return None
-        return torch.nn.utils.get_total_norm(gradients)
-
-    def unscale_norm(self, optimizer: torch.optim.Optimizer) -> None:
-        """Take the factor of a GradScaler out of the loss and out of that norm."""
-        if self.loss is not None:
-            scale = loss_scale(optimizer)
-            self.loss = None if scale is None else self.loss / scale.to(self.loss.device)
-        if self._norm_before is not None and self._is_norm_scaled:
-            scale = loss_scale(optimizer)
-            self._norm_before = None if scale is None else self._norm_before / scale.to(self._norm_before.device)
+    def end_step(self, blocks: int = 1) -> None:
+        self.loss = self._probe.loss
+        self._probe.loss = None
+        super().end_step(blocks)
 
     def before_update(
         self, optimizer: torch.optim.Optimizer, block: int = 0, rows: int = 1, skips: bool = False
     ) -> None:
-        before, self._norm_before = self._norm_before, None
-        if self.is_measured and before is not None and (after := self._gradient_norm(optimizer)) is not None:
+        before = self._probe.norm_before
+        self._probe.norm_before = None
+        if self.is_measured and before is not None and (after := self._probe.gradient_norm(optimizer)) is not None:
             self._norms = torch.stack([before.to(after), after])
         if self.is_coupled:
             self._fill_gradients(optimizer, skips)
@@ -262,25 +217,6 @@ class RankFeedback(Feedback):
             raise
         advance(0)
         return result
-
-
-_watching: weakref.WeakSet[RankFeedback] = weakref.WeakSet()
-
-
-def watch_clipping(feedback: RankFeedback) -> None:
-    """Let PyTorch's `clip_grad_norm_` call `before_clipping` of a feedback loop."""
-    _watching.add(feedback)
-    call_before_clipping(announce_clipping)
-
-
-def announce_clipping(parameters: Sequence[Tensor]) -> None:
-    for feedback in list(_watching):
-        feedback.before_clipping(parameters)
-
-
-def marks_of(gradients: Sequence[Tensor]) -> list[tuple[int, int]]:
-    """Return numbers that change when a script scales all gradients, in place or not."""
-    return [(id(gradient), version_of(gradient)) for gradient in gradients[:1]]
 
 
 def shared_part(state: Mapping[str, Any]) -> list[Any]:

@@ -11,9 +11,9 @@ from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.mixing.base import Buffers, copies
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.torch.engine.loaded_state import Loaded, Places, carry_over, common_step_count, move_values
-from hvd_gossip.torch.engine.parameters import OptimizerParameters
-from hvd_gossip.torch.engine.pending_work import PendingWork
-from hvd_gossip.torch.engine.writes import StateWrites
+from hvd_gossip.torch.engine.mixing.buffers import ParameterBuffers
+from hvd_gossip.torch.engine.mixing.pending_work import PendingWork
+from hvd_gossip.torch.engine.mixing.writes import StateWrites
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["RankState"]
@@ -23,7 +23,7 @@ class RankState(AlgorithmState):
     """Adapts a loaded state to the parameters of the next step, and checks that it belongs to this rank.
 
     Args:
-        parameters: those of the optimizer.
+        buffers: hold the parameters.
         pending: the owner of its background averages.
         resources: those of the optimizer.
 
@@ -31,9 +31,9 @@ class RankState(AlgorithmState):
         writes: finds the script's writes to the parameters, which the state has to follow.
     """
 
-    def __init__(self, parameters: OptimizerParameters, pending: PendingWork, resources: Resources) -> None:
+    def __init__(self, buffers: ParameterBuffers, pending: PendingWork, resources: Resources) -> None:
         super().__init__()
-        self._parameters = parameters
+        self._buffers = buffers
         self._pending = pending
         self._resources = resources
         self._world = resources.world
@@ -43,13 +43,13 @@ class RankState(AlgorithmState):
         self._loaded_places: Places | None = None
 
     def create(self, algorithm: Algorithm, x: Buffers) -> None:
-        self._parameters.restore_copies()
+        self._buffers.restore_copies()
         if self._is_foreign:
             warn_user(
                 f"This rank has loaded the state of another rank, with which algorithm {algorithm.name!r} may "
                 "drift. Let each rank load its own state, or call hvd.broadcast_optimizer_state(optimizer) afterwards."
             )
-        flat = self._parameters.flat
+        flat = self._buffers.flat
         with flat:
             self._adapt_loaded(algorithm, x)
             super().create(algorithm, x)
@@ -70,7 +70,7 @@ class RankState(AlgorithmState):
     def _adapt_loaded(self, algorithm: Algorithm, x: Buffers) -> None:
         """Adapt the loaded state to the parameters of this step, or drop it."""
         old = self._loaded_places
-        new = self._parameters.places
+        new = self._buffers.places
         can_carry_over = algorithm.capabilities.has_state_per_parameter
         # Another dtype changes the padding of the buffers, even if all parameters keep their places.
         if old is not None and can_carry_over and (old != new or not self._loaded_fits(algorithm, x)):
@@ -102,7 +102,7 @@ class RankState(AlgorithmState):
         """Drop a state that belongs to the old buffers and cannot be carried over."""
         if self._loaded_places is not None:
             return
-        is_resized = list(map(len, old)) != list(map(len, self._parameters.flat.buffers))
+        is_resized = list(map(len, old)) != list(map(len, self._buffers.flat.buffers))
         if self.is_created or (is_resized and self.loaded is not None and self._loaded_fits(algorithm, old)):
             self.reset()
 
@@ -131,11 +131,11 @@ class RankState(AlgorithmState):
         if algorithm.requirements.doubly_stochastic or algorithm.capabilities.uses_gradient:
             # Such methods rely on a sum over the states of all ranks.
             entries["rank"] = self._world.rank
-        parameters = self._parameters
-        places = parameters.places if self.is_created else self._loaded_places
+        buffers = self._buffers
+        places = buffers.places if self.is_created else self._loaded_places
         if places is not None and algorithm.capabilities.has_state_per_parameter:
             entries["places"] = places
-        elif self._may_not_fit or not parameters.is_flat() or not all(p.requires_grad for p in parameters.tensors):
+        elif self._may_not_fit or not buffers.is_flat() or not all(p.requires_grad for p in buffers.parameters.tensors):
             # The next step resets the state, unless the script takes its change back.
             entries["parameters_changed"] = True
         return entries

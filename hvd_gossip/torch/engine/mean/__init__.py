@@ -1,0 +1,1 @@
+"""The engine whose ranks average their gradients by `hvd_gossip.mean_gradients`, and so keep equal replicas."""

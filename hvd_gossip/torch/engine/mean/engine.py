@@ -1,0 +1,219 @@
+"""A step with the mean gradient: closures, loss scaling and equal replicas around an `Agreement`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
+from hvd_gossip.algorithms.method_choice import ConstantFeedback
+from hvd_gossip.algorithms.notices import describe_fallback, describe_mean
+from hvd_gossip.comm.mixers.base import check_schedule
+from hvd_gossip.graphs import Schedule
+from hvd_gossip.mean_gradients.agreement import Agreement, Step
+from hvd_gossip.mean_gradients.exchange import Compression, RankNetwork
+from hvd_gossip.mixing.flat_buffers import Claim
+from hvd_gossip.torch.engine.backward_passes import Stage
+from hvd_gossip.torch.engine.base import Closure, Engine, Owner, Update
+from hvd_gossip.torch.engine.loaded_state import Loaded, common_step_count
+from hvd_gossip.torch.engine.mean.equal_replicas import EqualReplicas, options_of
+from hvd_gossip.torch.engine.mean.released import ReleasedAttributes, released_entries
+from hvd_gossip.torch.engine.non_finite import correct_scaler, gradients_of, has_overflow, unscale
+from hvd_gossip.utils.profiling import profile_range
+
+__all__ = ["MeanEngine"]
+
+
+class MeanEngine(Engine, ReleasedAttributes):
+    """Lets all ranks update with the same gradient. Only the optimizer writes the parameters.
+
+    Attributes:
+        agreement: averages the gradients. It is None with a single rank, and while the engine is closed.
+    """
+
+    _method: MeanGradients
+
+    def __init__(self, runner: Owner) -> None:
+        super().__init__(runner)
+        self.mixer = self._mixers.build_for_mean()
+        self.feedback = None
+        self.agreement: Agreement | None = None
+        self._replicas = EqualReplicas(self._world)
+        self._is_alone = self._world.size == 1
+        self._compression: Compression = None
+        self._loaded: Mapping[str, Any] | None = None
+        self._awaits_closure = False
+
+    def open(self, method: Algorithm) -> None:
+        assert isinstance(method, MeanGradients)
+        self._method = method
+        self._compression = self._mixers.gradient_compression(method, self._runner.user_optimizer)
+        # Earlier steps of another engine have left each optimizer with a state of its own.
+        self._replicas.restart(states_differ=self.agreement is None and self._runner.step_count > 0)
+        self._disconnect()
+        self._connect()
+
+    def close(self) -> None:
+        self._disconnect()
+        self._loaded = None
+
+    def rebind(self) -> None:
+        if self._parameters.have_changed():
+            self._disconnect()
+            self._runner.select_parameters()
+            self._connect()
+
+    def recover(self) -> None:
+        # Closing the old agreement would need the rank that has died.
+        self.agreement = None
+        self.mixer = self._mixers.build_for_mean()
+        self._runner.select_parameters()
+        self._connect()
+
+    def _connect(self) -> None:
+        tensors = self._parameters.tensors
+        self._claim = Claim(tensors)
+        self._replicas.restart()
+        self.mixer.traffic.time_on(tensors)
+        with self._resources.collect():
+            self._mixers.transport.follow([tensor.detach() for tensor in tensors])
+            if self._is_alone:
+                return
+            network = RankNetwork(self._world, self._mixers.transport, self._compression, self.mixer.traffic)
+            parameters = dict(zip(self._parameters.positions, tensors, strict=True))
+            self.agreement = Agreement(self._world, parameters, network, self._runner.scale)
+        self.agreement.reducer.loaded = self._loaded
+        self._loaded = None
+        self.feedback = ConstantFeedback(self._world.size, bits=None if network.packed_depth is None else 4)
+
+    def _disconnect(self) -> None:
+        if self.agreement:
+            self._loaded = self.agreement.reducer.state_dict()
+            self.agreement.close()
+            self.agreement = None
+
+    def set_schedule(self, schedule: Schedule) -> None:
+        """Only check the schedule, since a method with a graph has another engine."""
+        check_schedule(self._world, schedule)
+
+    def describe(self) -> str:
+        if isinstance(self._method, Fallback):
+            return describe_fallback(self._parameters.optimizer)
+        is_rounded = bool(self.feedback.bits)
+        return describe_mean(self._runner.user_optimizer, self._compression, is_rounded, self._world.spans_nodes)
+
+    # Gradients
+
+    def add_gradient(self, parameter: Tensor) -> None:
+        if self.agreement and not self._world.is_freed:
+            self.agreement.add_gradient(parameter, self._passes.allowed)
+
+    def discard(self) -> None:
+        if self.agreement:
+            self.agreement.discard()
+
+    def synchronize(self, scale: float | None) -> bool:
+        assert self.agreement is not None
+        self._runner.inspect_gradients(are_exchanged=True)
+        return self._guard(partial(self.agreement.synchronize, scale)) is not False
+
+    # The step
+
+    def prepare_step(self, closure: Closure | None) -> tuple[Any, Closure | None]:
+        """Leave a closure to the optimizer, which may evaluate it at other parameters, as SAM does."""
+        passes = self._passes
+        lacks_gradients = passes.stage is Stage.OWN and not passes.are_complete
+        self._awaits_closure = closure is not None and lacks_gradients and not self._is_alone
+        if not self._awaits_closure:
+            passes.warn_if_changed()
+        return None, closure
+
+    def step(self, update: Update, closure: Closure | None) -> Any:
+        runner = self._runner
+        runner.name_method()
+        self._parameters.trained.begin_step(self._parameters.optimizer)
+        result = None
+        if self._awaits_closure or self._agree():
+            with profile_range("update"):
+                result = update() if closure is None else update(partial(self._evaluate, closure))
+        for observe in runner.observers:
+            observe()
+        if self._awaits_closure:
+            # The optimizer has ignored its closure, and other ranks must not wait for this one.
+            self._agree()
+        runner.step_count += 1
+        self._parameters.trained.end_step(runner.step_count, runner.step_count)
+        self._replicas.end_step(self._parameters.tensors)
+        return result
+
+    def _evaluate(self, closure: Closure) -> Any:
+        passes = self._passes
+        passes.reset(Stage.OWN if self._awaits_closure else Stage.FINAL)
+        count = passes.count
+        loss = closure()
+        # A closure may only return the loss of gradients that are averaged by then.
+        if self._awaits_closure or passes.count > count or self._runner.needs_closure:
+            self._agree()
+        return self._average_loss(loss, self._runner.scale)
+
+    @torch.no_grad()
+    def _agree(self) -> bool:
+        """Give all ranks the same unscaled gradients. Return False if an overflow or a death forbids the update."""
+        self._awaits_closure = False
+        optimizer = self._runner.user_optimizer
+        if self._passes.stage is Stage.OWN or self.agreement is None:
+            self._runner.inspect_gradients(are_exchanged=True)
+        if self.agreement is None:
+            return not unscale(optimizer).overflow
+        updates = self._guard(partial(self._meet, self.agreement, optimizer))
+        self._passes.reset(Stage.FINAL)
+        return bool(updates)
+
+    def _meet(self, agreement: Agreement, optimizer: Any) -> bool:
+        """Make the gradients, replicas and hyperparameters of all ranks equal, and return whether they update."""
+        runner = self._runner
+        tensors = self._parameters.tensors
+        has_scaler = getattr(optimizer, "found_inf", None) is not None
+        step = Step(
+            replica=self._replicas.fingerprint(tensors, runner.step_count),
+            options=hash(tuple(options_of(optimizer).values())),
+            has_scaler=has_scaler,
+            overflow=has_scaler and bool(optimizer.found_inf),
+            unscale=partial(unscale, optimizer),
+        )
+        scale = optimizer.grad_scale if has_scaler else None
+        vote = agreement.step(step, 1.0 if scale is None else float(scale))
+        runner.step_count = self._replicas.make_equal(optimizer, tensors, runner.step_count, vote.differs("replica"))
+        if vote.differs("options"):
+            self._replicas.share_options(optimizer, runner.idle_steps)
+        skips = vote.any("has scaler") and (vote.any("overflow") or self._has_overflowed_in_transit(optimizer))
+        if has_scaler and skips != step.overflow:
+            correct_scaler(optimizer, skips)
+        return not skips
+
+    def _has_overflowed_in_transit(self, optimizer: torch.optim.Optimizer) -> bool:
+        return self._compression is torch.float16 and has_overflow(gradients_of(optimizer))
+
+    # Checkpoints
+
+    def compare_loaded(self) -> int:
+        self._replicas.loaded_steps = self._runner.step_count
+        loaded = Loaded(self._runner.step_count, has_state=False, is_foreign=False)
+        return common_step_count(self._world.allgather(loaded), self._method)
+
+    def state_dict(self) -> dict[str, Any]:
+        entries = released_entries(self._world, may_gossip=bool(self._mixers.default))
+        state = self.agreement.reducer.state_dict() if self.agreement else self._loaded
+        return {**entries, "mean_gradients": state} if state else entries
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        loaded = state.get("mean_gradients", {})
+        if self.agreement:
+            self.agreement.reducer.loaded = loaded
+        else:
+            self._loaded = loaded

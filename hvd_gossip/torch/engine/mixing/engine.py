@@ -1,0 +1,450 @@
+"""A step of an algorithm with a mixer. The engine delegates to objects that have one job each.
+
+- `ParameterBuffers` keeps the parameters in flat buffers.
+- `GradientExchange` averages or transforms the gradients.
+- `RankState` holds the state of the algorithm, and lets it follow what the script writes or loads.
+- `PendingWork` owns the averages that run in the background.
+- `RankFeedback` measures the replicas, and applies the gain.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from hvd_gossip.algorithms import Algorithm
+from hvd_gossip.algorithms.adaptive_groups import build_controllers
+from hvd_gossip.algorithms.base import AfterAverage, LearningRates, LocalOptimizer
+from hvd_gossip.algorithms.feedback.controller import Controller
+from hvd_gossip.algorithms.feedback.loop import Block
+from hvd_gossip.algorithms.kept_weights import KeptWeights
+from hvd_gossip.algorithms.notices import describe_method
+from hvd_gossip.algorithms.optimizer_state import StateTensors
+from hvd_gossip.algorithms.runner import Runner, needs_feedback_loop
+from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
+from hvd_gossip.comm.mixers.base import RankMixer
+from hvd_gossip.graphs import Schedule
+from hvd_gossip.graphs.schedules import fingerprint
+from hvd_gossip.mixing.base import Buffers, Mixer
+from hvd_gossip.mixing.flat_buffers import FlatParameters
+from hvd_gossip.torch.engine.backward_passes import Stage
+from hvd_gossip.torch.engine.base import Closure, Engine, Owner, Update
+from hvd_gossip.torch.engine.mixing.buffers import ParameterBuffers
+from hvd_gossip.torch.engine.mixing.feedback import RankFeedback
+from hvd_gossip.torch.engine.mixing.gradients import GradientExchange
+from hvd_gossip.torch.engine.mixing.overlap import ParameterGuard, warn_of_blocking
+from hvd_gossip.torch.engine.mixing.pending_work import PendingWork
+from hvd_gossip.torch.engine.mixing.state import RankState
+from hvd_gossip.torch.engine.non_finite import ScalerState, unscale
+from hvd_gossip.utils.profiling import profile_range
+
+__all__ = ["MixingEngine"]
+
+
+def after_average(callbacks: list[AfterAverage], kept_weights: KeptWeights, arrived: Collection[int] | None) -> None:
+    """Let the optimizer's state follow the average of the parameters with these ids, or of all that are left."""
+    for callback in callbacks:
+        callback(arrived)
+    if kept_weights.names:
+        kept_weights.follow(arrived)
+
+
+class MixingEngine(Runner, Engine):
+    """Runs an algorithm on flat buffers. Its base class `Runner` has the part of a step that the simulator shares."""
+
+    mixer: RankMixer
+    feedback: RankFeedback | None
+    _state: RankState
+
+    def __init__(self, runner: Owner) -> None:
+        Engine.__init__(self, runner)
+        with self._resources.collect():
+            Runner.__init__(self, self._mixers.method, self._mixers.build(has_first_graph=True))
+        self.observers = runner.observers
+        self._buffers = ParameterBuffers(self._parameters)
+        self._gradients = GradientExchange(self._buffers, runner.scale)
+        self.pending = PendingWork(self.mixer, self.algorithm.name, self._world)
+        weakref.finalize(self, self.pending.release).atexit = False
+        self._state = RankState(self._buffers, self.pending, self._resources)
+        self._callbacks: list[AfterAverage] = []
+        # This is kept while D-PSGD has replaced adaptive groups.
+        self._rank_feedback = self._build_feedback()
+        self.feedback = self._rank_feedback
+        self._is_open = False
+
+    def _build_feedback(self) -> RankFeedback | None:
+        if self._world.size == 1 or not needs_feedback_loop(self.algorithm):
+            return None
+        controllers = build_controllers(
+            self.algorithm,
+            self.mixer,
+            spans_nodes=self._world.spans_nodes,
+            overlap=self._mixers.overlaps,
+            is_automatic=self._mixers.chooses_compression,
+        )
+        with self._resources.collect():
+            return self._new_feedback(*controllers)
+
+    def _new_feedback(self, *controllers: Controller | None) -> RankFeedback:
+        return RankFeedback(self._world, self._guard, self._runner.gradient_probe, self.algorithm, *controllers)
+
+    def open(self, method: Algorithm) -> None:
+        if method.name != self.requested_algorithm.name:
+            self._switch_algorithm(method, self._rank_feedback if method.chooses_groups else None)
+        if self._is_open:
+            return
+        self._flatten()
+        self._is_open = True
+        if self._mixers.has_changed_graph:
+            self.set_schedule(self._mixers.schedule())
+
+    def close(self) -> None:
+        self.pending.cancel()
+        self._is_open = False
+
+    def describe(self) -> str:
+        if not self.feedback:
+            return "algorithm dpsgd, since a graph was set or a state of dpsgd was loaded"
+        text = describe_method(self.algorithm, self.optimizer, self.feedback)
+        if self._mixers.default and not self._mixers.chooses_compression and self._world.spans_nodes:
+            # Horovod's examples pass `Compression.none`.
+            text += "; leaving out the argument compression is faster between nodes"
+        return text
+
+    # The step
+
+    def prepare_step(self, closure: Closure | None) -> tuple[Any, Closure | None]:
+        is_centralized = self.requested_algorithm.centralized
+        # A single rank is held to the same rules as several.
+        steps_with_mean = is_centralized or self.shares_gradients
+        if steps_with_mean:
+            self._passes.warn_if_averaged_twice()
+        loss = None
+        needs_closure = self._runner.needs_closure
+        if closure is not None and is_centralized and needs_closure:
+            self._passes.stage = Stage.FINAL
+            closure = partial(self._evaluate_together, closure)
+        elif closure is not None and (self.needs_gradient_first or (self.may_delay and not needs_closure)):
+            # The step then finds a delayed average complete.
+            with torch.enable_grad():
+                loss = closure()
+            closure = None
+        if steps_with_mean:
+            self._passes.check_order()
+        return loss, closure
+
+    def _evaluate_together(self, closure: Closure) -> Any:
+        """Evaluate a closure, and average its gradients and its loss."""
+        self._passes.reset(Stage.OWN)
+        loss = closure()
+        is_own = self._passes.stage is not Stage.SYNCHRONIZED
+        self._runner.synchronize_once()
+        return self._average_loss(loss, self._runner.scale if is_own else 1)
+
+    def begin_step(self) -> None:
+        self.step_count = self._runner.step_count
+        self.epoch = self._runner.epoch
+        super().begin_step()
+
+    def step(self, update: Update, closure: Closure | None) -> Any:
+        runner = self._runner
+        self.begin_step()
+        scaler = unscale(runner.user_optimizer)
+        if scaler.present and self.feedback:
+            runner.gradient_probe.unscale(runner.user_optimizer)
+        if self.feedback:
+            self.feedback.agree()
+        runner.name_method()
+        self._parameters.trained.begin_step(self.optimizer)
+        updates = self._prepare_gradients(scaler)
+        kept_weights = self.kept_weights
+        if kept_weights.names:
+            kept_weights.begin(self.optimizer)
+        result = None
+
+        def update_buffers() -> None:
+            nonlocal result
+            with profile_range("update"):
+                # Parameters that cannot live in the buffers get their values only now.
+                self.flat.scatter()
+                # These belong to averages that precede the update, such as a delayed one.
+                while self._callbacks:
+                    self._callbacks.pop(0)(None)
+                if updates:
+                    result = self._update(update, closure)
+                elif self.feedback:
+                    self.feedback.skip_update(self.optimizer)
+                self._buffers.gather_update()
+
+        self._callbacks = []
+        with self.flat as x:
+            self._follow_writes(x)
+            self.finish_step(update_buffers)
+            runner.step_count = self.step_count
+            self._state.writes.end_step(self.algorithm, x, self._state.value)
+            self.pending.end_step()
+        self.pending.when_averaged(partial(after_average, self._callbacks, kept_weights))
+        self._parameters.trained.end_step(self.step_count, self._averaged_steps())
+        return result
+
+    def _update(self, update: Update, closure: Closure | None) -> Any:
+        """Return the result of the wrapped optimizer's step."""
+        if self.kept_weights.is_needed:
+            update = partial(self.kept_weights.update, self._runner.user_optimizer, update)
+        if self.feedback:
+            return self.feedback.update(self.optimizer, update, closure)
+        return update() if closure is None else update(closure)
+
+    def _follow_writes(self, x: Buffers) -> None:
+        """Let the algorithm's state follow what the script has written into x since the last step."""
+        state = self._state
+        if write := state.writes.find(x):
+            self.pending.wait_all()
+            state.writes.follow(self.algorithm, write, state.value)
+        # For such an algorithm x is copied at the end of the step, so it must be final by then.
+        self.pending.may_defer = not self.algorithm.keeps_parameters(state.value)
+
+    def _local_optimizer(self, update: Callable[[], None]) -> LocalOptimizer:
+        return LocalOptimizer(
+            update=update,
+            step_index=self.step_count,
+            learning_rates=self.learning_rates,
+            state_tensors=self.state_tensors,
+            is_replaced=self._is_replaced,
+            keep_result=self._state.writes.keep_result,
+            feedback=self.feedback,
+            blocks=lambda: [Block(self.optimizer)],
+            when_averaged=self._callbacks.append,
+        )
+
+    def _is_replaced(self) -> bool:
+        return bool(self._guard(self._state.writes.is_replaced_everywhere))
+
+    def _averaged_steps(self) -> int:
+        """Return how many of the steps so far an average has followed."""
+        if self.feedback and self.feedback.unaveraged_steps:
+            return max(0, self.step_count - self.feedback.unaveraged_steps)
+        return self.algorithm.averaged_steps(self.step_count, self._state.value)
+
+    # Gradients
+
+    def after_backward(self) -> None:
+        if self.feedback:
+            self.feedback.after_backward(self.optimizer)
+
+    def synchronize(self, scale: float | None) -> bool:
+        self.begin_step()
+        self._exchange_gradients()
+        # All ranks have the same gradient now, and so skip the same steps.
+        self._passes.is_unused = False
+        return True
+
+    def _prepare_gradients(self, scaler: ScalerState) -> bool:
+        """Exchange the gradients, unless that has been done. Return False if an overflow forbids the update."""
+        if self._has_common_gradient:
+            if self._passes.stage is not Stage.FINAL:
+                self._exchange_gradients(scaler.overflow)
+            return not self._gradients.shared_overflow.decide(self._runner.user_optimizer, scaler)
+        if scaler.overflow and self.exchanges_gradients:
+            # Exchanged infinities would eventually reach all ranks.
+            self._gradients.discard()
+        self._exchange_gradients()
+        return self.exchanges_gradients or not scaler.overflow
+
+    def _exchange_gradients(self, overflow: bool = False) -> None:
+        self._runner.inspect_gradients(self.exchanges_gradients, self._state.value)
+        if self.exchanges_gradients:
+            self._gradients.run(self.transform_gradient, self._has_common_gradient, overflow)
+
+    def transform_gradient(self, g: Buffers) -> None:
+        with self.flat:
+            super().transform_gradient(g)
+
+    # Changes between steps
+
+    def rebind(self) -> None:
+        """Follow changed parameters. The algorithm's state is reset, unless it can be carried over."""
+        if self._buffers.is_flat():
+            return
+        with torch.no_grad(), self._buffers.updating_converted():
+            self.cancel_pending()
+            if self._rank_feedback and self._rank_feedback.averages.has_rounded:
+                self._rank_feedback.averages.reset()
+                # A frozen parameter would keep what rounding has left of the replicas' differences.
+                with self._parameters.following_average(), self.flat as x:
+                    self.mixer.allreduce_mean(x)
+        self._state.before_new_buffers(self.algorithm)
+        old = self.flat
+        self._runner.select_parameters()
+        self._flatten()
+        old.move_out()
+        self._state.after_new_buffers(self.algorithm, old.buffers)
+
+    def _flatten(self) -> None:
+        """Move the parameters into flat buffers, and these to where the mixer averages them at the least cost."""
+        self._buffers.flatten()
+        with self._resources.collect():
+            self._mixers.transport.follow(self.buffers)
+            self._bind()
+        if self._rank_feedback:
+            self._rank_feedback.follow(self._buffers)
+        self._gradients.reset()
+
+    def _bind(self) -> None:
+        """Let the mixer know the parameters, unless the algorithm mixes a copy of them."""
+        can = self.algorithm.capabilities
+        if not can.mixes_copy:
+            self.pending.bind(self.flat)
+            # Only an average at the end of a step can run on into the next forward pass.
+            self.pending.guard = ParameterGuard(self.flat) if self._mixers.overlaps and can.overlaps_forward else None
+
+    def recover(self) -> None:
+        mixer = self._mixers.build()
+        # An average that was under way is dropped, on all ranks alike.
+        self.pending.use(mixer)
+        self._state.writes.disconnect()
+        self.replace_mixer(mixer)
+        self._runner.select_parameters()
+        self._flatten()
+        if self._rank_feedback:
+            with self._resources.collect():
+                self._rank_feedback.recover(self._guard)
+
+    def declare_replaced(self, tensors: Sequence[Tensor]) -> None:
+        slots = self.flat.slots_of(tensors)
+        self._state.writes.declare(slots)
+        if slots and self._rank_feedback:
+            self._rank_feedback.averages.accept_replaced()
+
+    def set_schedule(self, schedule: Schedule) -> None:
+        if self.may_delay:
+            self.pending.cancel()
+        if self._rank_feedback:
+            self._rank_feedback.averages.reset()
+        old = self.mixer.schedule
+        self.mixer.set_schedule(schedule)
+        if self.algorithm.requirements.static and self._runner.step_count and fingerprint(old) != fingerprint(schedule):
+            # The state holds products with the old W.
+            self._state.writes.has_replaced = True
+
+    # Overlap
+
+    def can_start_early(self) -> bool:
+        overlaps = self._mixers.overlaps and self.algorithm.capabilities.overlaps_backward
+        return overlaps and not self.flat.is_superseded and self._buffers.is_flat()
+
+    def start_early(self) -> None:
+        self.begin_step()
+        if self.pending.has_started_early:
+            return
+        state = self._state.value
+        with self.flat as x:
+            self._follow_writes(x)
+            values = state.newest if self.algorithm.capabilities.mixes_copy else x
+            self.pending.start_early(self.algorithm.first_averages(values, state))
+
+    def wait_for(self, parameters: Iterable[Tensor]) -> None:
+        self.pending.wait_for(parameters)
+
+    def finish(self) -> None:
+        self.pending.finish_deferred()
+
+    def stop_overlapping(self) -> None:
+        self.finish()
+        if self._mixers.overlaps and self._world.rank == 0:
+            warn_of_blocking(
+                "the model is inside a graph of torch.compile(fullgraph=True). Remove fullgraph, or use it for "
+                "submodules only"
+            )
+        super().stop_overlapping()
+        self.pending.guard = None
+
+    def cancel_pending(self) -> None:
+        self.finish()
+        if self.feedback:
+            self.feedback.averages.suspend()
+        with self._parameters.following_average():
+            self.pending.cancel()
+
+    # Checkpoints
+
+    def compare_loaded(self) -> int:
+        return self._state.compare_loaded(self.algorithm, self._runner.step_count)
+
+    def state_dict(self) -> dict[str, Any]:
+        self.finish()
+        self.pending.wait_all()
+        state = {"algorithm": self._state.pack(), **self._state.state_dict(self.algorithm)}
+        if self._rank_feedback:
+            state["feedback"] = self._rank_feedback.state_dict()
+        return state | self._buffers.state_dict()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if self.feedback and (self.feedback.is_delayed or self.feedback.second_moments.delayed):
+            # The other ranks would not repeat this average. It is discarded once all of them have loaded a state.
+            self.finish()
+        elif self.waits_for_neighbors:
+            self.cancel_pending()
+        self.load_algorithm_state(state)
+        if self._rank_feedback:
+            self._rank_feedback.load_state_dict(state.get("feedback", {}))
+        self._buffers.load_state_dict(state)
+
+    def load_algorithm_state(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
+        self._state.load_state_dict(self.algorithm, state)
+
+    def continue_from_mean(self) -> None:
+        self._state.continue_from_mean(self.algorithm)
+
+    # Properties
+
+    @property
+    def optimizer(self) -> torch.optim.Optimizer:
+        """The optimizer whose parameters are averaged."""
+        return self._parameters.optimizer
+
+    @property
+    def flat(self) -> FlatParameters:
+        """The trained parameters in flat buffers."""
+        return self._buffers.flat
+
+    @property
+    def buffers(self) -> Buffers:
+        return self._buffers.flat.buffers
+
+    def learning_rates(self) -> LearningRates:
+        return self._buffers.learning_rates()
+
+    def state_tensors(self) -> StateTensors:
+        return self._buffers.state_tensors()
+
+    @property
+    def algorithm_mixer(self) -> Mixer:
+        return self.pending if self._mixers.has_background or (self.feedback and self.feedback.bits) else self.mixer
+
+    @property
+    def needs_all_ranks(self) -> bool:
+        # Horovod sends zeros for ranks without data.
+        return super().needs_all_ranks and not (isinstance(self.mixer, AllreduceMixer) and self.mixer.uses_horovod)
+
+    @property
+    def needs_gradient_first(self) -> bool:
+        """Whether the gradients must exist before the optimizer's own step is called."""
+        # A single replica takes plain steps, but its user is held to the same rules.
+        can = self.requested_algorithm.capabilities
+        return can.uses_gradient or can.overlaps_backward
+
+    @property
+    def exchanges_gradients(self) -> bool:
+        """Whether the gradients are replaced before the optimizer's own step."""
+        return self.algorithm.capabilities.uses_gradient or self.shares_gradients
+
+    @property
+    def _has_common_gradient(self) -> bool:
+        return self.algorithm.centralized or self.shares_gradients

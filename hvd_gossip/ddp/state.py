@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -11,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
 
 from hvd_gossip.comm.transport.batches import BatchBackend
 from hvd_gossip.comm.transport.script_group import ScriptGroup
@@ -120,7 +122,8 @@ class Int4State:
         compressions, replicas = zip(*group.allgather((self.compression, checksums_of(parameters))), strict=True)
         if len(set(compressions)) > 1:
             raise ValueError("The ranks have passed different values of `compression` to Int4State.")
-        if len(set(replicas)) > 1:
+        # Replicas may differ for a moment, as in sharpness-aware training.
+        if len(set(replicas)) > 1 and not all(group.allgather(is_replicated(parameters[0], self.process_group))):
             raise ValueError(
                 "The ranks of Int4State's process group have different parameters, so they are not replicas of one "
                 "model. Pass the group that DistributedDataParallel uses, or start all replicas from the same weights."
@@ -225,6 +228,16 @@ def describe(compression: str, nodes: int) -> str:
     if nodes == 1:
         return 'the hook averages gradients exactly, since all ranks are on one node; compression="int4" forces 4 bits'
     return f"the hook averages gradients exactly within each of {nodes} nodes, and in 4 bits between them"
+
+
+def is_replicated(parameter: object, group: dist.ProcessGroup | None) -> bool:
+    """Return whether a DistributedDataParallel keeps replicas of a parameter on all ranks of a group."""
+    ranks = set(dist.get_process_group_ranks(group or dist.group.WORLD))
+    # Neither a bucket nor a parameter refers to its model. This search is slow, but it runs at most once.
+    for model in gc.get_objects():
+        if issubclass(type(model), DistributedDataParallel) and any(p is parameter for p in model.parameters()):
+            return ranks <= set(dist.get_process_group_ranks(model.process_group))
+    return False
 
 
 def checksums_of(parameters: Sequence[Any]) -> tuple[int, ...]:

@@ -5,7 +5,7 @@ from harness import SCRIPTS
 
 CHECKS = [
     ("simulator", "nodes", "bytes", "options", "dtypes", "unused", "join", "overflow"),
-    ("resuming", "stored", "groups", "hsdp", "mistakes"),
+    ("resuming", "stored", "groups", "hsdp", "sam", "mistakes"),
 ]
 
 

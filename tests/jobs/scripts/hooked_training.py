@@ -301,6 +301,27 @@ def check_hsdp():
         register_fsdp_hook(network(), Int4State())
 
 
+def check_sam():
+    """Each rank takes its gradient at weights of its own, from the first step on."""
+
+    def train(script):
+        parameters = list(script.model.parameters())
+        for step in STEPS:
+            originals = [parameter.detach().clone() for parameter in parameters]
+            with script.model.no_sync():
+                loss_of(script.model, step).backward()
+            for parameter in parameters:
+                parameter.data.add_(parameter.grad, alpha=0.001)
+            script.optimizer.zero_grad()
+            loss_of(script.model, step).backward()
+            torch._foreach_copy_([parameter.data for parameter in parameters], originals)
+            script.optimizer.step()
+            script.optimizer.zero_grad()
+        return values_of(script.model)
+
+    assert_trained_alike(train(Script(Int4State())), train(Script()))
+
+
 def check_mistakes():
     group = [dist.new_group(ranks) for ranks in ([0, 1], [2, 3])][rank // 2]
     torch.manual_seed(rank)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
-from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.comm.runtime import mpi as MPI, stall
 from hvd_gossip.comm.runtime.communicators import start_allreduce
 from hvd_gossip.comm.runtime.stall import StallReporter, Waiting, rank_list
 
@@ -92,11 +92,12 @@ class CollectiveChecks:
         key, padding = kind_digest(kind, len(numbers)), [0] * (HEADER_NUMBERS - len(numbers))
         keys, *totals = self._sum([key, *numbers[:HEADER_NUMBERS], *padding], purpose)
         if keys != key * self.size % 2**64:
-            asked = self.comm.allgather((key, purpose[:MAX_PURPOSE]))
-            odd = next(rank for rank, (other, _) in enumerate(asked) if other != asked[0][0])
+            asked = self.comm.allgather((key, purpose[:MAX_PURPOSE], stall.monitor.advice))
+            odd = next(rank for rank, (other, *_) in enumerate(asked) if other != asked[0][0])
+            advice = asked[0][2] or asked[odd][2]
             raise collective_error(
                 f"The ranks are in different operations: rank 0 is about to {asked[0][1]}, but rank {odd} is about to "
-                f"{asked[odd][1]}. All ranks must call the same operations in the same order."
+                f"{asked[odd][1]}. All ranks must call the same operations in the same order.{advice}"
             )
         return totals[: len(numbers)] if len(numbers) <= HEADER_NUMBERS else self._sum(numbers, purpose)
 

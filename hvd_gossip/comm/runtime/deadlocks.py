@@ -35,6 +35,7 @@ class Statement(NamedTuple):
         where: the operation in words, which follow the name of a missing rank.
         has_joined: whether it takes part in the operations of others meanwhile.
         releases: how many optimizers it has freed with each set of ranks. Their operations then leave `begun`.
+        advice: as in `stall.Monitor`.
     """
 
     world: int
@@ -44,6 +45,7 @@ class Statement(NamedTuple):
     where: str = ""
     has_joined: bool = False
     releases: Mapping[str, int] = {}
+    advice: str = ""
 
     @property
     def awaited(self) -> tuple[str, int]:
@@ -157,17 +159,18 @@ def explain(statements: Mapping[int, Statement], rank: int, missing: int) -> str
     """Return a line about a wait that cannot end."""
     first = statements[rank]
     second = statements[missing]
+    advice = first.advice or second.advice or SKIPPING
     if second.operation is None:
         return (
             f"Rank {missing} has exited, but rank {rank} is waiting for rank {missing} {shorten(first.where)}; the job "
             "ends. All ranks must call each operation the same number of times. A rank that runs out of data must "
-            f"call hvd.join().{SKIPPING}"
+            f"call hvd.join().{advice}"
         )
     awaited = next(other for other in (rank, *find_stuck(statements)) if waits_for(statements, missing, other))
     return (
         f"Deadlock between different operations: rank {rank} is waiting for rank {missing} {shorten(first.where)}, and "
         f"rank {missing} is waiting for rank {awaited} {shorten(second.where)}; the job ends. All ranks must call the "
-        f"same operations in the same order.{SKIPPING}"
+        f"same operations in the same order.{advice}"
     )
 
 

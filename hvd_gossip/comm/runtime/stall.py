@@ -29,6 +29,7 @@ __all__ = [
     "StallContext",
     "StallReporter",
     "Waiting",
+    "advising",
     "current_context",
     "describe",
     "limited",
@@ -76,6 +77,7 @@ class Monitor:
         inspect: called in a long wait, to find out whether it can ever end; see `stall_inspector`.
         withdraw: takes back what `inspect` has said about an operation of a reporter.
         reporters: those that have a name.
+        advice: sentences that end a report about the current wait, if it is in a call that a user may not expect.
     """
 
     def __init__(self) -> None:
@@ -83,10 +85,21 @@ class Monitor:
         self.inspect: Callable[[StallContext, int | None, bool], None] | None = None
         self.withdraw: Callable[[StallReporter], None] = lambda reporter: None
         self.reporters: list[StallReporter] = []
+        self.advice = ""
 
 
 monitor = Monitor()
 """That of the current world, which alone replaces it."""
+
+
+@contextmanager
+def advising(advice: str) -> Iterator[None]:
+    """Let reports about the waits inside end with this advice."""
+    monitor.advice = advice
+    try:
+        yield
+    finally:
+        monitor.advice = ""
 
 
 class StallContext:
@@ -252,7 +265,7 @@ def report(waited: float, missing: str) -> None:
         f"rank {job.comm().Get_rank()} has waited {waited:.0f} s for {missing}. Check that all ranks take the same "
         "number of steps and train the same parameters, and that none has exited without calling hvd.join()."
     )
-    text += SKIPPING
+    text += monitor.advice or SKIPPING
     if waited <= STALL_SHUTDOWN_TIME_SECONDS:
         logger.warning(text, extra=with_prefix(""))
         return

@@ -1,15 +1,19 @@
 """Lets all ranks step with the same gradient, even if their scripts do different things before the step.
 
-Ranks *meet* whenever they synchronize or step, and vote on what they hold. They take a mean if any rank has a gradient
-of its own, or if their gradients differ. A rank that wants to step keeps meeting the others until all of them do. So a
-rank may synchronize, clip or discard a gradient when others do not, and a rank that has joined needs to know nothing of
-the script.
+Ranks *meet* whenever they read a norm, clip, synchronize or step, and vote on what they hold. `decide` turns the tally
+into an action. A rank keeps meeting the others until `may_leave` finds that none of them is behind it. So a rank may
+synchronize, clip or discard a gradient when others do not, and a rank that has joined needs to know nothing of the
+script.
+
+A mean that is taken only to read a norm is *tentative*. If more gradients follow, it is undone without a trace.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from enum import Enum, auto
 from typing import NamedTuple
 
 import torch
@@ -23,9 +27,27 @@ from hvd_gossip.mean_gradients.edits import read_fingerprints, take_fingerprints
 from hvd_gossip.mean_gradients.exchange import RankNetwork
 from hvd_gossip.mean_gradients.reducer import Reducer
 from hvd_gossip.mean_gradients.stragglers import Stragglers
+from hvd_gossip.mean_gradients.tentative import TentativeMean, copy_gradients
 from hvd_gossip.utils.profiling import profile_range
 
-__all__ = ["Agreement", "Step"]
+__all__ = ["Action", "Agreement", "Call", "Flags", "Intent", "Step", "Tally", "decide", "may_leave"]
+
+
+class Intent(Enum):
+    """Why a rank needs the mean."""
+
+    READ = auto()
+    CLIP = auto()
+    SYNCHRONIZE = auto()
+    STEP = auto()
+
+
+class Call(NamedTuple):
+    """The function that a script has called, and the loss scale of the gradients if that is known."""
+
+    name: str = "optimizer.synchronize"
+    intent: Intent = Intent.SYNCHRONIZE
+    scale: float | None = None
 
 
 class Step(NamedTuple):
@@ -46,6 +68,86 @@ class Step(NamedTuple):
     unscale: Callable[[], object] = lambda: None
 
 
+class Flags(NamedTuple):
+    """What a rank says of itself.
+
+    Attributes:
+        reads: it only reads a norm, and may add more gradients.
+        is_before_step: it has not reached the step.
+        has_own: it has a gradient that is not averaged yet.
+        is_outdated: that has changed since copies of it were sent.
+        holds_mean: it has the last mean, which the script may have edited.
+        has_discarded: it has discarded the last mean.
+        has_waited: its script has not seen the last mean, which was taken for other ranks.
+        has_scaler: as in `Step`.
+        overflow: as in `Step`.
+    """
+
+    reads: bool = False
+    is_before_step: bool = False
+    has_own: bool = False
+    is_outdated: bool = False
+    holds_mean: bool = False
+    has_discarded: bool = False
+    has_waited: bool = False
+    has_scaler: bool = False
+    overflow: bool = False
+
+
+class Tally(NamedTuple):
+    """The result of a vote, which is the same on all ranks.
+
+    Attributes:
+        anyone: the flags that at least one rank has set.
+        kinds: the bits of `Reducer.kinds` that at least one rank has set.
+        checksum: of all that was said.
+    """
+
+    anyone: Flags = Flags()
+    means_differ: bool = False
+    scales_differ: bool = False
+    replicas_differ: bool = False
+    options_differ: bool = False
+    kinds: Sequence[bool] = ()
+    checksum: int = 0
+
+
+class Action(Enum):
+    """What all ranks do after a vote."""
+
+    DROP = auto()
+    """Give up a mean that one rank has discarded. It may contain that rank's bad batch."""
+    UNSCALE = auto()
+    """Take no mean until the gradients are divided by their different loss scales."""
+    AVERAGE = auto()
+    AVERAGE_EDITS = auto()
+    """Average means that the scripts have edited differently."""
+    KEEP = auto()
+
+
+def decide(tally: Tally) -> Action:
+    """Return what all ranks do."""
+    if tally.anyone.has_discarded and tally.anyone.holds_mean:
+        return Action.DROP
+    if tally.scales_differ:
+        return Action.UNSCALE
+    if tally.anyone.has_own:
+        return Action.AVERAGE
+    return Action.AVERAGE_EDITS if tally.means_differ else Action.KEEP
+
+
+def may_leave(tally: Tally, intent: Intent) -> bool:
+    """Return whether a rank goes on with its script after that action, or has to meet the others again."""
+    action = decide(tally)
+    if action is Action.DROP:
+        return False
+    if action is Action.UNSCALE:
+        return intent is not Intent.STEP
+    if intent is Intent.STEP:
+        return not tally.anyone.is_before_step
+    return intent is Intent.READ or not tally.anyone.reads
+
+
 class Agreement:
     """The meetings of one optimizer. All ranks create it together.
 
@@ -54,6 +156,9 @@ class Agreement:
         parameters: whose gradients are averaged, by their positions in the optimizer.
         network: carries them.
         factor: of the mean, which is n for a sum and otherwise 1.
+
+    Attributes:
+        has_edited_apart: whether ranks have ever made different edits to a mean that their scripts had not asked for.
     """
 
     def __init__(self, world: World, parameters: Mapping[int, Tensor], network: RankNetwork, factor: int) -> None:
@@ -62,15 +167,18 @@ class Agreement:
         # Its waits keep `needs_all` also among the peers of a shard, because only such waits notice a rank that joins.
         self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("steps"))
         self.reducer = Reducer(world, parameters, network)
+        self.has_edited_apart = False
         self._stragglers = Stragglers(self._ranks)
         self._traffic = network.traffic
         self._holds_mean = False
+        self._has_asked = False
         self._has_discarded = False
         self._has_new_gradient = False
         self._has_data = False
         self._scales_differ = False
         self._scales_differed = False
-        # If a mean was taken for other ranks while this one wanted to step, these are its gradients before that.
+        self._tentative: TentativeMean | None = None
+        # If a mean was taken while this rank waited for others, these are its gradients before that.
         self._set_aside: list[Tensor | None] | None = None
 
     def add_gradient(self, parameter: Tensor, passes_per_step: int) -> None:
@@ -80,57 +188,78 @@ class Agreement:
 
     def discard(self) -> None:
         """Note that the script resets the gradients."""
+        self.reducer.forget_gradients()
         if self._holds_mean:
-            self.reducer.drop_errors()
             self._has_discarded = True
-            self._holds_mean = False
+            self._give_up_mean()
 
-    def synchronize(self, scale: float | None = None) -> bool:
+    @property
+    def has_to_take_back(self) -> bool:
+        """Whether `take_back` has to be called before a backward pass adds to the gradients."""
+        return self._tentative is not None or (self._holds_mean and self._factor != 1 and not self._has_asked)
+
+    @torch.no_grad()
+    def take_back(self) -> bool:
+        """Turn a mean that the script has not asked for into this rank's part of the next one.
+
+        Return whether the rank has its own gradients again. Otherwise it has an equal share of the edited mean.
+        """
+        if not self.has_to_take_back:
+            return False
+        tentative = self._tentative
+        self._tentative = None
+        self._holds_mean = False
+        if tentative and tentative.undo():
+            return True
+        for parameter in self._parameters if self._factor != 1 else ():
+            if parameter.grad is not None:
+                parameter.grad.div_(self._factor)
+        return False
+
+    def synchronize(self, call: Call) -> bool:
         """Replace the gradients by their mean. Return False instead if their loss scales differ between ranks."""
-        vote = self._meet(None, scale)
-        while self._drops_mean(vote):
-            vote = self._meet(None, scale)
-        return not vote.differs("scale")
+        tally = self._meet(call, Step())
+        while not may_leave(tally, call.intent):
+            tally = self._meet(call, Step())
+        self._set_aside = None
+        self._has_asked = call.intent is Intent.SYNCHRONIZE
+        return not tally.scales_differ
 
-    def step(self, step: Step, scale: float) -> Vote:
-        """Give all ranks the same unscaled gradients, and return the last vote."""
-        while True:
-            vote = self._meet(step, scale)
-            if vote.differs("scale"):
+    def step(self, step: Step, scale: float) -> Tally:
+        """Give all ranks the same unscaled gradients, and return the last tally."""
+        call = Call("optimizer.step", Intent.STEP, scale)
+        tally = self._meet(call, step)
+        while not may_leave(tally, call.intent):
+            if decide(tally) is Action.UNSCALE:
                 step.unscale()
-                scale = 1.0
-            elif not (vote.any("synchronizes") or self._drops_mean(vote)):
-                break
+                call = call._replace(scale=1.0)
+            tally = self._meet(call, step)
         step.unscale()
-        if vote.any("overflow"):
+        if tally.anyone.overflow:
             self.reducer.drop_errors()
         self._stragglers.end_step(self._has_data)
         self._holds_mean = False
+        self._has_asked = False
         self._has_data = False
         self._set_aside = None
         self._scales_differed = self._scales_differ
         self._scales_differ = False
-        return vote
+        return tally
 
-    def _meet(self, step: Step | None, scale: float | None) -> Vote:
+    def _meet(self, call: Call, step: Step) -> Tally:
         with profile_range("exchange"), self._traffic.timed():
-            vote = self._vote(step, scale)
+            vote = self._vote(call, step)
             with self._stragglers.exchanging():
                 begin = time.perf_counter()
                 self.reducer.rounds.rest()
-                self._ranks.wait(vote.is_done, "average its gradients (optimizer.step)")
+                self._ranks.wait(vote.is_done, f"average its gradients ({call.name})")
                 self._traffic.waited += time.perf_counter() - begin
-                if vote.differs("scale") and not (self._scales_differ or self._scales_differed):
-                    # From now on, the gradients are unscaled before they are averaged.
-                    self.reducer.drop_errors()
-                self._scales_differ |= vote.differs("scale")
-                if self._drops_mean(vote):
-                    self._drop_mean()
-                elif not vote.differs("scale") and (vote.any("has own") or vote.differs("mean")):
-                    self._average(vote, is_waiting=step is not None and vote.any("synchronizes"))
-        return vote
+                anyone, differ, kinds = vote.result()
+                tally = Tally(Flags(**anyone), **differ, kinds=kinds, checksum=zlib.crc32(vote.message.tobytes()))
+                self._act(tally, is_waiting=not may_leave(tally, call.intent))
+        return tally
 
-    def _vote(self, step: Step | None, scale: float | None) -> Vote:
+    def _vote(self, call: Call, step: Step) -> Vote:
         kinds = self.reducer.kinds()
         if not any(kinds):
             # `model.zero_grad()` does not tell the optimizer.
@@ -138,55 +267,91 @@ class Agreement:
         is_new = self._has_new_gradient or not self._holds_mean
         has_own = self.reducer.rounds.is_open or (is_new and any(kinds))
         self._has_data |= has_own
-        holds_mean = self._holds_mean and not has_own
-        mean = None
-        if holds_mean:
-            mean = digest(read_fingerprints(take_fingerprints([parameter.grad for parameter in self._parameters])))
-        flags = {
-            "synchronizes": step is None,
-            "has own": has_own,
-            "outdated": has_own and not self.reducer.start(),
-            "holds mean": holds_mean,
-            "has discarded": self._has_discarded,
-            "has waited": self._set_aside is not None,
-            "has scaler": step and step.has_scaler,
-            "overflow": step and step.overflow,
-        }
+        flags = Flags(
+            reads=call.intent is Intent.READ,
+            is_before_step=call.intent is not Intent.STEP,
+            has_own=has_own,
+            is_outdated=has_own and not self.reducer.start(),
+            holds_mean=self._holds_mean and not has_own,
+            has_discarded=self._has_discarded,
+            has_waited=self._set_aside is not None,
+            has_scaler=step.has_scaler,
+            overflow=step.overflow,
+        )
         numbers = {
-            "mean": mean,
-            "scale": None if scale is None else digest(scale),
-            "replica": step and step.replica,
-            "options": step and step.options,
+            "means_differ": self._fingerprint() if flags.holds_mean else None,
+            "scales_differ": None if call.scale is None else digest(call.scale),
+            "replicas_differ": step.replica,
+            "options_differ": step.options,
         }
         self._has_discarded = False
-        vote = Vote(self._ranks, flags, numbers, kinds)
+        vote = Vote(self._ranks, flags._asdict(), numbers, kinds)
         self._traffic.count_allreduce(torch.from_numpy(vote.message), self._ranks.size)
         return vote
 
-    @staticmethod
-    def _drops_mean(vote: Vote) -> bool:
-        """Return whether a rank has discarded a mean that others still hold. It may contain that rank's bad batch."""
-        return vote.any("has discarded") and vote.any("holds mean")
+    def _fingerprint(self) -> int:
+        return digest(read_fingerprints(take_fingerprints([parameter.grad for parameter in self._parameters])))
+
+    def _act(self, tally: Tally, is_waiting: bool) -> None:
+        match decide(tally):
+            case Action.DROP:
+                self._drop_mean()
+            case Action.UNSCALE:
+                self._prepare_unscaling()
+            case Action.AVERAGE:
+                self._average(tally, is_waiting)
+            case Action.AVERAGE_EDITS:
+                self._average_edits(tally, is_waiting)
+            case Action.KEEP:
+                self._tentative = None
+
+    def _give_up_mean(self) -> bool:
+        """Let the state forget the mean, and return whether the rank has its own gradients again."""
+        if self._tentative is None:
+            self.reducer.drop_errors()
+        is_restored = self.take_back()
+        self._holds_mean = False
+        return is_restored
 
     def _drop_mean(self) -> None:
-        if self._holds_mean and not self._has_new_gradient:
+        if self._holds_mean and not self._give_up_mean() and not self._has_new_gradient:
             for index, parameter in enumerate(self._parameters):
                 parameter.grad = self._set_aside[index] if self._set_aside else None
-        self.reducer.drop_errors()
-        self._holds_mean = False
         self._set_aside = None
 
-    def _average(self, vote: Vote, is_waiting: bool) -> None:
-        if vote.any("has waited") and not vote.any("has own"):
-            self._follow_edits()
-        if is_waiting and self._set_aside is None:
-            self._set_aside = [None if p.grad is None else p.grad.clone() for p in self._parameters]
-        if vote.any("has own"):
-            self.reducer.finish(vote, self._ranks, self._factor)
-        else:
-            self.reducer.average_again(vote)
+    def _prepare_unscaling(self) -> None:
+        self.take_back()
+        if not (self._scales_differ or self._scales_differed):
+            # From now on, the gradients are unscaled before they are averaged.
+            self.reducer.drop_errors()
+        self._scales_differ = True
+
+    def _average(self, tally: Tally, is_waiting: bool) -> None:
+        self.take_back()
+        self._set_aside_if(is_waiting)
+        self.reducer.complete(tally.anyone.is_outdated)
+        if tally.anyone.reads:
+            self._tentative = TentativeMean(self.reducer)
+        self.reducer.commit(tally.kinds, tally.checksum, self._ranks, self._factor)
+        if self._tentative:
+            self._tentative.watch()
         self._holds_mean = True
         self._has_new_gradient = False
+
+    def _average_edits(self, tally: Tally, is_waiting: bool) -> None:
+        self._tentative = None
+        if tally.anyone.has_waited:
+            self._follow_edits()
+        elif not self._has_asked:
+            self.has_edited_apart = True
+        self._set_aside_if(is_waiting)
+        self.reducer.average_again(tally.kinds)
+        self._holds_mean = True
+        self._has_new_gradient = False
+
+    def _set_aside_if(self, is_waiting: bool) -> None:
+        if is_waiting and self._set_aside is None:
+            self._set_aside = copy_gradients(self._parameters)
 
     def _follow_edits(self) -> None:
         """Let the next mean be that of the ranks which have seen the last one, and have for example clipped it."""
@@ -198,5 +363,6 @@ class Agreement:
 
     def close(self) -> None:
         """End a round that is open, and free the communicators, on all ranks together."""
+        self.take_back()
         self.reducer.rounds.close()
         retire(self._ranks.comm)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -19,7 +19,6 @@ from torch import Tensor
 
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.bit_vote import Vote
 from hvd_gossip.compression.base import all_finite
 from hvd_gossip.mean_gradients.buckets import MAX_BUCKET_LENGTH, Buckets, Destination
 from hvd_gossip.mean_gradients.edits import WatchedGradients
@@ -32,6 +31,7 @@ BUCKET_PART = 0.2
 """The part of the gradients in a bucket. The last one travels after the backward pass."""
 MAX_PAUSE = 256
 """The most rounds without overlap after one that had to be repeated."""
+SAMPLED_EVERY = 64
 REORDERED_EVERY = 128
 """After so many rounds, and after the first, the buckets are sorted by the order in which they were filled."""
 
@@ -47,6 +47,7 @@ class Reducer:
     Attributes:
         buckets: in which the gradients travel.
         rounds: sends them.
+        edited: parameters whose gradients the script has changed after their last backward pass.
         loaded: a state for the next round.
     """
 
@@ -65,7 +66,8 @@ class Reducer:
         self._last_passes: Counter[int] = Counter()
         self._arrivals: dict[int, None] = {}
         self._complete: set[int] = set()
-        self._sent = WatchedGradients(self.buckets.parameters)
+        self.edited: list[Tensor] = []
+        self._watched = WatchedGradients(self.buckets.parameters)
         self._is_outdated = False
         self._round_count = 0
         # The first step may still find that a loaded state continues with another method.
@@ -76,20 +78,28 @@ class Reducer:
         self._age = 0
         self.loaded: Mapping[str, Any] | None = None
 
-    @torch.no_grad()
     def add_gradient(self, parameter: Tensor, passes_per_step: int) -> None:
         """Take a gradient from a backward pass, and send the buckets that it completes if no more passes are due."""
         index = self._indices.get(id(parameter))
-        if index is None or not self._gains_by_overlap:
+        if index is None:
             return
         self._passes[index] += 1
         self._arrivals.pop(index, None)
         self._arrivals[index] = None
         is_last = self._passes[index] == max(passes_per_step, self._last_passes[index])
-        may_overlap = not self._paused_rounds and self.loaded is None and self.rounds.can_overlap
-        self._is_outdated |= index in self._sent
-        if not (is_last and may_overlap and self.buckets.fits(index)):
+        if index in self._watched:
+            self.forget_gradients()
+        if not is_last:
             return
+        may_overlap = self._gains_by_overlap and not self._paused_rounds and self.loaded is None
+        if may_overlap and self.rounds.can_overlap and self.buckets.fits(index):
+            self._send_complete_buckets(index)
+        elif is_sampled(self._round_count):
+            self._watched.add([index])
+
+    @torch.no_grad()
+    def _send_complete_buckets(self, index: int) -> None:
+        parameter = self.buckets.parameters[index]
         self._open()
         self._complete.add(index)
         if len(self._complete) == len(self._indices) and parameter.is_cpu and parameter.numel() > MAX_BUCKET_LENGTH:
@@ -100,7 +110,13 @@ class Reducer:
             self.rounds.send_next()
             members.update(bucket.members)
         self.buckets.end_gathering()
-        self._sent.add([member for member in members if member not in self._sent])
+        if members:
+            self._watched.add([member for member in members if member not in self._watched])
+
+    def forget_gradients(self) -> None:
+        """Note that the gradients so far are not final, which is no mistake of the script."""
+        self._is_outdated |= self.rounds.has_begun
+        self._watched.clear()
 
     def _open(self, uses_sizes: bool = True) -> None:
         if self.rounds.is_open:
@@ -115,28 +131,40 @@ class Reducer:
         """Send the rest of the gradients. Return whether those that were sent earlier are still the same."""
         self._open()
         self.rounds.send_rest()
-        are_same = not (self._is_outdated or self._sent.find_changed())
+        changed = [] if self._is_outdated else self._watched.find_changed()
+        self.edited += [self.buckets.parameters[index] for index in changed]
+        is_outdated = self._is_outdated or (bool(changed) and self.rounds.has_begun)
         # Nothing watches the rest, so it counts as outdated if the ranks have to vote again.
-        self._is_outdated = self.rounds.has_begun
-        return are_same
+        self.forget_gradients()
+        return not is_outdated
 
-    def finish(self, vote: Vote, ranks: CollectiveChecks, factor: float) -> None:
-        """Replace the gradients by their mean times a factor, on all ranks together.
-
-        Args:
-            vote: says whether any rank's copies are "outdated". Its bits are those of `kinds`.
-            ranks: for small exchanges in the main thread.
-            factor: is n for a sum.
-        """
+    def complete(self, is_outdated: bool) -> None:
+        """Take the mean on all ranks together, and once more if the copies of any rank were outdated."""
         self._complete_round()
-        if vote.any("outdated"):
+        if is_outdated:
             self._paused_rounds = self._next_pause + 1
             self._next_pause = min(4 * self._next_pause, MAX_PAUSE)
             self._complete_round()
         elif not self._paused_rounds:
             self._next_pause = max(1, self._next_pause // 2)
         self._paused_rounds = max(0, self._paused_rounds - 1)
-        self._commit(vote, factor)
+
+    def commit(self, kinds: Sequence[bool], checksum: int, ranks: CollectiveChecks, factor: float) -> None:
+        """Replace the gradients by that mean times a factor, and let the state continue from it.
+
+        Args:
+            kinds: the bits of `kinds` that any rank has set.
+            checksum: is the same on all ranks, and tells this step from those of other runs.
+            ranks: for small exchanges in the main thread.
+            factor: is n for a sum.
+        """
+        is_packed = self._network.packed_depth is not None
+        if is_packed and not self.rounds.has_sizes:
+            self._tag = first_tag([mean.values for mean in self._means if mean.values is not None])
+        self._write_means(kinds, self._age, factor)
+        self._age = self._age + 1 if self.rounds.has_sizes else 0
+        if self.rounds.has_sizes:
+            self._tag = zlib.crc32(checksum.to_bytes(4, "little"), self._tag or 0)
         if self._round_count % REORDERED_EVERY == 0 and len(self._order) > 1:
             self._reorder(ranks)
         self._round_count += 1
@@ -144,14 +172,25 @@ class Reducer:
         self._passes = Counter()
         self._arrivals = {}
 
-    def average_again(self, vote: Vote) -> None:
+    def remember(self) -> Callable[[], None]:
+        """Return a function that undoes what the next `commit` does to the state. A rank may call that alone."""
+        before = (self._tag, self._age, self._passes, self._last_passes)
+        of_means = [mean.remember() for mean in self._means]
+
+        def restore() -> None:
+            self._tag, self._age, self._passes, self._last_passes = before
+            for restore_mean in of_means:
+                restore_mean()
+
+        return restore
+
+    def average_again(self, kinds: Sequence[bool]) -> None:
         """Average means that the ranks have edited. A second rounding to 4 bits would mislead sizes and errors."""
         self._open(uses_sizes=False)
         self._complete_round()
-        self._write_means(vote, age=None)
+        self._write_means(kinds, age=None)
 
-    def _write_means(self, vote: Vote, age: int | None, factor: float = 1) -> None:
-        kinds = vote.any_bits()
+    def _write_means(self, kinds: Sequence[bool], age: int | None, factor: float = 1) -> None:
         destination = Destination(self.buckets, kinds[::2], kinds[1::2])
         for bucket, mean in zip(self.buckets.all, self._means, strict=True):
             if mean.values is None and (targets := destination.direct_targets(bucket)):
@@ -181,18 +220,8 @@ class Reducer:
         self._open()
         self.rounds.finish()
         self._complete = set()
-        self._sent.clear()
+        self._watched.clear()
         self._is_outdated = False
-
-    def _commit(self, vote: Vote, factor: float) -> None:
-        """Write the means, and let the state continue from them."""
-        is_packed = self._network.packed_depth is not None
-        if is_packed and not self.rounds.has_sizes:
-            self._tag = first_tag([mean.values for mean in self._means if mean.values is not None])
-        self._write_means(vote, self._age, factor)
-        self._age = self._age + 1 if self.rounds.has_sizes else 0
-        if self.rounds.has_sizes:
-            self._tag = zlib.crc32(vote.message.tobytes(), self._tag or 0)
 
     def _reorder(self, ranks: CollectiveChecks) -> None:
         """Parameter groups and unused parameters may keep the last buckets of a buffer from being filled first."""
@@ -232,6 +261,11 @@ class Reducer:
             self._age = state["age"]
             for mean, entry in zip(self._means, state["buckets"], strict=True):
                 mean.load_state_dict(entry, is_own=list(state["rank"]) == self._place)
+
+
+def is_sampled(round_count: int) -> bool:
+    """Return whether a round without overlap looks for edits. That takes two passes, and serves only a warning."""
+    return round_count.bit_count() <= 1 or round_count % SAMPLED_EVERY == 0
 
 
 def first_tag(means: Sequence[Tensor]) -> int | None:

@@ -14,6 +14,7 @@ from typing import Any
 from torch import Tensor
 
 from hvd_gossip.torch.engine.runner import OptimizerRunner
+from hvd_gossip.utils.torch_internals import patching
 
 __all__ = ["synchronize_before_clipping"]
 
@@ -25,6 +26,7 @@ def synchronize_before_clipping(runner: OptimizerRunner) -> None:
 
 
 @functools.cache
+@patching("clipping", "Call optimizer.synchronize() before you clip gradients", "accelerate")
 def wrap_methods(kind: type) -> None:
     """Wrap them once."""
     for name in ("clip_grad_norm_", "clip_grad_value_"):

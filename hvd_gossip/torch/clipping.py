@@ -1,24 +1,31 @@
 """Lets PyTorch's functions clip and unscale the mean gradient, as they do with DistributedDataParallel.
 
-There the backward pass ends with the mean. Ours must not wait for other ranks, so these functions do.
+There the backward pass ends with the mean. Ours must not wait for other ranks, so these functions do. Until the
+passes that a script has declared are complete, they stay local, as they do under DDP's `no_sync`.
 """
 
 from __future__ import annotations
 
 import functools
+import math
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback.local_update import whole_of
+from hvd_gossip.comm.runtime.stall import advising
+from hvd_gossip.mean_gradients.agreement import Call, Intent
+from hvd_gossip.torch.engine.backward_passes import Stage
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.utils.torch_internals import (
+    call_before_clipping,
     disable_dynamo,
     is_compiling_full_graph,
     mark_as_constant,
+    patching,
     wrap_gradient_function,
 )
 
@@ -36,12 +43,14 @@ def average_before_clipping(runner: OptimizerRunner) -> None:
 
 @functools.cache
 def wrap_functions() -> None:
-    utils = torch.nn.utils
-    wrap_gradient_function(utils.clip_grad_norm_, clipping_mean)
-    wrap_gradient_function(utils.clip_grad_value_, clipping_mean)
-    wrap_gradient_function(utils.get_total_norm, measuring_mean)
-    scaler: Any = torch.amp.GradScaler
-    scaler.unscale_ = unscaling_mean(scaler.unscale_)
+    with patching("clipping and norms", "Call optimizer.synchronize() before you clip gradients or take their norm"):
+        wrap_gradient_function(torch.nn.utils.clip_grad_norm_, clipping_mean)
+        wrap_gradient_function(torch.nn.utils.clip_grad_value_, clipping_mean)
+        wrap_gradient_function(torch.nn.utils.get_total_norm, measuring_mean)
+        call_before_clipping(note_clipping)
+    with patching("GradScaler.unscale_", "Call optimizer.synchronize() before you unscale gradients"):
+        scaler: Any = torch.amp.GradScaler
+        scaler.unscale_ = unscaling_mean(scaler.unscale_)
 
 
 def waiting_runners() -> Iterator[OptimizerRunner]:
@@ -67,11 +76,50 @@ def can_wait() -> bool:
     return not (torch.compiler.is_compiling() and is_in_full_graph())
 
 
-@disable_dynamo
-def average_parameters(parameters: list[Tensor]) -> None:
+def average(runner: OptimizerRunner, call: Call) -> None:
+    advice = (
+        f" {call.name} averages the gradients first, so it waits for all ranks. Call it on every rank, or call "
+        "optimizer.synchronize() on every rank before it."
+    )
+    with advising(advice):
+        runner.synchronize(call)
+
+
+def average_if_complete(runner: OptimizerRunner, call: Call) -> None:
+    passes = runner.backward_passes
+    if passes.are_incomplete:
+        if call.intent is Intent.CLIP:
+            passes.warnings.note_local_clipping(passes.count)
+    elif call.intent is Intent.CLIP or passes.stage is Stage.OWN:
+        average(runner, call)
+
+
+def runners_of(parameters: Sequence[Tensor]) -> Iterator[OptimizerRunner]:
+    """Yield the waiting runners that train any of these parameters."""
     for runner in waiting_runners():
         if not set(map(id, parameters)).isdisjoint(map(id, wholes_of(runner))):
-            runner.synchronize_once()
+            yield runner
+
+
+def only_reads(limit: object) -> bool:
+    """Return whether a limit is infinite. Clipping to it is a common way to read the norm."""
+    return isinstance(limit, float) and limit == math.inf
+
+
+@disable_dynamo
+def average_parameters(parameters: list[Tensor], name: str, limit: object) -> None:
+    for runner in runners_of(parameters):
+        average_if_complete(runner, Call(name, Intent.READ if only_reads(limit) else Intent.CLIP))
+
+
+def note_clipping(parameters: Sequence[Tensor], limit: object) -> None:
+    """Note a call of `clip_grads_with_norm_`, which has to act on the gradients whose norm the script has taken."""
+    for runner in () if only_reads(limit) else runners_of(parameters):
+        passes = runner.backward_passes
+        if passes.stage is Stage.READ:
+            passes.note_mean(Intent.CLIP)
+        elif passes.are_incomplete:
+            passes.warnings.note_local_clipping(passes.count)
 
 
 @disable_dynamo
@@ -84,16 +132,18 @@ def average_gradients(tensors: list[Tensor]) -> list[Tensor]:
         are_given = [id(p.grad) in given for p in parameters if p.grad is not None]
         if any(are_given):
             missing = [p for p in parameters if p.grad is None] if all(are_given) else []
-            runner.synchronize_once()
+            average_if_complete(runner, Call("get_total_norm", Intent.READ))
             added += [p.grad for p in missing if p.grad is not None]
     return tensors + added
 
 
 def clipping_mean(clip: Callable[..., Any]) -> Callable[..., Any]:
+    name = clip.__name__
+
     def clip_mean(parameters: Any, *arguments: Any, **options: Any) -> Any:
         listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         if can_wait():
-            average_parameters(listed)
+            average_parameters(listed, name, arguments[0] if arguments else options.get("max_norm"))
         # PyTorch warns of an empty generator.
         return clip(listed or parameters, *arguments, **options)
 
@@ -112,10 +162,11 @@ def measuring_mean(measure: Callable[..., Tensor]) -> Callable[..., Tensor]:
 
 def unscaling_mean(unscale: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(unscale)
-    def unscale_mean(self: torch.amp.GradScaler, optimizer: torch.optim.Optimizer) -> None:
+    def unscale_mean(self: torch.amp.GradScaler, optimizer: Any, *arguments: Any, **options: Any) -> None:
         runner = getattr(optimizer, "gossip", None)
         if self.is_enabled() and isinstance(runner, OptimizerRunner) and runner in waiting_runners():
-            runner.synchronize(self.get_scale())
-        unscale(self, optimizer)
+            # A scaler unscales only once per step, so no more passes follow.
+            average(runner, Call("GradScaler.unscale_", scale=self.get_scale()))
+        unscale(self, optimizer, *arguments, **options)
 
     return unscale_mean

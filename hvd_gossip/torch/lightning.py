@@ -203,7 +203,7 @@ class GossipStrategy(ParallelStrategy):
         assert self.lightning_module is not None
         loss = closure()
         if optimizer.gossip.shares_gradients:
-            optimizer.gossip.backward_passes.warn_if_changed()
+            optimizer.gossip.backward_passes.warnings.warn_if_changed()
         optimizer.gossip.synchronize_once()
         scaler = getattr(self.precision_plugin, "scaler", None)
         is_skipped = loss is None and self.lightning_module.automatic_optimization

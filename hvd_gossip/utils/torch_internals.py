@@ -15,8 +15,8 @@ import json
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from types import FrameType
 from typing import Any, NamedTuple, TypeVar
@@ -29,6 +29,8 @@ from torch.nn.modules.dropout import _DropoutNd as Dropout
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.hooks import RemovableHandle
+
+from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = [
     "STORAGE_LOADER",
@@ -70,6 +72,7 @@ __all__ = [
     "mark_step_as_wrapped",
     "non_persistent_buffers",
     "outside_transforms",
+    "patching",
     "register_backend",
     "register_first_post_hook",
     "save_from_lowest_rank",
@@ -87,6 +90,27 @@ __all__ = [
 ]
 
 Function = TypeVar("Function", bound=Callable[..., Any])
+
+# Patches, which docs/patches.rst lists
+
+
+@contextmanager
+def patching(what: str, advice: str, package: str = "torch") -> Iterator[None]:
+    """Warn and go on if a package has changed so much that the patch inside cannot be applied."""
+    try:
+        yield
+    except (AttributeError, ImportError, TypeError, ValueError):
+        version = getattr(sys.modules.get(package), "__version__", "")
+        warn_user(
+            f"hvd_gossip's patch for {what} does not fit {package} {version}. {advice}, or upgrade hvd_gossip.",
+            RuntimeWarning,
+        )
+
+
+def check_arguments(function: Callable[..., Any], *names: str) -> None:
+    if not inspect.signature(function).parameters.keys() >= set(names):
+        raise TypeError(f"{function} lacks one of the arguments {names}.")
+
 
 # Tensors and modules
 
@@ -261,21 +285,21 @@ def mark_step_as_called(optimizer: Any) -> None:
 
 
 @functools.cache
-def call_before_clipping(listener: Callable[[Sequence[Tensor]], None]) -> None:
-    """From now on, call a function with the parameters before PyTorch clips their gradients by the norm."""
-    module: Any = torch.nn.utils.clip_grad
-    clip = module._clip_grads_with_norm_
+@patching("clip_grads_with_norm_", "With gossip, scale the loss instead of the gradients before you clip them")
+def call_before_clipping(listener: Callable[[Sequence[Tensor], Any], None]) -> None:
+    """From now on, call a function with the parameters and the limit before PyTorch clips gradients by their norm."""
 
-    @functools.wraps(clip)
-    def announced(parameters: Any, *arguments: Any, **options: Any) -> None:
-        parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-        if not torch.compiler.is_compiling():
-            listener(parameters)
-        clip(parameters, *arguments, **options)
+    def wrap(clip: Callable[..., None]) -> Callable[..., None]:
+        def announced(parameters: Any, max_norm: Any, *arguments: Any, **options: Any) -> None:
+            parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+            if not torch.compiler.is_compiling():
+                listener(parameters, max_norm)
+            clip(parameters, max_norm, *arguments, **options)
 
-    # `clip_grad_norm_` looks this name up in each call, so it does not matter how a script has imported that.
-    module._clip_grads_with_norm_ = announced
-    vars(torch.nn.utils)["clip_grads_with_norm_"] = announced
+        return announced
+
+    # `clip_grad_norm_` calls this function too.
+    wrap_gradient_function(torch.nn.utils.clip_grads_with_norm_, wrap)
 
 
 def wrap_gradient_function(function: Any, wrap: Callable[[Any], Any]) -> None:
@@ -284,6 +308,8 @@ def wrap_gradient_function(function: Any, wrap: Callable[[Any], Any]) -> None:
     Each is a closure that calls the real function without gradients.
     """
     (cell,) = function.__closure__
+    if not inspect.isfunction(cell.cell_contents):
+        raise TypeError(f"{function} does not wrap a function.")
     cell.cell_contents = wrap(cell.cell_contents)
 
 
@@ -379,10 +405,12 @@ class CheckpointLoad(NamedTuple):
 
 
 @functools.cache
+@patching("dcp.load", "Save and load the optimizer's state of each rank with torch.save and torch.load")
 def wrap_checkpoint_loads(context: Callable[[CheckpointLoad], AbstractContextManager[None]]) -> None:
     """From now on, let `dcp.load` read inside a context, which may change its state dict before and afterwards."""
     module: Any = importlib.import_module("torch.distributed.checkpoint.state_dict_loader")
     load = module._load_state_dict
+    check_arguments(load, "state_dict", "storage_reader")
 
     @functools.wraps(load)
     def wrapped(*arguments: Any, **options: Any) -> None:
@@ -397,12 +425,14 @@ def wrap_checkpoint_loads(context: Callable[[CheckpointLoad], AbstractContextMan
 
 
 @functools.cache
+@patching("dcp.save", "Pass it planner=DefaultSavePlanner(dedup_save_to_lowest_rank=True)")
 def save_from_lowest_rank() -> None:
     """From now on, let `dcp.save` and `dcp.async_save` take each entry from the lowest rank that has it."""
     from torch.distributed.checkpoint import DefaultSavePlanner, state_dict_saver
 
     def wrap(owner: Any, name: str) -> None:
         save = getattr(owner, name)
+        check_arguments(save, "planner")
 
         @functools.wraps(save)
         def wrapped(*arguments: Any, **options: Any) -> Any:

@@ -219,6 +219,7 @@ EDITS = {
 
 @pytest.mark.parametrize("is_mean", [False, True], ids=["own", "mean"])
 @pytest.mark.parametrize("name", EDITS)
+@pytest.mark.filterwarnings("ignore:PyTorch's functions for norms")
 def test_a_rare_edit_on_one_rank_counts(cuda, name, is_mean):
     def edit(script, step):
         if is_mean:

@@ -22,6 +22,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import hvd_gossip
+from hvd_gossip.torch import clipping
 from hvd_gossip.utils import torch_internals as internals
 from hvd_gossip.utils.profiling import is_profiling
 
@@ -223,13 +224,13 @@ def test_backward_loss():
 
 
 def test_call_before_clipping(monkeypatch):
-    # These restore PyTorch's own function afterwards.
-    monkeypatch.setattr(nn.utils.clip_grad, "_clip_grads_with_norm_", nn.utils.clip_grad._clip_grads_with_norm_)
-    monkeypatch.setattr(nn.utils, "clip_grads_with_norm_", nn.utils.clip_grads_with_norm_)
+    # This restores PyTorch's own function afterwards.
+    (cell,) = nn.utils.clip_grads_with_norm_.__closure__
+    monkeypatch.setattr(cell, "cell_contents", cell.cell_contents)
     weight = nn.Parameter(torch.zeros(1))
     weight.grad = torch.tensor([4.0])
     seen = []
-    internals.call_before_clipping(lambda parameters: seen.extend(p.grad.item() for p in parameters))
+    internals.call_before_clipping(lambda parameters, limit: seen.extend(p.grad.item() for p in parameters))
     nn.utils.clip_grad_norm_(weight, 2.0)
     nn.utils.clip_grads_with_norm_([weight], 1.0, torch.tensor(2.0))
     assert [*seen, weight.grad.item()] == pytest.approx([4, 2, 1], rel=1e-5)
@@ -242,6 +243,27 @@ def test_wrap_gradient_function(name, monkeypatch):
     monkeypatch.setattr(cell, "cell_contents", cell.cell_contents)
     internals.wrap_gradient_function(function, lambda inner: lambda tensors: (inner.__name__, tensors))
     assert function("given") == (function.__name__, "given")
+
+
+@pytest.mark.parametrize("change", ["removed", "rewritten"])
+@pytest.mark.parametrize(
+    ("target", "patch", "arguments"),
+    [
+        ("torch.nn.utils.clip_grad_norm_", clipping.wrap_functions, ()),
+        ("torch.nn.utils.clip_grads_with_norm_", internals.call_before_clipping, (print,)),
+        ("torch.distributed.checkpoint.state_dict_loader._load_state_dict", internals.wrap_checkpoint_loads, (None,)),
+        ("torch.distributed.checkpoint.state_dict_saver._save_state_dict", internals.save_from_lowest_rank, ()),
+    ],
+)
+def test_a_patch_that_does_not_fit_gives_one_line(target, patch, arguments, change, monkeypatch):
+    monkeypatch.setattr(torch.amp.GradScaler, "unscale_", torch.amp.GradScaler.unscale_)
+    monkeypatch.setattr(target, lambda: None)
+    if change == "removed":
+        monkeypatch.delattr(target)
+    with pytest.warns(RuntimeWarning, match=r"^hvd_gossip's patch for .* does not fit torch 2.*, or upgrade") as caught:
+        # The cache would skip a patch that an earlier test has applied.
+        patch.__wrapped__(*arguments)
+    assert len(caught) == 1
 
 
 def test_step_hooks():

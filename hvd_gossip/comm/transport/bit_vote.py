@@ -22,7 +22,7 @@ class Vote:
         ranks: have the communicator.
         flags: for `any`.
         numbers: for `differs`. A rank that passes None agrees with every number.
-        bits: for `any_bits`.
+        bits: for `result`.
     """
 
     def __init__(
@@ -46,10 +46,13 @@ class Vote:
         index = self._flags.index(flag)
         return bool(self.message[8 * len(self._numbers) + index // 8] & (128 >> index % 8))
 
-    def any_bits(self) -> list[bool]:
-        """Return whether any rank has set each bit."""
-        bits = np.unpackbits(self.message[8 * len(self._numbers) :], count=self._length)
-        return list(bits[len(self._flags) :].astype(bool))
+    def result(self) -> tuple[dict[str, bool], dict[str, bool], list[bool]]:
+        """Return which flags any rank has set, which numbers differ, and which bits any rank has set."""
+        end = 8 * len(self._numbers)
+        words = self.message[:end].view(np.uint32).reshape(-1, 2).tolist()
+        bits = np.unpackbits(self.message[end:], count=self._length).astype(bool).tolist()
+        differ = {name: bool(ones & zeros) for name, (ones, zeros) in zip(self._numbers, words, strict=True)}
+        return dict(zip(self._flags, bits, strict=False)), differ, bits[len(self._flags) :]
 
     def differs(self, name: str) -> bool:
         """Return whether the ranks have passed different numbers."""

@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Protocol
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import Node, get_gradient_edge
 from torch.utils.hooks import RemovableHandle
 
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
 from hvd_gossip.comm.runtime.stall import SKIPPING
-from hvd_gossip.utils.torch_internals import call_after_backward, is_in_backward, version_of
+from hvd_gossip.mean_gradients.agreement import Intent
+from hvd_gossip.torch.engine.gradient_warnings import GradientWarnings
+from hvd_gossip.utils.torch_internals import call_after_backward, disable_dynamo, is_in_backward
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["BackwardPasses", "Stage"]
+__all__ = ["BackwardPasses", "NextPass", "Stage"]
 
 _watchers: weakref.WeakValueDictionary[int, BackwardPasses] = weakref.WeakValueDictionary()
 """By the id of a parameter: of several optimizers that were made for it the last one counts."""
@@ -30,6 +33,8 @@ class Stage(Enum):
 
     OWN = auto()
     """They are those of this rank."""
+    READ = auto()
+    """They were averaged only for the sake of a norm."""
     SYNCHRONIZED = auto()
     """The script has averaged them; a step outside `skip_synchronize` does so again, as Horovod's does."""
     FINAL = auto()
@@ -57,6 +62,8 @@ class BackwardPasses:
         allows_discarding: whether gradients may be lost although `is_strict` is set.
         is_lenient: whether neither is refused although `is_strict` is set.
         clips_mean: whether PyTorch's functions for norms and clipping average the gradients first.
+        is_shared: whether several ranks step with the same gradient.
+        warnings: about what the script does to such gradients.
         is_unused: whether no step has followed the last backward pass.
         skipped: the most earlier gradients that no step has followed.
         count: the number of all passes so far.
@@ -70,6 +77,8 @@ class BackwardPasses:
         self.allows_discarding = False
         self.is_lenient = False
         self.clips_mean = False
+        self.is_shared = False
+        self.warnings = GradientWarnings()
         self._is_in_step = False
         self.has_seen_step = False
         self.count = 0
@@ -77,13 +86,14 @@ class BackwardPasses:
         self.skipped = 0
         self._counts: Counter[int] = Counter()
         self._in_this_pass: dict[int, Tensor] = {}
-        self._samples: list[tuple[Tensor, int, int]] = []
-        self._has_warned = self._is_superseded = False
+        self._finished = 0
+        self._is_superseded = False
         self._hooks: dict[int, RemovableHandle] = {}
         weakref.finalize(self, remove_hooks, self._hooks).atexit = False
 
     def follow(self, method: Algorithm) -> None:
         """Hold the script to the rules of a method."""
+        self.is_shared = method.centralized
         self.clips_mean = isinstance(method, MeanGradients)
         self.is_lenient = self.clips_mean and not isinstance(method, Fallback)
 
@@ -125,6 +135,8 @@ class BackwardPasses:
             self.skipped += self.is_unused and (not self._counts or (is_extra and self.is_lenient))
             self.is_unused = True
             self.count += 1
+            if not self._is_in_step:
+                self.warnings.note_pass()
             self.stage = Stage.OWN
             # Compiled autograd calls nobody at the end of a pass.
             if torch.compiler.is_compiling() or not is_in_backward():
@@ -137,8 +149,8 @@ class BackwardPasses:
         parameters = list(self._in_this_pass.values())
         self._counts.update(self._in_this_pass.keys())
         self._in_this_pass.clear()
-        ends = parameters[:1] + parameters[-1:]
-        self._samples = [(p, id(g), version_of(g)) for p in ends if (g := p.grad) is not None]
+        self._finished += 1
+        self.warnings.watch(parameters if self.is_shared and not self.are_incomplete else ())
         if listener := self._listener():
             listener.after_backward()
 
@@ -158,11 +170,28 @@ class BackwardPasses:
         return self.is_strict and any(count >= self.allowed for count in self._counts.values())
 
     @property
+    def are_incomplete(self) -> bool:
+        """Whether the script has declared several backward passes per step, and has not run all of them."""
+        # Passes may reach different parameters, and those of compiled autograd are counted only by parameter.
+        return self.allowed > 1 and max([self._finished, *self._counts.values()]) < self.allowed
+
+    @property
     def await_mean(self) -> bool:
-        """Whether clipping has to average first: the gradients are this rank's own, and their step is still to come."""
-        if not self.clips_mean or self._is_superseded or self.stage is not Stage.OWN:
+        """Whether clipping has to average first: the gradients are not final, and their step is still to come."""
+        if not self.clips_mean or self._is_superseded or self.stage not in (Stage.OWN, Stage.READ):
             return False
         return self.have_begun or not self.has_seen_step
+
+    def note_mean(self, intent: Intent) -> None:
+        """Note that the gradients have been averaged before the step."""
+        if intent is Intent.READ:
+            self.stage = Stage.READ
+            self.warnings.watch(())
+        elif intent is Intent.CLIP:
+            self.reset(Stage.FINAL)
+            self.warnings.note_use_of_mean()
+        else:
+            self.reset(Stage.SYNCHRONIZED)
 
     def warn_if_averaged_twice(self) -> None:
         """As in Horovod, let a step outside `skip_synchronize` average again after `synchronize`."""
@@ -179,20 +208,7 @@ class BackwardPasses:
             raise ValueError("skip_synchronize() was used without synchronize(). Call optimizer.synchronize() first.")
         if self.skips_synchronize or self.stage is Stage.SYNCHRONIZED:
             self.stage = Stage.FINAL
-        self.warn_if_changed()
-
-    def warn_if_changed(self) -> None:
-        """Warn once if gradients were written to since the last pass; clipping writes to all, so two are looked at."""
-        if not self._samples or self._has_warned:
-            return
-        samples = [(p.grad, key, old) for p, key, old in self._samples]
-        if all(grad is not None and id(grad) == key and version_of(grad) != old for grad, key, old in samples):
-            self._has_warned = True
-            warn_user(
-                "The gradients were changed before they were averaged. To clip the averaged gradients, call "
-                "optimizer.synchronize() first, and then step with `with optimizer.skip_synchronize(): "
-                "optimizer.step()`."
-            )
+        self.warnings.warn_if_changed()
 
     def discard(self) -> None:
         """Note that gradients are reset.
@@ -207,14 +223,19 @@ class BackwardPasses:
                 f"call loss.backward(inputs=list_of_its_parameters).{SKIPPING}"
             )
         self.reset()
-        if self.stage is not Stage.OWN:
+        if self.stage is Stage.READ:
+            self.stage = Stage.OWN
+            self.warnings.note_use_of_mean()
+        elif self.stage is not Stage.OWN:
             self.stage = Stage.DISCARDED
 
     def reset(self, stage: Stage | None = None) -> None:
         """Begin to count anew, at another stage if one is given."""
         self._counts.clear()
         self._in_this_pass.clear()
-        self._samples, self.stage = [], stage or self.stage
+        self._finished = 0
+        self.warnings.watch(())
+        self.stage = stage or self.stage
         if self._is_superseded:
             # Optimizers may take turns on one model.
             for key in self._hooks:
@@ -224,11 +245,13 @@ class BackwardPasses:
     def set_aside(self) -> Iterator[None]:
         """Count from zero inside, and go on with the passes so far afterwards."""
         counts = self._counts.copy()
+        finished = self._finished
         self.reset(Stage.OWN)
         try:
             yield
         finally:
             self._counts = counts
+            self._finished = finished
 
     @contextmanager
     def step(self) -> Iterator[None]:
@@ -242,6 +265,37 @@ class BackwardPasses:
             self.has_seen_step = self.is_unused
             self.is_unused = False
             self.reset(Stage.OWN)
+        if self.clips_mean:
+            self.warnings.end_step()
+
+
+class NextPass:
+    """Calls a method once, just before a backward pass adds to a gradient. The method's owner is not kept alive."""
+
+    def __init__(self, method: Callable[[], None]) -> None:
+        self._method = weakref.WeakMethod(method)
+        self._hooks: dict[int, RemovableHandle] = {}
+        self._nodes: list[Node] = []
+
+    @torch.inference_mode(False)
+    def watch(self, parameters: Iterable[Tensor]) -> None:
+        """Wait for a gradient of one of these parameters."""
+        reference = weakref.ref(self)
+
+        @disable_dynamo
+        def call(_: object) -> None:
+            if (watcher := reference()) and (method := watcher._method()):
+                watcher.cancel()
+                method()
+
+        # Hooks on the tensors would also run in `torch.autograd.grad`. These nodes live only while they are held.
+        self._nodes = [get_gradient_edge(parameter).node for parameter in parameters if parameter.requires_grad]
+        self._hooks = {id(node): node.register_prehook(call) for node in self._nodes}
+
+    def cancel(self) -> None:
+        """Stop waiting."""
+        remove_hooks(self._hooks)
+        self._nodes = []
 
 
 def remove_hooks(hooks: dict[int, RemovableHandle]) -> None:

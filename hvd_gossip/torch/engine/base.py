@@ -19,6 +19,7 @@ from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime.world import Resources
 from hvd_gossip.comm.transport.background_means import Guard
 from hvd_gossip.graphs import Schedule
+from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses
 from hvd_gossip.torch.engine.gradient_probe import GradientProbe
@@ -107,7 +108,7 @@ class Engine(ABC):
         """Take a step and count it. Return the result of the update."""
 
     @abstractmethod
-    def synchronize(self, scale: float | None) -> bool:
+    def synchronize(self, call: Call) -> bool:
         """Average the gradients before the step. Return False instead if they have to be unscaled first."""
 
     @abstractmethod

@@ -81,7 +81,7 @@ class GradientProbe:
             self.norm_before = None if scale is None else self.norm_before / scale.to(self.norm_before.device)
 
 
-def announce_clipping(parameters: Sequence[Tensor]) -> None:
+def announce_clipping(parameters: Sequence[Tensor], limit: object) -> None:
     for probe in list(_watching):
         probe.before_clipping(parameters)
 

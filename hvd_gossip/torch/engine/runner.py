@@ -19,6 +19,7 @@ from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.comm.transport.blocking_calls import watch_blocking_calls
 from hvd_gossip.compat.states import upgrade_counters
 from hvd_gossip.graphs import Schedule, Topology
+from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Update
@@ -184,7 +185,7 @@ class OptimizerRunner:
         if self.warns_of_nan:
             self._finite_check.begin(are_exchanged, state)
 
-    def synchronize(self, scale: float | None = None) -> None:
+    def synchronize(self, call: Call | None = None) -> None:
         """Average the gradients now, if ranks step with their mean.
 
         Other algorithms leave gradients to the step, when they are unscaled and clipped, and certain to be used.
@@ -192,12 +193,13 @@ class OptimizerRunner:
         self._world.check_in_use()
         if self.backward_passes.stage is Stage.FINAL:
             return
+        call = call or Call()
         if self.shares_gradients:
             with torch.no_grad():
                 self.begin_step()
-                if not self.engine.synchronize(scale):
+                if not self.engine.synchronize(call):
                     return
-        self.backward_passes.reset(Stage.SYNCHRONIZED)
+        self.backward_passes.note_mean(call.intent)
 
     def synchronize_once(self) -> None:
         """Average gradients for a framework that clips them, unless the script has; the step does not do so again."""

@@ -7,6 +7,7 @@ from typing import Any
 
 from hvd_gossip.comm.collectives.joined_steps import announce_step, tentative_step
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
+from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.base import Closure, Update
 from hvd_gossip.torch.engine.replica_copy import copy_replica
@@ -36,9 +37,9 @@ class SurvivingRunner(OptimizerRunner):
         with tentative_step(self._number, self.step_count + 1):
             super().start()
 
-    def synchronize(self, scale: float | None = None) -> None:
+    def synchronize(self, call: Call | None = None) -> None:
         with tentative_step(self._number, self.step_count + 1):
-            super().synchronize(scale)
+            super().synchronize(call)
 
     def _take_step(self, update: Update, closure: Closure | None) -> Any:
         announce_step(self._number, self.step_count + 1)

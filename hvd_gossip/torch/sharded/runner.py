@@ -18,6 +18,7 @@ from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.measurements import Measurements
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import Resources, World
+from hvd_gossip.mean_gradients.agreement import Agreement, Call, Intent
 from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.flat_buffers import FlatGradients
 from hvd_gossip.torch.engine.base import Engine
@@ -128,6 +129,26 @@ class ShardedMixingEngine(MixingEngine):
 class ShardedMeanEngine(MeanEngine):
     _runner: ShardedRunner
 
+    def synchronize(self, call: Call) -> bool:
+        # FSDP has no hook before it adds to a gradient, so the mean for a norm cannot be undone.
+        return super().synchronize(call._replace(intent=Intent.CLIP) if call.intent is Intent.READ else call)
+
+    def _watch_next_pass(self) -> None:
+        pass
+
+    def add_gradient(self, parameter: Tensor) -> None:
+        if self.agreement and self.agreement.has_to_take_back:
+            raise ValueError(
+                "A backward pass has added to gradients that a norm or clipping had already summed over the replicas "
+                "(op=hvd.Sum). Set backward_passes_per_step, or call optimizer.zero_grad() to discard them."
+            )
+        super().add_gradient(parameter)
+
+    def _warn_of_edits(self, agreement: Agreement) -> None:
+        # The runner itself edits the gradients of plain parameters.
+        agreement.reducer.edited = [parameter for parameter in agreement.reducer.edited if isinstance(parameter, Shard)]
+        super()._warn_of_edits(agreement)
+
     @torch.no_grad()
     def _agree(self) -> bool:
         updates = super()._agree()
@@ -169,6 +190,8 @@ class ShardedRunner(OptimizerRunner):
         super().__init__(view, mixers, resources, names, *arguments)
         # FSDP scripts skip a step by not calling it. With allreduce, all ranks have to see the same gradient first.
         self.backward_passes.allows_discarding = not mixers.method.centralized
+        # Passes in which FSDP does not synchronize are not counted, so no group may ever be complete.
+        self.backward_passes.warnings.expects_mean = True
         self.names_method &= sharding.mesh.get_local_rank() == 0
 
     @property

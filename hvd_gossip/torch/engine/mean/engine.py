@@ -15,11 +15,12 @@ from hvd_gossip.algorithms.method_choice import ConstantFeedback
 from hvd_gossip.algorithms.notices import describe_fallback, describe_mean
 from hvd_gossip.comm.mixers.base import check_schedule
 from hvd_gossip.graphs import Schedule
-from hvd_gossip.mean_gradients.agreement import Agreement, Step
+from hvd_gossip.mean_gradients.agreement import Agreement, Call, Intent, Step
 from hvd_gossip.mean_gradients.exchange import Compression, RankNetwork
 from hvd_gossip.mixing.flat_buffers import Claim
-from hvd_gossip.torch.engine.backward_passes import Stage
+from hvd_gossip.torch.engine.backward_passes import NextPass, Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Owner, Update
+from hvd_gossip.torch.engine.gradient_warnings import EDITED, USED_AS_OWN
 from hvd_gossip.torch.engine.loaded_state import Loaded, common_step_count
 from hvd_gossip.torch.engine.mean.equal_replicas import EqualReplicas, options_of
 from hvd_gossip.torch.engine.mean.released import ReleasedAttributes, released_entries
@@ -44,6 +45,7 @@ class MeanEngine(Engine, ReleasedAttributes):
         self.feedback = None
         self.agreement: Agreement | None = None
         self._replicas = EqualReplicas(self._world)
+        self._next_pass = NextPass(self._take_back)
         self._is_alone = self._world.size == 1
         self._compression: Compression = None
         self._loaded: Mapping[str, Any] | None = None
@@ -93,8 +95,8 @@ class MeanEngine(Engine, ReleasedAttributes):
 
     def _disconnect(self) -> None:
         if self.agreement:
-            self._loaded = self.agreement.reducer.state_dict()
             self.agreement.close()
+            self._loaded = self.agreement.reducer.state_dict()
             self.agreement = None
 
     def set_schedule(self, schedule: Schedule) -> None:
@@ -114,13 +116,37 @@ class MeanEngine(Engine, ReleasedAttributes):
             self.agreement.add_gradient(parameter, self._passes.allowed)
 
     def discard(self) -> None:
+        self._next_pass.cancel()
         if self.agreement:
             self.agreement.discard()
 
-    def synchronize(self, scale: float | None) -> bool:
+    def synchronize(self, call: Call) -> bool:
         assert self.agreement is not None
-        self._runner.inspect_gradients(are_exchanged=True)
-        return self._guard(partial(self.agreement.synchronize, scale)) is not False
+        self._next_pass.cancel()
+        self._passes.warnings.warn_if_changed()
+        if self._passes.stage is not Stage.READ:
+            self._runner.inspect_gradients(are_exchanged=True)
+        is_averaged = self._guard(partial(self.agreement.synchronize, call)) is not False
+        if self.agreement.has_to_take_back:
+            self._watch_next_pass()
+        self._warn_of_edits(self.agreement)
+        return is_averaged
+
+    def _watch_next_pass(self) -> None:
+        self._next_pass.watch(self._parameters.tensors)
+
+    def _take_back(self) -> None:
+        if self.agreement and not self.agreement.take_back() and self._passes.stage is Stage.READ:
+            # The script has edited or reset the mean, so this pass begins a new group.
+            self._passes.note_mean(Intent.CLIP)
+
+    def _warn_of_edits(self, agreement: Agreement) -> None:
+        edited = agreement.reducer.edited
+        agreement.reducer.edited = []
+        if edited and not self._passes.are_incomplete:
+            self._passes.warnings.warn(EDITED)
+        if agreement.has_edited_apart:
+            self._passes.warnings.warn(USED_AS_OWN)
 
     # The step
 
@@ -130,7 +156,7 @@ class MeanEngine(Engine, ReleasedAttributes):
         lacks_gradients = passes.stage is Stage.OWN and not passes.are_complete
         self._awaits_closure = closure is not None and lacks_gradients and not self._is_alone
         if not self._awaits_closure:
-            passes.warn_if_changed()
+            passes.warnings.warn_if_changed()
         return None, closure
 
     def step(self, update: Update, closure: Closure | None) -> Any:
@@ -170,7 +196,9 @@ class MeanEngine(Engine, ReleasedAttributes):
             self._runner.inspect_gradients(are_exchanged=True)
         if self.agreement is None:
             return not unscale(optimizer).overflow
+        self._next_pass.cancel()
         updates = self._guard(partial(self._meet, self.agreement, optimizer))
+        self._warn_of_edits(self.agreement)
         self._passes.reset(Stage.FINAL)
         return bool(updates)
 
@@ -187,11 +215,11 @@ class MeanEngine(Engine, ReleasedAttributes):
             unscale=partial(unscale, optimizer),
         )
         scale = optimizer.grad_scale if has_scaler else None
-        vote = agreement.step(step, 1.0 if scale is None else float(scale))
-        runner.step_count = self._replicas.make_equal(optimizer, tensors, runner.step_count, vote.differs("replica"))
-        if vote.differs("options"):
+        tally = agreement.step(step, 1.0 if scale is None else float(scale))
+        runner.step_count = self._replicas.make_equal(optimizer, tensors, runner.step_count, tally.replicas_differ)
+        if tally.options_differ:
             self._replicas.share_options(optimizer, runner.idle_steps)
-        skips = vote.any("has scaler") and (vote.any("overflow") or self._has_overflowed_in_transit(optimizer))
+        skips = tally.anyone.has_scaler and (tally.anyone.overflow or self._has_overflowed_in_transit(optimizer))
         if has_scaler and skips != step.overflow:
             correct_scaler(optimizer, skips)
         return not skips

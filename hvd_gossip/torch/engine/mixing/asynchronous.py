@@ -39,6 +39,7 @@ class AsynchronousEngine(MixingEngine):
     def __init__(self, runner: Owner) -> None:
         super().__init__(runner)
         self.shares_gradients = isinstance(self.mixer, SuperLearnerMixer)
+        self._passes.is_shared = self.shares_gradients
 
     @property
     def needs_gradient_first(self) -> bool:

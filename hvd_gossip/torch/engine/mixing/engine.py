@@ -30,6 +30,7 @@ from hvd_gossip.comm.mixers.allreduce import AllreduceMixer
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.graphs import Schedule
 from hvd_gossip.graphs.schedules import fingerprint
+from hvd_gossip.mean_gradients.agreement import Call
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.flat_buffers import FlatParameters
 from hvd_gossip.torch.engine.backward_passes import Stage
@@ -237,7 +238,7 @@ class MixingEngine(Runner, Engine):
         if self.feedback:
             self.feedback.after_backward(self.optimizer)
 
-    def synchronize(self, scale: float | None) -> bool:
+    def synchronize(self, call: Call) -> bool:
         self.begin_step()
         self._exchange_gradients()
         # All ranks have the same gradient now, and so skip the same steps.

@@ -1,0 +1,19 @@
+"""In the given step, rank 0 alone reads the norm of the gradients, and then all ranks average their losses."""
+
+import sys
+
+import torch
+
+import hvd_gossip.torch as hvd
+
+hvd.init()
+model = torch.nn.Linear(3, 1)
+optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters()))
+for step in range(3):
+    optimizer.zero_grad()
+    loss = model(torch.ones(3)).sum()
+    loss.backward()
+    if hvd.rank() == 0 and step == int(sys.argv[1]):
+        torch.nn.utils.get_total_norm([parameter.grad for parameter in model.parameters()])
+    hvd.allreduce(loss.detach())
+    optimizer.step()

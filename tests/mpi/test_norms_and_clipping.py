@@ -1,0 +1,199 @@
+"""Norms and clipping are local until the declared passes are complete, and reading a norm changes no bit."""
+
+import math
+import warnings
+
+import pytest
+import torch
+from mean_scripts import Script, assert_trained_alike, batch, loss_of, pretend_nodes
+from torch.nn.utils import clip_grad_norm_, clip_grad_value_, clip_grads_with_norm_, get_total_norm
+
+from hvd_gossip import torch as hvd
+from hvd_gossip.mean_gradients import buckets
+
+pytestmark = pytest.mark.usefixtures("initialized")
+several_ranks = pytest.mark.ranks(2, 4, reason="the ranks have to differ")
+STEPS = range(4)
+PASSES = 3
+
+
+@pytest.fixture(autouse=True)
+def _small_buckets(monkeypatch):
+    monkeypatch.setattr(buckets, "MIN_BUCKET_LENGTH", 64)
+
+
+def gradients(script):
+    return [parameter.grad for parameter in script.model.parameters()]
+
+
+def total_norm(script):
+    return get_total_norm(gradients(script))
+
+
+def clip(script, limit=0.5):
+    return clip_grad_norm_(script.model.parameters(), limit)
+
+
+def clip_with_norm(script):
+    clip_grads_with_norm_(script.model.parameters(), 0.5, total_norm(script))
+
+
+def nothing(script):
+    pass
+
+
+def accumulate(script, after_pass=nothing, before_step=nothing, passes=PASSES, steps=STEPS):
+    for step in steps:
+        script.optimizer.zero_grad()
+        for number in range(passes):
+            (script.loss(10 * step + number) / 8).backward()
+            after_pass(script)
+        before_step(script)
+        script.optimizer.step()
+    return script.values()
+
+
+READS = {
+    "get_total_norm": total_norm,
+    "infinite limit": lambda script: clip(script, math.inf),
+    "rank 0": lambda script: hvd.rank() == 0 and total_norm(script),
+    "by layer": lambda script: [get_total_norm(gradient) for gradient in gradients(script)],
+}
+ENDS = {"step": nothing, "clip": clip, "synchronize": lambda script: (script.optimizer.synchronize(), clip(script))}
+
+
+@pytest.mark.parametrize("read", READS)
+@pytest.mark.parametrize("end", ENDS)
+@pytest.mark.parametrize("declared", [1, 2, PASSES])
+@pytest.mark.parametrize("op", ["Average", "Sum"])
+@pytest.mark.parametrize("compression", ["auto", "int4"])
+def test_reading_a_norm_changes_no_bit(read, end, declared, op, compression):
+    options = {"backward_passes_per_step": declared, "op": getattr(hvd, op), "compression": compression}
+    passes = PASSES + hvd.rank() % 2
+    expected = accumulate(Script(**options), nothing, ENDS[end], passes)
+    assert torch.equal(accumulate(Script(**options), READS[read], ENDS[end], passes), expected)
+
+
+@several_ranks
+@pytest.mark.parametrize("event", ["join", "discard", "discard by model", "freezing", "scaler", "autograd.grad"])
+def test_reading_a_norm_changes_no_bit_in_an_irregular_step(event):
+    def train(read):
+        script = Script(compression="int4", op=hvd.Sum)
+        scaler = torch.amp.GradScaler("cpu", enabled=event == "scaler")
+        for step in STEPS[: 2 if event == "join" and hvd.rank() == 0 else None]:
+            script.optimizer.zero_grad()
+            script.model[0].requires_grad_(event != "freezing" or step != 2)
+            for number in range(2):
+                scaler.scale(script.loss(10 * step + number) / 8).backward()
+                read(script)
+            if event.startswith("discard") and (step, hvd.rank()) == (2, 1):
+                (script.optimizer if event == "discard" else script.model).zero_grad()
+            if event == "autograd.grad":
+                torch.autograd.grad(script.loss(99), list(script.model.parameters()))
+            scaler.step(script.optimizer)
+            scaler.update()
+        hvd.join()
+        return script.values()
+
+    assert torch.equal(train(READS["infinite limit"]), train(nothing))
+
+
+def test_a_sum_that_was_clipped_is_not_summed_again(recwarn):
+    expected = accumulate(Script(op=hvd.Sum))
+    torch.testing.assert_close(accumulate(Script(op=hvd.Sum), lambda script: clip(script, 1e9)), expected)
+
+
+@pytest.mark.parametrize(
+    "function", [total_norm, clip, lambda script: clip_grad_value_(script.model.parameters(), 0.1)], ids=range(3)
+)
+def test_nothing_is_sent_until_the_last_declared_pass(function):
+    script, own = Script(backward_passes_per_step=PASSES), Script(is_alone=True)
+    own.ranks = script.ranks
+    for number in range(PASSES - 1):
+        for each in (script, own):
+            each.loss(number).backward()
+        if hvd.rank() == 0:
+            assert function(script) == function(own)
+        hvd.barrier()
+    assert script.optimizer.gossip.traffic.bytes == 0
+    for each in (script, own):
+        each.loss(PASSES).backward()
+    torch.testing.assert_close(total_norm(script), get_total_norm(hvd.grouped_allreduce(gradients(own))))
+
+
+def test_passes_count_even_if_they_reach_different_parameters():
+    parameters = [torch.nn.Parameter(torch.zeros(1)) for _ in range(2)]
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(parameters), backward_passes_per_step=2)
+    for parameter in parameters:
+        (hvd.rank() * parameter).backward()
+    assert clip_grad_norm_(parameters, 9).item() == pytest.approx((hvd.size() - 1) / 2**0.5)
+    optimizer.step()
+
+
+def clip_per_sample(script, function, reset):
+    for step in STEPS:
+        samples = torch.cat([batch(step, rank)[:PASSES] for rank in script.ranks])
+        totals = [torch.zeros_like(parameter) for parameter in script.model.parameters()]
+        for sample in samples:
+            (script.optimizer if reset == "optimizer" else script.model).zero_grad(set_to_none=reset != "in place")
+            loss_of(script.model, sample[None]).backward()
+            function(script)
+            torch._foreach_add_(totals, gradients(script), alpha=1 / len(samples))
+        torch._foreach_copy_(gradients(script), totals)
+        script.optimizer.step()
+
+
+@pytest.mark.parametrize("function", [clip, clip_with_norm])
+@pytest.mark.parametrize("reset", ["optimizer", "model", "in place"])
+def test_clipping_per_sample_is_right_or_warns(function, reset):
+    alone = Script(is_alone=True)
+    clip_per_sample(alone, function, reset)
+    for declared in (1, PASSES, PASSES + 1):
+        script = Script(backward_passes_per_step=declared)
+        # Only the optimizer's `zero_grad` begins a new group of passes.
+        if hvd.size() == 1 or declared > (1 if reset == "optimizer" else PASSES):
+            clip_per_sample(script, function, reset)
+            assert_trained_alike(script, alone, None)
+        else:
+            with pytest.warns(UserWarning, match="as in clipping per sample.*backward_passes_per_step"):
+                clip_per_sample(script, function, reset)
+
+
+@several_ranks
+@pytest.mark.parametrize("function", [clip, clip_with_norm])
+def test_a_short_last_group_needs_synchronize(function):
+    script, alone = Script(backward_passes_per_step=PASSES), Script(is_alone=True)
+    for each, end in ((script, ENDS["synchronize"]), (alone, clip)):
+        accumulate(each, READS["infinite limit"], function)
+        accumulate(each, before_step=end, passes=2, steps=[5])
+        accumulate(each, READS["infinite limit"], passes=2, steps=[6])
+    assert_trained_alike(script, alone, None)
+    with pytest.warns(UserWarning, match=r"fewer backward passes.*optimizer.synchronize\(\)"):
+        accumulate(script, before_step=function, passes=2, steps=[7])
+
+
+EDITS = {
+    "in place": lambda parameter: parameter.grad.clamp_(-0.01, 0.01),
+    "data": lambda parameter: parameter.grad.data.clamp_(-0.01, 0.01),
+    "numpy": lambda parameter: parameter.grad.numpy().fill(0.01),
+    "replaced": lambda parameter: setattr(parameter, "grad", parameter.grad.clamp(-0.01, 0.01)),
+}
+
+
+@several_ranks
+@pytest.mark.parametrize("name", EDITS)
+@pytest.mark.parametrize("overlaps", [False, True])
+@pytest.mark.parametrize("end", ENDS)
+def test_an_edit_of_one_inner_gradient_warns_once(name, overlaps, end, monkeypatch):
+    def edit(script, step):
+        if step >= 3:
+            EDITS[name](script.model[2].weight)
+        ENDS[end](script)
+
+    if overlaps:
+        pretend_nodes(monkeypatch, range(hvd.size()))
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        Script().train(range(6), edit)
+    (warning,) = caught
+    assert "changed before they were averaged" in str(warning.message)

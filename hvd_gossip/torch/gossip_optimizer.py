@@ -77,7 +77,8 @@ class GossipOptimizer(torch.optim.Optimizer):
         """Average the gradients now, if the algorithm averages gradients.
 
         All ranks must call this method. Call it before you read or change the mean gradient, and then call `step`
-        inside `skip_synchronize`. With the default method, PyTorch's clipping functions call it for you.
+        inside `skip_synchronize`. With the default method, PyTorch's clipping functions call it for you after the last
+        backward pass.
         """
         self.gossip.synchronize()
 

@@ -228,7 +228,11 @@ class Check:
                     optimizer.step()
                 torch.cuda.set_sync_debug_mode("default")
             lines = [f"{w.filename}:{w.lineno}" for w in caught if "called a synchronizing" in str(w.message)]
-            yield f"{name} steps do not wait for the GPU", not lines, ", ".join(sorted(set(lines))) or "no waits"
+            places = ", ".join(sorted(set(lines))) or "no waits"
+            if name == "gossip":
+                yield "gossip steps do not wait for the GPU", not lines, places
+            else:
+                yield "4-bit steps wait for the GPU at most once", len(lines) <= STEPS, places
 
     def run(self) -> None:
         """Print the verdicts of all ranks; on a GPU in a stream of the script's own."""

@@ -11,7 +11,10 @@ from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["EDITED", "USED_AS_OWN", "GradientWarnings"]
 
-ON_PURPOSE = "To work on each rank's own gradients, set backward_passes_per_step above the number of backward passes."
+ON_PURPOSE = (
+    "To work on each rank's own gradients with the default method, set backward_passes_per_step above the number of "
+    "backward passes."
+)
 EDITED = (
     "The gradients were changed before they were averaged. To change or clip the mean, call optimizer.synchronize() "
     f"first, and then step with `with optimizer.skip_synchronize(): optimizer.step()`. {ON_PURPOSE}"

@@ -27,7 +27,7 @@ POINTS = {
     "in the vote": (Rounds, "send_rest", 1),
     # One bucket is done, and the next one is scattered but not gathered.
     "in the exchange": (BucketMean, "count", 2),
-    "after the exchange": (Reducer, "_commit", 1),
+    "after the exchange": (Reducer, "commit", 1),
 }
 """A rank dies before a method, when it calls it for the first or the second time in a step."""
 

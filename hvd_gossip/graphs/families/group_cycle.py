@@ -85,10 +85,10 @@ class GroupCycle:
         if level == ALL_RANKS:
             between: Partition = IdenticalMeans("all ranks", np.zeros_like(self._masses), self._masses)
         else:
-            # Drawing the orders takes 0.2 s or more, and jobs in which all ranks average never need them.
+            # Drawing the orders is slow, and jobs in which all ranks average never need them.
             count = len(self._masses)
             order = draw_orders(count)[index] if index else np.arange(count)
-            groups = cut(order, self._group_counts[level])
+            groups = numbered(cut(order, self._group_counts[level]).tolist())
             between = Partition(f"groups of {self.sizes[level]} round {index}", groups, self._masses)
         return between if between.n == self.n else GroupMeans(between.name, between, self._nodes)
 
@@ -97,10 +97,10 @@ def cut(order: np.ndarray, count: int) -> np.ndarray:
     """Return the group of each node, after cutting an order of the nodes into `count` runs of almost equal length."""
     groups = np.empty(len(order), np.int64)
     groups[order] = np.arange(len(order)) * count // len(order)
-    return numbered(groups.tolist())
+    return groups
 
 
-@lru_cache(maxsize=8)
+@lru_cache(maxsize=64)
 def draw_orders(count: int) -> Sequence[np.ndarray]:
     """Return an order of the nodes for each round of the longest cycle.
 

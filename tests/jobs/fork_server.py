@@ -3,7 +3,8 @@
 A job spends most of its time on importing PyTorch, on every rank.  The server imports it once;
 `python fork_server.py SOCKET ARGUMENTS…` then does what `python ARGUMENTS…` does, with its own streams, environment,
 folder, host name, network, signals and exit status, also as a rank of mpirun or srun.  Of the package under test the
-server imports what knows nothing of MPI; the rest reads its settings from the environment of each process.
+server imports what knows nothing of MPI; the rest reads its time limits from the environment of each process.
+A second server has imported that too, for the programs to which it makes no difference.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import select
 import signal
 import socket
@@ -31,15 +33,24 @@ LIBRARIES = (
 """What the package imports, except MPI and Horovod: a fork must start them itself."""
 ROOMS = ("graphs", "models", "sim", "tasks", "cli.parsers")
 """Parts of the package that import nothing of `hvd_gossip.comm.runtime` but the names of launchers."""
+WHOLE_PACKAGE = ("hvd_gossip.torch", "hvd_gossip.cli.main", "hvd_gossip.train.run", "hvd_gossip.train.backends.mpi")
+WATCHES_IMPORTS = re.compile(r"HVD_GOSSIP_\w+_SECONDS|sys\.modules|import_module|__import__|import horovod")
 FORWARDED = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGUSR1, signal.SIGALRM, signal.SIGPWR)
 NAMESPACES = {"mnt": 0x20000, "uts": 0x4000000, "ipc": 0x8000000, "pid": 0x20000000, "net": 0x40000000}
 """What tests give to nodes of their own, and Linux's numbers for it."""
 
 
+def needs_own_imports(arguments: list[str]) -> bool:
+    """Return whether a program sets a time limit, or may depend on what has been imported."""
+    if arguments[0].startswith("-") or not Path(arguments[0]).is_file():
+        return True
+    return bool(WATCHES_IMPORTS.search(" ".join([*os.environ, Path(arguments[0]).read_text()])))
+
+
 def request(path: str, arguments: list[str]) -> None:
     """Run `python ARGUMENTS…` in a fork of the server, and end as it ends."""
     connection = socket.socket(socket.AF_UNIX)
-    connection.connect(path)
+    connection.connect(path if needs_own_imports(arguments) else f"{path}2")
     message = json.dumps([arguments, sys.orig_argv, str(Path.cwd()), dict(os.environ)])
     socket.send_fds(connection, [message.encode()], [0, 1, 2])
 
@@ -160,7 +171,7 @@ def skip_destructors() -> None:
 if __name__ == "__main__":
     if sys.argv[2:]:
         request(sys.argv[1], sys.argv[2:])
-    # The server is given the number of a file descriptor, that of the listening socket.
+    # The server is given the file descriptors of the two listening sockets, with a comma.
     import gc
     import importlib
     from functools import partial
@@ -172,7 +183,7 @@ if __name__ == "__main__":
     others = {*sys.stdlib_module_names, "__main__", "triton"}
     libraries = [name for name in sys.modules if name.partition(".")[0] not in others]
     skip_destructors()
-    listener = socket.socket(fileno=int(sys.argv[1]))
+    listener, other = (socket.socket(fileno=int(number)) for number in sys.argv[1].split(","))
     if sys.dont_write_bytecode:
         # The first process compiles the package for all others, without leaving files in the checkout.
         sys.dont_write_bytecode, sys.pycache_prefix = False, f"{listener.getsockname()}.pycache"
@@ -185,6 +196,11 @@ if __name__ == "__main__":
     sys.modules["hvd_gossip.cli.parsers"].make_parser("train")
     for ranks in range(1, 5):
         sys.modules["hvd_gossip.graphs.families.group_cycle"].draw_orders(ranks)
+    if os.fork() == 0:
+        listener, other = other, listener
+        for name in WHOLE_PACKAGE:
+            __import__(name)
+    other.close()
     # What is frozen is not looked through, and so not copied, when a forked process ends.
     gc.freeze()
     execute(serve(listener))

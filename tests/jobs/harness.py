@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,8 @@ from torch import Tensor
 
 ROOT = Path(__file__).parents[2]
 SCRIPTS = Path(__file__).with_name("scripts")
+SMALL = ("--task", str(SCRIPTS / "small_digits.py"))
+"""Options of a quick run, for tests that need neither the usual model nor time to disturb the run."""
 LIMIT = 100
 """Seconds after which a job counts as hanging."""
 
@@ -127,9 +130,11 @@ def assert_same_run(run: Path, other: Path) -> None:
 def forked_python(folder: Path) -> Iterator[tuple[str, ...]]:
     """Yield the command that does what `python` does, in a fork of a server that has imported the libraries."""
     path, server = folder / "socket", Path(__file__).with_name("fork_server.py")
-    with socket.create_server(str(path), family=socket.AF_UNIX, backlog=64) as listener:
-        command = [sys.executable, server, str(listener.fileno())]
-        options = {"pass_fds": [listener.fileno()], "start_new_session": True, "preexec_fn": restore_signals}
+    listen = partial(socket.create_server, family=socket.AF_UNIX, backlog=64)
+    with listen(str(path)) as first, listen(f"{path}2") as second:
+        files = [first.fileno(), second.fileno()]
+        command = [sys.executable, server, ",".join(map(str, files))]
+        options = {"pass_fds": files, "start_new_session": True, "preexec_fn": restore_signals}
         process = subprocess.Popen(command, stdin=subprocess.PIPE, **options)
     with process:
         yield sys.executable, "-I", "-S", str(server), str(path)

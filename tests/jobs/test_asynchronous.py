@@ -17,7 +17,7 @@ JOBS = int(os.environ.get("HVD_GOSSIP_TEST_JOBS", "6"))
 """Jobs with random delays; more of them take longer."""
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("job", range(JOBS))
 @pytest.mark.parametrize("path", ["1", "0"], ids=["shared", "messages"])
 def test_jobs_with_random_delays_end(run, path, job):

@@ -12,8 +12,13 @@ import pytest
 from elastic_jobs import cluster
 from harness import LIMIT, SCRIPTS, records
 
-TRAINING = ("python", SCRIPTS / "elastic_training.py")
 needs_hosts = pytest.mark.skipif(bool(nodes.why_not()), reason=nodes.why_not() or "")
+
+
+@pytest.fixture
+def training(python):
+    """A program for which no host imports PyTorch. Tests that launch a plain command use the launcher's preloader."""
+    return (*python, SCRIPTS / "elastic_training.py")
 
 
 def repeated_steps(steps):
@@ -29,11 +34,11 @@ def launch_here(folder, *words, **environment):
 
 
 @needs_hosts
-@pytest.mark.parametrize("algorithm", ["auto", pytest.param("gossip", marks=pytest.mark.exhaustive)])
-def test_hosts_come_and_go_and_only_a_death_loses_steps(tmp_path, algorithm):
+@pytest.mark.parametrize("algorithm", ["auto", "gossip"])
+def test_hosts_come_and_go_and_only_a_death_loses_steps(tmp_path, training, algorithm):
     with cluster(3, tmp_path) as hosts:
         hosts.list(1)
-        hosts.launch("--min-np 1 --blacklist-cooldown-range 1 2", *TRAINING, "--algorithm", algorithm)
+        hosts.launch("--min-np 1 --blacklist-cooldown-range 1 2", *training, "--algorithm", algorithm)
         hosts.wait_for_steps(1)
         hosts.list(3, 2, 1)
         hosts.wait_for_steps(3, 30)
@@ -59,11 +64,11 @@ def test_hosts_come_and_go_and_only_a_death_loses_steps(tmp_path, algorithm):
 
 
 @needs_hosts
-def test_hosts_that_stall_or_are_preempted_are_dropped_and_return(tmp_path):
+def test_hosts_that_stall_or_are_preempted_are_dropped_and_return(tmp_path, training):
     with cluster(2, tmp_path) as hosts:
         hosts.list(1, 2)
         options = "--min-np 1 --blacklist-cooldown-range 3 3"
-        hosts.launch(options, *TRAINING, HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS="8")
+        hosts.launch(options, *training, HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS="8")
         hosts.wait_for_steps(2)
         hosts.signal_ranks(1, signal.SIGTERM)
         hosts.wait_for_steps(1)
@@ -82,10 +87,10 @@ def test_hosts_that_stall_or_are_preempted_are_dropped_and_return(tmp_path):
 
 @needs_hosts
 @pytest.mark.parametrize("algorithm", [pytest.param("auto", marks=pytest.mark.exhaustive), "gossip"])
-def test_a_tolerant_job_needs_no_restart_after_a_death_or_a_stall(tmp_path, algorithm):
+def test_a_tolerant_job_needs_no_restart_after_a_death_or_a_stall(tmp_path, training, algorithm):
     with cluster(3, tmp_path) as hosts:
         hosts.list(1, 2, 3)
-        program = (*TRAINING, "--algorithm", algorithm, "--on_failure", "continue")
+        program = (*training, "--algorithm", algorithm, "--on_failure", "continue")
         hosts.launch("--min-np 1", *program, HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS="8")
         hosts.wait_for_steps(3)
         hosts.kill(1)
@@ -101,11 +106,11 @@ def test_a_tolerant_job_needs_no_restart_after_a_death_or_a_stall(tmp_path, algo
 @needs_hosts
 @pytest.mark.exhaustive
 @pytest.mark.skipif(not Path("/usr/sbin/sshd").exists(), reason="the package openssh-server is not installed")
-def test_a_commit_travels_by_real_ssh_and_outlives_a_pulled_cable(tmp_path):
+def test_a_commit_travels_by_real_ssh_and_outlives_a_pulled_cable(tmp_path, training):
     with cluster(3, tmp_path) as hosts:
         nodes.use_ssh(hosts.environment, 3)
         hosts.list(1)
-        hosts.launch("--min-np 1", *TRAINING)
+        hosts.launch("--min-np 1", *training)
         hosts.wait_for_steps(1)
         hosts.list(2, 3)
         hosts.wait_for_steps(2)
@@ -117,10 +122,10 @@ def test_a_commit_travels_by_real_ssh_and_outlives_a_pulled_cable(tmp_path):
 
 
 @needs_hosts
-def test_the_state_outlives_all_hosts(tmp_path):
+def test_the_state_outlives_all_hosts(tmp_path, training):
     with cluster(2, tmp_path) as hosts:
         hosts.list(1)
-        hosts.launch("--min-np 1 --elastic-timeout 25", *TRAINING)
+        hosts.launch("--min-np 1 --elastic-timeout 25", *training)
         hosts.wait_for_steps(1)
         (tmp_path / "hosts").write_text("no such {host}")
         hosts.wait_for(lambda: "but expected HOST or HOST:SLOTS; the job keeps its hosts" in hosts.output)
@@ -132,7 +137,7 @@ def test_the_state_outlives_all_hosts(tmp_path):
         assert hosts.output.count("discovery script") == 1
         (kept,) = tmp_path.glob("commits-*")
         assert f"add --commit-folder {kept}" in hosts.output
-        hosts.launch(f"--min-np 1 --commit-folder {kept}", *TRAINING)
+        hosts.launch(f"--min-np 1 --commit-folder {kept}", *training)
         hosts.wait_for_steps(1)
         assert not repeated_steps(hosts.steps)
         hosts.kill(2)
@@ -145,10 +150,10 @@ def test_the_state_outlives_all_hosts(tmp_path):
 
 
 @needs_hosts
-def test_a_job_does_not_start_over_when_its_last_commit_is_gone(tmp_path):
+def test_a_job_does_not_start_over_when_its_last_commit_is_gone(tmp_path, training):
     with cluster(2, tmp_path) as hosts:
         hosts.list(1)
-        hosts.launch("--min-np 1", *TRAINING)
+        hosts.launch("--min-np 1", *training)
         hosts.wait_for_steps(1, 40)
         hosts.kill(1)
         hosts.list(2)

@@ -20,6 +20,7 @@ def test_a_script_shuts_down_and_starts_again(run, name):
     assert job.out.count("ended") == 4
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("algorithm", "on_failure", "callers"),
     [

@@ -35,7 +35,7 @@ def test_a_rank_that_raises_ends_the_job(run, path, algorithm, overlap):
     assert "Rank 2 of 4 failed" in job.err
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(7, shift=3)
 @pytest.mark.parametrize(("algorithm", "overlap"), MODES)
 def test_a_rank_that_sleeps_is_named_and_awaited(run, path, algorithm, overlap):
     job = run(

@@ -1,12 +1,13 @@
 """What users of GPUs run, on CPUs with Gloo: the check of a machine, and training by another transport."""
 
 import re
+import shutil
 
 import pytest
 import torch
-from harness import ROOT, check_refusals, finish, records, start
+from harness import ROOT, SMALL, check_refusals, finish, records, start
 
-OPTIONS = ["--task", "digits", "--graph", "random_ring", "--device", "cpu", "--progress", "lines"]
+OPTIONS = [*SMALL, "--graph", "random_ring", "--device", "cpu", "--progress", "lines"]
 CHECK = ROOT / "mpi_scripts" / "benchmarks" / "gpu_check.sh"
 
 
@@ -30,8 +31,8 @@ def test_the_check_of_a_machine_gives_its_verdicts(tmp_path):
             assert re.search(f"^PASS sharded replicas with the default: .* by {transport}", out, re.MULTILINE)
 
 
-def test_the_check_of_sharded_replicas_says_why_it_is_skipped():
-    job = finish(start(2, "python", CHECK.with_suffix(".py"), "sharded")).check()
+def test_the_check_of_sharded_replicas_says_why_it_is_skipped(run):
+    job = run(2, CHECK.with_suffix(".py"), "sharded").check()
     assert "SKIP all: sharded replicas need an even number of at least 4 ranks, but there are 2" in job.out
 
 
@@ -58,8 +59,8 @@ def test_a_run_names_its_transport_and_goes_on_with_another(train, tmp_path):
     train(2, *options, tmp_path / "gloo").check()
 
 
-def test_ranks_that_choose_differently_are_told_the_option(tmp_path):
-    command = ["hvd-gossip", "train", "--run", tmp_path, "--transport"]
+def test_ranks_that_choose_differently_are_told_the_option(python, tmp_path):
+    command = [*python, shutil.which("hvd-gossip"), "train", "--run", tmp_path, "--transport"]
     job = finish(start(1, *command, "gloo", ":", "-n", "1", *command, "mpi"))
     check_refusals(job, ["option transport differs between ranks: rank 0 has gloo, rank 1 has mpi"])
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import nodes
 import pytest
-from harness import LIMIT, SCRIPTS, Job, finish, records, start
+from harness import LIMIT, SCRIPTS, SMALL, Job, finish, records, start
 
 from hvd_gossip.cli.launch import Ranks, command_line
 
@@ -75,7 +75,7 @@ def test_a_placement_changes_what_leaves_a_host_and_nothing_else(train, tmp_path
     with nodes.hosts(2, 2) as (settings, _):
         for placement in ("none", "auto"):
             before = bytes_between_hosts()
-            options = ("--graph", "exponential", "--placement", placement, "--epochs", "2", "--data.batch_size", "8")
+            options = ("--graph", "exponential", "--placement", placement, "--epochs", "1", "--data.batch_size", "8")
             job = train(4, *options, "--run", tmp_path / placement, **settings).check()
             sent.append(bytes_between_hosts() - before)
     assert "replica placement reduces inter-node messages per round from 6 to 4" in job.out
@@ -115,6 +115,7 @@ def test_by_default_a_few_bits_leave_a_host_and_a_run_keeps_them_on_one_host(tra
     assert "2 of 2 epochs are already done" in train(4, *options).check().out
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("n", [4, 3], ids=["equal hosts", "unequal hosts"])
 def test_the_default_of_a_script_sends_4_bits_between_hosts_and_keeps_the_replicas_equal(run, n):
     with nodes.hosts(2, 2) as (settings, _):
@@ -167,7 +168,7 @@ def test_a_run_goes_on_without_a_host_that_has_died(python, tmp_path):
     run, hosts = tmp_path / "run", tmp_path / "hosts"
     hosts.write_text("host1 slots=2\nhost2 slots=2\n")
     launch = ["hvd-gossip", "launch", "-n", "4", "--hostfile", str(hosts), "--max_restarts", "1"]
-    program = [*python, str(shutil.which("hvd-gossip")), "train", "--data.batch_size", "8", "--epochs", "5"]
+    program = [*python, str(shutil.which("hvd-gossip")), "train", *SMALL, "--data.batch_size", "4", "--epochs", "5"]
     with nodes.hosts(2, 2) as (settings, started):
         del settings["PRTE_MCA_prte_default_hostfile"]
         settings["HVD_GOSSIP_STALL_SHUTDOWN_TIME_SECONDS"] = "10"
@@ -202,7 +203,7 @@ def test_ranks_go_on_without_hosts_that_die_or_are_cut_off(python, tmp_path):
     run, hosts = tmp_path / "run", tmp_path / "hosts"
     hosts.write_text("".join(f"host{number} slots=2\n" for number in (1, 2, 3)))
     launch = ["hvd-gossip", "launch", "-n", "6", "--hostfile", str(hosts), *python, str(shutil.which("hvd-gossip"))]
-    options = ["--on_failure", "continue", "--graph", "ring", "--epochs", "12", "--data.batch_size", "8"]
+    options = ["--on_failure", "continue", "--graph", "ring", *SMALL, "--epochs", "12", "--data.batch_size", "4"]
     with nodes.hosts(3, 2) as (settings, started):
         del settings["PRTE_MCA_prte_default_hostfile"]
         nodes.use_ssh(settings, 3)

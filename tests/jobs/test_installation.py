@@ -12,11 +12,11 @@ from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
 import pytest
-from harness import ROOT
+from harness import ROOT, SMALL
 
 from hvd_gossip.utils.version import COMMIT_FILE, RELEASE
 
-TRAIN = (sys.executable, "-m", "hvd_gossip", "train", "--epochs", "1")
+TRAIN = (sys.executable, "-m", "hvd_gossip", "train", *SMALL, "--epochs", "1")
 DOCTOR = (sys.executable, "-m", "hvd_gossip", "doctor")
 BUILT = shutil.ignore_patterns(".*", "*.so", "__pycache__", "*.egg-info", "*.sif", "build", "dist", "runs")
 pytestmark = pytest.mark.timeout(300)

@@ -12,6 +12,7 @@ import pytest
 import torch
 from harness import (
     SCRIPTS,
+    SMALL,
     assert_same_run,
     check_refusals,
     children_of,
@@ -30,7 +31,7 @@ OPTIONS = ["--graph", "random_ring", "--epochs", "3", "--data.batch_size", "8", 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "gradient_tracking", "allreduce"])
 def test_a_run_resumed_within_an_epoch_equals_the_undisturbed_one(train, tmp_path, algorithm):
     """The newest checkpoints are removed until one within an epoch is left."""
-    options = [*OPTIONS, "--epochs", "2", "--algorithm", algorithm, "--allreduce_backend", "mpi"]
+    options = [*OPTIONS, *SMALL, "--epochs", "2", "--algorithm", algorithm, "--allreduce_backend", "mpi"]
     train(3, *options, "--run", tmp_path / "whole").check()
     run = tmp_path / "run"
     train(3, *options, "--checkpoint_every", "25", "--run", run).check()
@@ -47,7 +48,7 @@ def test_a_run_resumed_within_an_epoch_equals_the_undisturbed_one(train, tmp_pat
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
 def test_a_signal_saves_within_the_epoch_and_ends_with_status_75(start_cli, tmp_path, algorithm, number):
     """mpirun hands SIGUSR1 on to all ranks; SIGTERM goes to a single one, and all stop."""
-    options = [*OPTIONS[:-2], "--epochs", "400", "--algorithm", algorithm, "--evaluate_every", "100"]
+    options = [*OPTIONS[:-2], *SMALL, "--epochs", "400", "--algorithm", algorithm, "--evaluate_every", "100"]
     run = tmp_path / "run"
     process = start_cli(2, "train", *options, "--run", run)
     while not (run / "metrics.jsonl").exists() or len(records(run)) < 2:
@@ -83,6 +84,7 @@ def test_a_run_that_is_fitted_to_the_link_goes_on_from_its_own_config(train, tmp
     train(
         2,
         *OPTIONS,
+        *SMALL,
         "--epochs",
         "2",
         "--fit_to_link",
@@ -120,7 +122,7 @@ def test_launch_starts_a_run_again_whose_rank_has_died(train, python, tmp_path):
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["dpsgd", "adpsgd"])
 def test_a_simulation_goes_on_within_an_epoch(simulate, tmp_path, algorithm):
-    options = ["-n", "4", *OPTIONS[:-2], "--epochs", "2", "--algorithm", algorithm]
+    options = ["-n", "4", *OPTIONS[:-2], *SMALL, "--epochs", "2", "--algorithm", algorithm]
     simulate(*options, "--run", tmp_path / "whole").check()
     run = tmp_path / "run"
     simulate(*options, "--checkpoint_every", "25", "--run", run).check()
@@ -132,7 +134,7 @@ def test_a_simulation_goes_on_within_an_epoch(simulate, tmp_path, algorithm):
 
 def test_an_asynchronous_run_uses_every_sample_once_though_it_was_saved_in_between(train, tmp_path):
     run = tmp_path / "run"
-    options = ["--algorithm", "adpsgd", "--data.sharding", "dynamic", "--epochs", "2", "--data.batch_size", "8"]
+    options = ["--algorithm", "adpsgd", "--data.sharding", "dynamic", *SMALL, "--epochs", "2", "--data.batch_size", "8"]
     train(2, *options, "--checkpoint_every", "20", "--run", run).check()
     shutil.rmtree(newest_checkpoint(run))
     assert "_step_" in newest_checkpoint(run).name
@@ -155,7 +157,7 @@ def mean_model(run) -> dict[str, torch.Tensor]:
 def of_four_ranks(train, tmp_path_factory):
     """The folder of a run of four ranks and two epochs."""
     run = tmp_path_factory.mktemp("of_four_ranks") / "run"
-    train(4, "--graph", "ring", "--seed", "2", "--epochs", "2", "--run", run).check()
+    train(4, "--graph", "ring", "--seed", "2", *SMALL, "--epochs", "2", "--run", run).check()
     return run
 
 
@@ -163,7 +165,19 @@ def of_four_ranks(train, tmp_path_factory):
 @pytest.mark.parametrize("n", [2, 6])
 def test_another_number_of_ranks_goes_on_from_the_mean(train, simulate, of_four_ranks, tmp_path, n):
     """Saved by 4 ranks after 2 of 3 epochs; on ranks and in the simulator."""
-    more = ["--graph", "ring", "--seed", "2", "--epochs", "3", "--init_from", of_four_ranks, "--keep_epochs", "true"]
+    more = [
+        "--graph",
+        "ring",
+        "--seed",
+        "2",
+        *SMALL,
+        "--epochs",
+        "3",
+        "--init_from",
+        of_four_ranks,
+        "--keep_epochs",
+        "true",
+    ]
     job = train(n, *more, "--run", tmp_path / "second", OMPI_MCA_rmaps_base_oversubscribe="1").check()
     assert "continuing after 2 epochs of" in job.out
     lines = records(tmp_path / "second")
@@ -180,6 +194,7 @@ def test_a_run_starts_from_the_mean_of_another(train, of_four_ranks, tmp_path):
     options = [
         "--init_from",
         of_four_ranks,
+        *SMALL,
         "--epochs",
         "1",
         "--lr.base",

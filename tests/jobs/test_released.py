@@ -3,7 +3,6 @@
 import json
 import shutil
 import zlib
-from itertools import product
 
 import pytest
 from harness import ROOT, SCRIPTS, records
@@ -59,7 +58,16 @@ def test_a_script_continues_its_stored_states_with_the_previous_default(run):
 
 
 @pytest.mark.parametrize(
-    ("commit", "name"), [*product(["2d6ca6c", "095e0aa", "9260c89"], ["default", "adamw_delayed"]), ("9260c89", "int4")]
+    ("commit", "name"),
+    [
+        ("2d6ca6c", "default"),
+        ("095e0aa", "adamw_delayed"),
+        ("9260c89", "int4"),
+        pytest.param("2d6ca6c", "adamw_delayed", marks=pytest.mark.exhaustive),
+        pytest.param("095e0aa", "default", marks=pytest.mark.exhaustive),
+        pytest.param("9260c89", "default", marks=pytest.mark.exhaustive),
+        pytest.param("9260c89", "adamw_delayed", marks=pytest.mark.exhaustive),
+    ],
 )
 def test_a_stored_run_of_the_default_goes_on_in_the_middle_of_its_epoch(train, tmp_path, monkeypatch, commit, name):
     folder = shutil.copytree(ROOT / f"tests/released/stored_{commit}", tmp_path / "stored")

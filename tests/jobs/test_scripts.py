@@ -12,7 +12,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from harness import ROOT, records
+from harness import ROOT, SMALL, records
 
 SETUP = ROOT / "mpi_scripts" / "setup.sh"
 NEEDED = (
@@ -229,14 +229,15 @@ def test_the_script_of_the_readme_runs(run, tmp_path):
     assert float(printed["0"]) == float(printed["1"]) < 0.1
 
 
-def test_the_commands_of_the_readme_run_and_learn(cli, tmp_path, monkeypatch):
+@pytest.mark.parametrize("task", [SMALL, pytest.param((), marks=pytest.mark.exhaustive)], ids=["small", "as written"])
+def test_the_commands_of_the_readme_run_and_learn(cli, tmp_path, monkeypatch, task):
     monkeypatch.chdir(tmp_path)
     for n, line in re.findall(
         r"^ {4}(?:mpirun -n (\d+) )?hvd-gossip ([^#\n]+)", (ROOT / "README.rst").read_text(), re.M
     ):
         words = [path for word in line.split() for path in (sorted(tmp_path.glob(word)) if "*" in word else [word])]
         # Most of the time would go into evaluating every replica after every epoch, which changes no step.
-        cli(int(n or 0), *words, *["--evaluate_every=99"] * (words[0] in ("train", "simulate"))).check()
+        cli(int(n or 0), *words, *["--evaluate_every=99", *task] * (words[0] in ("train", "simulate"))).check()
     accuracies = [records(run)[-1]["accuracy"] for run in (tmp_path / "runs").iterdir()]
     assert len(accuracies) == 4 and min(accuracies) >= 0.9
     assert (tmp_path / "page/report.html").exists()

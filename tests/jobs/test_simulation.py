@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 import yaml
-from harness import SCRIPTS, check_refusals, finish, newest_checkpoint, records
+from harness import SCRIPTS, SMALL, check_refusals, finish, newest_checkpoint, records
 
 from hvd_gossip.train import norms
 
@@ -38,7 +38,7 @@ CLOSE = ("train_loss", "train_loss_replicas", "loss", "loss_replicas", "consensu
 def test_a_simulation_records_what_ranks_record(train, simulate, tmp_path, options):
     """float32: sums in another order. What is 1e-7 apart after a step is 1e-3 apart after an epoch, 5e-2 later."""
     on_ranks, simulated = tmp_path / "ranks", tmp_path / "simulated"
-    options = [*options, "--epochs", "2", "--norms_every", "1"]
+    options = [*options, *SMALL, "--epochs", "2", "--norms_every", "1"]
     train(4, *options, "--run", on_ranks).check()
     simulate("-n", 4, *options, "--run", simulated).check()
     for record, expected in zip(records(simulated), records(on_ranks), strict=True):
@@ -79,7 +79,7 @@ def test_a_simulation_is_resumed_bit_for_bit(simulate, tmp_path):
 
 def test_epochs_that_are_not_evaluated_change_nothing(cli, train, simulate, tmp_path):
     """On ranks and simulated: the same records without what is evaluated; a resumed run may evaluate more often."""
-    options = ["--graph", "ring", "--epochs", 3]
+    options = ["--graph", "ring", *SMALL, "--epochs", 3]
     for every in (1, 2):
         period = ["--evaluate_every", every]
         train(2, *options, *period, "--run", tmp_path / f"ranks{every}").check()
@@ -116,7 +116,7 @@ def wait_for_an_epoch(run: Path, process) -> None:
 def test_ada_at_96_replicas_has_the_neighbors_of_its_formula(simulate, tmp_path):
     """`max(k0 - int(gamma e), 2)`, odd values rounded down; resumed before the last change it is the same run."""
     run = tmp_path / "run"
-    options = ["-n", 96, "--graph", "ada:k0=10,gamma=1.3", "--epochs", 7, "--evaluate_every", 7, "--run", run]
+    options = ["-n", 96, "--graph", "ada:k0=10,gamma=1.3", *SMALL, "--epochs", 7, "--evaluate_every", 7, "--run", run]
     simulate(*options).check()
     uninterrupted = records(run)
     assert [record["neighbors_per_step"] for record in uninterrupted] == [10, 8, 8, 6, 4, 4, 2]

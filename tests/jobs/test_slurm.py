@@ -130,8 +130,8 @@ def test_mpirun_trains_on_the_nodes_of_the_job(submit, finish, gossip_train, tmp
     assert len(records(tmp_path / "run")[0]["accuracy_replicas"]) == 2
 
 
-def test_local_ranks_are_those_of_each_node(srun):
-    job = srun("--mpi=pmix", "--nodes=3", "--ntasks=4", "--distribution=block", "python", PLACE).check()
+def test_local_ranks_are_those_of_each_node(srun, python):
+    job = srun("--mpi=pmix", "--nodes=3", "--ntasks=4", "--distribution=block", *python, PLACE).check()
     places = sorted(json.loads(line) for line in job.out.splitlines())
     nodes = [place[-1] for place in places]
     assert sorted(set(nodes)) == ["node1", "node2", "node3"]

@@ -23,7 +23,7 @@ WHERE = {
 }
 
 
-@pytest.mark.sampled(3, shift=1)
+@pytest.mark.sampled(6, shift=1)
 @pytest.mark.parametrize(
     ("n", "operation", "rank", "ending"),
     [

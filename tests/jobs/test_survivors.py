@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 
 import pytest
-from harness import SCRIPTS, Job, finish, newest_checkpoint, ranks_of, records, start
+from harness import SCRIPTS, SMALL, Job, finish, newest_checkpoint, ranks_of, records, start
 
 from hvd_gossip.cli.launch import KEEP_REPLACEMENTS
 from hvd_gossip.utils.compiled import load_library
@@ -79,6 +79,7 @@ def test_ranks_that_have_joined_take_the_steps_of_the_others(survive):
     assert "Traceback" not in job.err
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("options", [{}, {"compression": "int4"}], ids=str)
 def test_survivors_of_the_default_are_equal_after_deaths_of_ranks_with_and_without_data(survive, options):
     """Rank 0 dies after it has joined, and then rank 3, which alone still has data."""
@@ -106,7 +107,7 @@ PATHS = {
 }
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(9, shift=1)
 @pytest.mark.parametrize("path", PATHS)
 def test_another_rank_dies_at_each_stage_of_a_recovery(python, path):
     """The last two ranks are left, and reach the mean of their numbers. Pairs build nothing anew."""
@@ -170,6 +171,7 @@ def test_survivors_of_a_death_at_each_point_of_gossip_share_its_state(python, tm
     assert all(sum(step.endswith("of 4 ranks") for step in own) >= 10 for own in states[-4:])
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("compression", ["auto", "int4"])
 def test_survivors_of_a_death_at_each_point_of_the_default_are_equal(python, tmp_path, compression):
     points = ["in the backward pass", "before the vote", "in the vote", "in the exchange", "after the exchange"]
@@ -186,6 +188,7 @@ def test_survivors_of_a_death_at_each_point_of_the_default_are_equal(python, tmp
     assert "drifted apart" not in job.err
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize(
     ("what", "on_failure", "overlap", "shared"),
     [
@@ -204,7 +207,17 @@ def test_ranks_that_disagree_about_a_round_get_an_error(survive, run, what, on_f
 
 def test_samples_are_dealt_after_recoveries_that_follow_each_other_at_once(python, tmp_path):
     """The first rank dies while the others write a checkpoint."""
-    options = ("--on_failure", "continue", "--graph", "one_peer_exponential", "--overlap", "true", "--epochs", "2")
+    options = (
+        "--on_failure",
+        "continue",
+        "--graph",
+        "one_peer_exponential",
+        "--overlap",
+        "true",
+        *SMALL,
+        "--epochs",
+        "2",
+    )
     options += ("--checkpoint_every", "6", "--run", str(tmp_path / "run"))
     job = finish(start(0, *MPIRUN, *python, DEATHS, "resume", "train", *options)).check()
     assert "do not overlap" not in job.err
@@ -332,7 +345,7 @@ def test_an_operation_of_the_user_on_all_ranks_names_those_that_have_died(surviv
 
 def test_a_job_goes_on_without_the_rank_that_keeps_the_records(python, tmp_path):
     run = tmp_path / "run"
-    options = ("--on_failure", "continue", "--graph", "ring", "--epochs", "6", "--data.batch_size", "4")
+    options = ("--on_failure", "continue", "--graph", "ring", *SMALL, "--epochs", "6", "--data.batch_size", "4")
     process = start(0, *MPIRUN, *python, shutil.which("hvd-gossip"), "train", *options, "--run", run)
     while not (run / "metrics.jsonl").exists() or len(records(run)) < 2:
         assert process.poll() is None
@@ -365,7 +378,7 @@ def test_ranks_without_a_common_clock_share_all_samples_also_without_the_rank_th
     assert len(steps) == 2 and sum(steps) == -(-1437 // 32)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize(
     ("algorithm", "options", "replicas"),
     [
@@ -384,7 +397,7 @@ def test_ranks_and_simulated_replicas_go_on_alike(python, simulate, tmp_path, al
 
     With larger steps D² takes differences of rounding from 1e-7 to 1e-3 in two epochs, with failures and without.
     """
-    options = ["--graph", "complete", "--algorithm", algorithm, "--epochs", "2", *options.split()]
+    options = ["--graph", "complete", "--algorithm", algorithm, *SMALL, "--epochs", "2", *options.split()]
     options += ["--allreduce_backend", "mpi", "--failures", "2@15,0@20", "--run"]
     finish(start(0, *MPIRUN, *python, shutil.which("hvd-gossip"), "train", *options, tmp_path / "ranks")).check()
     simulate("-n", "4", *options, tmp_path / "simulated").check()
@@ -400,7 +413,7 @@ def test_ranks_and_simulated_replicas_go_on_alike(python, simulate, tmp_path, al
 def test_another_rank_takes_the_place_of_each_that_dies(python, tmp_path):
     """First the rank that keeps the records dies, and later the one that has taken its place."""
     run = tmp_path / "run"
-    options = ("--on_failure", "replace", "--graph", "ring", "--epochs", "8", "--data.batch_size", "8")
+    options = ("--on_failure", "replace", "--graph", "ring", *SMALL, "--epochs", "8", "--data.batch_size", "4")
     process = start(0, *MPIRUN, *python, shutil.which("hvd-gossip"), "train", *options, "--run", run)
     for epochs, rank in ((1, 0), (4, -1)):
         while not (run / "metrics.jsonl").exists() or len(records(run)) < epochs:

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 import yaml
-from harness import SCRIPTS, check_refusals, finish, newest_checkpoint, records, start
+from harness import SCRIPTS, SMALL, check_refusals, finish, newest_checkpoint, records, start
 
 from hvd_gossip.metrics.dispersion import gini
 from hvd_gossip.train import norms
@@ -49,6 +49,7 @@ def test_a_graph_that_follows_from_what_is_measured(train, tmp_path):
     """The next graph is the one decided on; the norms give what was measured; a resumed run equals the first."""
     run = tmp_path / "run"
     options = ["--graph", "ada_feedback:target=0.002", "--epochs", "6", "--norms_every", "5", "--run", run]
+    options += ["--evaluate_every", "6"]
     train(4, *options).check()
     uninterrupted = records(run)
     neighbors = [record["neighbors_per_step"] for record in uninterrupted]
@@ -69,7 +70,7 @@ def test_a_graph_that_follows_from_what_is_measured(train, tmp_path):
 def test_ada_has_the_neighbors_of_its_formula(train, tmp_path):
     """By messages, on a communicator made anew for each k = 3, 2, 2, 2: the complete graph of 4, then a ring."""
     run = tmp_path / "run"
-    options = ["--graph", "ada:k0=3,gamma=0.5", "--epochs", "4", "--run", run]
+    options = ["--graph", "ada:k0=3,gamma=0.5", *SMALL, "--epochs", "4", "--run", run]
     train(4, *options, HVD_GOSSIP_SHARED_MEMORY="0").check()
     uninterrupted = records(run)
     assert [record["neighbors_per_step"] for record in uninterrupted] == [3, 3, 2, 2]
@@ -82,6 +83,7 @@ def test_ada_has_the_neighbors_of_its_formula(train, tmp_path):
 
 
 OPTIONS = ["--graph", "ring", "--algorithm", "dpsgd:order=awc", "--epochs", "10", "--data.dirichlet", "0.5"]
+OPTIONS += ["--data.fraction", "0.4", "--evaluate_every", "3"]
 
 
 def test_interrupted_and_resumed_it_equals_the_uninterrupted_run_bit_for_bit(train, start_cli, tmp_path):
@@ -133,7 +135,7 @@ DAMAGES = {
 
 
 def test_damaged_and_foreign_checkpoints_are_refused_and_left_as_they_are(train, commands, tmp_path):
-    run, options = tmp_path / "run", ["--epochs", "2", "--run"]
+    run, options = tmp_path / "run", [*SMALL, "--epochs", "2", "--run"]
     train(2, *options, run).check()
     folders = [tmp_path / f"damaged{number}" for number in range(len(DAMAGES))]
     for folder, damage in zip(folders, DAMAGES.values(), strict=True):
@@ -152,7 +154,9 @@ def test_damaged_and_foreign_checkpoints_are_refused_and_left_as_they_are(train,
 def test_ranks_with_different_and_with_no_data_end_every_epoch(train, tmp_path):
     """Dirichlet shards so skewed that some replica has none of the labels."""
     run = tmp_path / "run"
-    train(4, "--data.dirichlet", "0.001", "--seed", "3", "--epochs", "3", "--graph", "ring", "--run", run).check()
+    train(
+        4, "--data.dirichlet", "0.001", "--seed", "3", *SMALL, "--epochs", "3", "--graph", "ring", "--run", run
+    ).check()
     last = records(run)[-1]
     assert last["epoch"] == 3
     assert len(last["train_loss_replicas"]) == 4
@@ -161,19 +165,19 @@ def test_ranks_with_different_and_with_no_data_end_every_epoch(train, tmp_path):
 def test_data_loader_workers_run_under_mpirun(train, tmp_path):
     runs = [tmp_path / name for name in ("without", "with")]
     for run, workers in zip(runs, (0, 2), strict=True):
-        job = train(2, "--epochs", "2", "--data.workers", workers, "--run", run)
+        job = train(2, *SMALL, "--epochs", "2", "--data.workers", workers, "--run", run)
         assert job.status == 0, job.text
     assert records(runs[0]) == records(runs[1])
 
 
 def test_without_horovod_gossip_works_and_the_baseline_says_what_to_do(run, tmp_path):
     command = [SCRIPTS / "without_horovod.py", "train"]
-    centralized = ["--algorithm", "allreduce", "--epochs", "1", "--run", tmp_path / "run"]
+    centralized = ["--algorithm", "allreduce", *SMALL, "--epochs", "1", "--run", tmp_path / "run"]
     job = run(2, *command, *centralized)
     assert job.status == 2
     assert "needs Horovod, which is not installed" in job.err
     assert job.err.count("hvd-gossip: error:") == 1
-    run(2, *command, "--epochs", "1", "--run", tmp_path / "gossip").check()
+    run(2, *command, *SMALL, "--epochs", "1", "--run", tmp_path / "gossip").check()
     shutil.rmtree(tmp_path / "run", ignore_errors=True)
     run(2, *command, *centralized, "--allreduce_backend", "mpi").check()
 
@@ -196,7 +200,7 @@ def test_the_yaml_file_and_the_flags(train, tmp_path):
 
 
 def test_output_into_a_file_holds_no_progress_bar(train, tmp_path):
-    job = train(2, "--epochs", "2", "--run", tmp_path / "run").check()
+    job = train(2, *SMALL, "--epochs", "2", "--run", tmp_path / "run").check()
     assert "\x1b" not in job.out
     assert len(re.findall(r"^epoch ", job.out, re.MULTILINE)) == 2
 
@@ -217,7 +221,7 @@ def test_workers_of_a_script_do_not_become_ranks(run, method):
 def test_help_and_reports_are_printed_once(cli, train, tmp_path):
     job = cli(2, "train", "--help")
     assert (job.status, job.out.count("usage:")) == (0, 1)
-    train(2, "--epochs", "1", "--run", tmp_path / "run").check()
+    train(2, *SMALL, "--epochs", "1", "--run", tmp_path / "run").check()
     job = cli(2, "report", tmp_path / "run")
     assert (job.status, job.out.count("algorithm, graph")) == (0, 1)
     assert "\x1b" not in job.out
@@ -229,7 +233,7 @@ def test_help_and_reports_are_printed_once(cli, train, tmp_path):
 def test_replicas_train_on_graphs_that_change(commands, tmp_path):
     graphs = ["base_k:k=2", "random_ring", "ada:k0=3,gamma=1", "matcha:base=complete", "alternating"]
     graphs.append("periodic:period=3")
-    options = ["--epochs", "2", "--run"]
+    options = [*SMALL, "--epochs", "2", "--run"]
     commands(4, *(["train", "--graph", graph, *options, tmp_path / graph] for graph in graphs)).check()
     for graph in graphs:
         last = json.loads((tmp_path / graph / "metrics.jsonl").read_text().splitlines()[-1])
@@ -238,7 +242,7 @@ def test_replicas_train_on_graphs_that_change(commands, tmp_path):
 
 
 def test_a_warning_that_a_graph_moves_the_mean_is_printed_once(train, tmp_path):
-    job = train(4, "--graph", "star:weights=uniform", "--epochs", "1", "--run", tmp_path / "run").check()
+    job = train(4, "--graph", "star:weights=uniform", *SMALL, "--epochs", "1", "--run", tmp_path / "run").check()
     assert job.text.count("W is not doubly stochastic") == 1
     assert "replica 0 has weight 0.4 and" in job.text
 
@@ -247,13 +251,13 @@ def test_a_run_is_not_resumed_with_other_edges_in_its_file(train, tmp_path):
     edges, run = tmp_path / "own.edges", tmp_path / "run"
     edges.write_text("0 1 0.5")
     options = ["--graph", f"file:{edges}", "--run", run]
-    train(2, *options, "--epochs", "1").check()
+    train(2, *options, *SMALL, "--epochs", "1").check()
     edges.write_text("0 1 0.4")
-    job = train(2, *options, "--epochs", "1")
+    job = train(2, *options, *SMALL, "--epochs", "1")
     assert job.status == 2
     assert "belongs to another run or epoch (edges and weights does not match)" in job.err
     edges.write_text("0 1 0.5")
-    train(2, *options, "--epochs", "1").check()
+    train(2, *options, *SMALL, "--epochs", "1").check()
 
 
 @pytest.mark.parametrize("other", ["0 1 0.25\n1 2 0.25", "0 1 0.5\n0 2 0.25"], ids=["weights", "edges"])
@@ -273,7 +277,7 @@ def test_ranks_that_read_different_files_get_one_message(run, tmp_path, other):
 def test_a_final_merge_saves_one_model_and_reports_both_metrics(train, tmp_path):
     """Without gossip the replicas stay apart; a finished run may be merged later, and its checkpoints stay."""
     run, again = tmp_path / "run", tmp_path / "again"
-    options = ["--algorithm", "periodic_gossip:period=50", "--epochs", "1", "--data.dirichlet", "0.3"]
+    options = ["--algorithm", "periodic_gossip:period=50", *SMALL, "--epochs", "1", "--data.dirichlet", "0.3"]
     job = train(2, *options, "--merge", "true", "--run", run).check()
     assert job.out.count("merged: accuracy") == 1
     record = json.loads((run / "merged.json").read_text())
@@ -298,7 +302,7 @@ def test_probes_are_recorded_and_change_no_result(train, tmp_path):
     results = {}
     for algorithm, every in (("allreduce", 5), ("dpsgd", 0), ("dpsgd", 5)):
         run = tmp_path / f"{algorithm}{every}"
-        options = ["--algorithm", algorithm, "--allreduce_backend", "mpi", "--graph", "ring", "--epochs", "2"]
+        options = ["--algorithm", algorithm, "--allreduce_backend", "mpi", "--graph", "ring", *SMALL, "--epochs", "2"]
         options += ["--data.dirichlet", "0.3", "--probe_every", every, "--run", run]
         train(2, *options).check()
         results[algorithm, every] = records(run)

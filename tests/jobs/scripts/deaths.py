@@ -14,9 +14,10 @@ from forced_plans import always_delay
 import hvd_gossip.torch as hvd
 from hvd_gossip.cli.main import main
 from hvd_gossip.comm.runtime import recovery, world
+from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.torch.engine.mixer_builder import MixerBuilder
-from hvd_gossip.torch.engine.mixing.engine import MixingEngine
 from hvd_gossip.torch.engine.runner import OptimizerRunner
+from hvd_gossip.torch.engine.surviving import SurvivingRunner
 
 STAGES = {
     "step": (OptimizerRunner, "step", lambda runner, *_: runner.step_count == 5),
@@ -26,11 +27,11 @@ STAGES = {
     "shrink": (recovery, "shrink", lambda _: hvd.rank() == 1),
     # It is gone.
     "adopt": (world.World, "adopt", lambda ranks, comm: ranks is world.current() and comm.rank == 0),
-    "build": (MixerBuilder, "build", lambda _: hvd.rank() == 0),
-    "bind": (MixingEngine, "_bind", lambda _: hvd.rank() == 0),
+    "build": (MixerBuilder, "_surviving", lambda *_: hvd.rank() == 0),
+    "bind": (TransportChoice, "follow", lambda *_: hvd.rank() == 0),
     "confirm": (recovery, "agree", lambda _, succeeded: hvd.rank() == 0 and succeeded),
     "resume": (recovery, "Loss", lambda *_: hvd.rank() == 0),
-    "rejoin": (MixingEngine, "reset_state", lambda *_: hvd.rank() == 0),
+    "rejoin": (SurvivingRunner, "begin_step", lambda runner: hvd.rank() == 0 < runner.rejoin_step <= runner.step_count),
 }
 
 

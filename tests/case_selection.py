@@ -2,6 +2,9 @@
 
 from itertools import combinations
 
+SAMPLE_STRIDE = 7
+"""A prime, so that a sample does not keep meeting the same value of a short factor."""
+
 
 def every(stride, cases, shift=0):
     """Return one of every `stride` cases, and at least one. Different shifts give different ones."""
@@ -23,6 +26,20 @@ def pairwise(cases):
         for pairs in missing.values():
             pairs -= covered
     return [case for case in cases if case in chosen]
+
+
+def share_of(cases, ranks):
+    """Return a sample of one test's cases on four ranks, and all others on two, where they take half as long."""
+    possible = [case for case in cases if can_run(case, 4) and not case.get_closest_marker("two_ranks_suffice")]
+    on_four = {case for case in possible if not can_run(case, 2) or case.get_closest_marker("prefers_four_ranks")}
+    if possible:
+        on_four.update(every(SAMPLE_STRIDE, possible, shift=4))
+    return [case for case in cases if (case in on_four) == (ranks == 4)]
+
+
+def can_run(case, ranks):
+    mark = case.get_closest_marker("ranks")
+    return not case.get_closest_marker("exhaustive") and (mark is None or ranks in mark.args)
 
 
 def factors(item):

@@ -7,7 +7,7 @@ import os
 from collections import defaultdict
 
 import pytest
-from case_selection import every, factors, pairwise
+from case_selection import SAMPLE_STRIDE, every, factors, pairwise, share_of
 from hypothesis import settings
 
 from hvd_gossip.comm.runtime import launcher
@@ -15,14 +15,13 @@ from hvd_gossip.comm.runtime import launcher
 # Triton reads this when it is imported, which PyTorch may do at any time.
 os.environ["TRITON_INTERPRET"] = "1"
 
-SAMPLE_STRIDE = 7
-"""A prime, so that a sample does not keep meeting the same value of a short factor."""
 STDERR = pytest.StashKey[int]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick", action="store_true", help="run the first case of each test that is not slow")
     parser.addoption("--sample", action="store_true", help="run a seventh of the cases of each test, and at least one")
+    parser.addoption("--split", action="store_true", help="divide the cases between a run on 2 ranks and one on 4")
     parser.addoption("--exhaustive", action="store_true", help="run all cases, and the tests marked exhaustive")
 
 
@@ -59,6 +58,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         kept = first_cases(items)
     elif config.option.exhaustive:
         return
+    elif config.option.split:
+        if ranks not in (2, 4):
+            raise pytest.UsageError(f"--split needs 2 or 4 ranks, but this job has {ranks}.")
+        kept = {case for cases in by_test(items) for case in share_of(choose(cases, False, ranks), ranks)}
     else:
         kept = {case for cases in by_test(items) for case in choose(cases, config.option.sample, ranks)}
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
@@ -107,3 +110,9 @@ def own_squares(monkeypatch):
     package = "hvd_gossip.algorithms.feedback"
     monkeypatch.setattr("hvd_gossip.compression.few_bits.replace_squares", lambda *_, **__: None)
     monkeypatch.setattr(f"{package}.optimizer_kinds.may_delay_second_moments", lambda optimizer: False)
+
+
+@pytest.fixture
+def blank_plots(monkeypatch):
+    """Build the figures of a report without rendering them, for tests that read only its text and tables."""
+    monkeypatch.setattr("hvd_gossip.dbench.report.page.to_image", lambda *_, **__: b"")

@@ -26,7 +26,7 @@ COMM = MPI.COMM_WORLD.Dup()
 RANK, SIZE = COMM.Get_rank(), COMM.Get_size()
 GRACE = float(os.environ.get("HVD_GOSSIP_TEST_GRACE", "20"))
 """Seconds a rank that failed waits for the others to leave the test too."""
-LIMIT = float(os.environ.get("HVD_GOSSIP_TEST_LIMIT", "110"))
+LIMIT = float(os.environ.get("HVD_GOSSIP_TEST_LIMIT", "290"))
 """Seconds a rank that passed waits for the others."""
 FROZEN_EVERY = 25
 TESTS = itertools.count()

@@ -19,6 +19,8 @@ MODULES = [
     f"hvd_gossip.{name}"
     for name in ("compression.four_bits.gpu", "compression.few_bits.gpu", "mixing.kernels.gpu_updates")
 ]
+COUNTING_RANK = 0
+"""Interpreting kernels is slow, and all ranks do the same work. So the others use operators, with the same bits."""
 WITHOUT_WORK = ("empty", "detach", "set_", "lift_fresh", "_unsafe_view", "resize_")
 WITHOUT_READING = ("copy_", "_foreach_copy_", "zero_", "fill_", "new_zeros", "zeros_like")
 """These do not read their first argument."""

@@ -63,6 +63,7 @@ class Script:
             assert set(hvd.allgather_object(own)) == {own}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("carrier", ["shared memory", "messages", "gloo"])
 def test_ranks_equal_the_dense_reference(name, carrier, monkeypatch):

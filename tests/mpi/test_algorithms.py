@@ -82,6 +82,7 @@ def close(mine, everyone, rank, tolerance, graph):
 
 
 @pytest.mark.parametrize("entry", ENTRIES)
+@pytest.mark.prefers_four_ranks
 def test_mpi_equals_the_simulator_step_by_step(here, entry):
     centralized = algorithm(entry).centralized
     for graph in GRAPHS[:1] if centralized else GRAPHS:

@@ -93,6 +93,7 @@ def test_an_unknown_backend_and_an_impossible_wire_are_refused(here):
 
 @needs_horovod
 @pytest.mark.parametrize("shared_memory", [True, False])
+@pytest.mark.two_ranks_suffice
 def test_gossip_and_horovod_interleave(here, shared_memory):
     """A thousand steps in which gossip goes on in the background while Horovod averages, on a new graph in each."""
     gossip = NeighborMixer(here, schedule("random_ring", here.size), shared_memory=shared_memory, overlap=True)

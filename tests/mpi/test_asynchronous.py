@@ -313,6 +313,7 @@ def test_a_loaded_model_counts_not_what_exchanges_have_made_of_the_old_one(here,
 
 
 @pytest.mark.parametrize("group_size", [1, 2])
+@pytest.mark.prefers_four_ranks
 def test_super_learners_step_with_the_mean_gradient_of_their_group(here, path, group_size):
     """Ranks of a group stay equal, and the sum over groups changes by the groups' updates alone."""
     if here.size % group_size:

@@ -186,9 +186,8 @@ def test_a_layer_in_several_reentrant_checkpoints_is_in_one_pass(here, depths):
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.ranks(2, reason="two ranks show it, and compiling takes long")
 def test_compiled_autograd_gives_the_same_step(here):
-    if here.size != 2:
-        pytest.skip("two ranks show it, and compiling takes long")
     (module, optimizer), (plain, reference) = distributed(), distributed()
     with torch._dynamo.config.patch(compiled_autograd=True):
         torch.compile(backward, backend="eager")(module)

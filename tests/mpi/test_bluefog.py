@@ -47,6 +47,7 @@ def test_nonblocking_collectives(here):
 
 
 @pytest.mark.parametrize("machines", [1, 2])
+@pytest.mark.prefers_four_ranks
 def test_machines_average_their_means(here, monkeypatch, machines):
     """As if the ranks were on two machines, of which the first keeps 3/4 of its own mean."""
     if here.size < machines:

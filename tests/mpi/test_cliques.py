@@ -29,6 +29,8 @@ from hvd_gossip.mixing.matrix import MatrixMixer
 
 from .test_neighbor import CHUNK, DTYPES, reference, stacked
 
+pytestmark = pytest.mark.prefers_four_ranks
+
 LENGTHS = [0, 1, 5, 64, 3001]
 COMPRESSIONS = [None, torch.bfloat16, torch.float16]
 IS_COMPILED = compiled_mean.library() is not None

@@ -14,9 +14,8 @@ with warnings.catch_warnings():
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
 
 
+@pytest.mark.ranks(2, reason="the states are those of two ranks")
 def test_every_algorithm_continues_as_it_did(here):
-    if here.size != 2:
-        pytest.skip("the states are those of two ranks")
     stored = program.stored()["ranks"][here.rank]
     found = {case: program.train(case, state)[1] for case, (state, _) in stored.items()}
     torch.testing.assert_close(found, {case: stored[case][1] for case in program.CASES}, rtol=0, atol=1e-12)

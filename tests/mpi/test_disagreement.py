@@ -17,6 +17,8 @@ from hvd_gossip.graphs import MatrixTopology, schedule
 
 from .test_optimizer import OPTIMIZERS, model
 
+pytestmark = pytest.mark.prefers_four_ranks
+
 
 def last(here) -> bool:
     return here.rank == here.size - 1 > 0

@@ -76,6 +76,7 @@ def test_weights_alone_need_no_other_communicator(here):
 
 # Each rebuild is a meeting of all ranks, which takes a time slice of every other program on a busy machine.
 @pytest.mark.timeout(900)
+@pytest.mark.two_ranks_suffice
 def test_five_thousand_rebuilds_leave_nothing_behind(here):
     row = ring(here.size).row(here.rank)
     for index in range(5000):
@@ -86,6 +87,7 @@ def test_five_thousand_rebuilds_leave_nothing_behind(here):
     assert grown < 20_000, f"grew by {grown} KiB"
 
 
+@pytest.mark.two_ranks_suffice
 def test_the_store_frees_what_it_drops(here):
     with DistGraphs(here, limit=1) as graphs:
         for _ in range(1500):

@@ -9,7 +9,7 @@ from adaptive_reference import OPTIMIZERS, batch, flat, loss
 from jobs.scripts.forced_plans import always_delay, never_delay
 from pretended_gpu import Streams, strict_groups
 from torch import nn
-from tours import ROUNDED, take_tour
+from tours import ROUNDED, shared_tour, take_tour
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.algorithms.feedback import controller
@@ -81,6 +81,7 @@ class Script(adaptive.Script):
 @pytest.mark.parametrize("max_group", [2, 32])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("carrier", ["shared memory", "messages", "gloo"])
+@pytest.mark.prefers_four_ranks
 def test_gossip_between_nodes_equals_the_simulator(nodes, max_group, name, carrier, monkeypatch):
     monkeypatch.setattr(packed_means, "MAX_GROUP", max_group)
     monkeypatch.setenv("HVD_GOSSIP_SHARED_MEMORY", str(int(carrier == "shared memory")))
@@ -189,10 +190,14 @@ def test_loaded_weights_are_not_rounded(algorithm, delays):
 @pytest.mark.parametrize("steps_with_nan", [1, 12])
 @pytest.mark.parametrize("loads_state", [False, True])
 def test_training_goes_on_after_a_rollback(steps_with_nan, loads_state):
-    script = Script("sgd", algorithm=ROUNDED)
-    script.optimizer.gossip.warns_of_nan = False
-    script.optimizer.param_groups[0]["momentum"] = 0.9 * loads_state
-    tour = take_tour(script)
+    def build():
+        script = Script("sgd", algorithm=ROUNDED)
+        script.optimizer.gossip.warns_of_nan = False
+        script.optimizer.param_groups[0]["momentum"] = 0.9 * loads_state
+        return script
+
+    tour = shared_tour(("sgd", loads_state), build)
+    script = build()
     for stop in tour.transitions[1::2]:
         # The NaN comes just before a transition, so that the steps with it cross that.
         script.load(tour.saved[stop - 1])
@@ -266,6 +271,7 @@ def test_ranks_that_have_joined_take_part():
 @SEVERAL
 @pytest.mark.parametrize("nodes", NODES)
 @pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.two_ranks_suffice
 def test_the_host_does_not_wait_for_the_gpu(nodes, name, monkeypatch, delays):
     place(monkeypatch, nodes)
     # Adam reads its count of steps, which PyTorch keeps in main memory, but this pretended GPU would put on the device.

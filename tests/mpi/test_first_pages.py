@@ -27,6 +27,7 @@ def check_checkpoint(variables: dict, path: str) -> None:
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "gossip"])
+@pytest.mark.two_ranks_suffice
 def test_the_steps_of_the_tutorial_are_one_program(here, monkeypatch, algorithm):
     pytest.importorskip("sklearn")
     monkeypatch.setattr(sys, "argv", ["train.py", "--algorithm", algorithm])
@@ -38,6 +39,7 @@ def test_the_steps_of_the_tutorial_are_one_program(here, monkeypatch, algorithm)
 
 
 @pytest.mark.parametrize("option", ["--graph=ring", "--algorithm=gossip", "--algorithm=auto"])
+@pytest.mark.two_ranks_suffice
 def test_the_resumed_tutorial_equals_the_uninterrupted_one(monkeypatch, option):
     pytest.importorskip("sklearn")
 

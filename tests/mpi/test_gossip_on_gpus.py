@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from gpu_costs import counted_costs
+from gpu_costs import COUNTING_RANK, counted_costs
 from jobs.scripts.forced_plans import always_delay, never_delay
 from mean_scripts import pretend_nodes
 from pretended_cuda import check_groups, pretended_cuda
@@ -28,7 +28,7 @@ def costs_of_a_step(costs, wrap, **options):
         if step == 5 and hasattr(optimizer, "gossip"):
             # A real model samples 1/512 of its values or less, in every fourth step.
             optimizer.gossip.feedback.state.due = 100
-        costs.uses_triton = step == 6
+        costs.uses_triton = step == 6 and hvd.rank() == COUNTING_RANK
         costs.reset()
         optimizer.step()
     result = SimpleNamespace(bytes=costs.bytes.total() / PARAMETERS, launches=costs.launches.total())
@@ -55,6 +55,8 @@ def test_the_costs_of_a_step(here, nodes, bits, delays, monkeypatch):
         ours.optimizer.gossip.cancel_pending()
         check_groups(here, cuda)
         hvd.shutdown()
+    if here.rank != COUNTING_RANK:
+        return
     assert ours.bytes - plain.bytes <= 180
     # Each rank keeps the rounding error of its share of the mean.
     assert ours.copies - plain.copies <= 3.75 + 1 / here.size

@@ -146,9 +146,8 @@ def test_clipping_before_the_average_is_told_and_hides_no_overflow(here, clip):
     assert hvd.consensus_distance(script.model) < 1e-6
 
 
+@pytest.mark.ranks(4, reason="needs two groups of two ranks")
 def test_groups_that_share_gradients_share_their_scale(here):
-    if here.size != 4:
-        pytest.skip("needs two groups of two ranks")
     for order in SCALED_ORDERS:
         script = Script(hvd, scaled=True, overflows=(0, 3), algorithm="adpsgd", graph="ring", group_size=2)
         parameters, scales = script.run(order)

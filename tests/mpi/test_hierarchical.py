@@ -16,6 +16,8 @@ from hvd_gossip.mixing.matrix import GroupedMixer
 
 from .test_neighbor import CHUNK, DTYPES, SIZES, stacked
 
+pytestmark = pytest.mark.prefers_four_ranks
+
 
 def divisions(n: int) -> list[list[int]]:
     """Return all ways to divide up to 4 ranks into groups of ranks that follow each other; for more, every ninth."""

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
-from gpu_costs import counted_costs
+from gpu_costs import COUNTING_RANK, counted_costs
 from mean_scripts import Script, assert_equal_on_all_ranks, pretend_nodes, sgd
 from pretended_cuda import check_groups, pretended_cuda
 from torch import nn
@@ -71,8 +71,9 @@ def costs_of_a_step(costs, wrap):
     parameters = [nn.Parameter(torch.zeros(BUCKET_LENGTH // 2, device="cuda")) for _ in range(2 * BUCKETS)]
     # This optimizer needs no temporary memory that could hide ours.
     optimizer = wrap(torch.optim.AdamW(parameters, foreach=False))
-    for _ in range(3):
+    for step in range(3):
         optimizer.zero_grad()
+        costs.uses_triton = step == 2 and hvd.rank() == COUNTING_RANK
         costs.reset()
         sum((parameter - 1).square().sum() for parameter in parameters).backward()
         optimizer.step()
@@ -100,6 +101,8 @@ def test_the_costs_of_a_step(here, cuda, per_node, monkeypatch):
         ours = costs_of_a_step(costs, hvd.DistributedOptimizer)
     [group] = cuda.groups
     assert group.unaligned == 0
+    if here.rank != COUNTING_RANK:
+        return
     # DistributedDataParallel keeps one copy in its buckets.
     assert ours.copies - (plain.copies + 1) <= most_copies(here.size)
     if per_node == 1:
@@ -159,7 +162,8 @@ def test_the_costs_of_the_hook(here, cuda, monkeypatch):
         parameters = [torch.zeros(()) for _ in range(BUCKETS)]
         buffers = [torch.empty(length, device="cuda") for _ in parameters]
         before = costs.allocated
-        for gradients in noise:
+        for step, gradients in enumerate(noise):
+            costs.uses_triton = step == 2 and here.rank == COUNTING_RANK
             for buffer, values in zip(buffers, gradients, strict=True):
                 buffer.copy_(values[here.rank])
             costs.reset()
@@ -167,6 +171,7 @@ def test_the_costs_of_the_hook(here, cuda, monkeypatch):
             for buffer, parameter in zip(buffers, parameters, strict=True):
                 bucket = SimpleNamespace(buffer=lambda buffer=buffer: buffer, parameters=lambda p=parameter: [p])
                 assert int4_hook(state, bucket).value() is buffer
+    if here.rank == COUNTING_RANK:
         assert cuda.waits == {}
         assert costs.bytes.total() / PARAMETERS <= 20 + 9 / here.size
         assert costs.launches.total() + 2 * BUCKETS <= 7 * BUCKETS
@@ -220,6 +225,7 @@ EDITS = {
 @pytest.mark.parametrize("is_mean", [False, True], ids=["own", "mean"])
 @pytest.mark.parametrize("name", EDITS)
 @pytest.mark.filterwarnings("ignore:PyTorch's functions for norms")
+@pytest.mark.two_ranks_suffice
 def test_a_rare_edit_on_one_rank_counts(cuda, name, is_mean):
     def edit(script, step):
         if is_mean:

@@ -22,6 +22,8 @@ from hvd_gossip.utils import accelerator
 
 from .test_dist_graph import GRAPHS
 
+pytestmark = pytest.mark.prefers_four_ranks
+
 DTYPES = [torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.complex64, torch.complex128]
 
 CHUNK = 256

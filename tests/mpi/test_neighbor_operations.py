@@ -12,6 +12,8 @@ import torch
 from hvd_gossip import torch as hvd
 from hvd_gossip.graphs import ring, schedule
 
+pytestmark = pytest.mark.prefers_four_ranks
+
 GRAPHS = ["ring", "exponential", "complete", "star"]
 
 

@@ -18,6 +18,7 @@ from hvd_gossip.train.backends.initial_model import mean_optimizer_state
 from .test_sharded import OPTIMIZERS, network, sharded, train, values, whole
 
 pytestmark = [
+    pytest.mark.prefers_four_ranks,
     pytest.mark.filterwarnings("ignore:torch.distributed is"),
     pytest.mark.usefixtures("initialized", "process_group"),
 ]

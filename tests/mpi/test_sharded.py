@@ -18,7 +18,11 @@ from torch.distributed.tensor import DTensor, Shard
 from hvd_gossip import torch as hvd
 from hvd_gossip.sim import Simulator
 
-pytestmark = [pytest.mark.filterwarnings("ignore:torch.distributed is"), pytest.mark.usefixtures("process_group")]
+pytestmark = [
+    pytest.mark.prefers_four_ranks,
+    pytest.mark.filterwarnings("ignore:torch.distributed is"),
+    pytest.mark.usefixtures("process_group"),
+]
 
 OPTIMIZERS = {
     "sgd": partial(torch.optim.SGD, lr=0.05),

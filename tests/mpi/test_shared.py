@@ -23,6 +23,8 @@ from hvd_gossip.mixing.kernels import weighted_average
 
 from .test_neighbor import stacked
 
+pytestmark = pytest.mark.prefers_four_ranks
+
 GRAPHS = ["ring", "exponential", "star", "complete", "random_ring", "random_matching", "base_k:k=1", "od_equidyn"]
 SHAPES = [(3, 5), (1,), (0,), (4097,)]
 

@@ -124,9 +124,8 @@ def test_a_full_graph_trains_with_the_default(here):
     assert model.weight.tolist() == [[-6.0] * 4]
 
 
+@pytest.mark.ranks(2, reason="two ranks show it, and the imports take long")
 def test_sharded_optimizers_cannot_gossip(here):
-    if here.size != 2:
-        pytest.skip("two ranks show it, and the imports take long")
     from torch.distributed import HashStore, destroy_process_group, init_process_group, is_initialized
     from torch.distributed.optim import ZeroRedundancyOptimizer
 

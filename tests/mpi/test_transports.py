@@ -280,6 +280,7 @@ def test_ranks_that_choose_differently_are_refused(here):
         trained(here, transport="gloo" if here.rank else "mpi")
 
 
+@pytest.mark.prefers_four_ranks
 def test_a_random_graph_has_a_bounded_number_of_connections(here, monkeypatch):
     if here.size < 4:
         pytest.skip("fewer ranks have no more neighbors than are allowed")

@@ -59,6 +59,7 @@ def test_values_that_differ_are_named(here):
         here.check_same("the seed", here.rank)
 
 
+@pytest.mark.two_ranks_suffice
 def test_worlds_can_be_made_and_freed_many_times():
     for _ in range(3000):
         World(MPI.COMM_SELF).free()

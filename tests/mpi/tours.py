@@ -7,6 +7,7 @@ from adaptive_reference import flat
 
 ROUNDED = "adaptive_groups:bits=auto,delay=true,tolerance=0.02"
 EXACT = "adaptive_groups:delay=true,tolerance=0.005"
+TOURS = {}
 MAX_STEPS = 200
 REPLAYED_STEPS = 7
 """After each transition, so many steps are compared."""
@@ -63,6 +64,13 @@ class Tour:
             if self.modes[step] != self.modes[step + 1]:
                 changes.setdefault((self.modes[step], self.modes[step + 1]), step)
         return sorted({0, 1, *changes.values()})
+
+
+def shared_tour(key, build):
+    """Return the tour of a new script. Tests that pass the same key get the same tour, which is taken only once."""
+    if key not in TOURS:
+        TOURS[key] = take_tour(build())
+    return TOURS[key]
 
 
 def take_tour(script):

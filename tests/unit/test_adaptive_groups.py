@@ -64,6 +64,7 @@ def through_file(state):
     return torch.load(file, weights_only=True)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("nodes", [[0] * 8, [0] * 7, [0, 0, 1, 2, 2, 2, 3, 4]])
 def test_the_simulator_equals_the_dense_reference(name, nodes):
@@ -91,7 +92,7 @@ def test_equal_gradients_give_the_steps_of_the_plain_optimizer(name):
     torch.testing.assert_close(replicas(sim), flat(model).expand(4, -1))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", NORMALIZING)
 def test_the_mean_model_moves_as_far_as_that_of_allreduce(name):
     def distance(method):
@@ -304,6 +305,7 @@ def test_every_level_keeps_the_mean_and_the_nodes_together_and_reaches_consensus
         np.testing.assert_allclose(product, 1 / n, atol=1e-3)
 
 
+@pytest.mark.usefixtures("blank_plots")
 def test_a_run_shows_its_bits_in_its_lines_records_curves_and_report(tmp_path, capsys):
     run, page = tmp_path / "run", tmp_path / "page"
     options = ["--algorithm=adaptive_groups:bits=3", "--clock.ranks_per_node=2"]

@@ -3,7 +3,7 @@
 from itertools import combinations, product
 
 import pytest
-from case_selection import every, pairwise
+from case_selection import every, pairwise, share_of
 
 
 def pairs_of(cases):
@@ -23,3 +23,26 @@ def test_samples_are_spread_and_differ_by_their_shift():
     assert every(4, list(range(12))) == [0, 4, 8]
     assert every(4, list(range(12)), shift=5) == [1, 5, 9]
     assert every(7, [0, 1], shift=3) == [1]
+
+
+class Case:
+    def __init__(self, mark):
+        self.get_closest_marker = {mark.name: mark}.get
+
+
+@pytest.mark.parametrize(
+    ("mark", "on_four"),
+    [
+        (pytest.mark.slow, 2),
+        (pytest.mark.ranks(2, 4), 2),
+        (pytest.mark.ranks(4), 14),
+        (pytest.mark.prefers_four_ranks, 14),
+        (pytest.mark.ranks(1, 2), 0),
+        (pytest.mark.two_ranks_suffice, 0),
+    ],
+    ids=range(6),
+)
+def test_a_split_runs_each_case_once_where_it_can_run(mark, on_four):
+    cases = [Case(mark) for _ in range(14)]
+    assert sorted(share_of(cases, 2) + share_of(cases, 4), key=cases.index) == cases
+    assert len(share_of(cases, 4)) == on_four

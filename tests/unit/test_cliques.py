@@ -38,7 +38,7 @@ def mixed(topology: Topology, x: torch.Tensor, compression: torch.dtype | None =
     return mixer
 
 
-@settings(deadline=None, max_examples=300)
+@settings(deadline=None, max_examples=3 * settings().max_examples)
 @given(case=cases(GRAPH_SPECS), round=st.integers(0, 5))
 def test_cliques_are_found_in_every_named_graph(case: tuple[str, int], round: int) -> None:
     check_cliques(schedule(*case)(round))

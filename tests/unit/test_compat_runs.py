@@ -177,6 +177,7 @@ def test_a_simulation_goes_on_as_its_release_did(enter, run):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("blank_plots")
 def test_the_page_of_a_run_that_two_releases_have_written(enter):
     enter("small_0c97a42")
     main([*SMALL, *OPTIONS["adaptive"].split(), "--run=adaptive"])

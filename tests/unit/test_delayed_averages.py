@@ -89,7 +89,7 @@ def test_groups_shrink_during_an_unlimited_run():
     assert controller.plan.is_delayed and controller.plan.groups.size == 2
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(6, shift=4)
 @pytest.mark.parametrize("noise", [1e-3, 0.1])
 @pytest.mark.parametrize("sharpness", [0.5, 1.5, 3.0])
 def test_delays_stay_stable_at_learning_rates_that_only_allreduce_would_bear(sharpness, noise):

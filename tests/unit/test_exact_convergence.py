@@ -173,6 +173,7 @@ def test_the_bias_of_dpsgd_falls_with_the_rate(order: str) -> None:
     assert 8 < biases[0] / biases[1] < 12
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("entry", "graph"), CASES)
 def test_the_error_falls_at_the_spectral_radius_of_the_iteration(entry: str, graph: str) -> None:
     method = dense(entry, graph)

@@ -69,15 +69,22 @@ def take_means(form, dtype, length=1100):
     return results
 
 
-@pytest.mark.parametrize("name", ["triton", "operators"])
+MAIN_FORMATS = [(DIFFERENCES[0], torch.float32), (DIFFERENCES[4], torch.bfloat16), (SQUARES[1], torch.float32)]
+OTHER_FORMATS = [
+    *((form, torch.float32) for form in DIFFERENCES[1:] + SQUARES[:1]),
+    (DIFFERENCES[1], torch.bfloat16),
+    (DIFFERENCES[3], torch.float16),
+    (DIFFERENCES[2], torch.float64),
+    (SQUARES[1], torch.bfloat16),
+]
+
+
 @pytest.mark.parametrize(
-    ("form", "dtype"),
+    ("name", "form", "dtype"),
     [
-        *((form, torch.float32) for form in DIFFERENCES + SQUARES),
-        (DIFFERENCES[1], torch.bfloat16),
-        (DIFFERENCES[3], torch.float16),
-        (DIFFERENCES[2], torch.float64),
-        (SQUARES[1], torch.bfloat16),
+        *(("operators", *case) for case in MAIN_FORMATS + OTHER_FORMATS),
+        *(("triton", *case) for case in MAIN_FORMATS),
+        *(pytest.param("triton", *case, marks=pytest.mark.exhaustive) for case in OTHER_FORMATS),
     ],
     ids=str,
 )

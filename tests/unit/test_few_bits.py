@@ -84,6 +84,7 @@ def test_a_rank_has_few_peers_at_any_size(size, ranks_per_node):
     assert sum(max(map(len, groups)) - 1 for groups, _ in plan) <= (62 if size <= 1024 else 93)
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("optimizer", [partial(SGD, lr=0.005), partial(torch.optim.AdamW, lr=0.003)])
 def test_few_bits_train_the_model_of_allreduce_with_a_quarter_of_its_bytes(optimizer):
     exact = trained(8, 150, optimizer, width=1000, decays=True, algorithm="allreduce")

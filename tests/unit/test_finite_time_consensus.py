@@ -91,6 +91,7 @@ def test_three_replicas_in_pairs_average_exactly_only_from_the_start_of_a_period
     assert is_exact == [True, *[False] * (len(rounds) - 1)]
 
 
+@pytest.mark.sampled(3)
 @for_each_base_graph
 @for_each_degree
 def test_every_round_is_symmetric_and_doubly_stochastic_with_at_most_k_neighbors(factory: Any, k: int) -> None:

@@ -282,13 +282,13 @@ def test_checker_follows_imports_and_finds_libraries() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", ["hvd_gossip", "hvd_gossip.ddp", "hvd_gossip.torch", "hvd_gossip.train.trainer", "hvd_gossip.cli.main"]
+    "name", ["hvd_gossip", "hvd_gossip.ddp, hvd_gossip.torch, hvd_gossip.train.trainer, hvd_gossip.cli.main"]
 )
 def test_importing_starts_neither_mpi_nor_horovod(name: str) -> None:
     code = f"import sys, json, {name}; print(json.dumps(sorted(sys.modules)))"
     shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=100, check=True).stdout
     loaded = set(json.loads(shown))
-    assert name in loaded
+    assert loaded >= set(name.split(", "))
     assert not {module for module in loaded if module == "mpi4py.MPI" or module.partition(".")[0] == "horovod"}
     if name == "hvd_gossip":
         assert "torch" not in loaded

@@ -88,7 +88,7 @@ def test_uniform_graphs_have_one_weight(name: str, n: int) -> None:
     assert (np.diag(W) > 0).all()
 
 
-@settings(deadline=None, max_examples=300)
+@settings(deadline=None, max_examples=3 * settings().max_examples)
 @given(cases(GRAPH_SPECS), st.integers(0, 50))
 def test_every_round_of_every_graph_is_doubly_stochastic(case: tuple[str, int], t: int) -> None:
     topology = graphs.schedule(*case)(t, t // 4)
@@ -100,7 +100,7 @@ def test_every_round_of_every_graph_is_doubly_stochastic(case: tuple[str, int], 
     assert topology.symmetric == np.allclose(W, W.T, atol=1e-13, rtol=0)
 
 
-@settings(deadline=None, max_examples=200)
+@settings(deadline=None, max_examples=2 * settings().max_examples)
 @given(cases(GRAPH_SPECS, max_n=24), st.integers(0, 50))
 def test_rows_degrees_and_networkx_agree_with_the_matrix(case: tuple[str, int], t: int) -> None:
     topology = graphs.schedule(*case)(t, t // 4)

@@ -90,6 +90,7 @@ def test_a_round_uses_some_matchings_with_the_same_weight(base: str, n: int, bud
         assert used[p == 1].all()
 
 
+@pytest.mark.sampled(5)
 @for_each_base
 @for_each_budget
 def test_probabilities_use_the_whole_budget(base: str, n: int, budget: float) -> None:
@@ -99,6 +100,7 @@ def test_probabilities_use_the_whole_budget(base: str, n: int, budget: float) ->
     assert step_size > 0
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("base", "n"), [("ring", 5), ("ring", 7), ("binary_tree", 7), ("binary_tree", 15), ("star", 4)]
 )
@@ -137,6 +139,7 @@ def test_matchings_of_a_symmetric_base_are_equally_likely(base: str, n: int, bud
     np.testing.assert_allclose(optimize_activation(base, n, budget)[1], budget, atol=1e-8)
 
 
+@pytest.mark.sampled(5)
 @for_each_base
 @for_each_budget
 def test_no_other_step_size_mixes_faster(base: str, n: int, budget: float) -> None:

@@ -144,7 +144,7 @@ def compare(found, expected, description, blurred=()):
         assert length == pytest.approx(1, abs=1e-3 if is_exact else slack), f"length of {name} with {description}"
 
 
-@pytest.mark.sampled(9)
+@pytest.mark.sampled(18)
 @pytest.mark.parametrize("seed", range(48))
 def test_each_tensor_moves_as_with_allreduce(seed, monkeypatch):
     expected, _ = movements(seed, "allreduce")

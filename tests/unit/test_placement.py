@@ -33,6 +33,7 @@ def fewest_crossings(schedule: graphs.Schedule, size: int) -> float:
     return min(counts)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "graph",
     ["ring", "torus", "hypercube", "exponential", "one_peer_exponential", "hierarchical", "alternating", "base_k:k=2"],

@@ -34,7 +34,7 @@ def error_of(rate: float) -> float:
     return 3 * math.sqrt(rate * (1 - rate) / STUDIES)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(5, shift=3)
 @pytest.mark.parametrize(("seeds", "step"), [(3, 0.0), (5, 0.0), (2, 0.28), (3, 0.28), (3, 1.0)])
 def test_false_alarms_are_as_rare_as_told(seeds: int, step: float) -> None:
     """Of studies of four equal implementations at most 5 % find any difference; also by a metric with few steps."""

@@ -266,13 +266,14 @@ def partitions(n: int) -> list[tuple[int, ...]]:
     return [p for p in itertools.product(range(n), repeat=n) if all(p[i] <= max((-1, *p[:i])) + 1 for i in range(n))]
 
 
-@pytest.mark.parametrize("n", [2, 3])
-def test_every_wish_on_every_layout(n: int) -> None:
+@pytest.mark.sampled(3)
+@pytest.mark.parametrize("nodes", [*partitions(2), *partitions(3)])
+def test_every_wish_on_every_layout(nodes: tuple[int, ...]) -> None:
     """Each learner wants any one partner, on any node, while every owner updates its x once."""
+    n = len(nodes)
     choices = [[r for r in range(n) if r != rank] for rank in range(n)]
     visited = [
         search(World(nodes, [(partner,) for partner in partners], updates=1))
-        for nodes in partitions(n)
         for partners in itertools.product(*choices)
     ]
     assert min(visited) > 10
@@ -288,7 +289,7 @@ WISHES = {
 }
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("nodes", partitions(4))
 def test_four_learners(nodes: tuple[int, ...]) -> None:
     assert all(search(World(nodes, wishes)) > 10 for wishes in WISHES.values())
@@ -298,7 +299,7 @@ def test_two_wishes_and_an_update_each() -> None:
     assert search(World((0, 0, 1), [(1, 2), (2, 0), (0, 1)], updates=1)) > 1000
 
 
-@pytest.mark.sampled(3, shift=1)
+@pytest.mark.sampled(5, shift=1)
 @pytest.mark.parametrize("nodes", partitions(3))
 def test_two_of_three_learners_die(nodes: tuple[int, ...]) -> None:
     """Whoever dies, and whenever: the others come to rest, and hold nothing."""

@@ -129,6 +129,7 @@ def test_the_default_eta_is_that_of_the_authors() -> None:
     np.testing.assert_allclose(weights, [[0.53 * 7 / 8]] * 2, rtol=1e-15)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("n", range(2, 25))
 def test_every_shift_and_start_of_ou_equidyn_pairs_replicas_at_that_distance(n: int) -> None:
     for a, start in itertools.product(range(1, n), range(n)):

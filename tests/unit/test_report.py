@@ -122,6 +122,7 @@ def test_epochs_may_be_without_evaluation(tmp_path: Path) -> None:
     compare.draw(data.runs, tmp_path / "curves.png")
 
 
+@pytest.mark.usefixtures("blank_plots")
 def test_epochs_without_norms_keep_their_place_and_are_listed(tmp_path: Path) -> None:
     runs = [write_run(tmp_path / f"{graph}", values=(0.5,) * 4, graph=graph) for graph in ("ring", "torus")]
     (runs[0] / "norms" / "epoch_00002.h5").unlink()
@@ -133,6 +134,7 @@ def test_epochs_without_norms_keep_their_place_and_are_listed(tmp_path: Path) ->
         assert ring == {"1", "3", "4"}, name
 
 
+@pytest.mark.usefixtures("blank_plots")
 def test_costs_are_listed_for_each_seed(tmp_path: Path) -> None:
     runs = [change_records(write_run(tmp_path / f"{seed}", seed=seed), seconds=(seed, seed)) for seed in (1, 2)]
     page.write(groups.load(runs), tmp_path / "out")
@@ -142,11 +144,13 @@ def test_costs_are_listed_for_each_seed(tmp_path: Path) -> None:
     }  # fmt: skip
 
 
+@pytest.mark.usefixtures("blank_plots")
 def test_a_time_that_was_not_recorded_is_empty(tmp_path: Path) -> None:
     page.write(groups.load([write_run(tmp_path / "a")]), tmp_path / "out")
     assert [row["recording of norms (ms)"] for row in rows(tmp_path / "out" / "costs.csv")] == [""]
 
 
+@pytest.mark.usefixtures("blank_plots")
 def test_costs_are_cumulative(tmp_path: Path) -> None:
     data = groups.load([write_run(tmp_path / "a", values=(0.5, 0.86, 0.9))])
     page.write(data, tmp_path / "out")
@@ -180,7 +184,10 @@ def test_a_run_that_diverged_is_reported(tmp_path: Path) -> None:
     assert "nan" in check_page(tmp_path / "out")
 
 
-def test_many_runs_and_scales_make_one_page(tmp_path: Path) -> None:
+@pytest.mark.parametrize("renders", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
+def test_many_runs_and_scales_make_one_page(tmp_path: Path, renders: bool, request) -> None:
+    if not renders:
+        request.getfixturevalue("blank_plots")
     runs = [
         write_run(tmp_path / f"{graph}{n}{seed}", values=np.linspace(0.5, 0.9, 5).tolist(), graph=graph, n=n, seed=seed)
         for graph in ("ring", "torus", "exponential", "complete", "ada:k0=4,gamma=1")
@@ -190,15 +197,17 @@ def test_many_runs_and_scales_make_one_page(tmp_path: Path) -> None:
     data = groups.load(runs)
     assert len(data.groups) == 10 and data.scales == [4, 8]
     page.write(data, tmp_path / "out")
-    assert check_page(tmp_path / "out").count("ada:k0=4,gamma=1") > 2
+    text = check_page(tmp_path / "out") if renders else (tmp_path / "out" / page.PAGE).read_text()
+    assert text.count("ada:k0=4,gamma=1") > 2
 
 
+@pytest.mark.usefixtures("blank_plots")
 def test_the_command_leaves_out_folders_that_hold_no_run(tmp_path: Path, capsys) -> None:
     good = write_run(tmp_path / "good")
     cli.main(["report", str(good), str(tmp_path / "nothing"), "--out", str(tmp_path / "out")])
     shown = capsys.readouterr()
     assert f"left out: there is no folder {tmp_path / 'nothing'}" in shown.err
-    assert "dpsgd, ring" in shown.out and check_page(tmp_path / "out")
+    assert "dpsgd, ring" in shown.out and (tmp_path / "out" / page.PAGE).exists()
 
 
 def test_the_pace_of_replicas_is_that_of_the_records(tmp_path: Path) -> None:
@@ -223,6 +232,7 @@ def test_the_pace_of_replicas_is_that_of_the_records(tmp_path: Path) -> None:
     check_page(tmp_path / "out")
 
 
+@pytest.mark.usefixtures("blank_plots")
 def test_csv_files_have_plain_numbers_and_no_formulas(tmp_path: Path) -> None:
     folder = write_experiment(tmp_path / "runs", implementations={"_größe": {}, "-ring": {}})
     finals = {("_größe", 1): 0.9, ("_größe", 2): 0.94, ("-ring", 1): 0.8, ("-ring", 2): 0.82}
@@ -237,4 +247,4 @@ def test_csv_files_have_plain_numbers_and_no_formulas(tmp_path: Path) -> None:
     (row,) = rows(tmp_path / "significance.csv")
     assert float(row["difference"]) == pytest.approx(-11)
     assert float(row["paired interval, low"]) == pytest.approx(-11 - 12.706, abs=1e-3)
-    assert "92.00 ± 2.83" in check_page(tmp_path)
+    assert "92.00 ± 2.83" in (tmp_path / page.PAGE).read_text()

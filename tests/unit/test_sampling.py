@@ -84,7 +84,7 @@ def shards(labels: torch.Tensor, concentration: float, size: int, seed: int, epo
     return found
 
 
-@settings(deadline=None, max_examples=200)
+@settings(deadline=None, max_examples=2 * settings().max_examples)
 @given(
     st.lists(st.integers(0, 4), min_size=1, max_size=60),
     st.floats(-8, 6).map(lambda power: 10.0**power),

@@ -128,6 +128,7 @@ CLOSED_FORM_SCHEDULES = [
 ]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("schedule", CLOSED_FORM_SCHEDULES, ids=lambda schedule: f"{schedule.name} {schedule.n}")
 def test_monte_carlo_agrees_with_the_closed_form(schedule: FunctionSchedule) -> None:
     result, closed_form = estimate(schedule), second_moment(schedule)

@@ -151,6 +151,7 @@ def test_links_planted_in_a_run_folder_lead_to_no_other_file(tmp_path: Path, nam
 @pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("mask", [0o027, 0o077])
+@pytest.mark.usefixtures("blank_plots")
 def test_all_files_of_runs_and_reports_follow_the_umask(tmp_path: Path, mask: int) -> None:
     run, old = tmp_path / "new" / "run", os.umask(mask)
     try:
@@ -374,6 +375,7 @@ class Tags(HTMLParser):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("blank_plots")
 def test_the_report_shows_names_and_values_as_text(tmp_path: Path) -> None:
     script = "<script>alert(1)<script>"
     runs = [write_run(tmp_path / name, graph=f"{name}<img onerror=x>", model=script) for name in (script, "b")]

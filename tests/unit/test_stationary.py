@@ -96,7 +96,7 @@ def test_a_networkx_graph_with_a_periodic_w_is_refused() -> None:
         from_networkx(cycle)
 
 
-@settings(deadline=None, max_examples=200)
+@settings(deadline=None, max_examples=2 * settings().max_examples)
 @given(st.integers(1, 7), st.integers(0, 10**6))
 def test_closed_classes_are_the_attracting_components_of_networkx(n: int, seed: int) -> None:
     random = np.random.default_rng(seed)

@@ -30,7 +30,7 @@ CLOCK = {
 }
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(7, shift=1)
 @pytest.mark.parametrize(
     "options",
     [
@@ -212,6 +212,7 @@ def simulate_gossip(folder, clock=NODES, **options):
     return runs.read(folder)
 
 
+@pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize(
     "options",
     [

@@ -59,6 +59,7 @@ CASES = [
 ]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("method", "name", "compression"), CASES)
 def test_a_value_that_no_replica_changes_stays_exactly_as_it_is(method, name, compression):
     # An allreduce divides a sum, which may overflow or be off in its last bit.
@@ -79,6 +80,7 @@ def test_a_value_that_no_replica_changes_stays_exactly_as_it_is(method, name, co
         assert sim.feedback.is_delayed
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("method", FEW_BITS)
 @pytest.mark.parametrize("write", ["pruning of small values", "pruning", "-1e4", "-inf"])
 def test_a_value_that_all_replicas_have_written_stays_too(method, write):

@@ -1,6 +1,7 @@
-"""Compiles each launch of the kernels in Triton for three GPUs, and prints the assembly as JSON."""
+"""Compiles each launch of the kernels in Triton for the GPU that is named, and prints the assembly as JSON."""
 
 import json
+import sys
 
 import torch
 import triton
@@ -26,10 +27,10 @@ def compile_launch(kernel, tiles, *arguments, **constants):
     constants |= {p.name: given.pop(p.name) for p in kernel.params if p.is_constexpr and p.name in given}
     signature = {name: mangle_type(value) for name, value in given.items()}
     signature |= dict.fromkeys(constants, "constexpr")
-    for name, (target, text, binary) in TARGETS.items():
-        compiled = triton.compile(ASTSource(kernel, signature, constants), target, gpu_tiles.OPTIONS)
-        assert compiled.asm[binary]
-        builds.append({"kernel": kernel.__name__, "target": name, "text": compiled.asm[text]})
+    target, text, binary = TARGETS[sys.argv[1]]
+    compiled = triton.compile(ASTSource(kernel, signature, constants), target, gpu_tiles.OPTIONS)
+    assert compiled.asm[binary]
+    builds.append({"kernel": kernel.__name__, "text": compiled.asm[text]})
 
 
 if __name__ == "__main__":

@@ -11,12 +11,13 @@
 #                                           links   the manual's links to other sites; needs internet access
 #                                           unit    tests in one process, and the examples of docstrings
 #                                           jobs    tests that start jobs
-#                                           mpi     tests on all ranks at n = 4, and a sample at n = 1, 2, 6 and 7
+#                                           mpi     tests on all ranks: each case at n = 2 or 4, and a sample at 1, 6, 7
 #                                           mpich   a sample of the tests of the exchange on a second MPI
 #
 # Environment variables: those of setup.sh, and
-#   HVD_GOSSIP_TEST_RANKS    numbers of ranks of the MPI tests; all but the last get a sample (default: "1 2 4")
-#   HVD_GOSSIP_TEST_WORKERS  number of tests that run at the same time (default: 2 unit tests, or 3 that start jobs)
+#   HVD_GOSSIP_TEST_RANKS    numbers of ranks of the MPI tests (default: "1 2 4"). 2 and 4 divide the cases between
+#                            them; otherwise all but the last get a sample
+#   HVD_GOSSIP_TEST_WORKERS  number of unit tests, and of tests that start jobs, at the same time (default: 2)
 #   HVD_GOSSIP_CONTAINERS    cache of the container that tests build (default: ~/.cache/hvd_gossip/containers)
 #   HVD_GOSSIP_TEST_MPICH    0 to leave out MPICH (default: 1)
 #   HVD_GOSSIP_TEST_SPENT    seconds of earlier set-up, which are added to the times that are printed (default: 0)
@@ -64,10 +65,10 @@ tests() {
   local name=$1; shift
   check "$name" "$@" "${cases[@]}" --color="$color" -p no:cacheprovider --junitxml="$results/$name.xml"
 }
-# parallel_tests NAME WORKERS ARGUMENTS…: run several tests at the same time.
+# parallel_tests NAME ARGUMENTS…: run several tests at the same time.
 parallel_tests() {
-  local name=$1 workers=$2; shift 2
-  tests "$name" python -m pytest "$@" --numprocesses="${HVD_GOSSIP_TEST_WORKERS:-$workers}" --dist=worksteal
+  local name=$1; shift
+  tests "$name" python -m pytest "$@" --numprocesses="$workers" --dist=worksteal
 }
 # mpi_tests NAME N ARGUMENTS…: run tests on N ranks.
 mpi_tests() {
@@ -87,46 +88,77 @@ lint() {
   else
     printf '\n== shellcheck: skipped, for it is not installed ==\n'
   fi
+  if command -v actionlint >/dev/null && [ -d .github ]; then check actionlint actionlint; fi
 }
 
-read -ra sizes <<<"${HVD_GOSSIP_TEST_RANKS:-1 2 4}"
-# mpi_tests_at N: all MPI tests for the last number of ranks, and a sample for the others.
-mpi_tests_at() {
-  if [ "$1" = "${sizes[-1]}" ]; then mpi_tests "mpi-n$1" "$1" tests/mpi
-  else mpi_tests "mpi-n$1" "$1" tests/mpi "${sample[@]}"; fi
+mpich() {
+  export HVD_GOSSIP_BASE=$VIRTUAL_ENV HVD_GOSSIP_VENV=$root/.venv-mpich HVD_GOSSIP_MPI=mpich
+  check mpich-setup bash "$here/setup.sh"
+  # shellcheck disable=SC1091
+  deactivate; . "$here/env.sh"
+  mpi_tests mpich-n4 4 "${exchange[@]}" tests/mpi/test_{overlap,neighbor_operations}.py "${sample[@]}"
 }
 
-# The linters use one core, and Sphinx and a single rank use the other.
-{
-  if chosen docs; then check docs sphinx-build -q -W --keep-going docs "$results/manual"; fi
-  if chosen mpi && [[ " ${sizes[*]} " = *" 1 "* ]]; then mpi_tests_at 1; fi
-} >"$results/beside.log" 2>&1 </dev/null &
-if chosen lint || chosen quick; then lint; fi
-wait
-cat "$results/beside.log"
-if chosen links; then check links sphinx-build -q -b linkcheck docs "$results/links"; fi
-if chosen unit; then parallel_tests unit 2 tests/unit hvd_gossip --doctest-modules
-elif chosen quick; then parallel_tests unit 2 tests/unit hvd_gossip --doctest-modules --quick; fi
-# Jobs spend a third of their time waiting for timeouts and launchers.
-if chosen jobs; then parallel_tests jobs 3 tests/jobs; fi
+# All parts wait in one queue. There are more slots than workers, because jobs often wait for launchers and timeouts.
+workers=${HVD_GOSSIP_TEST_WORKERS:-2}
+slots=$((2 * workers)) used=0
+declare -A running=()
+# Each part has a process group of its own, which an interrupt from the terminal does not reach.
+trap 'for pid in "${!running[@]}"; do kill -- "-$pid"; done 2>/dev/null; exit 130' INT TERM HUP
+# make_room SLOTS: wait until so many slots are free or nothing runs, and print the output of each part that ends.
+make_room() {
+  local pid
+  while [ "$used" -gt 0 ] && [ $((used + $1)) -gt "$slots" ]; do
+    sleep 0.5
+    for pid in "${!running[@]}"; do
+      if kill -0 "$pid" 2>/dev/null; then continue; fi
+      wait "$pid" || echo "a-part-was-killed 1 0" >>"$results/checks"
+      cat "$results/$pid.log"
+      used=$((used - running[$pid]))
+      unset "running[$pid]"
+    done
+  done
+}
+# enqueue SLOTS FUNCTION [NAME ARGUMENTS…]: run a part as soon as there is room for it.
+enqueue() {
+  local needed=$1; shift
+  make_room "$needed"
+  echo "[tests] starting ${2:-$1}"
+  set -m
+  ( exec >"$results/$BASHPID.log" 2>&1 </dev/null; "$@" ) &
+  set +m
+  running[$!]=$needed
+  used=$((used + needed))
+}
+
+# The longest part comes first, and the others run beside it.
+if chosen jobs; then enqueue "$workers" parallel_tests jobs tests/jobs; fi
+if chosen lint || chosen quick; then enqueue 1 lint; fi
+if chosen docs; then enqueue 1 check docs sphinx-build -q -W --keep-going docs "$results/manual"; fi
+if chosen links; then enqueue 1 check links sphinx-build -q -b linkcheck docs "$results/links"; fi
+unit=(parallel_tests unit tests/unit hvd_gossip --doctest-modules)
+if chosen unit; then enqueue "$workers" "${unit[@]}"
+elif chosen quick; then enqueue "$workers" "${unit[@]}" --quick; fi
+# Ranks spin while they wait for each other, so each one takes a slot.
 if chosen mpi; then
-  for n in "${sizes[@]}"; do [ "$n" = 1 ] || mpi_tests_at "$n"; done
-  mpi_tests mpi-n6 6 tests/mpi/test_sharded.py -k "equals_a_simulated or exchange or resumes" "${sample[@]}"
+  read -ra sizes <<<"${HVD_GOSSIP_TEST_RANKS:-1 2 4}"
+  for n in "${sizes[@]}"; do
+    if [[ " ${sizes[*]} " = *" 2 4 "* && $n = [24] ]]; then choice=(--split)
+    elif [ "$n" = "${sizes[-1]}" ]; then choice=()
+    else choice=("${sample[@]}"); fi
+    enqueue "$n" mpi_tests "mpi-n$n" "$n" tests/mpi "${choice[@]}"
+  done
+  enqueue 6 mpi_tests mpi-n6 6 tests/mpi/test_sharded.py -k "equals_a_simulated or exchange or resumes" "${sample[@]}"
   # Thousands of communicators take long to build on so many ranks.
-  mpi_tests mpi-n7 7 "${exchange[@]}" ${sample:+-k "not five_thousand and not store_frees"} "${sample[@]}"
+  enqueue 7 mpi_tests mpi-n7 7 "${exchange[@]}" ${sample:+-k "not five_thousand and not store_frees"} "${sample[@]}"
 elif chosen quick; then
-  mpi_tests mpi-n2 2 --quick \
+  enqueue 2 mpi_tests mpi-n2 2 --quick \
     tests/mpi/test_{neighbor,shared,optimizer,algorithms,asynchronous,collective_operations,neighbor_operations}.py
 fi
-if chosen mpich; then
-  if [ "${HVD_GOSSIP_TEST_MPICH:-1}" = 0 ]; then
-    printf '\n== mpich: skipped, for HVD_GOSSIP_TEST_MPICH is 0 ==\n'
-  else
-    export HVD_GOSSIP_BASE=$VIRTUAL_ENV HVD_GOSSIP_VENV=$root/.venv-mpich HVD_GOSSIP_MPI=mpich
-    check mpich-setup bash "$here/setup.sh"
-    # shellcheck disable=SC1091
-    deactivate; . "$here/env.sh"
-    mpi_tests mpich-n4 4 "${exchange[@]}" tests/mpi/test_{overlap,neighbor_operations}.py "${sample[@]}"
-  fi
+if chosen mpich && [ "${HVD_GOSSIP_TEST_MPICH:-1}" = 0 ]; then
+  printf '\n== mpich: skipped, for HVD_GOSSIP_TEST_MPICH is 0 ==\n'
+elif chosen mpich; then
+  enqueue 4 mpich
 fi
+make_room "$slots"
 python "$here/count_results.py" "$results" "$((SECONDS + ${HVD_GOSSIP_TEST_SPENT:-0}))"

@@ -248,6 +248,16 @@ def test_clipping_on_some_ranks_that_changes_nothing_costs_no_second_mean(cuda):
     assert torch.equal(result, Script(compression="int4").train(range(4)))
 
 
+def test_reading_a_norm_between_passes_changes_no_bit(cuda):
+    def read_and_accumulate(script, step):
+        clip_grad_norm_(script.model.parameters(), torch.inf)
+        script.loss(99).backward()
+
+    result = Script(device="cuda", compression="int4").train(range(3), read_and_accumulate)
+    expected = Script(compression="int4").train(range(3), lambda script, step: script.loss(99).backward())
+    assert torch.equal(result, expected)
+
+
 def test_a_write_that_changes_nothing_keeps_the_overlap(cuda):
     def unscale_by_one(script, step):
         torch._foreach_mul_([p.grad for p in script.model.parameters()], 1.0)

@@ -98,6 +98,24 @@ def test_reading_a_norm_changes_no_bit_in_an_irregular_step(event):
     assert torch.equal(train(READS["infinite limit"]), train(nothing))
 
 
+def test_passes_still_count_when_a_read_finds_other_parameters():
+    def train(read):
+        script = Script(backward_passes_per_step=2)
+        accumulate(script, steps=[0])
+        script.model[0].requires_grad_(False)
+        return accumulate(script, read, clip, steps=[1])
+
+    assert torch.equal(train(READS["infinite limit"]), train(nothing))
+
+
+def test_the_fallback_of_gossip_may_discard_gradients_after_reading_their_norm():
+    script, plain = (Script(kind=torch.optim.Rprop, algorithm="gossip") for _ in range(2))
+    script.train([0])
+    script.loss(99).backward()
+    total_norm(script)
+    assert torch.equal(script.train([1]), plain.train([0, 1]))
+
+
 def test_a_sum_that_was_clipped_is_not_summed_again(recwarn):
     expected = accumulate(Script(op=hvd.Sum))
     torch.testing.assert_close(accumulate(Script(op=hvd.Sum), lambda script: clip(script, 1e9)), expected)

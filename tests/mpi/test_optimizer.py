@@ -149,6 +149,7 @@ def test_hooks_schedulers_and_groups_work_as_on_a_plain_optimizer(here):
 
 
 @pytest.mark.parametrize(("algorithm", "graph"), ALGORITHMS)
+@pytest.mark.filterwarnings("ignore:The gradients were changed before")
 def test_gradient_scaler_skips_the_update_and_still_averages(here, algorithm, graph):
     """Rank 0 overflows at step 2: nobody hangs, and the replicas stay as near as their algorithm keeps them."""
     module = model()

@@ -145,6 +145,27 @@ def test_a_sharded_replica_equals_a_simulated_one(here, mesh, kind, options):
         assert optimizer.gossip.feedback.group_size == sim.feedback.group_size
 
 
+@pytest.mark.usefixtures("replicated")
+@pytest.mark.parametrize(("declared", "op"), [(2, "Sum"), (1, "Average"), (1, "Sum")])
+def test_a_norm_may_be_read_between_passes_unless_it_takes_a_sum(here, mesh, declared, op):
+    def accumulate(reads):
+        model, optimizer = distributed(mesh, backward_passes_per_step=declared, op=getattr(hvd, op))
+        for step in range(4):
+            squared_error(model, *(part[here.rank] for part in batches(step, here.size))).backward()
+            if reads:
+                nn.utils.get_total_norm(model[2].weight.grad)
+            if step % 2:
+                optimizer.step()
+                optimizer.zero_grad()
+        return values(model)
+
+    if (declared, op) == (1, "Sum"):
+        with pytest.raises(ValueError, match="already summed over the replicas"):
+            accumulate(reads=True)
+    else:
+        torch.testing.assert_close(accumulate(reads=True), accumulate(reads=False))
+
+
 @pytest.mark.parametrize(("compression", "tolerance"), [("auto", 1e-9), ("int4", 0.05)])
 def test_sharded_replicas_of_the_default_are_equal_and_follow_allreduce(here, mesh, compression, tolerance):
     model, optimizer = distributed(mesh, compression=compression)

@@ -98,8 +98,8 @@ class BackwardPasses:
         self.is_lenient = self.clips_mean and not isinstance(method, Fallback)
 
     def watch(self, parameters: Iterable[Tensor]) -> None:
-        """Count the gradients of these parameters, and forget earlier counts."""
-        self.reset()
+        """Count the gradients of these parameters from now on. The passes so far still belong to the next step."""
+        self._forget_counts()
         reference = weakref.ref(self)
 
         def count(parameter: Tensor) -> None:
@@ -173,21 +173,25 @@ class BackwardPasses:
     @property
     def are_incomplete(self) -> bool:
         """Whether the script has declared several backward passes per step, and has not run all of them."""
+        return self.allowed > 1 and self._passes < self.allowed
+
+    @property
+    def _passes(self) -> int:
         # Passes may reach different parameters, and those of compiled autograd are counted only by parameter.
-        return self.allowed > 1 and max([self._finished, *self._counts.values()]) < self.allowed
+        return max([self._finished, *self._counts.values()])
 
     @property
     def await_mean(self) -> bool:
         """Whether clipping has to average first: the gradients are not final, and their step is still to come."""
         if not self.clips_mean or self._is_superseded or self.stage not in (Stage.OWN, Stage.READ):
             return False
-        return self.have_begun or not self.has_seen_step
+        return self._passes > 0 or not self.has_seen_step
 
     def note_mean(self, intent: Intent) -> None:
         """Note that the gradients have been averaged before the step."""
         if intent is Intent.READ:
+            self._forget_counts()
             self.stage = Stage.READ
-            self.warnings.watch(())
         elif intent is Intent.CLIP:
             self.reset(Stage.FINAL)
             self.warnings.note_use_of_mean()
@@ -240,7 +244,16 @@ class BackwardPasses:
         if self._is_superseded:
             # Optimizers may take turns on one model.
             for key in self._hooks:
-                _watchers.get(key, self)._counts.pop(key, None)
+                watcher = _watchers.get(key, self)
+                watcher._counts.pop(key, None)
+                if not watcher._counts:
+                    watcher._finished = 0
+
+    def _forget_counts(self) -> None:
+        """Let Horovod's limits start anew, but keep the number of passes for the rule about clipping."""
+        passes = self._passes
+        self.reset()
+        self._finished = passes
 
     @contextmanager
     def set_aside(self) -> Iterator[None]:

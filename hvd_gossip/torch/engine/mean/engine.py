@@ -71,6 +71,8 @@ class MeanEngine(Engine, ReleasedAttributes):
             self._connect()
 
     def recover(self) -> None:
+        if self.agreement:
+            self.agreement.take_back()
         # Closing the old agreement would need the rank that has died.
         self.agreement = None
         self.mixer = self._mixers.build_for_mean()

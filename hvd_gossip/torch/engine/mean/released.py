@@ -1,10 +1,11 @@
-"""Attributes and checkpoint entries of gossip that scripts could always read, although the mean has no use for them."""
+"""Attributes and checkpoint entries that scripts could read in earlier releases, and that the mean has no use for."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
 
+from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
 from hvd_gossip.algorithms.feedback.loop import initial_state
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.mixing.base import Buffers
@@ -19,8 +20,17 @@ class ReleasedAttributes:
 
     _parameters: OptimizerParameters
     _flat: FlatParameters | None = None
+    _method: MeanGradients
+    takes_own_mean = True
+    exchanges_gradients = True
+    needs_gradient_first = True
     may_delay = False
     pending = SimpleNamespace(count=0)
+
+    @property
+    def is_fallback(self) -> bool:
+        """Whether gossip averages gradients, because it has no tested rule for the optimizer."""
+        return isinstance(self._method, Fallback)
 
     @property
     def flat(self) -> FlatParameters:

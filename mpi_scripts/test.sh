@@ -42,9 +42,10 @@ bash "$here/setup.sh" || { echo "0 passed, 1 failed"; exit 1; }
 HVD_GOSSIP_ONE_MACHINE=1 . "$here/env.sh"
 # Some tests train with these frameworks, and are skipped without them.
 [ "$parts" = quick ] || pip show -q accelerate lightning transformers 2>/dev/null ||
-  pip install -qq --disable-pip-version-check accelerate lightning transformers
+  pip install -qq --disable-pip-version-check accelerate lightning transformers &
 # PyTorch's builds for GPUs bring Triton. Its interpreter and its compiler also run without a GPU.
 [ "$parts" = quick ] || pip show -q triton 2>/dev/null || pip install -qq --disable-pip-version-check triton
+wait
 # Otherwise each of some thousand processes compiles the package again.
 unset PYTHONDONTWRITEBYTECODE
 results=$(mktemp -d)

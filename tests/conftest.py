@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import faulthandler
+import gc
 import os
 from collections import defaultdict
 
@@ -31,6 +32,11 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.register_profile("seeded", derandomize=True, deadline=None, max_examples=examples)
     settings.load_profile("seeded")
     config.stash[STDERR] = os.dup(2)
+
+
+def pytest_collectstart() -> None:
+    # Imports create millions of objects, and hardly any garbage.
+    gc.disable()
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -66,6 +72,18 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         kept = {case for cases in by_test(items) for case in choose(cases, config.option.sample, ranks)}
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
     items[:] = [item for item in items if item in kept]
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Exempt what is imported from garbage collection, which would take longer than most tests."""
+    gc.collect()
+    gc.freeze()
+    gc.enable()
+
+
+def pytest_unconfigure() -> None:
+    # Triton would list all of its frozen objects as leaks when the process ends.
+    gc.unfreeze()
 
 
 def by_test(items: list[pytest.Item]) -> list[list[pytest.Item]]:

@@ -10,7 +10,7 @@ from pathlib import Path
 import nodes
 import pytest
 from elastic_jobs import cluster
-from harness import LIMIT, SCRIPTS, records
+from harness import LIMIT, SCRIPTS, SMALL, records
 
 needs_hosts = pytest.mark.skipif(bool(nodes.why_not()), reason=nodes.why_not() or "")
 
@@ -166,7 +166,7 @@ def test_train_goes_on_within_its_epoch_on_other_hosts(tmp_path):
     run = tmp_path / "run"
     with cluster(2, tmp_path) as hosts:
         hosts.list(1)
-        hosts.launch("--min-np 1", "train", "--run", run, "--epochs", "2000", "--data.batch_size", "8")
+        hosts.launch("--min-np 1", "train", "--run", run, *SMALL, "--epochs", "2000", "--data.batch_size", "8")
         hosts.wait_for((run / "checkpoints/epoch_00001/manifest.json").exists)
         hosts.list(1, 2)
         hosts.wait_for(lambda: any(tmp_path.glob("run-part2/checkpoints/*/manifest.json")))

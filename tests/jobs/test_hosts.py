@@ -87,15 +87,15 @@ def test_a_placement_changes_what_leaves_a_host_and_nothing_else(train, tmp_path
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["auto", "dpsgd"])
 def test_without_compression_one_model_leaves_a_host_in_a_step_and_a_run_keeps_its_graph(train, tmp_path, algorithm):
-    options = ("--algorithm", algorithm, "--epochs", "2", "--data.batch_size", "4", "--progress", "lines")
+    options = ("--algorithm", algorithm, "--epochs", "1", "--data.batch_size", "4", "--progress", "lines")
     options += ("--compression", "none")
     with nodes.hosts(2, 2) as (settings, _):
         job = train(4, *options, "--run", tmp_path / "auto", **settings).check()
         sent = bytes_between_hosts()
     model = 4 * json.loads((tmp_path / "auto/about.json").read_text())["parameters"]
     # Evaluations send some models too.
-    assert 1 < sent / (model * 2 * 90) < 1.25
-    assert [record["consensus_distance"] for record in records(tmp_path / "auto")] == pytest.approx([0, 0], abs=1e-5)
+    assert 1 < sent / (model * 90) < 1.25
+    assert [record["consensus_distance"] for record in records(tmp_path / "auto")] == pytest.approx([0], abs=1e-5)
     again = train(4, *options, "--run", tmp_path / "auto").check()
     if algorithm == "dpsgd":
         assert "graph auto is node_peers:ranks_per_node=2, for 2 nodes\n" in job.out

@@ -66,12 +66,14 @@ def test_without_an_mpi_library_one_line_says_so_and_the_doctor_goes_on(tmp_path
 
 
 def test_compiled_parts_that_do_not_load_are_replaced(tmp_path):
-    shutil.copytree(ROOT / "hvd_gossip", tmp_path / "hvd_gossip", ignore=BUILT)
+    shutil.copytree(ROOT / "hvd_gossip", tmp_path / "hvd_gossip", ignore=shutil.ignore_patterns("*.so"))
     for source in tmp_path.rglob("*.c"):
         source.with_name(f"_{source.stem}{EXTENSION_SUFFIXES[0]}").write_text("for another machine")
     done = call(tmp_path, "mpirun", "-n", 2, *TRAIN)
     assert done.returncode == 0, done.stderr
     assert done.stderr.count("compiled parts of hvd_gossip failed to load") == 1
+    # These are ordinary processes, at whose end Triton must not list frozen objects.
+    assert "leaked" not in done.stderr
     assert "\n! compiled parts of hvd_gossip failed to load" in call(tmp_path, *DOCTOR).stdout
 
 
@@ -88,10 +90,3 @@ def test_the_quick_start_goes_on_without_horovod(tmp_path):
     assert done.returncode == 0, done.stderr
     assert "goes on with MPI's allreduce\nreason: Horovod cannot be imported (undefined symbol)" in done.stdout
     assert "--algorithm allreduce --allreduce_backend mpi" in done.stdout
-
-
-def test_triton_reports_no_leaks_when_a_command_ends(tmp_path):
-    pytest.importorskip("triton", reason="Triton is not installed")
-    done = call(tmp_path, *TRAIN)
-    assert done.returncode == 0
-    assert "leaked" not in done.stderr

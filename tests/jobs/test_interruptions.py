@@ -67,7 +67,7 @@ def test_a_signal_saves_within_the_epoch_and_ends_with_status_75(start_cli, tmp_
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
 def test_workers_outlast_a_signal_to_all_processes_of_a_rank(tmp_path, number):
-    process = start(1, "hvd-gossip", "train", "--epochs", "400", "--data.workers", "1", "--run", tmp_path)
+    process = start(1, "hvd-gossip", "train", *SMALL, "--epochs", "400", "--data.workers", "1", "--run", tmp_path)
     while not list(tmp_path.glob("checkpoints/*/manifest.json")):
         assert process.poll() is None
         time.sleep(0.02)

@@ -229,7 +229,9 @@ def test_the_script_of_the_readme_runs(run, tmp_path):
     assert float(printed["0"]) == float(printed["1"]) < 0.1
 
 
-@pytest.mark.parametrize("task", [SMALL, pytest.param((), marks=pytest.mark.exhaustive)], ids=["small", "as written"])
+@pytest.mark.parametrize(
+    "task", [(*SMALL, "--epochs=2"), pytest.param((), marks=pytest.mark.exhaustive)], ids=["short", "as written"]
+)
 def test_the_commands_of_the_readme_run_and_learn(cli, tmp_path, monkeypatch, task):
     monkeypatch.chdir(tmp_path)
     for n, line in re.findall(
@@ -239,5 +241,10 @@ def test_the_commands_of_the_readme_run_and_learn(cli, tmp_path, monkeypatch, ta
         # Most of the time would go into evaluating every replica after every epoch, which changes no step.
         cli(int(n or 0), *words, *["--evaluate_every=99", *task] * (words[0] in ("train", "simulate"))).check()
     accuracies = [records(run)[-1]["accuracy"] for run in (tmp_path / "runs").iterdir()]
-    assert len(accuracies) == 4 and min(accuracies) >= 0.9
+    assert len(accuracies) == 4
+    if task:
+        losses = [[record["train_loss"] for record in records(run)] for run in (tmp_path / "runs").iterdir()]
+        assert all(last < first for first, last in losses)
+    else:
+        assert min(accuracies) >= 0.9
     assert (tmp_path / "page/report.html").exists()

@@ -54,17 +54,6 @@ def pytest_sessionstart(session: pytest.Session) -> None:
         reporter._tw._file = Path(os.devnull).open("w")
 
 
-def pytest_collection_finish(session: pytest.Session) -> None:
-    """Exempt what is imported from garbage collection, which would take longer than most tests after each of them."""
-    gc.collect()
-    gc.freeze()
-
-
-def pytest_unconfigure() -> None:
-    # Triton would list all of its frozen objects as leaks when the process ends.
-    gc.unfreeze()
-
-
 def pytest_report_header() -> str:
     return f"ranks: {SIZE}, {MPI.Get_library_version().splitlines()[0].split(',')[0]}"
 

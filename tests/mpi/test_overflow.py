@@ -46,6 +46,7 @@ def spoil(here, optimizer, scaled: bool, everyone: bool) -> None:
 
 
 @pytest.mark.parametrize("entry", ENTRIES)
+@pytest.mark.filterwarnings("ignore:The gradients were changed before")
 def test_an_overflow_on_one_rank_is_a_step_without_a_gradient_there(here, entry):
     """Under allreduce it is one for all ranks. The scale is a power of two, so nothing else differs by a bit."""
     (ours, finite), (reference, _) = (trained(here, entry, scaled) for scaled in (True, False))

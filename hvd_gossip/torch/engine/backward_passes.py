@@ -124,6 +124,8 @@ class BackwardPasses:
         key, is_first = id(parameter), not self._in_this_pass
         is_extra = self._counts.get(key, 0) >= self.allowed
         if self.is_strict and is_extra and not (self.is_lenient or self._is_in_step):
+            # The gradient that this pass has already added is no edit.
+            self.warnings.watch(())
             raise AssertionError(
                 f"gradients were computed more than backward_passes_per_step = {self.allowed} times before step(). To "
                 f"accumulate gradients, pass the number of backward passes to DistributedOptimizer.{SKIPPING}"

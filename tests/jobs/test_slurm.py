@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 import slurm
-from harness import ROOT, SCRIPTS, SMALL, Job, assert_same_run, records
+from harness import ROOT, SCRIPTS, Job, assert_same_run, records
 
 LIMIT = 300
 """Seconds after which a job counts as hanging; four ranks import PyTorch at the same time."""
 LAUNCHERS = "mpi_scripts/launchers"
 OPTIONS = ("--graph", "ring", "--epochs", "1")
-LONGER = ("--graph", "ring", *SMALL, "--epochs", "5", "--data.batch_size", "4", "--evaluate_every", "5")
+LONGER = ("--graph", "ring", "--epochs", "5", "--data.batch_size", "8", "--evaluate_every", "5")
 """Options of a run that lasts long enough for a signal."""
 PLACE = str(SCRIPTS / "place.py")
 

@@ -108,7 +108,6 @@ def test_ddp_hook_in_accelerate(example):
     check_hook(example("ddp_hook_in_accelerate", "accelerate"))
 
 
-@pytest.mark.exhaustive
 def test_ddp_hook_in_lightning(example):
     check_hook(example("ddp_hook_in_lightning", "lightning"))
 

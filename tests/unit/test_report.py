@@ -201,13 +201,12 @@ def test_many_runs_and_scales_make_one_page(tmp_path: Path, renders: bool, reque
     assert text.count("ada:k0=4,gamma=1") > 2
 
 
-@pytest.mark.usefixtures("blank_plots")
 def test_the_command_leaves_out_folders_that_hold_no_run(tmp_path: Path, capsys) -> None:
     good = write_run(tmp_path / "good")
     cli.main(["report", str(good), str(tmp_path / "nothing"), "--out", str(tmp_path / "out")])
     shown = capsys.readouterr()
     assert f"left out: there is no folder {tmp_path / 'nothing'}" in shown.err
-    assert "dpsgd, ring" in shown.out and (tmp_path / "out" / page.PAGE).exists()
+    assert "dpsgd, ring" in shown.out and check_page(tmp_path / "out")
 
 
 def test_the_pace_of_replicas_is_that_of_the_records(tmp_path: Path) -> None:
@@ -232,7 +231,6 @@ def test_the_pace_of_replicas_is_that_of_the_records(tmp_path: Path) -> None:
     check_page(tmp_path / "out")
 
 
-@pytest.mark.usefixtures("blank_plots")
 def test_csv_files_have_plain_numbers_and_no_formulas(tmp_path: Path) -> None:
     folder = write_experiment(tmp_path / "runs", implementations={"_größe": {}, "-ring": {}})
     finals = {("_größe", 1): 0.9, ("_größe", 2): 0.94, ("-ring", 1): 0.8, ("-ring", 2): 0.82}
@@ -247,4 +245,4 @@ def test_csv_files_have_plain_numbers_and_no_formulas(tmp_path: Path) -> None:
     (row,) = rows(tmp_path / "significance.csv")
     assert float(row["difference"]) == pytest.approx(-11)
     assert float(row["paired interval, low"]) == pytest.approx(-11 - 12.706, abs=1e-3)
-    assert "92.00 ± 2.83" in (tmp_path / page.PAGE).read_text()
+    assert "92.00 ± 2.83" in check_page(tmp_path)

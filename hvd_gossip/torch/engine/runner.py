@@ -20,6 +20,7 @@ from hvd_gossip.comm.transport.blocking_calls import watch_blocking_calls
 from hvd_gossip.compat.states import upgrade_counters
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.mean_gradients.agreement import Call
+from hvd_gossip.mean_gradients.tentative import copy_gradients
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.torch.engine.backward_passes import BackwardPasses, Stage
 from hvd_gossip.torch.engine.base import Closure, Engine, Update
@@ -226,7 +227,7 @@ class OptimizerRunner:
         gradients = [parameter.grad for parameter in parameters]
         if self.algorithm.capabilities.uses_gradient:
             # They may be views of the flat gradients, which the step overwrites.
-            gradients = [None if gradient is None else gradient.clone() for gradient in gradients]
+            gradients = copy_gradients(parameters)
         self.idle_steps += 1
         with self.backward_passes.set_aside():
             self.user_optimizer.zero_grad()

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
-from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
+from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.method_choice import ConstantFeedback
 from hvd_gossip.algorithms.notices import describe_fallback, describe_mean
 from hvd_gossip.comm.mixers.base import check_schedule
@@ -106,7 +106,7 @@ class MeanEngine(Engine, ReleasedAttributes):
         check_schedule(self._world, schedule)
 
     def describe(self) -> str:
-        if isinstance(self._method, Fallback):
+        if self.is_fallback:
             return describe_fallback(self._parameters.optimizer)
         is_rounded = bool(self.feedback.bits)
         return describe_mean(self._runner.user_optimizer, self._compression, is_rounded, self._world.spans_nodes)

@@ -92,6 +92,8 @@ def average_if_complete(runner: OptimizerRunner, call: Call) -> None:
             passes.warnings.note_local_clipping(passes.count)
     elif call.intent is Intent.CLIP or passes.stage is Stage.OWN:
         average(runner, call)
+    if call.intent is Intent.READ and passes.allowed > 1:
+        passes.warnings.note_norm(wholes_of(runner))
 
 
 def runners_of(parameters: Sequence[Tensor]) -> Iterator[OptimizerRunner]:
@@ -114,9 +116,12 @@ def average_parameters(parameters: list[Tensor], name: str, limit: object) -> No
 
 def note_clipping(parameters: Sequence[Tensor], limit: object) -> None:
     """Note a call of `clip_grads_with_norm_`, which has to act on the gradients whose norm the script has taken."""
-    for runner in () if only_reads(limit) else runners_of(parameters):
+    for runner in runners_of(parameters):
         passes = runner.backward_passes
-        if passes.stage is Stage.READ:
+        if only_reads(limit):
+            # This multiplies the gradients by 1, which PyTorch counts as a write.
+            passes.warnings.forget_norm()
+        elif passes.stage is Stage.READ:
             passes.note_mean(Intent.CLIP)
         elif passes.are_incomplete:
             passes.warnings.note_local_clipping(passes.count)

@@ -38,6 +38,12 @@ def clip_with_norm(script):
     clip_grads_with_norm_(script.model.parameters(), 0.5, total_norm(script))
 
 
+def clip_by_hand(script):
+    factor = (0.5 / (total_norm(script) + 1e-6)).clamp(max=1)
+    for gradient in gradients(script):
+        gradient.mul_(factor)
+
+
 def nothing(script):
     pass
 
@@ -178,7 +184,16 @@ def test_clipping_per_sample_is_right_or_warns(function, reset):
 
 
 @several_ranks
-@pytest.mark.parametrize("function", [clip, clip_with_norm])
+@pytest.mark.parametrize("function", [clip, clip_by_hand])
+def test_a_short_first_group_warns_once_a_full_one_has_followed(function):
+    script = Script(backward_passes_per_step=PASSES)
+    accumulate(script, before_step=function, passes=2, steps=[0])
+    with pytest.warns(UserWarning, match="fewer backward passes"):
+        accumulate(script, before_step=function, steps=[1])
+
+
+@several_ranks
+@pytest.mark.parametrize("function", [clip, clip_with_norm, clip_by_hand])
 def test_a_short_last_group_needs_synchronize(function):
     script, alone = Script(backward_passes_per_step=PASSES), Script(is_alone=True)
     for each, end in ((script, ENDS["synchronize"]), (alone, clip)):

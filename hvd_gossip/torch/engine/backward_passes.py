@@ -274,6 +274,11 @@ class BackwardPasses:
         """Take a step inside, whose closure may compute gradients as often as it likes."""
         was_in_step = self._is_in_step
         self._is_in_step = True
+        if self.warnings.has_clipped_by_hand():
+            if self.stage is Stage.READ:
+                self.warnings.expects_mean = True
+            elif self.stage is Stage.OWN:
+                self.warnings.note_local_clipping(self.count)
         try:
             yield
         finally:

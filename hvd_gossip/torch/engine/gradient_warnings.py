@@ -11,6 +11,8 @@ from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["EDITED", "USED_AS_OWN", "GradientWarnings"]
 
+Versions = list[tuple[Tensor, int, int]]
+
 ON_PURPOSE = (
     "To work on each rank's own gradients with the default method, set backward_passes_per_step above the number of "
     "backward passes."
@@ -25,7 +27,7 @@ USED_AS_OWN = (
     "optimizer.synchronize() first."
 )
 SHORT_GROUP = (
-    "This step had fewer backward passes than backward_passes_per_step, so this rank has clipped its own gradients. "
+    "A step had fewer backward passes than backward_passes_per_step, so this rank has clipped its own gradients. "
     "To clip their mean, call optimizer.synchronize() before clipping."
 )
 
@@ -40,8 +42,10 @@ class GradientWarnings:
     def __init__(self) -> None:
         self.expects_mean = False
         self._given: set[str] = set()
-        self._versions: list[tuple[Tensor, int, int]] = []
+        self._versions: Versions = []
         self._local_clips: set[int] = set()
+        self._has_clipped_short_group = False
+        self._read: Versions = []
         self._has_used_mean = False
         self._repeats = False
         self._has_repeated = True
@@ -54,15 +58,26 @@ class GradientWarnings:
 
     def watch(self, parameters: Iterable[Tensor]) -> None:
         """Remember the gradients of these parameters, and of no others."""
-        self._versions = [(p, id(g), version_of(g)) for p in parameters if (g := p.grad) is not None]
+        self._versions = versions_of(parameters)
 
     def warn_if_changed(self) -> None:
         """Warn if one of them was replaced, or PyTorch has counted a write to it."""
-        for parameter, key, version in self._versions:
-            gradient = parameter.grad
-            if gradient is not None and (id(gradient) != key or version_of(gradient) != version):
-                self.warn(EDITED)
-                return
+        if have_changed(self._versions):
+            self.warn(EDITED)
+
+    def note_norm(self, parameters: Iterable[Tensor]) -> None:
+        """Note that the script has read a norm, with which it may clip by hand."""
+        self._read = self._read or versions_of(parameters)
+
+    def forget_norm(self) -> None:
+        """Do not take later changes of the gradients for clipping."""
+        self._read = []
+
+    def has_clipped_by_hand(self) -> bool:
+        """Return whether the gradients have changed since a norm was read after the last backward pass."""
+        read = self._read
+        self.forget_norm()
+        return have_changed(read)
 
     def note_local_clipping(self, backward_pass: int) -> None:
         """Note that the script clips its own gradients after the pass with this number."""
@@ -76,16 +91,27 @@ class GradientWarnings:
     def note_pass(self) -> None:
         """Note that a backward pass begins between two steps."""
         self._repeats |= self._has_used_mean
+        self.forget_norm()
 
     def end_step(self) -> None:
         """Warn about the clipping of this step."""
         # A batch that is skipped for its norm looks the same, but does not come before two steps in a row.
         is_habit = self._repeats and self._has_repeated
-        is_short = self.expects_mean and len(self._local_clips) == 1 and not self._has_used_mean
+        self._has_clipped_short_group |= len(self._local_clips) == 1 and not self._has_used_mean
         self.expects_mean |= self._has_used_mean
+        # A resumed job may begin with the short group.
+        is_short = self.expects_mean and self._has_clipped_short_group
         self._has_repeated = self._repeats
         self._repeats = False
         self._has_used_mean = False
         self._local_clips.clear()
         if is_habit or is_short:
             self.warn(USED_AS_OWN if is_habit else SHORT_GROUP)
+
+
+def versions_of(parameters: Iterable[Tensor]) -> Versions:
+    return [(p, id(g), version_of(g)) for p in parameters if (g := p.grad) is not None]
+
+
+def have_changed(versions: Versions) -> bool:
+    return any((id(g), version_of(g)) != (key, version) for p, key, version in versions if (g := p.grad) is not None)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import warnings
+from functools import partial
 
 import pytest
 import torch
@@ -82,15 +84,25 @@ def test_a_loss_for_another_optimizer_leaves_no_gradients_behind(here):
 
 
 def test_a_closure_computes_gradients_as_often_as_it_likes(here):
-    module, optimizer = distributed(make=lambda p: torch.optim.LBFGS(p, max_iter=4))
+    def trained(module, optimizer):
+        losses = []
 
-    def closure():
+        def closure():
+            optimizer.zero_grad()
+            losses.append(backward(module).item())
+            return losses[-1]
+
+        for _ in range(2):
+            optimizer.step(closure)
         optimizer.zero_grad()
-        return backward(module)
+        return losses, module.weight
 
-    for _ in range(2):
-        optimizer.step(closure)
-    optimizer.zero_grad()
+    make = partial(torch.optim.LBFGS, lr=0.1, max_iter=4)
+    module, optimizer = distributed(make=make)
+    plain = copy.deepcopy(module)
+    losses, weight = trained(module, optimizer)
+    assert len(losses) == 8
+    torch.testing.assert_close((losses, weight), trained(plain, make(plain.parameters())), rtol=1e-4, atol=1e-6)
 
 
 def test_the_last_optimizer_of_a_parameter_counts(here):
@@ -100,7 +112,14 @@ def test_the_last_optimizer_of_a_parameter_counts(here):
     second = hvd.DistributedOptimizer(torch.optim.SGD(module.parameters(), lr=0.1), graph="complete")
     for _ in range(3):
         backward(module)
+        expected = module.weight - 0.1 * module.weight.grad
         second.step()
+        torch.testing.assert_close(module.weight, expected)
+    assert (first.gossip.step_count, second.gossip.step_count) == (1, 3)
+    if here.size > 1:
+        backward(module)
+        with pytest.raises(AssertionError, match="more than backward_passes_per_step"):
+            backward(module)
 
 
 def test_parameters_that_are_frozen_by_turns(here):

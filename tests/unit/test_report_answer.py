@@ -24,7 +24,9 @@ def study(folder, seconds):
 @pytest.mark.parametrize("times", [((1, 2, 3), (1.2, 1.9, 3.1)), ((2, 2), (2, 2)), ((1,), (2,))])
 def test_a_tie_has_no_winner(tmp_path, times):
     answer = study(tmp_path, dict(zip(("ring", "torus"), times, strict=True)))
-    assert answer.startswith("With 4 replicas, there is no clear difference in the time to accuracy 85 %. ")
+    assert answer.startswith(
+        "With 4 replicas, there is no clear difference in the time to accuracy 85 % (the target of the task). "
+    )
     assert "soonest" not in answer
 
 
@@ -39,7 +41,7 @@ def test_recommend_lists_all_methods_of_a_tie(tmp_path, capsys):
 
 def test_a_clear_lead_has_one(tmp_path):
     answer = study(tmp_path, {"ring": (5, 10.1, 15), "torus": (1, 2, 3.01)})
-    assert answer.startswith("With 4 replicas, 'dpsgd, torus' reaches accuracy 85 % soonest")
+    assert answer.startswith("With 4 replicas, 'dpsgd, torus' reaches accuracy 85 % (the target of the task) soonest")
     assert answer.endswith("Significantly slower: 'dpsgd, ring'.")
 
 

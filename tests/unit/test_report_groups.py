@@ -12,7 +12,7 @@ from rich.console import Console
 from run_folders import change_records, write_experiment, write_run
 
 from hvd_gossip.dbench import compare
-from hvd_gossip.dbench.report import connections, curves, groups, significance, summary
+from hvd_gossip.dbench.report import connections, curves, groups, significance, summary, time_to_target
 from hvd_gossip.dbench.runs import read
 from hvd_gossip.graphs import complete, ring_lattice, spectral_gap
 
@@ -65,9 +65,19 @@ def test_the_gap_is_that_of_the_graph_used(tmp_path: Path) -> None:
 def test_a_falling_metric_reaches_its_target_from_above(tmp_path: Path) -> None:
     runs = [write_run(tmp_path / f"s{s}", values=(90.0, 40.0), metric="perplexity", target=50, seed=s) for s in (1, 2)]
     runs.append(write_run(tmp_path / "s3", values=(90.0, 60.0), metric="perplexity", target=50, seed=3))
-    (line,) = summary.table(groups.load(runs))
+    (line,) = summary.table(groups.gather(list(map(read, runs)), target=50))
     assert line["epochs to 50"] == "2 (2 of 3 seeds)"
     assert line["perplexity, averaged model"] == "46.67 ± 11.55"
+
+
+def test_the_answer_and_the_summary_have_the_same_target(tmp_path: Path) -> None:
+    finals = (0.96, 0.97, 0.98)
+    runs = [write_run(tmp_path / str(s), values=(0.5, final), target=0.97, seed=s) for s, final in enumerate(finals)]
+    data = groups.load(runs)
+    assert "accuracy 94 % (2 standard deviations worse than the worst seed of" in time_to_target.sentences(data)[0]
+    for (line,) in (summary.table(data), summary.numbers(data)):
+        assert float(line["epochs to 94 %"]) == 2
+        assert not any("97" in name for name in line)
 
 
 def test_runs_of_an_experiment_have_its_names_and_those_on_validation_samples_are_no_results(tmp_path: Path) -> None:

@@ -108,7 +108,7 @@ def row(comparison: Comparison) -> dict[str, str | int]:
         **{name: format_interval(interval, digits) for name, interval in intervals.items()},
         "p": f"{difference.p:.3g}",
         "significant": "yes" if difference.significant else "no",
-        "equivalent": f"within {margin:g}" if is_within else "not shown",
+        "equivalent": f"within {margin:g}" if is_within else "inconclusive",
         "visible from": "" if math.isnan(difference.visible) else f"{difference.visible:{digits[1:]}}",
         "test": f"Welch's: {difference.reason}" if difference.reason else "paired",
     }
@@ -123,7 +123,7 @@ def number_row(comparison: Comparison) -> dict[str, object]:
         "time / baseline": time_ratio(comparison),
         "difference": interval.estimate,
         "p": difference.p,
-        "equivalent": "yes" if comparison.is_within else "not shown",
+        "equivalent": "yes" if comparison.is_within else "inconclusive",
         "visible from": difference.visible,
         "margin": comparison.margin,
         "paired interval, low": None if difference.reason else interval.low,

@@ -91,21 +91,22 @@ def table(data: ReportData) -> Rows:
     return [{name: value for name, value in row.items() if any(other[name] for other in rows)} for row in rows]
 
 
-def common_target(data: ReportData) -> float | None:
-    """Return the target of all scales as it is recorded: the user's, or else the task's."""
-    return data.first_run.info["task"].get("target") if data.target is None else data.target / data.first_run.scaled(1)
+def target_name(data: ReportData) -> str:
+    """Return what the titles of columns call the target: its value, unless that depends on the scale."""
+    value, *others = {target_at(data, n).value for n in data.scales}
+    return "target" if others or math.isnan(value) else f"{value:.4g}{' %' * data.first_run.in_percent}"
 
 
 def table_row(data: ReportData, group: Group) -> dict[str, str | int]:
     """Return the row of one group."""
-    title, target = data.first_run.metric_title, common_target(data)
+    title = data.first_run.metric_title
     rates = dict.fromkeys(learning_rate(run) for run in group.runs)
     return {
         "n": group.n,
         "implementation": group.implementation,
         "seeds": seeds(group),
         **{f"{title}, {model}": mean_and_deviation(group, suffix) for model, suffix in MODELS.items()},
-        **({} if target is None else costs_to_target(group, float(target))),
+        **costs_to_target(data, group),
         "learning rate": ", ".join(f"{rate:g}" for rate in rates if rate is not None),
         "bytes per step and replica": format_bytes(float(np.mean([bytes_per_step(run) for run in group.runs]))),
         "seconds per epoch": format_seconds(float(np.mean([seconds_per_epoch(run) for run in group.runs]))),
@@ -119,9 +120,8 @@ def numbers(data: ReportData) -> Rows:
 
 def number_row(data: ReportData, group: Group) -> dict[str, object]:
     """Return the numbers of one group: the columns of `table_row`, then what shares a cell with them there."""
-    title, target = data.first_run.metric_title, common_target(data)
+    title = data.first_run.metric_title
     metrics = {f"{title}, {model}": over_seeds(group, suffix) for model, suffix in MODELS.items()}
-    costs = {} if target is None else numbers_to_target(group, float(target))
     rates = {learning_rate(run) for run in group.runs}
     return {
         **table_row(data, group),
@@ -131,7 +131,7 @@ def number_row(data: ReportData, group: Group) -> dict[str, object]:
         "bytes per step and replica": float(np.mean([bytes_per_step(run) for run in group.runs])),
         "seconds per epoch": float(np.mean([seconds_per_epoch(run) for run in group.runs])),
         **{f"{name}, standard deviation": deviation for name, (_, deviation) in metrics.items()},
-        **costs,
+        **numbers_to_target(data, group),
         **incidents(group),
     }
 
@@ -174,19 +174,20 @@ def mean_and_deviation(group: Group, suffix: str = "") -> str:
     return run.format(mean) if math.isnan(deviation) else f"{run.format(mean)} ± {run.format(deviation)}"
 
 
-def costs_to_target(group: Group, target: float) -> dict[str, str]:
+def costs_to_target(data: ReportData, group: Group) -> dict[str, str]:
     """Return the epochs and bytes of `numbers_to_target` as text."""
-    (epochs_name, epochs), (bytes_name, count), (_, reached) = numbers_to_target(group, target).items()
+    (epochs_name, epochs), (bytes_name, count), (_, reached) = numbers_to_target(data, group).items()
     if not reached:
         return {epochs_name: "never", bytes_name: ""}
     note = "" if reached == len(group.runs) else f" ({reached} of {len(group.runs)} seeds)"
     return {epochs_name: f"{epochs:.3g}{note}", bytes_name: format_bytes(count)}
 
 
-def numbers_to_target(group: Group, target: float) -> dict[str, float]:
+def numbers_to_target(data: ReportData, group: Group) -> dict[str, float]:
     """Return the mean epochs and bytes until the averaged model reaches the target, and how many seeds reach it."""
+    target = target_at(data, group.n).value
     reached = [(run, epoch) for run in group.runs if (epoch := first_epoch(run, target)) is not None]
-    name = f"to {group.runs[0].scaled(target):g}{' %' if group.runs[0].in_percent else ''}"
+    name = f"to {target_name(data)}"
     costs = [(epoch, 1e6 * costs_so_far(run)[MEGABYTES][epoch - 1]) for run, epoch in reached]
     epochs, count = np.mean(costs, axis=0).tolist() if costs else (math.nan, math.nan)
     return {f"epochs {name}": epochs, f"bytes {name}": count, f"seeds {name}": len(reached)}
@@ -194,6 +195,6 @@ def numbers_to_target(group: Group, target: float) -> dict[str, float]:
 
 def first_epoch(run: Run, target: float) -> int | None:
     """Return the first epoch, counted from 1, after which the averaged model reaches the target, or None."""
-    values, threshold = run.metric_values(), run.scaled(target)
-    reached = values >= threshold if run.higher_is_better else values <= threshold
+    values = run.metric_values()
+    reached = values >= target if run.higher_is_better else values <= target
     return int(np.argmax(reached)) + 1 if reached.any() else None

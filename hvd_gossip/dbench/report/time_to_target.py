@@ -93,27 +93,30 @@ def seconds_to(run: Run, target: float) -> float:
 
 
 def target_at(data: ReportData, n: int) -> Target:
-    """Return the user's target; else the task's, if it is reached; else nearly the best of the baseline."""
+    """Return the user's target; else the task's, if it is reached; else one that all seeds of the baseline reach."""
     run, groups = data.first_run, data.groups_at(n)
 
-    def named(value: float, origin: str = "") -> Target:
-        return Target(value, f"{run.metric} {value:.4g}{' %' * run.in_percent}{origin}")
+    def named(value: float, origin: str) -> Target:
+        return Target(value, f"{run.metric} {value:.4g}{' %' * run.in_percent} ({origin})")
 
     def of_worst_seed(group: Group) -> float:
         return min(map(best_value, group.runs), key=lambda value: score(value, run.higher_is_better))
 
     if data.target is not None:
-        return named(data.target)
+        return named(data.target, "from --target")
     usual = run.scaled(run.info["task"].get("target"))
     scores = [score(of_worst_seed(group), run.higher_is_better) for group in groups]
     if math.isfinite(usual) and max(scores) >= score(usual, run.higher_is_better):
-        return named(usual)
+        return named(usual, "the target of the task")
     first = min(groups, key=lambda group: (math.isnan(of_worst_seed(group)), group.implementation != data.baseline))
     # The baseline cannot miss its own worst result, while an equal implementation often would.
     values = [best_value(member) for member in first.runs]
     slack = SLACK * float(np.std(values, ddof=1)) if len(values) > 1 and np.isfinite(values).all() else 0.0
     value = of_worst_seed(first) - (slack if run.higher_is_better else -slack)
-    return named(value, f" (nearly the best of {first.implementation})")
+    origin = f"the best value of {first.implementation}"
+    if slack:
+        origin = f"{SLACK} standard deviations worse than the worst seed of {first.implementation}"
+    return named(value, origin)
 
 
 def arrivals(data: ReportData, n: int) -> list[Arrival]:

@@ -16,6 +16,7 @@ import torch
 from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.dpsgd import DPSGD
+from hvd_gossip.algorithms.method_choice import shown_name
 from hvd_gossip.algorithms.streaming import Streaming
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.graphs.registry import is_auto
@@ -361,7 +362,7 @@ def matching_rules(algorithm: Algorithm, options: Options, *effects: Effect) -> 
     # Users know `local_sgd` by that name, and not by the name of its class.
     typed = (algorithm.built_from or "").partition(":")[0]
     name = typed if typed and not is_auto(typed) else algorithm.name
-    return [rule.message.format(name=name, options=options) for rule in rules]
+    return [rule.message.format(name=shown_name(name), options=options) for rule in rules]
 
 
 def check_options(algorithm: Algorithm, options: Options) -> Algorithm:

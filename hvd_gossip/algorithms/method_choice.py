@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
+from hvd_gossip.algorithms.adaptive_groups import FEW_BITS, AdaptiveGroups
 from hvd_gossip.algorithms.allreduce import Allreduce, Fallback, MeanGradients
 from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.dpsgd import DPSGD
@@ -33,6 +33,7 @@ __all__ = [
     "is_unnamed",
     "method_to_continue",
     "needs_exact_means",
+    "shown_name",
 ]
 
 GOSSIP = "gossip"
@@ -55,6 +56,11 @@ class Choice(NamedTuple):
 def is_unnamed(algorithm: object) -> bool:
     """Return whether an `algorithm` argument leaves the choice to this file."""
     return is_auto(algorithm) or (isinstance(algorithm, str) and algorithm == GOSSIP)
+
+
+def shown_name(spec: str) -> str:
+    """Return what messages and tables call an algorithm. Stored files keep the spec string that gossip stands for."""
+    return {AdaptiveGroups.name: GOSSIP, FEW_BITS: f"{GOSSIP} in few bits"}.get(spec, spec)
 
 
 def choose_method(

@@ -4,38 +4,47 @@ from __future__ import annotations
 
 import torch
 
+from hvd_gossip.algorithms.adaptive_groups import FEW_BITS
 from hvd_gossip.algorithms.base import Algorithm
 from hvd_gossip.algorithms.feedback import optimizer_kinds
 from hvd_gossip.algorithms.feedback.loop import Feedback
-from hvd_gossip.algorithms.method_choice import needs_exact_means
+from hvd_gossip.algorithms.method_choice import needs_exact_means, shown_name
 from hvd_gossip.algorithms.solo import Solo
 from hvd_gossip.graphs.registry import is_auto
 from hvd_gossip.mixing.dtypes import INT4
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["describe_fallback", "describe_mean", "describe_method", "warn_of_short_steps"]
+__all__ = ["describe_fallback", "describe_mean", "describe_method", "how_to_gossip", "warn_of_short_steps"]
+
+DECLARE_RULE = "set optimizer.normalizes_gradients to whether it normalizes them as Adam does"
 
 
 def describe_method(algorithm: Algorithm, optimizer: torch.optim.Optimizer, feedback: Feedback) -> str:
     """Return the start-up line of an algorithm that is measured."""
-    clauses = [f"algorithm {algorithm.name}"]
+    clauses = [f"algorithm {shown_name(algorithm.name)}"]
     if feedback.bits:
         bits = getattr(algorithm, "bits", None)
         clauses[0] += f", with {bits}-bit averages" if isinstance(bits, int) else ", with a few bits per parameter"
     clauses.append(describe_gain(optimizer) if algorithm.uses_gain else "updates are not scaled")
     if feedback.may_delay:
-        options = "bits=auto,delay=false" if feedback.bits else "delay=false"
-        clauses.append(f"averages may arrive one step late (adaptive_groups:{options} prevents that)")
+        clauses.append('averages may arrive one step late (see "Delayed averages" in the manual)')
     return "; ".join(clauses)
 
 
 def describe_fallback(optimizer: torch.optim.Optimizer) -> str:
     """Return the start-up line of gossip if it averages gradients."""
-    reason = f"gossip has no tested rule for {type(optimizer).__name__}"
     if optimizer_kinds.has_tested_rule(optimizer):
-        reason = "the loaded state was trained that way"
-    return f'averaging gradients as Horovod does, since {reason} (algorithm="adaptive_groups" gossips anyway)'
+        reason = f'the loaded state was trained that way (algorithm="{FEW_BITS}" gossips anyway)'
+    else:
+        reason = f"gossip has no tested rule for {type(optimizer).__name__} (to gossip anyway, {DECLARE_RULE})"
+    return f"averaging gradients as Horovod does, since {reason}"
+
+
+def how_to_gossip(optimizer: torch.optim.Optimizer) -> str:
+    """Return advice for a script that wants its replicas to differ."""
+    advice = 'use algorithm="gossip"'
+    return advice if optimizer_kinds.has_tested_rule(optimizer) else f"{advice} and {DECLARE_RULE}"
 
 
 def describe_mean(optimizer: torch.optim.Optimizer, compression: object, is_rounded: bool, spans_nodes: bool) -> str:

@@ -137,7 +137,7 @@ def simulate_parser() -> Parser:
     parser = Parser(
         description="Train n replicas in one process, without MPI. Each replica uses the same data, model, graph and "
         "algorithm as a rank of train with the same options. The clock options set the simulated computation and "
-        "communication times. Here overlap affects these times, and lets adaptive_groups delay averages if the "
+        "communication times. Here overlap affects these times, and lets gossip delay averages if the "
         "clock has several nodes. group_size must be a number.",
     )
     add_config_option(parser, "train", TrainConfig)

@@ -66,7 +66,8 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
             notes.append(f"{run.label}: retimed for this machine, but what it learned depends on the original timing")
         gossip = FEW_BITS if config.clock.spans_nodes(run.config["n"]) else AdaptiveGroups.name
         if config.algorithm in {FEW_BITS, AdaptiveGroups.name} - {gossip} and config.compression == "none":
-            notes.append(f"{run.label}: retimed as it was trained, but on this machine gossip would run {gossip}")
+            averages = "few-bit" if gossip == FEW_BITS else "exact"
+            notes.append(f"{run.label}: retimed as it was trained, but this machine would take {averages} averages")
         records = [{**record, "modelled_seconds": time} for record, time in zip(run.records, elapsed, strict=True)]
         timed.append(dataclasses.replace(run, records=records))
     return timed, list(dict.fromkeys(notes))

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.algorithms import algorithm
+from hvd_gossip.algorithms.method_choice import shown_name
 from hvd_gossip.dbench import experiment_file
 from hvd_gossip.train import config as configuration, norms
 from hvd_gossip.train.norms import Norms
@@ -68,7 +69,7 @@ class Run:
             return f"{name} in 4 bits (simulated)" if is_simulated else f"{name} in 4 bits"
         if self.centralized:
             return f"{name} ({'simulated' if is_simulated else self.config['allreduce_backend']})"
-        return name if self.adapts_groups else f"{name}, {self.config['graph']}"
+        return shown_name(name) if self.adapts_groups else f"{name}, {self.config['graph']}"
 
     @property
     def experiment(self) -> experiment_file.Outline:

@@ -117,7 +117,7 @@ class TrainConfig:
     or tdnn for speech (default: the task's default model)."""
     graph: str = "auto"
     """The communication graph (topology), as NAME:option=value,…; see hvd-gossip graph --help. Random graphs use the
-    seed. With auto, adaptive_groups chooses its own groups; other algorithms use exponential on a single node, and on
+    seed. With auto, gossip chooses its own groups; other algorithms use exponential on a single node, and on
     several nodes a graph that sends one model per node and step. A resumed run keeps its graph."""
     algorithm: str = "auto"
     """The training algorithm, as NAME:option=value,…. gossip selects adaptive_groups, which tracks allreduce, or dpsgd
@@ -136,7 +136,7 @@ class TrainConfig:
     It does not need Horovod. auto is none, except that train gossips with a few bits per parameter on several nodes."""
     overlap: bool = False
     """Whether to overlap communication with the forward and backward passes. Results do not change, except that
-    adaptive_groups may then apply averages between nodes one step late."""
+    gossip may then apply averages between nodes one step late."""
     group_size: str | None = None
     """Number of ranks per group, or node for one group per node. Ranks average exactly within a group, and the groups
     gossip over the graph (default: no groups)."""

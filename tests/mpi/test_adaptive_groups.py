@@ -153,7 +153,7 @@ def test_the_first_step_names_the_method_once(caplog):
     Script().train(range(3))
     lines = caplog.messages
     assert len(lines) == (hvd.rank() == 0 and hvd.size() > 1)
-    assert all("algorithm adaptive_groups; updates of AdamW are scaled" in line for line in lines)
+    assert all("algorithm gossip; updates of AdamW are scaled" in line for line in lines)
 
 
 @pytest.mark.parametrize("method", ["auto", "gossip"])

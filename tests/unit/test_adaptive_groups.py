@@ -321,7 +321,7 @@ def test_a_run_shows_its_groups_in_its_lines_records_curves_and_report(tmp_path,
     run, page = tmp_path / "run", tmp_path / "page"
     main(["simulate", "-n=8", "--model=mlp", "--epochs=2", "--optimizer.name=adam", "--lr.base=0.001", f"--run={run}"])
     lines = capsys.readouterr().out
-    assert "algorithm adaptive_groups; updates of Adam are scaled" in lines
+    assert "algorithm gossip; updates of Adam are scaled" in lines
     assert re.search(r"group size [\d.]+, gain [\d.]+, excess loss ", lines)
     first, last = log.read(run / "metrics.jsonl")
     assert sum(last["group_steps"].values()) == last["step"] - first["step"]

@@ -107,7 +107,9 @@ def test_planted_studies_give_the_known_order(tmp_path, equal, order):
     found = {"allreduce": 0.0} | {row["implementation"]: row["difference"] for row in rows}
     assert sorted(found, key=found.get, reverse=True) == order
     # The time to a target does not depend on what is held equal.
-    assert time_to_target.sentences(data)[0].startswith("With 4 replicas, adpsgd reaches accuracy 80 % soonest")
+    assert time_to_target.sentences(data)[0].startswith(
+        "With 4 replicas, adpsgd reaches accuracy 80 % (the target of the task) soonest"
+    )
 
 
 def test_page_and_terminal_begin_with_the_answer_for_the_machine_that_is_given(tmp_path, capsys):
@@ -238,7 +240,7 @@ def test_retiming_a_run_of_ranks_notes_if_gossip_would_choose_other_averages(tmp
         record.update(bits=bits, group_steps={"4": 10})
     (timed,), (note,) = modelled_time.on_machine([run], NODES | {"ranks_per_node": ranks_per_node})
     assert np.isfinite(timed.elapsed).all()
-    assert note.endswith("gossip would run adaptive_groups" + ":bits=auto" * (not bits))
+    assert note.endswith("would take exact averages" if bits else "would take few-bit averages")
     assert not modelled_time.on_machine([run], NODES | {"ranks_per_node": 6 - ranks_per_node})[1]
 
 
@@ -251,6 +253,6 @@ def test_a_simulation_on_several_nodes_keeps_the_exact_averages_of_its_folder(tm
 def test_a_report_notes_if_the_seeds_of_an_implementation_took_different_averages(tmp_path):
     names = ["adaptive_groups", "adaptive_groups:bits=auto"]
     found = [runs.read(write_run(tmp_path / str(seed), algorithm=name, seed=seed)) for seed, name in enumerate(names)]
-    assert f"gossip at n = 4 mixes runs of {' and '.join(names)}" in groups.find_gaps(
+    assert "gossip at n = 4 mixes runs of gossip and gossip in few bits" in groups.find_gaps(
         [groups.Group("gossip", 4, found, 0)]
     )

@@ -127,7 +127,7 @@ def plot_feedback(data: ReportData) -> Panel:
     title = "Group size, gain and excess loss"
     measured = ReportData([group for group in data.groups if "gain" in group.runs[0].records[0]])
     if not measured.groups:
-        return Panel("feedback", title, "No plot: no implementation uses adaptive_groups or gain=true.", None, [])
+        return Panel("feedback", title, "No plot: no implementation uses gossip or gain=true.", None, [])
     names = {"group size": "group_size", "bits": "bits", "gain": "gain", "excess loss": "excess_loss"}
     lines = [
         (label, partial(Run.values, name=name), "linear")

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from hvd_gossip.algorithms.method_choice import shown_name
 from hvd_gossip.dbench import runs as run_folders
 from hvd_gossip.dbench.modelled_time import on_machine
 from hvd_gossip.dbench.runs import Run, data_differences, experiment_name, position, score, validation_score
@@ -213,7 +214,7 @@ def find_gaps(groups: list[Group]) -> list[str]:
         if lost := [record["epoch"] for record in run.records if record["epoch"] not in recorded]:
             messages.append(f"{run.folder}: no norms were recorded for the epochs {', '.join(map(str, lost))}")
     for group in groups:
-        names = sorted({run.config["algorithm"] for run in group.runs})
+        names = sorted({shown_name(run.config["algorithm"]) for run in group.runs})
         if len(names) > 1:
             messages.append(f"{group.implementation} at n = {group.n} mixes runs of {' and '.join(names)}")
     if single := [f"{group.implementation} at n = {group.n}" for group in groups if len(group.runs) == 1]:

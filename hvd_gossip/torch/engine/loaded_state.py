@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from hvd_gossip.algorithms.base import Algorithm
+from hvd_gossip.algorithms.method_choice import shown_name
 from hvd_gossip.algorithms.state import pack_state
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.mixing.base import Buffers, copies
@@ -59,7 +60,8 @@ def common_step_count(ranks: Sequence[Loaded], algorithm: Algorithm) -> int:
         if count != last and (count or not can_follow):
             raise collective_error(
                 f"After loading, rank {counts.index(last)} is at step {last} and rank {rank} at step {count}, but "
-                f"algorithm {algorithm.name!r} needs all ranks at the same step. Load the same checkpoint on every "
+                f"algorithm {shown_name(algorithm.name)!r} needs all ranks at the same step. "
+                "Load the same checkpoint on every "
                 "rank, or call hvd.broadcast_optimizer_state(optimizer) after loading."
             )
     return last

@@ -9,6 +9,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
+from hvd_gossip.algorithms.notices import how_to_gossip
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.mean_gradients.edits import read_fingerprints, take_fingerprints
 from hvd_gossip.torch.engine.replica_copy import copy_replica
@@ -94,8 +95,7 @@ class EqualReplicas:
                 "replicas",
                 "The replicas have drifted apart although their gradients are averaged, so all ranks continue from "
                 f"the replica of rank {root}. Writes to parameters and the random numbers of "
-                f"{type(optimizer).__name__} must be the same on all ranks. Otherwise, use "
-                'algorithm="adaptive_groups".',
+                f"{type(optimizer).__name__} must be the same on all ranks. Otherwise, {how_to_gossip(optimizer)}.",
             )
         return counts[root]
 
@@ -111,7 +111,7 @@ class EqualReplicas:
             self._warn_once(
                 "options",
                 f"The ranks have different learning rates or other hyperparameters, so all use those of rank {root}. "
-                'To let them differ, use algorithm="adaptive_groups".',
+                f"To let them differ, {how_to_gossip(optimizer)}.",
             )
 
     def _warn_once(self, kind: str, message: str) -> None:

@@ -1,5 +1,6 @@
 """The version of hvd_gossip and its C extensions, which are optional; pyproject.toml has everything else."""
 
+import platform
 import runpy
 from pathlib import Path
 
@@ -35,6 +36,16 @@ BLOCK_KERNELS = [
         ("mixing/kernels", "updates"),
     ]
 ]
+if platform.machine() == "x86_64":
+    BLOCK_KERNELS.append(
+        Extension(
+            "hvd_gossip.compression.few_bits._cpu_avx512",
+            ["hvd_gossip/compression/few_bits/cpu_avx512.c"],
+            depends=["hvd_gossip/compression/few_bits/cpu.c", "hvd_gossip/mixing/kernels/blocks.h"],
+            extra_compile_args=[*ARITHMETIC, "-march=skylake-avx512", "-mprefer-vector-width=512"],
+            optional=True,
+        )
+    )
 # The graph of a random round in microseconds; without a compiler NumPy draws the same one.
 PERMUTATION = Extension("hvd_gossip.graphs._permutation", ["hvd_gossip/graphs/permutation.c"], optional=True)
 # Ranks of a node wait for each other in shared memory; without a compiler Python's own loop does it.

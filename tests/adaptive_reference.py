@@ -52,16 +52,18 @@ def per_tensor(values):
     return torch.cat([part.mean().expand(len(part)) for part in values.split([math.prod(s) for s in SHAPES])])
 
 
-def mean_square(g, sizes):
-    """The mean of the replicas' squared gradients, as it arrives in two bits. Each tensor has a block of its own."""
-    form = few_bits.Format(2, is_square=True)
+def packed_squares(values, floor=None, limit=1.0):
+    packed = torch.empty(len(values), math.ceil(values.shape[1] / 64) * few_bits.SQUARE_BYTES, dtype=torch.uint8)
+    few_bits.pack_squares([few_bits.Gradients(values, packed, floor)], limit)
+    return packed
+
+
+def mean_square(g):
+    """The mean of the replicas' squared gradients, as it arrives in 4 bits. Each tensor has a block of its own."""
     parts = []
-    for part, own_sizes in zip(g.split([math.prod(shape) for shape in SHAPES], dim=1), sizes, strict=True):
-        packed = few_bits.new_packed(len(g), own_sizes, form)
-        few_bits.pack([few_bits.Source(part, packed, own_sizes)], form)
-        (mean,) = mean_of_packed_rows(few_bits.PackedVectors([packed], form, [own_sizes]))
-        parts.append(few_bits.unpack(mean[None], own_sizes, form)[0, : part.shape[1]])
-        few_bits.learn_sizes(own_sizes, mean, form)
+    for part in g.split([math.prod(shape) for shape in SHAPES], dim=1):
+        (mean,) = mean_of_packed_rows(few_bits.PackedSquares(packed_squares(part)))
+        parts.append(few_bits.unpack_squares(mean)[: part.shape[1]])
     return torch.cat(parts).double()
 
 
@@ -80,7 +82,6 @@ def reference(name, nodes, steps, tolerance):
     x = flat(build_model()).repeat(n, 1)
     m, v = torch.zeros_like(x), torch.zeros_like(x)
     gain = 1.0
-    square_sizes = [few_bits.new_sizes(1, x.device) for _ in SHAPES]
     local = mean = progress = scale = level = recent = 0
     measured, window, sizes = [], [], []
     for t in range(steps):
@@ -91,9 +92,11 @@ def reference(name, nodes, steps, tolerance):
             step_size, decayed = 0.05, x
         else:
             factor = torch.as_tensor(gain).square().clamp(max=min(cycle.sizes[used], 16)) * (gain != 1)
-            sent = torch.maximum(g * g, factor * torch.minimum(m * m, v / (1 - 0.999 ** max(t, 1)))).sqrt()
+            m_hat = m / (1 - 0.9 ** max(t, 1))
+            sent = torch.maximum(g * g, factor * torch.minimum(m_hat * m_hat, v / (1 - 0.999 ** max(t, 1)))).sqrt()
+            sent *= (sent * sent >= v / 32) | (gain == 1)
             m = 0.9 * m + 0.1 * g
-            v = 0.999 * v + 0.001 * (mean_square(sent, square_sizes) if n > 1 else g * g)
+            v = 0.999 * v + 0.001 * (mean_square(sent) if n > 1 else g * g)
             v = torch.maximum(v, 0.001 * g * g / n)
             # The first step still divides by the own gradient.
             root = (v / (1 - 0.999 ** (t + 1))).sqrt() if t else g.abs()
@@ -114,7 +117,7 @@ def reference(name, nodes, steps, tolerance):
             local = 0.99 * local + 0.01 * per_tensor(g.square().mean(0))
             mean = 0.99 * mean + 0.01 * per_tensor(g.mean(0).square())
             weight = 1 - 0.99 ** (t - 1)
-            gain = (((local / weight).sqrt() + 1e-8) / ((mean / weight).sqrt() + 1e-8)).clamp(1, n**0.5)
+            gain = (((local / weight).sqrt() + 1e-8) / ((mean / weight).sqrt() + 1e-8)).pow(1.25).clamp(1, n**0.5)
         progress = 0.995 * progress + decrease
         scale = max(scale, abs(progress))
         limit = tolerance * min(1, scale / 3)

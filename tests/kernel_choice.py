@@ -4,6 +4,8 @@ from importlib import import_module
 
 import pytest
 
+from hvd_gossip.utils.compiled import load_library
+
 
 def use_kernels(name, kernels, monkeypatch):
     """Let "c", "triton" or "operators" handle all tensors of a `Kernels`, and return its module in Triton, if any."""
@@ -15,5 +17,7 @@ def use_kernels(name, kernels, monkeypatch):
         monkeypatch.setitem(vars(kernels), "library", None)
     elif kernels.library is None:
         pytest.skip("the package was installed without a compiler")
+    elif name == "c without AVX-512":
+        monkeypatch.setitem(vars(kernels), "library", load_library(kernels._library))
     monkeypatch.setattr(kernels, "triton", lambda device: module)
     return module

@@ -13,7 +13,7 @@ With few bits, the group always holds all replicas, and the excess loss chooses 
 does this between nodes; see `hvd_gossip.algorithms.feedback.anchor`.
 
 Keeps one copy of the model between steps, or two with second moments on a GPU. In a group of g ranks, each rank sends
-`2 (g - 1)/g` of the model per step, and 2.25 bits of each second moment as an allreduce would.
+`2 (g - 1)/g` of the model per step, and 4.5 bits of each second moment as an allreduce would.
 Source: Xie et al., Scaling Up Data Parallelism in Decentralized Deep Learning (2025), arXiv:2509.12213, for a graph
 that becomes sparser during training; the feedback is our own.
 """

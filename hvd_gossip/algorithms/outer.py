@@ -41,7 +41,7 @@ from hvd_gossip.utils.option_checks import check_integer, check_number, check_ra
 
 __all__ = ["DiLoCo", "NoLoCo"]
 
-PACKED = few_bits.Format(4, is_square=False)
+PACKED_BITS = 4
 CHECKSUMS = 32_749
 """A prime that is small enough for exact sums of squares."""
 TRIED_ROUNDS, MAX_GROWTH = 200, 2.0
@@ -144,7 +144,7 @@ class DiLoCo(OuterOptimizer):
         outer_momentum: the momentum mu of the outer optimizer.
         delay: the number of steps with which the communication overlaps. Must be less than `period`.
         xi: the weight of a replica's own model in the outer step. With 0, the updates made during the delay are lost.
-        compression: "none", "bf16", "fp16", or "int4" for 4.25 bits per value. Only the changes `x - theta` and their
+        compression: "none", "bf16", "fp16", or "int4" for 4.4 bits per value. Only the changes `x - theta` and their
             mean are rounded, never the model.
 
     Raises:
@@ -211,15 +211,14 @@ def start_packed_average(mixer: Mixer, state: State) -> None:
         state.sizes[:] = [few_bits.first_sizes(torch.atleast_2d(vector)[0]) for vector in magnitudes]
     sources = []
     for change, sizes in zip(map(torch.atleast_2d, changes), state.sizes, strict=True):
-        sources.append(few_bits.Source(change, few_bits.new_packed(len(change), sizes, PACKED), sizes))
-    few_bits.pack(sources, PACKED)
+        sources.append(few_bits.Source(change, few_bits.new_packed(len(change), sizes, PACKED_BITS), sizes))
+    few_bits.pack(sources, PACKED_BITS)
 
     def add_outer(means: Buffers) -> None:
         for (a, theta), mean, sizes in zip(pairs, means, state.sizes, strict=True):
-            a.copy_(theta + few_bits.unpack(mean[None], sizes, PACKED)[0, : a.shape[-1]])
-            few_bits.learn_sizes(sizes, mean, PACKED)
+            a.copy_(theta + few_bits.unpack(mean[None], sizes, PACKED_BITS, learns=True)[0, : a.shape[-1]])
 
-    packed = few_bits.PackedVectors([source.packed.squeeze(0) for source in sources], PACKED, state.sizes)
+    packed = few_bits.PackedDifferences([source.packed.squeeze(0) for source in sources], PACKED_BITS, state.sizes)
     mixer.start_packed(packed, in_background=overlaps(mixer, Average(state.pending_average))).then(add_outer)
 
 

@@ -19,7 +19,7 @@ import torch
 from torch import nn
 
 from hvd_gossip.algorithms import Algorithm, algorithm
-from hvd_gossip.algorithms.feedback.controller import BLOCKING_ROUNDS, EARLY_ROUNDS
+from hvd_gossip.algorithms.feedback.controller import BLOCKING_ROUNDS
 from hvd_gossip.algorithms.feedback.delays import UNLIMITED_RUN
 from hvd_gossip.algorithms.feedback.ladders import AUTOMATIC_BITS
 from hvd_gossip.graphs import Schedule
@@ -105,8 +105,8 @@ def gossip_cost(
     config: TrainConfig, method: Algorithm, cycle: GroupCycle, record: Mapping[str, Any], steps: int, epoch: int
 ) -> StepCost:
     """Return the mean cost of gossip's steps in an epoch, as a mixture of the settings that its record shows."""
-    # The squared gradients become cheaper after these numbers of averages.
-    earlier = max(first for first in (1, BLOCKING_ROUNDS, EARLY_ROUNDS) if first <= 1 + (epoch + 0.5) * steps)
+    # The squared gradients are delayed after this number of averages.
+    earlier = BLOCKING_ROUNDS if 1 + (epoch + 0.5) * steps >= BLOCKING_ROUNDS else 1
 
     def cost(size: int, bits: int, is_delayed: bool) -> StepCost:
         # A size of 1 stands for no average, as on the lowest rung of a very long period.

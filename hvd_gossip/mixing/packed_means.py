@@ -10,14 +10,16 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from itertools import pairwise
-from typing import NamedTuple, TypeAlias
+from collections.abc import Callable, Sequence
+from itertools import pairwise, starmap
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
 
+from hvd_gossip.mixing.kernels.segments import PIECE_BLOCKS, pieces
 from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.utils import accelerator
 
 __all__ = ["Leftovers", "Packed", "Place", "Stage", "count_packed_mean", "mean_of_packed_rows", "stages"]
 
@@ -51,16 +53,52 @@ class Packed(ABC):
         description: of the values, for stall reports.
         nodes: the node of each replica, if the ranks of a node shall form the first groups.
         is_equal_on_node: whether the replicas of a node have the same vectors, which then need no sum.
+
+    Attributes:
+        memory: the vectors, of which a transport has to `fill` each piece before it reads that.
+        allows_long_slices: False if leftovers were stored by a release that summed one chunk at a time.
     """
+
+    allows_long_slices = True
 
     def __init__(
         self, vectors: Sequence[Tensor], block_bytes: int, description: str, nodes: Nodes, is_equal_on_node: bool
     ) -> None:
-        self.vectors = vectors
+        self.memory = vectors
         self.block_bytes = block_bytes
         self.description = description
         self.nodes = nodes
         self.is_equal_on_node = is_equal_on_node
+        self._unpacked: dict[int, Any] = {}
+
+    def pack_from(self, sources: Sequence[Any], pack: Callable[[Sequence[Any]], None]) -> None:
+        """Let `pack` write the vectors from the sources of `few_bits`.
+
+        A rank on a CPU packs each piece only when it is sent, so that it can pack while the piece before travels. The
+        sources must therefore not change until the mean has been started.
+        """
+        self._pack = pack
+        is_long = any(vector.dim() == 1 and len(vector) > PIECE_BLOCKS * self.block_bytes for vector in self.memory)
+        if not is_long or any(map(accelerator.is_on_device, self.memory)):
+            pack(sources)
+            return
+        for source in sources:
+            places = list(pieces(source.values.shape[1], self.block_bytes))
+            for part in [source] if len(places) == 1 else starmap(source.part, places):
+                self._unpacked[part.packed.data_ptr()] = part
+
+    def fill(self, piece: Tensor) -> None:
+        """Pack a piece of a vector. All earlier pieces of that vector must have been filled."""
+        if self._unpacked:
+            addresses = range(piece.data_ptr(), piece.data_ptr() + len(piece))
+            self._pack([self._unpacked.pop(address) for address in list(self._unpacked) if address in addresses])
+
+    @property
+    def vectors(self) -> Sequence[Tensor]:
+        """The packed vectors."""
+        for vector in self.memory:
+            self.fill(vector)
+        return self.memory
 
     @abstractmethod
     def sum(self, parts: Tensor, weights: Sequence[float], place: Place) -> Tensor:

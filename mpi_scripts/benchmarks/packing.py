@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.compression import few_bits, four_bits
+from hvd_gossip.mixing.kernels.segments import count_blocks
 from hvd_gossip.mixing.packed_means import Place
 
 MEMBERS = 4
@@ -25,15 +26,28 @@ def operations(length: int, bits: int) -> dict[str, Callable[[], object]]:
     """Return the work of one average. A member sums `1/MEMBERS` of the values of each member."""
     anchor = torch.randn(length)
     values = anchor + 1e-3 * torch.randn(length)
-    form = few_bits.Format(bits, is_square=False)
     sizes = few_bits.new_sizes(length, anchor.device)
-    source = few_bits.Source(values[None], few_bits.new_packed(1, sizes, form), sizes, anchor)
-    mean = few_bits.PackedVectors([], form, [sizes], leftovers={})
+    source = few_bits.Source(values[None], few_bits.new_packed(1, sizes, bits), sizes, anchor)
+    mean = few_bits.PackedDifferences([], bits, [sizes], leftovers={})
     return {
         "copy": partial(torch.zeros(length).copy_, values),
-        "pack": partial(few_bits.pack, [source], form),
+        "pack": partial(few_bits.pack, [source], bits),
         "sum": partial(mean.sum, source.packed.view(MEMBERS, -1), [1 / MEMBERS] * MEMBERS, Place(0, 0, ())),
-        "apply": partial(few_bits.apply_mean, [source], source.packed[0], bits, torch.tensor([True])),
+        "apply": partial(few_bits.apply_mean, [source], source.packed[0], bits, torch.tensor([True]), {}),
+    }
+
+
+def square_operations(length: int) -> dict[str, Callable[[], object]]:
+    """Return the work of one mean of squared gradients."""
+    gradients, momentum, moment = torch.randn(3, 1, length).abs_()
+    packed = torch.empty(1, count_blocks(length) * few_bits.SQUARE_BYTES, dtype=torch.uint8)
+    source = few_bits.Gradients(gradients, packed, few_bits.Floor(momentum, moment, 0.1))
+    mean = few_bits.PackedSquares(packed)
+    replacement = few_bits.Replacement(moment, 1e-3, packed[0], gradients, 1, moment.shape)
+    return {
+        "pack": partial(few_bits.pack_squares, [source]),
+        "sum": partial(mean.sum, packed.view(MEMBERS, -1), [1 / MEMBERS] * MEMBERS, Place(0, 0, ())),
+        "replace": partial(few_bits.replace_squares, [replacement], 1 / MEMBERS),
     }
 
 
@@ -76,6 +90,7 @@ def main() -> None:
     nbytes = parser.parse_args().mebibytes << 20
     torch.set_num_threads(1)
     report("mean gradient", gradient_operations(nbytes // 4), nbytes)
+    report("gossip, squares", square_operations(nbytes // 4), nbytes)
     for bits in (1, 2, 3, 4, 8):
         report(f"gossip, {bits} bits", operations(nbytes // 4, bits), nbytes)
 

@@ -10,6 +10,7 @@ import subprocess
 import sys
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
+from platform import machine
 
 import pytest
 from harness import ROOT, SMALL
@@ -50,7 +51,8 @@ def test_the_sdist_has_what_the_readme_names_and_its_wheel_knows_its_version(tmp
     assert package.version == f"{RELEASE}.post20261224183000+g502d5da"
     assert package.version in call(installed, sys.executable, "-m", "hvd_gossip", "--version").stdout
     assert {"matplotlib", "scikit-learn"} <= {text.split(">")[0] for text in package.requires if "extra" not in text}
-    assert len(list(installed.rglob("*.so"))) == len(list((ROOT / "hvd_gossip").rglob("*.c")))
+    sources = [path for path in (ROOT / "hvd_gossip").rglob("*.c") if "avx" not in path.name or machine() == "x86_64"]
+    assert len(list(installed.rglob("*.so"))) == len(sources)
 
 
 def test_without_an_mpi_library_one_line_says_so_and_the_doctor_goes_on(tmp_path):

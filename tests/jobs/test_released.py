@@ -129,7 +129,9 @@ def test_a_script_goes_on_gossiping_from_states_in_the_first_format_of_few_bits(
         assert found["losses"][1] == pytest.approx(then["losses"][1], abs=5e-4)
 
 
-@pytest.mark.parametrize(("commit", "name"), [("few_bits", "script"), ("9260c89", "few_bits")])
+@pytest.mark.parametrize(
+    ("commit", "name"), [("few_bits", "script"), ("9260c89", "few_bits"), ("few_bits_3", "script")]
+)
 def test_a_script_continues_its_stored_few_bit_averages(run, commit, name):
     check_stored_script(run, commit, [], 1e-4, name)
 

@@ -12,10 +12,12 @@ from torch import nn
 from tours import ROUNDED, shared_tour, take_tour
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.algorithms.feedback import controller
+from hvd_gossip.algorithms.feedback import anchor, controller
 from hvd_gossip.comm.runtime import world
+from hvd_gossip.comm.transport import packed_means as packed_transport
 from hvd_gossip.graphs.families.group_cycle import GroupCycle
 from hvd_gossip.mixing import packed_means
+from hvd_gossip.mixing.kernels import segments
 from hvd_gossip.sim import Simulator
 
 from . import test_adaptive_groups as adaptive
@@ -125,12 +127,13 @@ def test_an_explicit_choice_keeps_exact_blocking_averages(options, monkeypatch, 
 @pytest.mark.parametrize("nodes", NODES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("transport", ["mpi", "gloo"])
-def test_a_resumed_script_is_equal_bit_for_bit(nodes, dtype, transport, monkeypatch):
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_a_resumed_script_is_equal_bit_for_bit(nodes, dtype, transport, name, monkeypatch):
     place(monkeypatch, nodes)
-    build = partial(Script, algorithm=ROUNDED, dtype=dtype, transport=transport)
+    build = partial(Script, name, algorithm=ROUNDED, dtype=dtype, transport=transport)
     first = build(overlap=True)
     tour = take_tour(first)
-    assert {mode.bits for mode in tour.modes} >= {1, 2, 5}
+    assert {mode.bits for mode in tour.modes} >= ({1, 2, 5} if name == "sgd" else {4, 5})
     # A new job loads some states, and a job that has gone on rolls back to the others.
     for stop, script in zip(tour.transitions, cycle([first, build()])):
         script.load(tour.saved[stop])
@@ -210,11 +213,75 @@ def test_training_goes_on_after_a_rollback(steps_with_nan, loads_state):
         script.check_anchors()
         if loads_state:
             script.load(tour.saved[stop])
-        script.model.load_state_dict(tour.saved[stop][0])
-        found = tour.replay(script, stop)
-        # Without its state, the controller is in another mode, so only the order of magnitude is the same.
-        reach = 0 if loads_state else 0.2 + 2 * float((tour.values_after(stop) - tour.values[stop]).abs().max())
-        torch.testing.assert_close(found, tour.values_after(stop), rtol=0, atol=reach)
+            assert torch.equal(tour.replay(script, stop), tour.values_after(stop))
+        else:
+            script.model.load_state_dict(tour.saved[stop][0])
+            check_plain_sgd_goes_on(script)
+
+
+def check_plain_sgd_goes_on(script):
+    """Check that the replicas meet near their weights, and that their mean then follows the mean gradient."""
+    loaded = hvd.allgather(flat(script.model)[None])
+    averages = script.feedback.averages
+    anchors = torch.cat([averages.vectors[0][slot.offset :][: slot.shape.numel()] for slot in averages.slots])
+    script.set_rate(0.0)
+    start = script.train(range(16))
+    assert hvd.consensus_distance(script.model) < 1e-12
+    # Until the exact average, a rank that has jumped counts as the anchor.
+    assert (start - loaded.mean(0)).norm() <= (loaded - anchors).norm(dim=1).max()
+
+    script.set_rate(0.002)
+    move = 0
+    errors = []
+    for step in range(12):
+        found = hvd.allreduce(script.train([step]))
+        move -= 0.002 * hvd.allreduce(torch.cat([p.grad.flatten() for p in script.model.parameters()]))
+        leftovers = averages.state_dict()["anchor"]["leftovers"]
+        errors.append(sum(hvd.allgather_object(sum(float(part.square().sum()) for _, part in leftovers))) ** 0.5)
+    assert not averages.is_exact
+    # The mean lacks exactly what was rounded away from the last sum that has arrived.
+    error = errors[-2 if averages.delayed else -1]
+    assert (found - start - move).norm().item() == pytest.approx(error, abs=1e-6)
+    assert error < move.norm() / 2
+
+
+@SEVERAL
+@pytest.mark.parametrize("nodes", NODES)
+@pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.parametrize("plans", [always_delay, never_delay])
+def test_fused_passes_and_late_packing_change_no_bit(nodes, name, plans, monkeypatch):
+    def trained():
+        script = Script(name, dtype=torch.float32)
+        script.train(range(8))
+        with torch.no_grad():
+            script.model[0].weight.add_(3 * (hvd.rank() == 0))
+        return script.train(range(8, 18))
+
+    place(monkeypatch, nodes)
+    plans(monkeypatch.setattr)
+    monkeypatch.setenv("HVD_GOSSIP_CHUNK_BYTES", "40")
+    with monkeypatch.context() as patch:
+        patch.delattr(anchor.AnchoredAverages, "adopt")
+        expected = trained()
+    monkeypatch.setattr(packed_transport, "EAGER_BYTES", 40)
+    monkeypatch.setattr(packed_transport, "LONG_SLICE_BYTES", 80)
+    for module in (segments, packed_means):
+        monkeypatch.setattr(module, "PIECE_BLOCKS", 3)
+    assert torch.equal(trained(), expected)
+
+
+@SEVERAL
+def test_the_leftovers_of_short_slices_are_kept(monkeypatch):
+    """Release 0.4 summed one chunk at a time, and stored a leftover for each."""
+    monkeypatch.setenv("HVD_GOSSIP_CHUNK_BYTES", "40")
+    script = Script(algorithm=FEW_BITS)
+    script.train(range(5))
+    saved = script.save()
+    expected = script.train(range(5, 9))
+    del saved[1]["hvd_gossip"]["feedback"]["anchor"]["has_long_slices"]
+    monkeypatch.setattr(packed_transport, "EAGER_BYTES", 40)
+    script.load(saved)
+    assert torch.equal(script.train(range(5, 9)), expected)
 
 
 @SEVERAL

@@ -39,7 +39,7 @@ def costs_of_a_step(costs, wrap, **options):
 
 @pytest.mark.sampled(3)
 @pytest.mark.ranks(2, 4, 8, reason="one rank sends nothing")
-@pytest.mark.parametrize(("bits", "delays"), [(2, always_delay), (5, never_delay)])
+@pytest.mark.parametrize(("bits", "delays"), [(4, always_delay), (5, never_delay)])
 @pytest.mark.parametrize("nodes", ["two", "one for each rank"])
 def test_the_costs_of_a_step(here, nodes, bits, delays, monkeypatch):
     per_node = here.size // 2 if nodes == "two" else 1
@@ -57,6 +57,6 @@ def test_the_costs_of_a_step(here, nodes, bits, delays, monkeypatch):
         hvd.shutdown()
     if here.rank != COUNTING_RANK:
         return
-    assert ours.bytes - plain.bytes <= 180
+    assert ours.bytes - plain.bytes <= (120 if per_node == 1 else 150)
     # Each rank keeps the rounding error of its share of the mean.
-    assert ours.copies - plain.copies <= 3.75 + 1 / here.size
+    assert ours.copies - plain.copies <= 3.4 + 1 / here.size

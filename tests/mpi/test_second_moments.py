@@ -4,10 +4,11 @@ from functools import partial
 
 import pytest
 import torch
+from adaptive_reference import packed_squares
 from torch import nn
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.algorithms.feedback import local_update
+from hvd_gossip.algorithms.feedback import local_update, second_moments
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.transport.choice import TransportChoice
@@ -33,15 +34,12 @@ def test_ranks_take_the_mean_of_the_simulator_in_any_number_of_stages(backend, m
     choice = TransportChoice(ranks, backend)
     choice.follow([torch.zeros(1)])
     mixer = NeighborMixer(ranks, schedule("complete", ranks.size), chunk_bytes=100, choice=choice)
-    form = few_bits.Format(2, is_square=True)
     for blocks in (1, 50):
         generator = torch.Generator().manual_seed(blocks)
-        sizes = few_bits.first_sizes(torch.randn(64 * blocks, generator=generator).mul(4).exp())
-        rows = few_bits.new_packed(ranks.size, sizes, form)
-        few_bits.pack([few_bits.Source(torch.randn(ranks.size, len(sizes), generator=generator), rows, sizes)], form)
-        own = few_bits.PackedVectors([rows[ranks.rank].clone()], form, [sizes])
+        rows = packed_squares(torch.randn(ranks.size, 64 * blocks, generator=generator))
+        own = few_bits.PackedSquares(rows[ranks.rank].clone())
         (mean,) = mixer.start_packed(own).wait() if ranks.size > 1 else own.vectors
-        assert torch.equal(mean, packed_means.mean_of_packed_rows(few_bits.PackedVectors([rows], form, [sizes]))[0])
+        assert torch.equal(mean, packed_means.mean_of_packed_rows(few_bits.PackedSquares(rows))[0])
 
 
 @pytest.mark.parametrize("algorithm", ["adaptive_groups:tolerance=1e9", "adaptive_groups:tolerance=1e9,delay=true"])
@@ -64,14 +62,13 @@ def test_the_shortcuts_for_large_tensors_on_a_cpu_change_nothing(kind, algorithm
         assert hvd.size() == 1 or optimizer.gossip.feedback.gain > 1.2
         return torch.cat([parameter.detach().flatten() for parameter in parameters])
 
+    # With floors, the last bit of a momentum could decide how a block of squares is rounded.
+    monkeypatch.setattr(second_moments.Floors, "of", lambda *_: None)
     fast = trained()
     for job in (few_bits, updates):
         monkeypatch.setitem(vars(job.KERNELS), "library", None)
     monkeypatch.setattr(local_update, "MIN_OWN_GROUP_LENGTH", 1 << 30)
-    differences = (fast - trained()).abs()
-    # The last bit of a momentum can decide to which level a square is rounded, which changes a part of a step.
-    assert (differences > 2e-5).sum() <= 3
-    assert differences.max() < 0.01
+    torch.testing.assert_close(fast, trained(), rtol=0, atol=2e-5)
 
 
 class Heads(nn.Module):

@@ -79,7 +79,8 @@ def take_tour(script):
     # The limit of the excess loss grows with the progress of these steps.
     for _ in range(6):
         tour.step(script, 0.02)
-    while (mode_of(script).delays, mode_of(script).bits or 1) != ("all", 1):
+    fewest_bits = 4 if script.gossip.feedback.shares_second_moments(script.optimizer) else 1
+    while mode_of(script).delays != "all" or (mode_of(script).bits or 1) > fewest_bits:
         tour.step(script, 0.001)
     rate = 0.01
     while mode_of(script).delays != "none":

@@ -274,7 +274,7 @@ def test_equal_bytes_count_the_default_as_the_most_that_it_can_send(tmp_path):
 
 
 def test_equal_bytes_count_gossip_between_nodes_in_five_bits_and_with_its_squares(tmp_path):
-    """Allreduce sends 30 * 32 bits per value. Gossip sends 5.25 per epoch, and 2.25 more with Adam."""
+    """Allreduce sends 30 * 32 bits per value. Gossip sends 5.375 per epoch, and 4.5 more with Adam."""
     nodes = {"clock": {"parameters": 1e6}}
     implementations = {
         "allreduce": {"algorithm": "allreduce"},
@@ -282,7 +282,7 @@ def test_equal_bytes_count_gossip_between_nodes_in_five_bits_and_with_its_square
         "adam": nodes | {"optimizer": {"name": "adam"}},
     }
     epochs = epochs_of(tmp_path, implementations, 4, 30)
-    assert epochs == pytest.approx({"allreduce": 30, "gossip": 960 / 5.25, "adam": 960 / 7.5}, abs=2)
+    assert epochs == pytest.approx({"allreduce": 30, "gossip": 960 / 5.375, "adam": 960 / 9.875}, abs=2)
 
 
 def test_equal_bytes_follow_a_graph_that_thins_out(tmp_path):

@@ -5,19 +5,19 @@ from pathlib import Path
 
 import pytest
 import torch
+from adaptive_reference import packed_squares
 from kernel_choice import use_kernels
 
-from hvd_gossip.compat.few_bits import unpack_differences
+from hvd_gossip.compat.few_bits import differences_in_format_2, squares_in_format_2, unpack_differences
 from hvd_gossip.compression import few_bits
-from hvd_gossip.compression.few_bits import Floor, Format, PackedVectors, Replacement, Source
+from hvd_gossip.compression.few_bits import Floor, PackedDifferences, PackedSquares, Replacement, Source, reference
 from hvd_gossip.mixing.kernels import segments, updates
 from hvd_gossip.mixing.packed_means import Place, mean_of_packed_rows
 
 # The interpreter computes with NumPy, which warns of infinities.
 pytestmark = pytest.mark.filterwarnings("ignore:(overflow|invalid value|divide by zero) encountered")
 CPU = torch.device("cpu")
-DIFFERENCES = [Format(bits, is_square=False) for bits in range(1, 9)]
-SQUARES = [Format(bits, is_square=True) for bits in (1, 2)]
+BITS = range(1, 9)
 
 
 def noise(seed, *shape):
@@ -31,58 +31,59 @@ def awkward_values(seed, rows, length):
     values[:, :64] = 0
     values[:, 64:128] *= 1e-38
     values[:, 192:256] = noise(seed, rows, 64)
+    values[:, 256:320] = 0.7 * (torch.arange(64) < 1 + 40 * (seed % 3))
     values[0, 130] = 3e38
     values[0, 300 + seed :: 450] = (math.inf, -math.inf, math.nan)[seed % 3]
     return values
 
 
-def packed(values, sizes, form, anchor=None, floor=None):
-    source = Source(values, few_bits.new_packed(len(values), sizes, form), sizes, anchor, floor)
-    few_bits.pack([source], form, limit=1.7)
+def packed(values, sizes, bits, anchor=None):
+    source = Source(values, few_bits.new_packed(len(values), sizes, bits), sizes, anchor)
+    few_bits.pack([source], bits)
     return source
 
 
-def rounded(values, sizes, form):
-    return few_bits.unpack(packed(values, sizes, form).packed, sizes, form)[:, : values.shape[1]]
+def rounded(values, sizes, bits):
+    return few_bits.unpack(packed(values, sizes, bits).packed, sizes, bits)[:, : values.shape[1]]
 
 
 def take_means(form, dtype, length=1100):
     sizes = few_bits.new_sizes(length, CPU)
-    anchor = None if form.is_square else awkward_values(7, 1, length)[0].nan_to_num(0, 0, 0) / 4
-    leftovers = None if form.is_square else {}
+    anchor = awkward_values(7, 1, length)[0].nan_to_num(0, 0, 0) / 4
+    leftovers = {}
     results = []
     for step in range(3):
         # The rows of a matrix may lie further apart than their length.
         memory = torch.full((3, length + 64), 7, dtype=dtype)
         values = memory[:, :length].copy_(awkward_values(step, 3, length))
-        momentum, moment = (awkward_values(step + seed, 3, length).to(dtype) for seed in (4, 5))
-        floor = Floor(momentum, moment.square(), 2.3) if form.is_square and step else None
-        source = packed(values, sizes, form, anchor, floor)
-        (mean,) = mean_of_packed_rows(PackedVectors([source.packed], form, [sizes], leftovers=leftovers))
+        if form == "squares":
+            momentum, moment = (awkward_values(step + seed, 3, length).to(dtype) for seed in (4, 5))
+            own = packed_squares(values, Floor(momentum, moment.square(), 2.3) if step else None, limit=1.7)
+            (mean,) = mean_of_packed_rows(PackedSquares(own))
+            results += [own, mean, few_bits.unpack_squares(mean)]
+            continue
+        source = packed(values, sizes, form, anchor)
+        (mean,) = mean_of_packed_rows(PackedDifferences([source.packed], form, [sizes], leftovers=leftovers))
         results += [source.packed, mean, few_bits.unpack(source.packed, sizes, form)]
-        if form.is_square:
-            few_bits.learn_sizes(sizes, mean, form)
-        else:
-            few_bits.apply_mean([source], mean, form.bits, torch.tensor([True, step != 1, True]))
-            results += [memory, anchor.clone(), *(leftover.clone() for leftover in leftovers.values())]
-        results.append(sizes.clone())
+        few_bits.apply_mean([source], mean, form, torch.tensor([True, step != 1, True]), {})
+        results += [memory, anchor.clone(), sizes.clone(), *(leftover.clone() for leftover in leftovers.values())]
     return results
 
 
-MAIN_FORMATS = [(DIFFERENCES[0], torch.float32), (DIFFERENCES[4], torch.bfloat16), (SQUARES[1], torch.float32)]
+MAIN_FORMATS = [(1, torch.float32), (5, torch.bfloat16), ("squares", torch.float32)]
 OTHER_FORMATS = [
-    *((form, torch.float32) for form in DIFFERENCES[1:] + SQUARES[:1]),
-    (DIFFERENCES[1], torch.bfloat16),
-    (DIFFERENCES[3], torch.float16),
-    (DIFFERENCES[2], torch.float64),
-    (SQUARES[1], torch.bfloat16),
+    *((bits, torch.float32) for bits in BITS[1:]),
+    (2, torch.bfloat16),
+    (4, torch.float16),
+    (3, torch.float64),
+    ("squares", torch.bfloat16),
 ]
 
 
 @pytest.mark.parametrize(
     ("name", "form", "dtype"),
     [
-        *(("operators", *case) for case in MAIN_FORMATS + OTHER_FORMATS),
+        *((name, *case) for name in ("operators", "c without AVX-512") for case in MAIN_FORMATS + OTHER_FORMATS),
         *(("triton", *case) for case in MAIN_FORMATS),
         *(pytest.param("triton", *case, marks=pytest.mark.exhaustive) for case in OTHER_FORMATS),
     ],
@@ -96,13 +97,28 @@ def test_all_kernels_give_the_bits_of_those_in_c(name, form, dtype, monkeypatch)
     torch.testing.assert_close(take_means(form, dtype), expected, rtol=0, atol=0, equal_nan=True)
 
 
-@pytest.mark.parametrize("form", DIFFERENCES, ids=str)
+@pytest.mark.parametrize("bits", BITS)
 @pytest.mark.parametrize("seed", range(3))
-def test_no_error_is_larger_than_its_value_whatever_the_sizes(form, seed):
+def test_no_error_is_larger_than_its_value_whatever_the_sizes(bits, seed):
     values = awkward_values(seed, 4, 2000)
     sizes = few_bits.first_sizes(10 ** (5 * noise(seed + 9, 2000)))
     expected = values.nan_to_num(0, 0, 0).double()
-    assert ((rounded(values, sizes, form) - expected).abs() <= expected.abs() * (1 + 1e-6)).all()
+    assert ((rounded(values, sizes, bits) - expected).abs() <= expected.abs() * (1 + 1e-6)).all()
+
+
+@pytest.mark.parametrize("bits", BITS)
+@pytest.mark.parametrize("spread", [0, 1, 5])
+def test_no_step_is_coarser_than_without_sizes(bits, spread):
+    values = noise(0, 4, 6400) * 10 ** (spread * noise(1, 4, 6400) / 2)
+    sizes = few_bits.first_sizes(10 ** (5 * noise(2, 6400)))
+    found = rounded(values, sizes, bits).view(-1, 64)
+    values = values.view(-1, 64)
+    # The step is sent in bfloat16.
+    half_step = values.abs().amax(1, keepdim=True) / (2**bits - 2 * (bits > 3)) * (1 + 2**-8)
+    # Up to 3 bits clip the largest values.
+    errors = (found - values).abs() if bits > 3 else found.abs() - values.abs()
+    assert (errors <= half_step).all()
+    assert bits == 1 or (found != 0)[values.abs() > half_step].all()
 
 
 @pytest.mark.parametrize(("bits", "limit"), [(1, 0.6), (2, 0.17), (3, 0.05), (4, 0.013), (5, 0.003), (8, 0.0001)])
@@ -111,39 +127,71 @@ def test_once_sizes_are_known_the_error_does_not_grow_with_the_neighbors(bits, l
     scales = torch.ones(6400)
     scales[::7] = neighbors
     values = noise(0, 1, 6400) * scales
-    error = rounded(values, few_bits.first_sizes(scales), Format(bits, is_square=False)) - values
+    error = rounded(values, few_bits.first_sizes(scales), bits) - values
     assert error[0, scales == 1].square().mean() < limit * (1 if neighbors == 1 else 4)
 
 
+@pytest.mark.parametrize("name", ["c", "c without AVX-512", "triton"])
+@pytest.mark.parametrize("has_squares", [False, True])
+def test_a_mean_corrects_the_momentum_in_the_same_pass(name, has_squares, monkeypatch):
+    use_kernels(name, few_bits.KERNELS, monkeypatch)
+    x, anchor, momentum, roots = noise(0, 4, 100)
+    x[7] = anchor[7] = -math.inf
+    sizes = few_bits.new_sizes(100, CPU)
+    correction = updates.Correction(x, x.clone(), momentum, roots.square() if has_squares else None, 0.3)
+    separate = correction._replace(momentum=momentum.clone())
+    mean = packed(noise(1, 1, 100), sizes, 4).packed[0]
+    few_bits.apply_mean([packed(x[None], sizes, 4, anchor)], mean, 4, torch.tensor([True]), {x.data_ptr(): correction})
+    assert not torch.equal(momentum, separate.momentum)
+    updates.correct_momenta([separate])
+    assert torch.equal(momentum, separate.momentum)
+
+
 def test_what_a_sum_rounds_away_is_sent_later():
-    form = DIFFERENCES[0]
+    form = 1
     sizes = few_bits.new_sizes(640, CPU)
     parts = packed(noise(0, 3, 640), sizes, form).packed
     weights = [0.5, 0.3, 0.2]
-    mean = PackedVectors([], form, [sizes], leftovers={})
+    mean = PackedDifferences([], form, [sizes], leftovers={})
     sums = few_bits.unpack(torch.stack([mean.sum(parts, weights, Place(0, 0, ())) for _ in range(200)]), sizes, form)
     exact = torch.tensor(weights) @ few_bits.unpack(parts, sizes, form)
     assert (sums[0] - exact).norm() > 0.2 * exact.norm()
     assert (sums.mean(0) - exact).norm() < 0.02 * exact.norm()
 
 
-@pytest.mark.parametrize("form", SQUARES, ids=str)
 @pytest.mark.parametrize("replicas", [2, 33, 100])
-def test_the_mean_of_squares_keeps_their_sum(form, replicas):
+def test_the_mean_of_squares_keeps_their_sum(replicas):
     values = noise(0, replicas, 2560) * noise(1, replicas, 2560).exp()
-    sizes = few_bits.new_sizes(2560, CPU)
-    (mean,) = mean_of_packed_rows(PackedVectors([packed(values, sizes, form).packed], form, [sizes]))
-    total = few_bits.unpack(mean[None], sizes, form).sum().item()
+    (mean,) = mean_of_packed_rows(PackedSquares(packed_squares(values)))
+    total = reference.unpack_squares(mean).sum().item()
     assert total == pytest.approx(values.square().mean(0).sum().item(), rel=0.03)
 
 
-@pytest.mark.parametrize("form", SQUARES, ids=str)
-@pytest.mark.parametrize("seed", range(3))
-def test_no_neighbor_inflates_a_square_even_before_sizes_are_known(form, seed):
-    values = noise(seed, 4, 2000) * 10 ** noise(0, 2000)
-    values[noise(seed + 1, 4, 2000) > 1] = 0
-    found = rounded(values, few_bits.new_sizes(2000, CPU), form)
-    assert (found <= 512 * values.square()).all()
+@pytest.mark.parametrize("decades", [0, 1, 3, 8, 24])
+def test_the_error_of_a_square_follows_from_the_range_of_its_block(decades):
+    values = 10 ** (decades / 2 * noise(0, 500, 64).erf()) * noise(1, 500, 1).exp()
+    values[noise(2, 500, 64) > 1] = 0
+    found = reference.unpack_squares(packed_squares(values))
+    assert torch.equal(found == 0, values == 0)
+    # A band has half of the range and at least 6 intervals, which are rounded up by at most a quarter.
+    spacing = max(1.25 * (decades * math.log2(10) + 0.15) / 6, 1 / 8)
+    doublings = (found / values.square())[values != 0].log2()
+    # Rounding and keeping the sum add half of that each. The bits of a float are within 0.09 of its logarithm, and the
+    # highest level is sent in eighths of a doubling.
+    assert doublings.abs().max() <= spacing + 0.09 + 1 / 16
+    torch.testing.assert_close(found.sum(1), values.square().sum(1), rtol=2 ** (0.09 + 1 / 16) - 1, atol=0)
+
+
+@pytest.mark.parametrize("neighbors", [1, 30, 1e3, 1e8, 1e16])
+@pytest.mark.parametrize("every", [2, 8, 64])
+def test_squares_beside_large_ones_are_right_on_average(neighbors, every):
+    is_small = torch.arange(64) % every != 0
+    values = noise(0, 1000, 64) * torch.where(is_small, 1, neighbors)
+    found = reference.unpack_squares(packed_squares(values))
+    # Each band keeps its sum, but near neighbors share their band with some of the small values.
+    tolerance = 0.1 if 1 < neighbors < 1e8 else 0.02
+    for band in (is_small, ~is_small):
+        assert found[:, band].mean() / values[:, band].square().mean() == pytest.approx(1, abs=tolerance)
 
 
 @pytest.mark.parametrize("name", ["c", "triton", "operators"])
@@ -154,16 +202,13 @@ def test_squares_are_replaced_in_many_tensors_at_once(name, dtype, monkeypatch):
     expected = []
     for seed, (rows, length) in enumerate([(1, 5), (3, 1100), (1, 64), (2, 2100), (1, 0)]):
         values = noise(seed, rows, length).to(dtype)
-        sizes = few_bits.first_sizes(noise(seed, length).exp())
-        mean = packed(noise(seed + 9, 1, length), sizes, SQUARES[1]).packed if seed % 2 else None
+        mean = packed_squares(noise(seed + 9, 1, length))[0] if seed % 2 else None
         moment = noise(seed + 5, rows, length).abs().to(dtype)
-        replacements.append(
-            Replacement(moment, 0.5, mean if mean is None else mean[0], sizes, values, rows, values.shape)
-        )
+        replacements.append(Replacement(moment, 0.5, mean, values, rows, values.shape))
         own = values.float().square()
-        squares = 0 if mean is None else few_bits.unpack(mean, sizes, SQUARES[1])[:, :length]
+        squares = 0 if mean is None else reference.unpack_squares(mean)[:length]
         expected.append(torch.maximum(moment + 0.5 * (squares - own), 0.5 * 0.25 * own).to(dtype))
-    few_bits.replace_squares(replacements, 2, 0.25)
+    few_bits.replace_squares(replacements, 0.25)
     torch.testing.assert_close([replacement.moment for replacement in replacements], expected)
 
 
@@ -207,3 +252,11 @@ def test_differences_in_the_first_format_are_read_as_release_0_3_read_them():
     assert [bits for bits, _, _ in examples] == list(range(1, 9))
     for bits, packed, values in examples:
         torch.testing.assert_close(unpack_differences(packed, bits)[:, :100], values)
+
+
+def test_the_second_format_is_read_as_release_0_4_read_it():
+    sizes, examples = torch.load(Path(__file__).parents[1] / "released/few_bits_format_2.pt")
+    assert [bits for bits, *_ in examples] == [*BITS, 1, 2]
+    for bits, is_square, packed, values in examples:
+        unpack = squares_in_format_2 if is_square else differences_in_format_2
+        assert torch.equal(unpack(packed, sizes, bits), values)

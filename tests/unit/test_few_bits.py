@@ -86,18 +86,26 @@ def test_a_rank_has_few_peers_at_any_size(size, ranks_per_node):
 
 @pytest.mark.sampled(2, shift=1)
 @pytest.mark.parametrize("optimizer", [partial(SGD, lr=0.005), partial(torch.optim.AdamW, lr=0.003)])
-def test_few_bits_train_the_model_of_allreduce_with_a_quarter_of_its_bytes(optimizer):
+def test_few_bits_train_the_model_of_allreduce_with_a_fraction_of_its_bytes(optimizer):
     exact = trained(8, 150, optimizer, width=1000, decays=True, algorithm="allreduce")
     rounded = trained(8, 150, optimizer, width=1000, decays=True, algorithm="adaptive_groups:bits=auto,delay=true")
     assert final_loss(rounded) == pytest.approx(final_loss(exact), rel=0.015)
-    # These replicas are in float64.
-    assert rounded.traffic.bytes < 0.25 * exact.traffic.bytes / 2 + rounded.feedback.traffic.bytes
+    # These replicas are in float64, and their first average is exact.
+    packed_bytes = rounded.traffic.bytes - rounded.feedback.traffic.bytes - exact.traffic.bytes / 150
+    assert packed_bytes < (0.3 if optimizer.func is torch.optim.AdamW else 0.18) * exact.traffic.bytes / 2
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_run_that_resumes_before_each_step_is_the_same(dtype):
+@pytest.mark.parametrize(
+    ("optimizer", "dtype", "expected"),
+    [
+        (torch.optim.AdamW, torch.float32, {(False, 4), (True, 4)}),
+        (torch.optim.AdamW, torch.bfloat16, {(False, 4), (True, 4)}),
+        (partial(SGD, lr=0.001), torch.float32, {(False, 2), (True, 2), (True, 1)}),
+    ],
+)
+def test_a_run_that_resumes_before_each_step_is_the_same(optimizer, dtype, expected):
     spec = "adaptive_groups:bits=auto,delay=true,tolerance=0.1"
-    whole, resumed = (Simulator(build_model(dtype=dtype), 5, torch.optim.AdamW, loss, algorithm=spec) for _ in "ab")
+    whole, resumed = (Simulator(build_model(dtype=dtype), 5, optimizer, loss, algorithm=spec) for _ in "ab")
     modes = set()
     for step in range(70):
         resumed.load_state_dict(copy.deepcopy(resumed.state_dict()))
@@ -105,7 +113,16 @@ def test_a_run_that_resumes_before_each_step_is_the_same(dtype):
             sim.step(batch(step, 5, dtype))
         modes.add((whole.feedback.is_delayed, whole.feedback.bits))
     assert torch.equal(resumed.buffers[0], whole.buffers[0])
-    assert modes >= {(False, 2), (True, 2), (True, 1)}
+    assert modes >= expected
+
+
+def test_adam_sends_at_least_four_bits_and_delays_none_of_its_first_averages():
+    spec = "adaptive_groups:bits=auto,delay=true,tolerance=1e9"
+    sim = Simulator(build_model(), 4, torch.optim.AdamW, loss, algorithm=spec)
+    while not sim.feedback.is_delayed and sim.step_count < 50:
+        sim.step(batch(sim.step_count, 4))
+        assert sim.feedback.bits == 4
+    assert BLOCKING_ROUNDS < sim.step_count < BLOCKING_ROUNDS + 6
 
 
 def test_a_script_that_always_jumps_gets_exact_averages(is_delayed):
@@ -170,7 +187,7 @@ def test_diloco_with_four_bits_trains_as_with_all_of_them():
     # An outer learning rate that is 3 % higher changes the loss by as much.
     assert final_loss(rounded) == pytest.approx(final_loss(exact), rel=0.03)
     # The first of the 20 averages begins with an exact mean.
-    assert rounded.traffic.bytes == pytest.approx(exact.traffic.bytes * (4.25 / 64 + 1 / 20), rel=0.05)
+    assert rounded.traffic.bytes == pytest.approx(exact.traffic.bytes * (4.375 / 64 + 1 / 20), rel=0.05)
 
 
 @pytest.mark.parametrize("options", ["compression=int4", "compression=bf16", "compression=int4,delay=1"])

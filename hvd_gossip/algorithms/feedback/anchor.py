@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from functools import partial
 from itertools import chain, pairwise
 from typing import Any, NamedTuple
 
@@ -28,14 +29,15 @@ from hvd_gossip.algorithms.feedback.averages import Averages
 from hvd_gossip.algorithms.feedback.controller import Plan
 from hvd_gossip.compat.few_bits import upgrade_anchor
 from hvd_gossip.compression import few_bits
-from hvd_gossip.compression.few_bits import Format, PackedVectors, Source
+from hvd_gossip.compression.few_bits import PackedDifferences, Source
 from hvd_gossip.graphs.families.group_cycle import ALL_RANKS, WITHIN_NODES
 from hvd_gossip.mixing.base import Buffers, Mixer, copies, set_partition
 from hvd_gossip.mixing.dtypes import accumulation_dtype, real_rows
 from hvd_gossip.mixing.kernels.segments import BLOCK, count_blocks, split_blocks
-from hvd_gossip.mixing.kernels.updates import sum_blocks
+from hvd_gossip.mixing.kernels.updates import Correction, elementwise, sum_blocks
 from hvd_gossip.mixing.packed_means import Leftovers
 from hvd_gossip.mixing.work import Work
+from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.accelerator import HostCopy
 
 __all__ = ["AnchoredAverages"]
@@ -82,7 +84,7 @@ class Jumps:
         """Remember x as the step leaves it, and how far the step has moved it."""
         sums = [sum_blocks(as_matrix(buffer)) for buffer in x]
         moves = [(now - before).abs_() for now, before in zip(sums, self._sums, strict=True)]
-        self._limits = [JUMP * torch.maximum(move, move.mean(dim=1, keepdim=True)) for move in moves]
+        self._limits = [move.clamp_(min=move.mean(dim=1, keepdim=True)).mul_(JUMP) for move in moves]
         self._sums = sums
 
     def forgive(self) -> None:
@@ -124,6 +126,9 @@ class AnchoredAverages(Averages):
         self.spans: list[list[int]] = []
         self.sizes: list[Tensor] = []
         self.leftovers: Leftovers = {}
+        self._has_long_slices = True
+        self._corrections: dict[int, Correction] = {}
+        self._lengths: dict[int, int] = {}
         self._wants_exact = False
         self._jumps = Jumps()
         self._checksum = 0
@@ -149,6 +154,28 @@ class AnchoredAverages(Averages):
         if self.vectors:
             self._place(x)
         self._jumps.begin_step(x)
+        self._corrections = {}
+        self._lengths = {}
+        # In the spans of the first format, parameters share blocks.
+        if x[0].dim() == 1 and self.spans == [self._find_spans(index, buffer) for index, buffer in enumerate(x)]:
+            starts = [buffer.data_ptr() for buffer in x]
+            slots = (slot for slot in self.slots if x[slot.buffer].dtype == torch.float32 and slot.shape.numel())
+            self._lengths = {starts[slot.buffer] + 4 * slot.offset: slot.shape.numel() for slot in slots}
+
+    def adopt(self, corrections: list[Correction]) -> list[Correction]:
+        self._corrections = {}
+        if not self.delayed and (self.is_exact or self._nodes):
+            return corrections
+        others = []
+        for correction in corrections:
+            parameter, _, momentum, squares, _ = correction
+            lies_in_x = self._lengths.get(parameter.data_ptr()) == parameter.numel()
+            segment = lies_in_x and elementwise([parameter, momentum, squares], 0.0)
+            if segment and segment.rows == 1 and few_bits.KERNELS.supports(parameter):
+                self._corrections[parameter.data_ptr()] = correction
+            else:
+                others.append(correction)
+        return others
 
     def _place(self, x: Buffers) -> None:
         """Create missing sizes, and move what a checkpoint has loaded on another device."""
@@ -181,13 +208,15 @@ class AnchoredAverages(Averages):
         if self.is_exact:
             self.restart(x)
             return
-        form = Format(plan.bits, is_square=False)
-        own = [few_bits.new_packed(len(as_matrix(x[0])), sizes, form) for sizes in self.sizes]
-        few_bits.pack(chain.from_iterable(self._sources(x, own)), form)
-        for matrix in own:
-            matrix.mul_((~self._jumps.has_jumped).to(matrix)[:, None])
-        own = [matrix.squeeze(0) for matrix in own]
-        packed = PackedVectors(own, form, self.sizes, self._nodes, self.leftovers)
+        own = [few_bits.new_packed(len(as_matrix(x[0])), sizes, plan.bits).squeeze(0) for sizes in self.sizes]
+        packed = PackedDifferences(own, plan.bits, self.sizes, self._nodes, self.leftovers)
+        packed.allows_long_slices = self._has_long_slices
+        packed.pack_from(list(chain(*self._sources(x, own, self.spans))), partial(few_bits.pack, bits=plan.bits))
+        has_jumped = self._jumps.has_jumped
+        # Reading the flags would wait for a GPU.
+        if accelerator.is_on_device(has_jumped) or has_jumped.any():
+            for matrix in map(as_matrix, packed.vectors):
+                matrix.mul_((~has_jumped).to(matrix)[:, None])
         average = Delayed(own, plan.bits, mixer.start_packed(packed, plan.is_delayed))
         if plan.is_delayed:
             self.delayed = average
@@ -208,33 +237,38 @@ class AnchoredAverages(Averages):
         self._place(x)
         self.restarts += 1
         self.leftovers = {}
+        self._has_long_slices = True
         self._jumps.forgive()
 
-    def _find_spans(self, index: int, buffer: Tensor) -> list[int]:
+    def _find_spans(self, index: int, buffer: Tensor, splits_all: bool = False) -> list[int]:
         width = 2 if buffer.is_complex() else 1
         bounds = [0]
         for offset in sorted(width * slot.offset for slot in self.slots if slot.buffer == index and slot.shape.numel()):
-            if (offset - bounds[-1]) % BLOCK:
+            if (offset - bounds[-1]) % BLOCK or (splits_all and offset > bounds[-1]):
                 bounds.append(offset)
         bounds.append(width * buffer.shape[-1])
         return [end - begin for begin, end in pairwise(bounds)]
 
-    def _sources(self, x: Buffers, own: Buffers) -> Iterator[list[Source]]:
+    def _sources(self, x: Buffers, own: Buffers, all_spans: list[list[int]]) -> Iterator[list[Source]]:
         """Yield the spans of each buffer."""
-        for buffer, sent, sizes, vector, spans in zip(x, own, self.sizes, self.vectors, self.spans, strict=True):
+        for buffer, sent, sizes, vector, spans in zip(x, own, self.sizes, self.vectors, all_spans, strict=True):
             values = as_matrix(buffer).split(spans, dim=1)
             packed = split_blocks(as_matrix(sent.to(buffer.device)), spans)
             yield list(map(Source, values, packed, split_blocks(sizes, spans), vector.split(spans)))
 
     def _apply(self, x: Buffers, average: Delayed) -> None:
         means = average.work.wait()
-        for sources, mean in zip(self._sources(x, average.own), means, strict=True):
+        spans = self.spans
+        if self._corrections:
+            spans = [self._find_spans(index, buffer, splits_all=True) for index, buffer in enumerate(x)]
+        for sources, mean in zip(self._sources(x, average.own, spans), means, strict=True):
             takes_part = ~self._jumps.has_jumped.to(sources[0].values.device)
-            few_bits.apply_mean(sources, mean.to(takes_part.device), average.bits, takes_part)
+            few_bits.apply_mean(sources, mean.to(takes_part.device), average.bits, takes_part, self._corrections)
+        self._corrections = {}
 
     def report(self, step: int) -> Tensor:
         # The sums are read only when the measurement has arrived, so that the host need not wait for a GPU.
-        sums = [vector.view(torch.int32).sum(dtype=torch.int32) for vector in self.vectors]
+        sums = [checked_part(vector, step).view(torch.int32).sum(dtype=torch.int32) for vector in self.vectors]
         self._checksums[step] = [HostCopy(total.view(1)) for total in sums]
         return self._jumps.has_jumped.sum()
 
@@ -256,6 +290,7 @@ class AnchoredAverages(Averages):
             "sizes": copies(self.sizes),
             "restarts": self.restarts,
             "leftovers": [[list(key), values.clone()] for key, values in self.leftovers.items()],
+            "has_long_slices": self._has_long_slices,
             "delayed": delayed,
             "wants_exact": self._wants_exact,
         }
@@ -270,22 +305,27 @@ class AnchoredAverages(Averages):
         self.sizes = copies(anchor["sizes"])
         self.restarts = anchor["restarts"]
         self.leftovers = {tuple(key): values.clone() for key, values in anchor["leftovers"]}
+        self._has_long_slices = anchor.get("has_long_slices", False)
         if delayed := anchor["delayed"]:
             own, mean = delayed["own"], delayed["mean"]
             if delayed["bits"] is None:
-                own, mean = list(map(pack_again, own)), list(map(pack_again, mean))
+                own = list(map(pack_again, own, self.sizes))
+                mean = list(map(pack_again, mean, self.sizes))
             self.delayed = Delayed(own, delayed["bits"] or few_bits.MAX_BITS, Work(own, mean))
         self._wants_exact = anchor["wants_exact"]
         self._jumps = Jumps(anchor)
 
 
-def pack_again(differences: Tensor) -> Tensor:
-    """Pack the differences that a checkpoint of the first format holds, which has no sizes."""
-    matrix = torch.atleast_2d(differences)
-    form = Format(few_bits.MAX_BITS, is_square=False)
-    sizes = few_bits.new_sizes(matrix.shape[1], matrix.device)
-    packed = few_bits.new_packed(len(matrix), sizes, form)
-    few_bits.pack([Source(matrix, packed, sizes)], form)
+def checked_part(vector: Tensor, step: int) -> Tensor:
+    """Return the part of an anchor that the ranks compare in a step. An eighth of a long one saves most of a pass."""
+    return vector.chunk(8)[step % 8] if len(vector) > 1 << 20 else vector
+
+
+def pack_again(differences: Tensor, sizes: Tensor) -> Tensor:
+    """Pack the differences that a checkpoint of an earlier format holds."""
+    matrix = torch.atleast_2d(differences).to(sizes.device)
+    packed = few_bits.new_packed(len(matrix), sizes, few_bits.MAX_BITS)
+    few_bits.pack([Source(matrix, packed, sizes)], few_bits.MAX_BITS)
     return packed.squeeze(0)
 
 

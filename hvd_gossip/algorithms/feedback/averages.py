@@ -10,6 +10,7 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.feedback.controller import Plan
 from hvd_gossip.mixing.base import Average, Buffers, Mixer, copies, mix_last, set_partition, start_delayed
+from hvd_gossip.mixing.kernels.updates import Correction
 from hvd_gossip.mixing.layout import Slot
 from hvd_gossip.mixing.writes import EarlyAverage, repeat_average
 
@@ -51,6 +52,10 @@ class Averages(ABC):
     @abstractmethod
     def start(self, x: Buffers, plan: Plan, mixer: Mixer) -> None:
         """Start this step's average. Unless it is delayed, x holds its result when the script next uses x."""
+
+    def adopt(self, corrections: list[Correction]) -> list[Correction]:
+        """Take the corrections that the next average can apply in its own pass over x, and return the others."""
+        return corrections
 
     def end_step(self, x: Buffers) -> None:  # noqa: B027
         """Look at x as the step leaves it."""

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from hvd_gossip.algorithms.feedback.delays import ALARM, DELAY_WEIGHT
 from hvd_gossip.algorithms.feedback.ladders import BitLadder, Ladder
 
-__all__ = ["SQUARE_BITS", "Controller", "Groups", "Plan"]
+__all__ = ["Controller", "Groups", "Plan"]
 
 WINDOW = 4
 """Measurements that a decision is based on."""
@@ -32,14 +32,9 @@ LAG = 2
 """Steps from a measurement to its use."""
 DELAYED_LAG = 4
 """The same where ranks may be more than a step apart, since the sum advances only inside MPI."""
-SQUARE_BITS = 2
-MAX_BITS_FOR_ONE = 2
-"""If the parameters travel in at most so many bits, the squared gradients travel in one bit instead of two."""
-EARLY_ROUNDS = 200
-"""In so many averages they have two bits in any case. Gradients differ most in size early in training, and one bit cost
-schedules of about 100 steps 2 % of their loss."""
 BLOCKING_ROUNDS = 30
-"""After so many few-bit averages, one step weighs little in a second moment, and blocking steps delay their squares."""
+"""After so many few-bit averages, one step weighs little in a second moment, and blocking steps delay their squares.
+Until then, replicas that share squares delay nothing: Adam's first steps are its least stable ones."""
 
 
 class Groups(NamedTuple):
@@ -64,7 +59,6 @@ class Plan(NamedTuple):
         groups: those of the next average.
         period: the number of steps from one average to the next.
         bits: of each value in the next average, or None if it is exact.
-        square_bits: of each squared gradient.
         averages: whether this step starts the next average.
         is_delayed: whether it leaves that average to the next step.
         delays_squares: whether it leaves the mean of its squared gradients to the next step, if the optimizer allows.
@@ -75,7 +69,6 @@ class Plan(NamedTuple):
     groups: Groups
     period: int
     bits: int | None
-    square_bits: int
     averages: bool
     is_delayed: bool
     delays_squares: bool
@@ -170,14 +163,12 @@ class Controller:
         arriving = None
         if state.delayed:
             arriving = Groups(*state.delayed, self._ladder.setting(state.delayed[1]).group_size)
-        has_one_bit_squares = bool(setting.bits and setting.bits <= MAX_BITS_FOR_ONE and state.round >= EARLY_ROUNDS)
         has_settled = self.rounds and self.delays.is_allowed and state.round >= BLOCKING_ROUNDS
         self.plan = Plan(
             arriving=arriving,
             groups=Groups(state.round, setting.group_level, setting.group_size),
             period=setting.period,
             bits=setting.bits,
-            square_bits=1 if has_one_bit_squares else SQUARE_BITS,
             averages=averages,
             is_delayed=is_delayed,
             delays_squares=is_delayed or has_settled,
@@ -194,6 +185,10 @@ class Controller:
     def unaveraged_steps(self) -> int:
         """The most steps that no average has followed yet."""
         return self._ladder.max_period if self.state.delayed else self.state.local_steps
+
+    def note_squares(self) -> None:
+        """Note that the replicas share their second moments, which the plans of later steps take into account."""
+        self._ladder.has_squares = True
 
     def end_delay(self) -> None:
         """Note that the delayed average has been applied, so that a step which fails later does not apply it again."""
@@ -255,7 +250,8 @@ class Controller:
         state.window = []
         ladder.observe(self.rung, ratio)
         with_delays = ladder.predict_delays(self.rung, ratio)
-        if with_delays is not None and self.delays.switch(with_delays):
+        is_early = self.rounds and ladder.has_squares and state.round < BLOCKING_ROUNDS and not self.delays.have_begun
+        if with_delays is not None and not is_early and self.delays.switch(with_delays):
             state.level = ladder.delayed_rung
         else:
             state.level = ladder.next_rung(self.rung, ratio)
@@ -263,7 +259,7 @@ class Controller:
     def state_dict(self) -> dict[str, Any]:
         """Return the state."""
         state = asdict(self.state) | self.delays.state_dict() | {"has_one_bit": self._ladder.has_one_bit}
-        return state | ({"rounds": True} if self.rounds else {})
+        return state | ({"rounds": True, "has_squares": self._ladder.has_squares} if self.rounds else {})
 
     def continues(self, state: Mapping[str, Any] | None) -> bool:
         """Return whether a state was saved before the first average, or with the same kind of averages."""
@@ -276,6 +272,7 @@ class Controller:
         self.state = ControllerState(**{name: copy.deepcopy(state[name]) for name in names})
         self.delays.load_state_dict(state)
         self._ladder.has_one_bit = state.get("has_one_bit", False)
+        self._ladder.has_squares = state.get("has_squares", False)
         if not self.continues(state):
             self.state.level = self._ladder.highest
             self.state.window = []

@@ -19,6 +19,9 @@ __all__ = ["TOLERANCE", "Gains"]
 
 DECAY = 0.99
 """Per step, of the running means."""
+POWER_WITH_FLOORS = 1.25
+"""The largest gradients of a tensor decide its ratio, and most others are noisier. Where floors of the second moments
+hold back the former, the gain is raised to this power to suit the latter."""
 TOLERANCE = 1e-4
 """A gain this close to 1 comes from rounding errors, and is not worth a copy of the parameters."""
 
@@ -50,7 +53,13 @@ class Gains:
             self.moments.append([0.0, 0.0, 0.0])
 
     def update(
-        self, positions: Sequence[int], squares: np.ndarray, epsilons: Sequence[float], steps: int, replicas: int
+        self,
+        positions: Sequence[int],
+        squares: np.ndarray,
+        epsilons: Sequence[float],
+        steps: int,
+        replicas: int,
+        has_floors: bool = False,
     ) -> None:
         """Take a measurement into account.
 
@@ -60,14 +69,16 @@ class Gains:
             epsilons: what the optimizer adds to the root of the mean square.
             steps: the number of steps that the measurement stands for.
             replicas: their number.
+            has_floors: whether the shared squares have floors.
         """
         self.extend(positions[-1] + 1)
         moments = np.array([self.moments[position] for position in positions])
         measured = np.column_stack([squares, np.ones(len(squares))])
         moments += (1 - DECAY**steps) * (measured - moments)
         local, mean = np.sqrt(moments[:, :2] / moments[:, 2:]).T + epsilons
+        ratios = local / np.maximum(mean, 1e-150)
         # Independent noise gives sqrt(n). More is measured only where the gradients of the replicas cancel out.
-        gains = np.clip(local / np.maximum(mean, 1e-150), 1, replicas**0.5)
+        gains = np.clip(ratios**POWER_WITH_FLOORS if has_floors else ratios, 1, replicas**0.5)
         gains[gains < 1 + TOLERANCE] = 1
         for position, gain, row in zip(positions, gains.tolist(), moments.tolist(), strict=True):
             self.values[position] = gain

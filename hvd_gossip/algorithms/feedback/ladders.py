@@ -19,6 +19,9 @@ DELAY_SPREAD = 0.7
 ROUNDING_SPREAD = 2.0
 """What rounding to b bits adds to the excess loss is this times `4^-b`, in the same unit."""
 AUTOMATIC_BITS = (2, 3, 4, 5)
+BITS_WITH_SQUARES = (4, 5)
+"""With Adam, fewer bits raise the final loss by more than the excess loss shows. They would also save little, since the
+squares take 4 bits in any case."""
 FEW_REPLICAS = 16
 """With more replicas, the excess loss of rounding counts `sqrt(n / FEW_REPLICAS)` times. It misses the rounding error
 of the mean, which does not shrink with n as the noise of the mean gradient does."""
@@ -53,9 +56,11 @@ class Ladder(ABC):
 
     Attributes:
         has_one_bit: whether few-bit averages send a single bit on rung 0 of an unlimited run.
+        has_squares: whether the replicas share their second moments.
     """
 
     has_one_bit = False
+    has_squares = False
 
     def __init__(self, sizes: Sequence[int], max_period: int, delays: Delays) -> None:
         self.sizes = sizes
@@ -138,7 +143,13 @@ class BitLadder(Ladder):
 
     def __init__(self, sizes: Sequence[int], max_period: int, delays: Delays, bits: int | None = None) -> None:
         super().__init__(sizes, max_period, delays)
-        self._bits = AUTOMATIC_BITS if bits is None else (bits,)
+        self._fixed_bits = bits
+
+    @property
+    def _bits(self) -> Sequence[int]:
+        if self._fixed_bits:
+            return (self._fixed_bits,)
+        return BITS_WITH_SQUARES if self.has_squares else AUTOMATIC_BITS
 
     @property
     def highest(self) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Collection, Iterable, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -208,6 +208,7 @@ class LocalUpdate:
         stepping: Iterable[Trained],
         gains: Sequence[float],
         factors: Sequence[float],
+        adopt: Callable[[list[Correction]], list[Correction]],
         copied: Collection[int] = (),
     ) -> None:
         """Remember the parameters before their average.
@@ -217,9 +218,11 @@ class LocalUpdate:
             stepping: the parameters that it has updated; the momentum of others would grow without decaying.
             gains: by position.
             factors: for each parameter group, the share of the average that is fed back, over the learning rate.
+            adopt: `Averages.adopt`. The corrections that it takes need no copy.
             copied: what `apply_gain` has just returned.
         """
-        self._corrections = []
+        members = {}
+        corrections = []
         for trained in stepping:
             group = optimizer.param_groups[trained.group_index]
             if not factors[trained.group_index]:
@@ -229,9 +232,9 @@ class LocalUpdate:
             if form := optimizer_kinds.step_per_momentum(optimizer, group, state, step):
                 momentum, squares, scale = form
                 factor = factors[trained.group_index] / (scale * self._gain_of(optimizer, trained, gains))
-                self._corrections.append(
-                    Correction(trained.parameter, self._copy_for(trained), momentum, squares, factor)
-                )
+                members[id(trained.parameter)] = trained
+                corrections.append(Correction(trained.parameter, trained.parameter, momentum, squares, factor))
+        self._corrections = [c._replace(before=self._copy_for(members[id(c.parameter)])) for c in adopt(corrections)]
         if stale := [correction for correction in self._corrections if id(correction.parameter) not in copied]:
             torch._foreach_copy_([c.before for c in stale], [c.parameter for c in stale])
 

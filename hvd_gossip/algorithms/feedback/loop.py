@@ -219,7 +219,9 @@ class Feedback:
             # A closure may compute the gradients only within the update.
             stepping = [t for t in trained if t.parameter.grad is not None] or trained
             factors = self._correction_factors(optimizer, share)
-            self._update_of(block).prepare_correction(optimizer, stepping, self.gains.values, factors)
+            self._update_of(block).prepare_correction(
+                optimizer, stepping, self.gains.values, factors, self.averages.adopt
+            )
 
     def shares_second_moments(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether the replicas of this optimizer have the same second moments."""
@@ -290,7 +292,7 @@ class Feedback:
         if self.controller:
             factors = self._correction_factors(optimizer, self._share)
             corrected = self._stepping if self._share else []
-            update.prepare_correction(optimizer, corrected, self.gains.values, factors, copied)
+            update.prepare_correction(optimizer, corrected, self.gains.values, factors, self.averages.adopt, copied)
         self._stepping = []
 
     def _correction_factors(self, optimizer: torch.optim.Optimizer, share: float) -> list[float]:
@@ -364,7 +366,9 @@ class Feedback:
             by_update = np.array(measurement.by_update)
             squares = np.where(by_update[:, None], estimates.updates, estimates.gradients)
             epsilons = np.where(by_update, 0.0, measurement.epsilons).tolist()
-            self.gains.update(measurement.positions, squares, epsilons, steps, self.size)
+            self.gains.update(
+                measurement.positions, squares, epsilons, steps, self.size, self.second_moments.has_floors
+            )
         if self.controller:
             self.controller.observe(
                 measurement.level, estimates.excess, estimates.decrease, steps, measurement.run, estimates.loss

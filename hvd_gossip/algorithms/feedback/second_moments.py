@@ -16,20 +16,21 @@ that of the momentum times the gain. Otherwise the gain would lengthen the steps
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback import optimizer_kinds
-from hvd_gossip.algorithms.feedback.controller import SQUARE_BITS, Controller, Plan
+from hvd_gossip.algorithms.feedback.controller import Controller, Plan
 from hvd_gossip.algorithms.feedback.local_update import Block, Trained, effective_gradients, positioned_parameters
 from hvd_gossip.algorithms.feedback.statistics import real_length
 from hvd_gossip.compat.few_bits import upgrade_squares
 from hvd_gossip.compression import few_bits
-from hvd_gossip.compression.few_bits import Floor, Format, PackedVectors, Replacement, Source
+from hvd_gossip.compression.few_bits import SQUARE_BYTES, Floor, Gradients, PackedSquares, Replacement
 from hvd_gossip.mixing.base import Mixer
-from hvd_gossip.mixing.kernels.segments import BLOCK, count_blocks, split_blocks
+from hvd_gossip.mixing.kernels.segments import count_blocks, split_blocks
 from hvd_gossip.mixing.work import Work
 
 __all__ = ["SecondMoments"]
@@ -52,23 +53,20 @@ class Delayed(NamedTuple):
     Attributes:
         positions: of the parameters.
         own: this process's packed squares.
-        bits: of each of them.
         work: takes the mean, or None if the next step has to.
     """
 
     positions: list[int]
     own: Tensor
-    bits: int
     work: Work | None = None
 
 
 class Share(NamedTuple):
-    """The squares of one parameter in one optimizer; the last three fields are those of `Replacement`."""
+    """The squares of one parameter in one optimizer; the last two fields are those of `Replacement`."""
 
     block: Block
     member: Trained
     mean: Tensor | None
-    sizes: Tensor
     values: Tensor | None
 
     @property
@@ -82,7 +80,7 @@ class Floors:
 
     The gain makes up for noise, but is one number for a tensor. Where the gradient has little noise, it would make the
     steps longer than the learning rate, which those of Adam with allreduce are not. So a square counts as at least that
-    of the momentum times the gain. This also repeats the square of a rare gradient that has been rounded down.
+    of the momentum times the gain.
 
     Attributes:
         limit: undoes the bias of a second moment. A larger squared momentum is due to an average, not to gradients.
@@ -92,8 +90,11 @@ class Floors:
         self._gains = gains
         # The momentum is free of noise only as far as it has been averaged.
         self._max_factor = min(plan.groups.size / plan.period, MAX_FLOOR)
-        decay = max(float(group["betas"][1]) for group in block.optimizer.param_groups)
-        self.limit = 1 / (1 - decay ** max(1, plan.groups.round))
+        betas = [group["betas"] for group in block.optimizer.param_groups]
+        steps = max(1, plan.groups.round)
+        # Without Adam's bias correction, the floor would miss the first steps, whose gradients have the least noise.
+        self._bias = (1 - min(float(first) for first, _ in betas) ** steps) ** 2
+        self.limit = self._bias / (1 - max(float(second) for _, second in betas) ** steps)
 
     def of(self, block: Block, member: Trained, gradients: Tensor) -> Floor | None:
         """Return the floor for a parameter's matrix of gradients, or None if it needs none."""
@@ -103,7 +104,7 @@ class Floors:
             return None
         momentum = as_matrix_like(state["exp_avg"], gradients)
         moment = as_matrix_like(state["exp_avg_sq"], gradients)
-        return Floor(momentum, moment, min(gain**2, self._max_factor))
+        return Floor(momentum, moment, min(gain**2, self._max_factor) / self._bias)
 
 
 class SecondMoments:
@@ -114,15 +115,13 @@ class SecondMoments:
 
     Attributes:
         delayed: the mean that the last step has left to the next one, or None.
-        sizes: those of the format, which are equal on all ranks, or None before the first mean.
+        has_floors: whether the squares of this step were raised to their `Floors`.
     """
 
     def __init__(self, size: int) -> None:
         self.size = size
         self.delayed: Delayed | None = None
-        self.sizes: Tensor | None = None
-        self._layout: list[list[int]] = []
-        self._bits = SQUARE_BITS
+        self.has_floors = False
         self._replaced: list[Share] = []
         self._later: dict[int, list[Share]] = {}
 
@@ -146,18 +145,21 @@ class SecondMoments:
             skips: whether this replica takes no step, because its gradients have overflowed.
         """
         values = [values_to_square(block, members, skips) for block, members in zip(blocks, trained, strict=True)]
-        self._bits = controller.plan.square_bits if controller else SQUARE_BITS
+        if controller:
+            controller.note_squares()
         delays = bool(controller and controller.plan.delays_squares)
         mean: Tensor | None = None
-        if not self._fits(blocks[0], trained[0]):
-            self._restart(blocks[0], trained[0])
         has_momentum = optimizer_kinds.may_delay_second_moments(blocks[0].optimizer)
-        floors = Floors(blocks[0], controller.plan, gains) if controller and has_momentum else None
-        own = self._pack(blocks, trained, values, floors)
+        # In bfloat16, the momentum also collects what is rounded away from the weights, in proportion to the root of
+        # the second moment. A floor would let both grow without limit.
+        needs_floors = has_momentum and all(member.parameter.dtype is not torch.bfloat16 for member in trained[0])
+        floors = Floors(blocks[0], controller.plan, gains) if controller and needs_floors else None
+        self.has_floors = floors is not None
+        own = self._pack(blocks, trained, values, floors, controller.nodes if controller else ())
         if delays and has_momentum:
-            self.delayed = Delayed([t.position for t in trained[0]], own, self._bits)
+            self.delayed = Delayed([t.position for t in trained[0]], own.vectors[0])
         else:
-            (mean,) = self._start(own, mixer, controller.nodes if controller else ()).wait()
+            (mean,) = mixer.start_packed(own).wait()
 
         self._replaced = []
         self._later = {index: [] for index in range(len(blocks))}
@@ -171,73 +173,45 @@ class SecondMoments:
             else:
                 self._later[index].append(share)
         self._replace(self._replaced, is_before_update=True)
-        if mean is not None:
-            # The sizes are about to change.
-            for shares in self._later.values():
-                shares[:] = [share._replace(sizes=share.sizes.clone()) for share in shares]
-            self._learn(mean)
-
-    @property
-    def _format(self) -> Format:
-        return Format(self._bits, is_square=True)
-
-    def _fits(self, block: Block, trained: Sequence[Trained]) -> bool:
-        """Return whether there are sizes for these parameters, and move them to their device."""
-        if self.sizes is None or self._layout != layout_of(block, trained):
-            return False
-        # A checkpoint may have been loaded on another device.
-        self.sizes = self.sizes.to(trained[0].parameter.device)
-        return True
-
-    def _restart(self, block: Block, trained: Sequence[Trained]) -> None:
-        self._layout = layout_of(block, trained)
-        length = BLOCK * sum(count_blocks(length) for _, length in self._layout)
-        self.sizes = few_bits.new_sizes(length, trained[0].parameter.device)
-
-    def _split(self, vector: Tensor) -> Sequence[Tensor]:
-        return split_blocks(vector, [length for _, length in self._layout])
 
     def _pack(
-        self, blocks: Sequence[Block], trained: Sequence[Sequence[Trained]], values: Values, floors: Floors | None
-    ) -> Tensor:
+        self,
+        blocks: Sequence[Block],
+        trained: Sequence[Sequence[Trained]],
+        values: Values,
+        floors: Floors | None,
+        nodes: tuple[int, ...],
+    ) -> PackedSquares:
         """Return the packed squares, with one row for each replica if there are several."""
-        assert self.sizes is not None
         rows = [block.rows for block in blocks]
-        packed = few_bits.new_packed(sum(rows), self.sizes, self._format)
-        all_sizes = self._split(self.sizes)
+        lengths = lengths_of(blocks[0], trained[0])
+        shape = sum(rows), SQUARE_BYTES * sum(map(count_blocks, lengths))
+        packed = torch.empty(shape, dtype=torch.uint8, device=trained[0][0].parameter.device)
+        if any(tensor is None for tensors in values for tensor in tensors):
+            packed.zero_()
         sources = []
         limit = floors.limit if floors else 1.0
         for block, members, matrix, tensors in zip(blocks, trained, packed.split(rows), values, strict=True):
-            for member, part, sizes, tensor in zip(members, self._split(matrix), all_sizes, tensors, strict=True):
+            for member, part, tensor in zip(members, split_blocks(matrix, lengths), tensors, strict=True):
                 if tensor is None:
                     continue
                 gradients = tensor.to(packed.device)
                 floor = floors.of(block, member, gradients) if floors else None
-                sources.append(Source(gradients, part, sizes, floor=floor))
+                sources.append(Gradients(gradients, part, floor))
                 if floor and block.rows == 1 and not member.parameter.is_contiguous():
                     # Its moments have been copied, and all such copies together would be two more of the model.
-                    few_bits.pack([sources.pop()], self._format, limit)
-        few_bits.pack(sources, self._format, limit)
-        return packed.squeeze(0)
-
-    def _start(self, own: Tensor, mixer: Mixer, nodes: tuple[int, ...], is_delayed: bool = False) -> Work:
-        assert self.sizes is not None
-        packed = PackedVectors([own], self._format, [self.sizes], nodes)
-        return mixer.start_packed(packed, is_delayed)
-
-    def _learn(self, mean: Tensor) -> None:
-        assert self.sizes is not None
-        few_bits.learn_sizes(self.sizes, mean, self._format)
+                    few_bits.pack_squares([sources.pop()], limit)
+        squares = PackedSquares(packed.squeeze(0), nodes)
+        squares.pack_from(sources, partial(few_bits.pack_squares, limit=limit))
+        return squares
 
     def _shares(
         self, blocks: Sequence[Block], trained: Sequence[Sequence[Trained]], mean: Tensor | None, values: Values
     ) -> Iterator[tuple[int, Share]]:
         """Yield the share of each parameter, with the index of its optimizer."""
-        assert self.sizes is not None
-        all_sizes = self._split(self.sizes)
-        means = [None] * len(all_sizes) if mean is None else self._split(mean)
+        means = [None] * len(trained[0]) if mean is None else split_blocks(mean, lengths_of(blocks[0], trained[0]))
         for index, block in enumerate(blocks):
-            for fields in zip(trained[index], means, all_sizes, values[index], strict=True):
+            for fields in zip(trained[index], means, values[index], strict=True):
                 yield index, Share(block, *fields)
 
     def _replace(self, shares: Sequence[Share], is_before_update: bool = False) -> None:
@@ -256,7 +230,7 @@ class SecondMoments:
             ):
                 replacements.append(Replacement(real(moment), weight, *share[2:], rows, shape, dim))
         # Before the update, the optimizer has yet to add the own square.
-        few_bits.replace_squares(replacements, self._bits, floor - 1 if is_before_update else floor)
+        few_bits.replace_squares(replacements, floor - 1 if is_before_update else floor)
 
     def after_update(self, block: int) -> None:
         """Replace the squares that could not be replaced before the step of an optimizer."""
@@ -280,62 +254,54 @@ class SecondMoments:
     def start_delayed(self, mixer: Mixer, nodes: tuple[int, ...]) -> None:
         """Start the mean that this step leaves to the next one, if there is one."""
         if delayed := self.delayed:
-            self.delayed = delayed._replace(work=self._start(delayed.own, mixer, nodes, is_delayed=True))
+            work = mixer.start_packed(PackedSquares(delayed.own, nodes), in_background=True)
+            self.delayed = delayed._replace(work=work)
 
     def take_delayed(self, blocks: Sequence[Block], mixer: Mixer, nodes: tuple[int, ...]) -> None:
         """Add the mean square that the last step has left to this one."""
         assert self.delayed
-        positions, own, self._bits, work = self.delayed
+        positions, own, work = self.delayed
         self.delayed = None
         trained = []
         for optimizer, _ in blocks:
             members = positioned_parameters(optimizer)
             trained.append([members[position] for position in positions])
-        device = trained[0][0].parameter.device
-        if own.is_floating_point():
-            own = self._pack_again(own.to(device), blocks[0], trained[0])
-        if not self._fits(blocks[0], trained[0]):
+        if own.shape[-1] != SQUARE_BYTES * sum(map(count_blocks, lengths_of(blocks[0], trained[0]))):
             # A checkpoint may have been saved for another shard.
             return
-        (mean,) = (work or self._start(own.to(device), mixer, nodes)).wait()
+        own = own.to(trained[0][0].parameter.device)
+        (mean,) = (work or mixer.start_packed(PackedSquares(own, nodes))).wait()
         without_values = [[None] * len(positions)] * len(blocks)
         self._replace([share for _, share in self._shares(blocks, trained, mean, without_values)])
-        self._learn(mean)
-
-    def _pack_again(self, squares: Tensor, block: Block, trained: Sequence[Trained]) -> Tensor:
-        """Pack the squares that a checkpoint of the first format holds, and create their sizes if they fit."""
-        self._restart(block, trained)
-        if self.sizes is None or squares.shape[-1] != len(self.sizes):
-            self.sizes = None
-            return squares
-        roots = torch.atleast_2d(squares.sqrt())
-        packed = few_bits.new_packed(len(roots), self.sizes, self._format)
-        few_bits.pack([Source(roots, packed, self.sizes)], self._format)
-        return packed.squeeze(0)
 
     def state_dict(self) -> dict[str, Any] | None:
-        """Return the sizes, and this process's part of a delayed mean, which a resumed job takes again."""
-        if self.sizes is None and not self.delayed:
+        """Return this process's part of a delayed mean, which a resumed job takes again."""
+        if not self.delayed:
             return None
-        state: dict[str, Any] = {"format": few_bits.STORED_FORMAT, "layout": self._layout, "delayed": None}
-        state["sizes"] = None if self.sizes is None else self.sizes.clone()
-        if self.delayed:
-            state["delayed"] = self.delayed._replace(work=None)._asdict()
-        return state
+        delayed = {"positions": self.delayed.positions, "own": self.delayed.own}
+        return {"format": few_bits.STORED_FORMAT, "delayed": delayed}
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
         """Continue where `state_dict` was taken."""
         if self.delayed and self.delayed.work:
             self.delayed.work.discard()
-        state = upgrade_squares(state)
-        self._layout = state["layout"]
-        self.sizes = None if state["sizes"] is None else state["sizes"].clone()
-        self.delayed = Delayed(**state["delayed"]) if state["delayed"] else None
+        self.delayed = None
+        if delayed := upgrade_squares(state):
+            own = delayed["own"]
+            self.delayed = Delayed(delayed["positions"], pack_again(own) if own.is_floating_point() else own)
 
 
-def layout_of(block: Block, trained: Sequence[Trained]) -> list[list[int]]:
-    """Return the position of each parameter, and the number of its real values in one replica."""
-    return [[member.position, real_length(member.parameter) // block.rows] for member in trained]
+def pack_again(squares: Tensor) -> Tensor:
+    """Pack the squares that a checkpoint of an earlier format holds."""
+    roots = torch.atleast_2d(squares.sqrt())
+    packed = roots.new_empty(len(roots), SQUARE_BYTES * count_blocks(roots.shape[1]), dtype=torch.uint8)
+    few_bits.pack_squares([Gradients(roots, packed)])
+    return packed.squeeze(0)
+
+
+def lengths_of(block: Block, trained: Sequence[Trained]) -> list[int]:
+    """Return the number of real values that each parameter has in one replica."""
+    return [real_length(member.parameter) // block.rows for member in trained]
 
 
 def real(tensor: Tensor) -> Tensor:

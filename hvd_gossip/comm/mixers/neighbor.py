@@ -27,7 +27,7 @@ from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
 from hvd_gossip.comm.transport.messages import CompressedAverage, NeighborAverage
-from hvd_gossip.comm.transport.routes import Routes, create_backend, direct_transport
+from hvd_gossip.comm.transport.routes import Routes, direct_transport
 from hvd_gossip.compat.attributes import keep_old_start
 from hvd_gossip.graphs import Row, Schedule, Topology
 from hvd_gossip.graphs.families.changing_peers import ShuffledSchedule
@@ -174,8 +174,7 @@ class NeighborMixer(RankMixer):
         self._pooled = self._pool()
         direct = direct_transport(self.graphs, self._new_average(), group)
         self._vectors = Channel(direct, Routes(self.graphs, self._new_average(), group))
-        backend = create_backend(self.world, self._chunk_bytes, group, self.choice.is_direct)
-        self._packed.use(backend, group)
+        self._packed.use(group, self._chunk_bytes, self.choice.is_direct)
 
     def bind(self, parameters: FlatParameters) -> None:
         if self.size == 1:

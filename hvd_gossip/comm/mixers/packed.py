@@ -10,9 +10,9 @@ from hvd_gossip.comm.mixers.background import BackgroundAverage
 from hvd_gossip.comm.runtime.failures import create_side_lock
 from hvd_gossip.comm.runtime.progress_thread import ProgressThread
 from hvd_gossip.comm.runtime.stall import Waiting
-from hvd_gossip.comm.transport.backend import Backend
-from hvd_gossip.comm.transport.batches import finish
+from hvd_gossip.comm.transport.batches import BatchBackend, finish
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
+from hvd_gossip.comm.transport.mpi_backend import ChunkedBackend
 from hvd_gossip.comm.transport.packed_means import PackedTransport
 from hvd_gossip.comm.transport.torch_group import TorchGroup
 from hvd_gossip.mixing.packed_means import Packed
@@ -42,8 +42,9 @@ class PackedMeans:
         self._waiting_for = graphs.world.stall_reporter.context(name, lambda: self._count, self._describe_wait)
         self._side_lock = create_side_lock() if graphs.world.may_lose_ranks else nullcontext()
 
-    def use(self, backend: Backend, group: TorchGroup | None) -> None:
-        """Send the next means by a backend, which has a group unless it is MPI's."""
+    def use(self, group: TorchGroup | None, chunk_bytes: int, is_direct: bool) -> None:
+        """Send the next means through a group of torch.distributed, or else through MPI with these options."""
+        backend = BatchBackend(group) if group else ChunkedBackend(chunk_bytes, self._graphs.world.latency, is_direct)
         self._transport = PackedTransport(self._graphs, backend)
         self._group = group
 
@@ -57,7 +58,7 @@ class PackedMeans:
         if self._graphs.world.size == 1:
             # All other ranks have died.
             return Work(packed.vectors, packed.vectors)
-        means = [torch.empty_like(vector) for vector in packed.vectors]
+        means = [torch.empty_like(vector) for vector in packed.memory]
         if not (in_background and (self._group or self._thread)):
             for running in self._running:
                 running.wait_for_transport()
@@ -67,6 +68,8 @@ class PackedMeans:
             return Work(packed.vectors, means)
 
         self._count += 1
+        # This packs all pieces, before the script can change their sources.
+        vectors = packed.vectors
         steps = self._transport.steps(packed, means, is_enqueued=bool(self._group))
 
         def run(_: object) -> int:
@@ -75,7 +78,6 @@ class PackedMeans:
             with self._side_lock, profile_range("exchange"), self._waiting_for:
                 return finish(steps)
 
-        vectors = packed.vectors
         work = BackgroundAverage(vectors, vectors, means, None, self._traffic, self._release, lambda *_: None)
         if self._group:
             work.enqueue(self._group, steps, self._waiting_for)

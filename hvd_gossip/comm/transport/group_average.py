@@ -85,7 +85,7 @@ class Piece:
         if self.wire_format.is_in_place:
             self.received = self._encoded
         else:
-            self.received = results.new_empty(self._bounds[-1])
+            self.received = self.wire_format.receiver(self.out, results, self._bounds[-1])
             self.received[self._owned].copy_(results if results.dim() == 1 else results[group.place])
         del self.own, self._encoded
         return rows(results, group.destinations), self._slices(self.received, group.sources)

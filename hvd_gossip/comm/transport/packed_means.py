@@ -3,30 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import chain, count, repeat
+from itertools import count
 from typing import NamedTuple
 
 import numpy as np
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 
 from hvd_gossip.comm.transport.backend import Backend
-from hvd_gossip.comm.transport.base import Steps
+from hvd_gossip.comm.transport.base import EAGER_BYTES, Steps
 from hvd_gossip.comm.transport.batches import finish
 from hvd_gossip.comm.transport.chunks import Edges, Neighbors
 from hvd_gossip.comm.transport.dist_graph import DistGraphs, sending_order
-from hvd_gossip.comm.transport.group_average import Group, Piece, cut, group_average
+from hvd_gossip.comm.transport.group_average import Group, Piece, group_average
 from hvd_gossip.graphs.topologies.derived import Partition
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.kernels.clique_average import WireFormat
 from hvd_gossip.mixing.packed_means import Packed, Place, Stage, stages
+from hvd_gossip.utils import accelerator
 
 __all__ = ["PackedTransport"]
 
 TAG = 1
 """Keeps these messages apart from those of other averages, which may run in a second thread."""
 SLICE_BLOCK_BYTES = 34
-"""Slices have as many blocks as fill a chunk with 4 bits. Their leftovers then fit any number of bits."""
+"""Slices have as many blocks as fit their size with about 4 bits. Their leftovers then fit any number of bits."""
+LONG_SLICE_BYTES = 900_000
+"""Over TCP, where MPI sends short chunks. Python's time per piece then hardly counts."""
 ALIGNED_BLOCKS = 8
 """So many blocks fill a multiple of 16 bytes, without which NCCL copies more slowly."""
 
@@ -81,50 +85,33 @@ def find_teams(plan: Sequence[Stage], rank: int, size: int, graphs: DistGraphs |
 
 
 class StageMean(WireFormat):
-    """The mean of one vector from some stage on. The owner of a slice sums it, and passes the sum to the next stage.
+    """The mean of one piece from some stage on. The owner of a slice sums it, and passes the sum to the next stage.
 
     Args:
         backend: carries the slices.
         teams: this rank's groups from this stage on.
         packed: has the format.
-        vector: this rank's bytes.
-        place: that of the vector; the key of each sum has one more number.
-        numbers: counts the sums of this stage.
+        place: that of the piece.
     """
 
-    def __init__(
-        self,
-        backend: Backend,
-        teams: Sequence[Team],
-        packed: Packed,
-        vector: Tensor,
-        place: Place,
-        numbers: Iterator[int],
-    ) -> None:
+    def __init__(self, backend: Backend, teams: Sequence[Team], packed: Packed, place: Place) -> None:
         self._backend = backend
         self._team, *self._later_teams = teams
         self._packed = packed
         self._place = place
-        self._numbers = numbers
-        self._unit_blocks = ALIGNED_BLOCKS if backend.max_pieces else 1
-        # This copy is where the backend can read it, and has a whole number of blocks for each owner.
-        unit = self._team.group.owners * self._unit_blocks * packed.block_bytes
-        device = torch.device("cpu") if backend.needs_staging else vector.device
-        self.padded = vector.new_zeros(-(-len(vector) // unit) * unit, device=device)
-        self.padded[: len(vector)] = vector
 
-    def pieces(self) -> Iterator[Piece]:
-        """Yield the pieces of the padded vector, which are averaged in place."""
-        blocks = max(1, self._backend.chunk_bytes // SLICE_BLOCK_BYTES // self._unit_blocks) * self._unit_blocks
-        length = self._team.group.owners * blocks * self._packed.block_bytes
-        return cut(self, 0, self.padded, self.padded, repeat(length))
+    def encode(self, values: Tensor) -> Tensor:
+        """Return the bytes where the backend can read them, with the same number of blocks for each owner."""
+        self._packed.fill(values)
+        unit = self._team.group.owners * unit_blocks(self._backend) * self._packed.block_bytes
+        values = values.cpu() if self._backend.needs_staging else values
+        return F.pad(values, (0, -len(values) % unit)) if len(values) % unit else values
 
     def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
         if not len(own):
             return own
-        vector, first_block, key = self._place
-        first_block += int(own.storage_offset()) // self._packed.block_bytes
-        place = Place(vector, first_block, (*key, next(self._numbers)))
+        earlier_blocks = self._team.group.place * len(own) // self._packed.block_bytes
+        place = self._place._replace(first_block=self._place.first_block + earlier_blocks)
         if self._team.weights is None:
             total = own.clone()
         else:
@@ -133,6 +120,34 @@ class StageMean(WireFormat):
         if self._later_teams:
             finish(stage_steps(self._backend, self._later_teams, self._packed, [total], [total], [place]))
         return total
+
+    def receiver(self, out: Tensor, results: Tensor, length: int) -> Tensor:
+        is_staged = self._backend.needs_staging and accelerator.is_on_device(out)
+        return out if len(out) == length and not is_staged else results.new_empty(length)
+
+    def apply(self, out: Tensor, own: Tensor, result: Tensor) -> None:
+        if result is not out:
+            out.copy_(result[: len(out)])
+
+
+def unit_blocks(backend: Backend) -> int:
+    return ALIGNED_BLOCKS if backend.max_pieces else 1
+
+
+def cut_pieces(
+    backend: Backend, teams: Sequence[Team], packed: Packed, x: Buffers, out: Buffers, places: Sequence[Place]
+) -> Iterator[Piece]:
+    """Yield the pieces of vectors with these places. The key of each piece has one more number."""
+    is_long = packed.allows_long_slices and backend.is_mpi and backend.chunk_bytes == EAGER_BYTES
+    slice_bytes = LONG_SLICE_BYTES if is_long else backend.chunk_bytes
+    unit = unit_blocks(backend)
+    blocks = teams[0].group.owners * max(1, slice_bytes // SLICE_BLOCK_BYTES // unit) * unit
+    numbers = count()
+    for vector, result, (index, first_block, key) in zip(x, out, places, strict=True):
+        for begin in range(0, len(vector) // packed.block_bytes, blocks):
+            at = slice(begin * packed.block_bytes, (begin + blocks) * packed.block_bytes)
+            place = Place(index, first_block + begin, (*key, next(numbers)))
+            yield Piece(StageMean(backend, teams, packed, place), vector[at], result[at], (0, 0))
 
 
 def stage_steps(
@@ -144,10 +159,8 @@ def stage_steps(
     places: Sequence[Place],
     starts_all: bool = False,
 ) -> Steps:
-    """Write the sums over the ranks from one stage on. If an exchange fails, `out` stays as it is."""
-    numbers = count()
-    means = [StageMean(backend, teams, packed, vector, place, numbers) for vector, place in zip(x, places, strict=True)]
-    pieces = chain(*(mean.pieces() for mean in means))
+    """Write the sums over the ranks from one stage on. `out` may be x."""
+    pieces = cut_pieces(backend, teams, packed, x, out, places)
     team = teams[0]
     if team.group.size > 1:
         for _ in group_average(backend, team.peers, team.group, [pieces], starts_all):
@@ -155,9 +168,9 @@ def stage_steps(
     else:
         # This node has a single rank, but others have more.
         for piece in pieces:
-            piece.out.copy_(piece.wire_format.reduce(piece.values, torch.empty_like(piece.values[None]), torch.uint8))
-    for result, mean in zip(out, means, strict=True):
-        result.copy_(mean.padded[: len(result)])
+            own = piece.wire_format.encode(piece.values)
+            total = piece.wire_format.reduce(own, torch.empty_like(own[None]), torch.uint8)
+            piece.wire_format.apply(piece.out, own, total)
     return 0
 
 
@@ -202,6 +215,6 @@ class PackedTransport:
             self.current = packed.description, [rank for team in teams for rank in team.ranks]
             starts_all = is_enqueued and self._backend.starts_all
             places = [Place(index, 0, ()) for index in range(len(out))]
-            return (yield from stage_steps(self._backend, teams, packed, packed.vectors, out, places, starts_all))
+            return (yield from stage_steps(self._backend, teams, packed, packed.memory, out, places, starts_all))
 
         return run()

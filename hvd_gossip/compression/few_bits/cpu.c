@@ -1,464 +1,452 @@
 /* The kernels for main memory. reference.py explains the constants and the arithmetic, and gives the same bits.
  *
- * The tensors of a segment are the values, the packed bytes, the sizes, and then what __init__.py passes to each
- * kernel.
+ * The tensors of a segment are the values, the packed bytes, and then what __init__.py passes to each kernel.
  */
 
 #include "../../mixing/kernels/blocks.h"
 
-#define BLOCK_BYTES(bits) (LANES * (bits) + 2)
-#define DOUBLING 128
-#define LEAST_SLACK(is_square) ((is_square) ? 3 * DOUBLING : DOUBLING)
-#define SLACK_END (9 * DOUBLING)
-#define RANGE (64 * DOUBLING)
-#define DECAY(is_square) ((is_square) ? 2 : 4)
-#define DESCENT (DOUBLING / 2)
 #define LEAST 0x0d800000
 #define LARGEST 0x7b800000
+#define MAX_SHIFT (255 << 21)
+#define DECAY 4
+#define DESCENT 64
 #define UNEVEN_BITS 3
 #define STEP_FACTOR 0.8f
-#define SHIFTS 31
-#define EXCESS 6
-#define USUAL_SHIFTS 4
-#define REACH 5
-#define MIN_SQUARE 1e-30f
+#define SQUARE_BYTES 36
+#define NEGLIGIBLE 0x1p-5f
+#define MIN_SPACING 0x49800000
 
-#define ALL(number) ((ints){0} + (number))
+#define ZERO_CODE(bits) ((1 << ((bits) - 1)) - 1)
 #define EACH_BLOCK(segment, at) \
     for (const Segment *segment = segments; segment < segments + count; segment++) \
         for (int64_t at = 0; at < segment->length; at += BLOCK)
-#define SIZES(segment, at) (ROW(words, segment, 2, 0) + (at) / LANES)
-#define PACKED(segment, index, row, at) (ROW(uint8_t, segment, index, row) + (at) / BLOCK * BLOCK_BYTES(format.bits))
+#define SIZES (ROW(words, segment, 2, 0) + at / LANES)
+#define DIFFERENCES(index, row) (ROW(uint8_t, segment, index, row) + at / BLOCK * (8 * bits + 3))
+#define SQUARES(index, row) (ROW(uint8_t, segment, index, row) + at / BLOCK * SQUARE_BYTES)
+#define VALUES(index, row) (ROW(float, segment, index, row) + at)
+#define LOAD(values, index, row) load_values(values, VALUES(index, row), segment->length - at)
+#define STORE(index, row, values) store_values(VALUES(index, row), values, segment->length - at)
 
-typedef struct {
-    int bits, is_square;
-} Format;
-
-/* The codes of a block, and the 16 bits that tell its levels in all lanes. */
-typedef struct {
-    ints codes[VECTORS];
-    ints word;
-} Block;
-
-INLINE floats
-to_floats(ints numbers)
+/* Return the bits of magnitudes, which are limited, and zero for values that are not finite. */
+INLINE ints
+finite_magnitudes(floats values)
 {
-    return __builtin_convertvector(numbers, floats);
+    const ints magnitudes = (ints)values & MAGNITUDE;
+    return minimum(magnitudes, ALL(LARGEST)) & (magnitudes < INFINITE);
 }
 
-/* Byte k of row j holds the bits 8 j to 8 j + 7 of lane k, in which the eight vectors' codes follow each other. */
-INLINE void
-load_block(Block *block, const uint8_t *packed, int bits)
+/* The format has eight lanes. A wider vector holds each of them twice, and takes two codes from each at a time. */
+#ifndef LOAD_EIGHT
+#define LOAD_EIGHT(address) (*(const ints *)(address))
+#endif
+#define FIRST_BIT(i) ((naturals)(LANE_NUMBERS / 8 + (i) % (VECTORS / 2) * LANES / 8) * bits)
+
+INLINE naturals
+load_rows(const uint8_t *row, int count)
 {
-    naturals lanes[2] = {{0}};
-    for (int j = 0; j < bits; j++) {
-        const uint8_t *row = packed + j * LANES;
-        lanes[j / 4] |= (naturals){row[0], row[1], row[2], row[3], row[4], row[5], row[6], row[7]} << 8 * (j % 4);
+    naturals lanes = {0};
+    for (int j = 0; j < count; j++, row += 8) {
+        int32_t halves[2];
+        memcpy(halves, row, 8);
+        const ints both = pick((LANE_NUMBERS & 4) == 0, ALL(halves[0]), ALL(halves[1]));
+        lanes |= (naturals)(both >> LANE_NUMBERS % 4 * 8 & 255) << 8 * j;
     }
-    const naturals halves[] = {lanes[0], lanes[0] >> 2 * bits >> 2 * bits | lanes[1] << (32 - 4 * bits)};
-    EACH(i, VECTORS) block->codes[i] = (ints)(halves[i / 4] >> bits * (i % 4)) & ((1 << bits) - 1);
-    uint16_t word;
-    memcpy(&word, packed + bits * LANES, sizeof word);
-    block->word = ALL(word);
+    return lanes;
 }
 
 INLINE void
-store_block(uint8_t *packed, const Block *block, int bits)
+store_rows(uint8_t *packed, naturals lanes, int count)
+{
+    for (int j = 0; j < count; j++, lanes >>= 8) {
+        ints row = (ints)((lanes & 255) << (naturals)LANE_NUMBERS % 4 * 8);
+        EACH(i, 2) row |= swap(row, 1 << i);
+        const int32_t halves[] = {row[0], row[4]};
+        memcpy(packed + j * 8, halves, 8);
+    }
+}
+
+INLINE void
+load_codes(ints *codes, const uint8_t *packed, int bits)
+{
+    prefetch(packed, 1);
+    const naturals first = bits < 4 ? load_rows(packed, bits) : (naturals)LOAD_EIGHT(packed);
+    naturals second = first >> 2 * bits >> 2 * bits;
+    if (bits > 4)
+        second |= load_rows(packed + 32, bits - 4) << (32 - 4 * bits);
+    EACH(i, VECTORS) codes[i] = (ints)((i < VECTORS / 2 ? first : second) >> FIRST_BIT(i)) & ((1 << bits) - 1);
+}
+
+INLINE void
+store_codes(uint8_t *packed, const ints *codes, int bits)
 {
     naturals halves[2] = {{0}};
-    EACH(i, VECTORS) halves[i / 4] |= (naturals)block->codes[i] << bits * (i % 4);
-    const naturals lanes[] = {halves[0] | halves[1] << 2 * bits << 2 * bits, halves[1] >> (32 - 4 * bits)};
-    for (int j = 0; j < bits; j++) {
-        naturals row = (lanes[j / 4] >> 8 * (j % 4) & 255) << (naturals){0, 8, 16, 24, 0, 8, 16, 24};
-        row |= (naturals)SHUFFLE((ints)row, 2, 3, 0, 1, 6, 7, 4, 5);
-        row |= (naturals)SHUFFLE((ints)row, 1, 0, 3, 2, 5, 4, 7, 6);
-        const uint32_t quarters[] = {row[0], row[4]};
-        memcpy(packed + j * LANES, quarters, LANES);
-    }
-    const uint16_t word = (uint16_t)block->word[0];
-    memcpy(packed + bits * LANES, &word, sizeof word);
-}
-
-/* Return 2 to the power of `-doublings`. */
-INLINE floats
-halved(ints doublings)
-{
-    return (floats)(ONE - (doublings << 23));
-}
-
-INLINE floats
-lowest_level(ints shift, int bits)
-{
-    if (bits == 1)
-        return (floats)((ints)halved(shift) & (shift != SHIFTS));
-    return halved(6 + 2 * shift);
-}
-
-INLINE ints
-middle_shift(ints shift)
-{
-    return maximum(shift, ALL(USUAL_SHIFTS)) - 1;
-}
-
-/* Write the values of a block, in their units. */
-INLINE void
-decode(floats *values, const Block *block, Format format)
-{
-    if (!format.is_square) {
-        const int zero = (1 << (format.bits - 1)) - (format.bits <= UNEVEN_BITS);
-        const floats step = from_bfloat16(block->word);
-        EACH(i, VECTORS) {
-            const ints is_present = (block->codes[i] != 0) | -(format.bits <= UNEVEN_BITS);
-            values[i] = to_floats((block->codes[i] - zero) & is_present) * step;
-        }
+    EACH(i, VECTORS) halves[2 * i / VECTORS] |= (naturals)codes[i] << FIRST_BIT(i);
+    EACH(i, 2) halves[i] |= (naturals)swap((ints)halves[i], LANES - 8);
+    const naturals first = halves[0] | halves[1] << 2 * bits << 2 * bits;
+    if (bits < 4) {
+        store_rows(packed, first, bits);
         return;
     }
-    const floats high = (floats)(block->word >> 5 << 20);
-    const floats low = high * lowest_level(block->word & SHIFTS, format.bits);
-    const floats middle = high * halved(middle_shift(block->word & SHIFTS));
-    EACH(i, VECTORS) {
-        const ints codes = block->codes[i];
-        if (format.bits == 1)
-            values[i] = choose(codes == 1, high, low);
-        else
-            values[i] = choose(codes == 3, high, choose(codes == 2, middle, (floats)((ints)low & (codes == 1))));
-    }
+    memcpy(packed, &first, 32);
+    store_rows(packed + 32, halves[1] >> (32 - 4 * bits), bits - 4);
 }
 
-/* Write the logarithms of the units, which are at most zero. */
+/* Differences */
+
 INLINE void
-find_shifts(ints *shifts, const words *sizes, Format format)
+find_shifts(ints *shifts, const words *sizes)
 {
-    EACH(i, VECTORS) shifts[i] = widen(sizes[i]);
-    const ints top = largest((floats *)shifts);
-    ints furthest = {0};
+    prefetch(sizes, 2);
+    ints top = {0};
     EACH(i, VECTORS) {
-        shifts[i] = (top - shifts[i]) & (shifts[i] != 0);
-        furthest = maximum(furthest, shifts[i] & -(widen(sizes[i]) & 1));
+        shifts[i] = widen(sizes[i]);
+        top = maximum(top, shifts[i]);
     }
-    furthest = largest_of(furthest) & -format.is_square;
-    const ints least_slack = ALL(LEAST_SLACK(format.is_square));
-    EACH(i, VECTORS) {
-        const ints distance = shifts[i] | (furthest & (widen(sizes[i]) == 0));
-        const ints slack = maximum(minimum(SLACK_END - distance, least_slack + 2 * DOUBLING), least_slack);
-        shifts[i] = maximum(minimum(slack - distance, ALL(0)), ALL(-RANGE));
-    }
+    top = largest_of(top);
+    EACH(i, VECTORS) shifts[i] = minimum((top - shifts[i]) << 16, ALL(MAX_SHIFT)) & (shifts[i] > 0);
 }
 
 INLINE floats
-unit_of(ints shifts)
+find_step(const floats *values, floats top, int bits)
 {
-    return (floats)(ONE + shifts * (1 << 16));
-}
-
-/* Return values in their units, limited so that no sum overflows. */
-INLINE floats
-in_units(floats values, ints shifts)
-{
-    const ints bits = (ints)(values / unit_of(shifts));
-    return (floats)(minimum(bits & MAGNITUDE, ALL(LARGEST)) | (bits & ~MAGNITUDE));
-}
-
-INLINE floats
-step_of_differences(const floats *values, floats top, int bits)
-{
-    const floats widest = top / (float)((1 << (bits - 1)) - (bits > UNEVEN_BITS));
+    const floats widest = top * (1.0f / (ZERO_CODE(bits) + (bits <= UNEVEN_BITS)));
     if (bits > UNEVEN_BITS)
         return widest;
-    /* Sums of integers do not depend on their order. */
     const floats scale = 1023 / top;
     ints sum = {0}, squares = {0}, balance = {0};
     EACH(i, VECTORS) {
-        const ints number = __builtin_convertvector(values[i] * scale, ints);
+        const ints number = to_ints(values[i] * scale);
         const ints magnitude = maximum(number, -number);
         sum += magnitude;
         squares += magnitude * magnitude;
         balance += magnitude * number;
     }
-    const floats usual = to_floats(sum_of(squares)) / to_floats(maximum(sum_of(sum), ALL(1))) / scale;
+    const floats usual = to_floats(sum_of(squares)) / (to_floats(maximum(sum_of(sum), ALL(1))) * scale);
     const ints step = minimum(maximum((ints)(usual * STEP_FACTOR), ALL(LEAST)), (ints)widest);
     return (floats)(step | (sum_of(balance) & ~MAGNITUDE));
 }
 
 INLINE void
-round_differences(Block *block, const floats *values, floats top, int bits)
+encode(uint8_t *packed, const floats *values, const ints *shifts, int bits)
 {
-    block->word = to_bfloat16(step_of_differences(values, top, bits)) & 0xffff;
-    const floats inverse = 1 / from_bfloat16(block->word);
-    const int zero = (1 << (bits - 1)) - (bits <= UNEVEN_BITS);
-    const ints highest = ALL((1 << bits) - 1);
+    floats scaled[VECTORS];
+    EACH(i, VECTORS) scaled[i] = values[i];
+    ints top = largest(scaled);
+    if (top[0] > LARGEST) {
+        EACH(i, VECTORS) scaled[i] = (floats)(finite_magnitudes(values[i]) | ((ints)values[i] & ~MAGNITUDE));
+        top = largest(scaled);
+    }
+    ints lift = {0}, used[VECTORS], codes[VECTORS];
     EACH(i, VECTORS) {
-        const ints codes = (ints)(values[i] * inverse + ROUNDER) - (ints)((floats){0} + ROUNDER) + zero;
-        const ints is_present = (block->codes[i] != 0) | -(bits <= UNEVEN_BITS);
-        block->codes[i] = minimum(maximum(codes, ALL(bits > UNEVEN_BITS)), highest) & is_present;
+        const ints magnitude = (ints)scaled[i] & MAGNITUDE;
+        used[i] = shifts[i] & (magnitude >= 1 << 23);
+        lift = maximum(lift, used[i] - (top - magnitude));
     }
-}
-
-INLINE void
-round_squares(Block *block, const floats *values, floats top, int bits)
-{
-    const floats scale = 65536 / top;
-    ints numbers[VECTORS], total = {0}, negated_least = ALL(-LARGEST);
+    lift = (largest_of(lift) + (1 << 21) - 1) >> 21;
+    EACH(i, VECTORS) scaled[i] = (floats)((ints)scaled[i] + maximum(used[i] - (lift << 21), ALL(0)));
+    const ints step = to_bfloat16(find_step(scaled, (floats)maximum(top, ALL(LEAST)), bits));
+    const floats inverse = 1 / from_bfloat16(step);
+    const ints first_code = (ints)((floats){0} + ROUNDER) - ZERO_CODE(bits);
     EACH(i, VECTORS) {
-        numbers[i] = __builtin_convertvector(values[i] * scale, ints);
-        total += numbers[i];
-        const ints is_counted = (block->codes[i] != 0) | -(bits == 1);
-        negated_least = maximum(negated_least, -((ints)values[i] | (LARGEST & ~is_counted)));
+        codes[i] = (ints)(scaled[i] * inverse + ROUNDER) - first_code;
+        codes[i] = minimum(maximum(codes[i], ALL(0)), ALL((1 << bits) - 1));
     }
-    total = sum_of(total);
-    /* The bits of a float are close to its logarithm. */
-    const ints lowest = (EXCESS << 23) - largest_of(negated_least);
-    ints shift, high_count = {0}, low_count = {0}, low_total = {0}, low_top = {0};
-    floats weight;
-    if (bits == 1) {
-        EACH(i, VECTORS) {
-            block->codes[i] = -(numbers[i] * BLOCK >= total);
-            high_count += block->codes[i];
-            low_total += numbers[i] & (block->codes[i] == 0);
-        }
-        high_count = sum_of(high_count);
-        low_total = sum_of(low_total);
-        low_count = BLOCK - high_count;
-        const ints high = (ints)(to_floats(total - low_total) / to_floats(high_count) / scale);
-        const ints low = (ints)(to_floats(low_total + low_count) / to_floats(maximum(low_count, ALL(1))) / scale);
-        shift = (high - minimum(low, lowest) + (1 << 22)) >> 23;
-        shift = minimum(maximum(shift, ALL(0)), ALL(SHIFTS));
-        weight = to_floats(high_count);
-    } else {
-        EACH(i, VECTORS) {
-            const ints codes = 1 - (numbers[i] > 2896) - (numbers[i] > 23170);
-            block->codes[i] = codes & (block->codes[i] != 0);
-            low_top = maximum(low_top, (ints)values[i] & (block->codes[i] == 1));
-        }
-        shift = ((ints)top - minimum(lowest, largest_of(low_top) - (1 << 23)) - (5 << 23)) >> 24;
-        shift = minimum(maximum(shift, ALL(0)), ALL(SHIFTS));
-        const ints middle = middle_shift(shift);
-        if (shift[0] > USUAL_SHIFTS) {
-            const ints middle_limit = (ints)top - ((middle + REACH) << 23);
-            const ints high_limit = (ints)top - (minimum(middle, ALL(2 * REACH)) << 22);
-            EACH(i, VECTORS) {
-                const ints codes = 1 - ((ints)values[i] > middle_limit) - ((ints)values[i] > high_limit);
-                block->codes[i] = codes & (block->codes[i] != 0);
-            }
-        }
-        /* Each code is counted in one byte. */
-        ints counts = {0};
-        EACH(i, VECTORS) counts += ALL(1) << (block->codes[i] << 3);
-        counts = sum_of(counts);
-        low_count = counts >> 8 & 0xff;
-        weight = to_floats(maximum(counts >> 24, ALL(1))) + to_floats(counts >> 16 & 0xff) * halved(middle);
-    }
-    const floats high = to_floats(total) / (weight + to_floats(low_count) * lowest_level(shift, bits)) / scale;
-    block->word = ((ints)high + (1 << 19)) >> 20 << 5 | shift;
-}
-
-/* Round values that are given in their units. `block->codes` tells which of them are present. */
-INLINE void
-round_block(Block *block, const floats *values, Format format)
-{
-    const ints exact_top = largest(values);
-    const floats top = (floats)maximum(exact_top, ALL(LEAST));
-    if (format.is_square)
-        round_squares(block, values, top, format.bits);
-    else
-        round_differences(block, values, top, format.bits);
-    block->word &= exact_top != 0;
+    store_codes(packed, codes, bits);
+    const uint16_t word = top[0] ? step[0] : 0;
+    memcpy(packed + 8 * bits, &word, sizeof word);
+    packed[8 * bits + 2] = lift[0];
 }
 
 INLINE void
-learn_block(words *sizes, const Block *block, const floats *values, const ints *shifts, Format format)
+decode(floats *values, const uint8_t *packed, const ints *shifts, int bits)
 {
-    const ints step = block->word & 0x7fff;
+    ints codes[VECTORS];
+    uint16_t word;
+    load_codes(codes, packed, bits);
+    memcpy(&word, packed + 8 * bits, sizeof word);
+    const floats step = from_bfloat16(ALL(word));
+    const ints lift = ALL(packed[8 * bits + 2] << 21);
+    EACH(i, VECTORS) {
+        const ints scaled = (ints)(to_floats(codes[i] - ZERO_CODE(bits)) * step);
+        values[i] = (floats)(scaled - minimum(maximum(shifts[i] - lift, ALL(0)), scaled & MAGNITUDE));
+    }
+}
+
+INLINE void
+learn(words *sizes, const floats *mean)
+{
+    const ints top = largest(mean) >> 16;
+    if (!top[0])
+        return;
     EACH(i, VECTORS) {
         const ints old = widen(sizes[i]);
-        const ints magnitude = ((ints)values[i] & MAGNITUDE) >> 16;
-        ints is_present = magnitude != 0;
-        const ints found = (magnitude + shifts[i]) & is_present;
-        const ints was_confirmed = -(old & 1);
-        ints is_confirmed = block->codes[i] >= format.bits, guess = found;
-        if (!format.is_square) {
-            is_confirmed = is_present;
-            guess = (old | (step & (old == 0))) - DESCENT;
-            is_present |= (step != 0) & ((block->codes[i] != 0) | -(format.bits <= UNEVEN_BITS));
-        }
-        is_confirmed |= was_confirmed;
-        const ints peak = maximum((old - DECAY(format.is_square)) & was_confirmed, found);
-        const ints size = (maximum((peak & is_confirmed) | (guess & ~is_confirmed), ALL(2)) & ~1) - is_confirmed;
-        sizes[i] = narrow((size & is_present) | (old & ~is_present));
-    }
-}
-
-/* Square gradients, and raise the squares to their `Floor`. */
-INLINE void
-square(floats *values, const Segment *segment, int64_t row, int64_t at, float limit)
-{
-    EACH(i, VECTORS) values[i] *= values[i];
-    if (!segment->tensors[4].data)
-        return;
-    floats momentum[VECTORS], moment[VECTORS];
-    load_values(momentum, ROW(float, segment, 4, row) + at, segment->length - at);
-    load_values(moment, ROW(float, segment, 5, row) + at, segment->length - at);
-    EACH(i, VECTORS) {
-        const floats own = momentum[i] * momentum[i], most = moment[i] * limit;
-        const floats least = choose(own < most, own, most) * (float)segment->factor;
-        values[i] = choose(values[i] < least, least, values[i]);
+        const ints found = ((ints)mean[i] & MAGNITUDE) >> 16;
+        const ints peak = maximum(maximum((old - DECAY) & -(old & 1), found), ALL(2)) | 1;
+        const ints guess = maximum(pick(old == 0, top, old) - DESCENT, ALL(2)) & ~1;
+        sizes[i] = narrow(pick((found | (old & 1)) == 0, guess, peak));
     }
 }
 
 CLONES void
-pack(const Segment *segments, int count, int bits, int is_square, float limit)
+pack(const Segment *segments, int count, int bits)
 {
-    const Format format = {bits, is_square};
     EACH_BLOCK(segment, at) {
         ints shifts[VECTORS];
-        floats anchor[VECTORS] = {{0}};
-        find_shifts(shifts, SIZES(segment, at), format);
-        if (segment->tensors[3].data)
-            load_values(anchor, ROW(float, segment, 3, 0) + at, segment->length - at);
+        find_shifts(shifts, SIZES);
         for (int64_t row = 0; row < segment->rows; row++) {
-            Block block = {0};
+            floats values[VECTORS], anchor[VECTORS];
+            LOAD(values, 0, row);
+            if (segment->tensors[3].data) {
+                LOAD(anchor, 3, 0);
+                EACH(i, VECTORS) values[i] = (floats)((ints)(values[i] - anchor[i]) & (values[i] != 0));
+            }
+            encode(DIFFERENCES(1, row), values, shifts, bits);
+        }
+    }
+}
+
+CLONES void
+add_up(const Segment *segments, int count, int bits)
+{
+    EACH_BLOCK(segment, at) {
+        ints shifts[VECTORS];
+        floats values[VECTORS], total[VECTORS];
+        find_shifts(shifts, SIZES);
+        EACH(i, VECTORS) total[i] = (floats){0};
+        if (segment->tensors[4].data)
+            LOAD(total, 4, 0);
+        for (int64_t row = 0; row < segment->rows; row++) {
+            decode(values, DIFFERENCES(3, row), shifts, bits);
+            EACH(i, VECTORS) total[i] += values[i] * ROW(float, segment, 0, 0)[row];
+        }
+        encode(DIFFERENCES(1, 0), total, shifts, bits);
+        if (segment->tensors[4].data) {
+            decode(values, DIFFERENCES(1, 0), shifts, bits);
+            EACH(i, VECTORS) total[i] -= values[i];
+            STORE(4, 0, total);
+        }
+    }
+}
+
+CLONES void
+unpack(const Segment *segments, int count, int bits, int learns)
+{
+    EACH_BLOCK(segment, at) {
+        ints shifts[VECTORS];
+        find_shifts(shifts, SIZES);
+        for (int64_t row = 0; row < segment->rows; row++) {
             floats values[VECTORS];
-            load_values(values, ROW(float, segment, 0, row) + at, segment->length - at);
-            if (is_square)
-                square(values, segment, row, at, limit);
-            EACH(i, VECTORS) {
-                const floats value = values[i] - anchor[i];
-                const ints magnitude = (ints)value & MAGNITUDE;
-                block.codes[i] = (values[i] != 0) & (magnitude != 0) & (magnitude < INFINITE);
-                values[i] = in_units((floats)((ints)value & block.codes[i]), shifts[i]);
-            }
-            round_block(&block, values, format);
-            store_block(PACKED(segment, 1, row, at), &block, bits);
+            decode(values, DIFFERENCES(1, row), shifts, bits);
+            STORE(0, row, values);
+            if (learns)
+                learn(SIZES, values);
         }
-    }
-}
-
-CLONES void
-add_up(const Segment *segments, int count, int bits, int is_square)
-{
-    const Format format = {bits, is_square};
-    EACH_BLOCK(segment, at) {
-        Block block = {0}, sum = {0};
-        floats values[VECTORS], total[VECTORS] = {{0}};
-        for (int64_t row = 0; row < segment->rows; row++) {
-            load_block(&block, PACKED(segment, 3, row, at), bits);
-            decode(values, &block, format);
-            EACH(i, VECTORS) {
-                total[i] += values[i] * ROW(float, segment, 0, 0)[row];
-                sum.codes[i] |= block.codes[i];
-            }
-        }
-        ints shifts[VECTORS] = {{0}};
-        floats *leftover = segment->tensors[4].data ? ROW(floats, segment, 4, 0) + at / LANES : NULL;
-        if (leftover) {
-            find_shifts(shifts, SIZES(segment, at), format);
-            EACH(i, VECTORS) {
-                total[i] += in_units(leftover[i], shifts[i]);
-                sum.codes[i] |= leftover[i] != 0;
-            }
-        }
-        round_block(&sum, total, format);
-        store_block(PACKED(segment, 1, 0, at), &sum, bits);
-        if (leftover) {
-            decode(values, &sum, format);
-            EACH(i, VECTORS) leftover[i] = (total[i] - values[i]) * unit_of(shifts[i]);
-        }
-    }
-}
-
-CLONES void
-unpack(const Segment *segments, int count, int bits, int is_square)
-{
-    const Format format = {bits, is_square};
-    EACH_BLOCK(segment, at) {
-        ints shifts[VECTORS];
-        find_shifts(shifts, SIZES(segment, at), format);
-        for (int64_t row = 0; row < segment->rows; row++) {
-            Block block = {0};
-            floats values[VECTORS];
-            load_block(&block, PACKED(segment, 1, row, at), bits);
-            decode(values, &block, format);
-            EACH(i, VECTORS) values[i] *= unit_of(shifts[i]);
-            store_values(ROW(float, segment, 0, row) + at, values, segment->length - at);
-        }
-    }
-}
-
-CLONES void
-learn(const Segment *segments, int count, int bits, int is_square)
-{
-    const Format format = {bits, is_square};
-    EACH_BLOCK(segment, at) {
-        Block block = {0};
-        ints shifts[VECTORS];
-        find_shifts(shifts, SIZES(segment, at), format);
-        floats values[VECTORS];
-        load_block(&block, PACKED(segment, 1, 0, at), bits);
-        decode(values, &block, format);
-        learn_block(SIZES(segment, at), &block, values, shifts, format);
     }
 }
 
 CLONES void
 apply_mean(const Segment *segments, int count, int bits)
 {
-    const Format format = {bits, 0};
     EACH_BLOCK(segment, at) {
-        Block block = {0};
         ints shifts[VECTORS];
-        floats anchor[VECTORS], mean[VECTORS], own[VECTORS], values[VECTORS];
-        const int64_t length = segment->length - at;
-        find_shifts(shifts, SIZES(segment, at), format);
-        load_block(&block, PACKED(segment, 1, 0, at), bits);
-        decode(mean, &block, format);
-        learn_block(SIZES(segment, at), &block, mean, shifts, format);
-        EACH(i, VECTORS) mean[i] *= unit_of(shifts[i]);
-        load_values(anchor, ROW(float, segment, 3, 0) + at, length);
+        floats anchor[VECTORS], mean[VECTORS], own[VECTORS], values[VECTORS], changes[VECTORS];
+        find_shifts(shifts, SIZES);
+        decode(mean, DIFFERENCES(1, 0), shifts, bits);
+        learn(SIZES, mean);
+        LOAD(anchor, 3, 0);
         for (int64_t row = 0; row < segment->rows; row++) {
             if (!ROW(uint8_t, segment, 5, 0)[row])
                 continue;
-            load_block(&block, PACKED(segment, 4, row, at), bits);
-            decode(own, &block, format);
-            load_values(values, ROW(float, segment, 0, row) + at, length);
+            decode(own, DIFFERENCES(4, row), shifts, bits);
+            LOAD(values, 0, row);
             EACH(i, VECTORS) {
-                const floats change = mean[i] - own[i] * unit_of(shifts[i]);
-                values[i] = choose((values[i] == 0) & (anchor[i] != 0), values[i], values[i] + change);
+                const floats before = values[i];
+                values[i] = choose((before == 0) & (anchor[i] != 0), before, before + (mean[i] - own[i]));
+                changes[i] = (float)segment->factor * choose(before == values[i], (floats){0}, before - values[i]);
             }
-            store_values(ROW(float, segment, 0, row) + at, values, length);
+            STORE(0, row, values);
+            if (segment->tensors[7].data) {
+                LOAD(values, 7, row);
+                EACH(i, VECTORS) changes[i] *= square_root(values[i]);
+            }
+            if (segment->tensors[6].data) {
+                LOAD(values, 6, row);
+                EACH(i, VECTORS) values[i] += changes[i];
+                STORE(6, row, values);
+            }
         }
         EACH(i, VECTORS) anchor[i] += mean[i];
-        store_values(ROW(float, segment, 3, 0) + at, anchor, length);
+        STORE(3, 0, anchor);
+    }
+}
+
+/* Squares */
+
+INLINE floats
+spacings_of(ints words)
+{
+    return (floats)(((words & 31) << 21) + MIN_SPACING);
+}
+
+/* Pack up to LANES blocks, given their finite squares. The numbers that describe a block are computed for all of them
+ * at once, each in one lane. Index 0 is the lower band, and 1 the upper one. */
+INLINE void
+encode_squares(uint8_t *packed, ints squares[][VECTORS], int blocks)
+{
+#define BAND(bands) pick(is_upper, ALL(((ints *)bands)[1][b]), ALL(((ints *)bands)[0][b]))
+    ints highs[LANES], lows[LANES], tops[2], bottoms[2];
+    for (int b = 0; b < blocks; b++) {
+        ints high = ALL(LEAST), low = ALL(LARGEST);
+        EACH(i, VECTORS) {
+            high = maximum(high, squares[b][i]);
+            /* Zeros wrap around, and so do not count. */
+            low = minimum(low, (squares[b][i] - 1) & MAGNITUDE);
+        }
+        highs[b] = high;
+        lows[b] = ~low;
+    }
+    tops[1] = reduce_each(highs, blocks, maximum);
+    bottoms[0] = minimum(maximum(-reduce_each(lows, blocks, maximum), ALL(LEAST)), tops[1]);
+    const ints middle = bottoms[0] + ((tops[1] - bottoms[0]) >> 1);
+
+    for (int b = 0; b < blocks; b++) {
+        ints high = {0}, low = ALL(MAGNITUDE);
+        EACH(i, VECTORS) {
+            /* The distances of the lower band wrap around, and follow those of the upper band. */
+            const ints distance = (maximum(squares[b][i], ALL(LEAST)) - middle[b]) & MAGNITUDE;
+            high = maximum(high, distance);
+            low = minimum(low, distance);
+        }
+        highs[b] = high;
+        lows[b] = -low;
+    }
+    tops[0] = maximum(middle + (reduce_each(highs, blocks, maximum) | ~MAGNITUDE), bottoms[0]);
+    bottoms[1] = middle - reduce_each(lows, blocks, maximum);
+
+    ints words[2], spacings[2], bases[2], wanted[2][LANES], sent[2][LANES];
+    floats inverses[2];
+    EACH(band, 2) {
+        const floats exact = to_floats(tops[band] - bottoms[band]) * (1.0f / (6 + band));
+        words[band] = (maximum((ints)exact, ALL(MIN_SPACING)) - MIN_SPACING + (1 << 21) - 1) >> 21;
+        spacings[band] = to_ints(spacings_of(words[band]));
+        inverses[band] = 1 / spacings_of(words[band]);
+        bases[band] = MIN_SPACING + (tops[band] & 0x7fffff);
+    }
+    for (int b = 0; b < blocks; b++) {
+        ints codes[VECTORS], sums[2] = {{0}}, upper_sums[2] = {{0}};
+        EACH(i, VECTORS) {
+            const ints is_present = squares[b][i] > 0, logarithm = maximum(squares[b][i], ALL(LEAST));
+            const ints is_upper = (middle[b] - 1 - logarithm) >> 31;
+            const ints distance = BAND(tops) - logarithm;
+            const ints level = to_ints(to_floats(distance) * (floats)BAND(inverses) + 0.5f);
+            const ints distances[] = {distance, level * BAND(spacings)};
+            EACH(k, 2) {
+                const ints term = to_ints((floats)((BAND(bases) - distances[k]) & is_present));
+                sums[k] += term;
+                upper_sums[k] += term & is_upper;
+            }
+            codes[i] = ((7 | (is_upper & 8)) - level) & is_present;
+        }
+        wanted[0][b] = sums[0] - upper_sums[0];
+        wanted[1][b] = upper_sums[0];
+        sent[0][b] = sums[1] - upper_sums[1];
+        sent[1][b] = upper_sums[1];
+        store_codes(packed + b * SQUARE_BYTES, codes, 4);
+    }
+    EACH(band, 2) {
+        const floats divisor = to_floats(maximum(reduce_each(sent[band], blocks, add), ALL(1)));
+        const floats highest = (floats)tops[band] * (to_floats(reduce_each(wanted[band], blocks, add)) / divisor);
+        words[band] |= ((ints)highest + (1 << 19)) >> 20 << 5;
+    }
+    const naturals headers = (naturals)words[1] << 16 | (naturals)words[0];
+    for (int b = 0; b < blocks; b++)
+        memcpy(packed + b * SQUARE_BYTES + 32, (const uint32_t *)&headers + b, 4);
+}
+
+/* Add the block at this position to a tile, and pack the tile if it is full or the row ends. */
+INLINE void
+collect_squares(ints tile[][VECTORS], const floats *squares, const Segment *segment, int64_t row, int64_t at)
+{
+    const int b = at / BLOCK % LANES;
+    EACH(i, VECTORS) tile[b][i] = finite_magnitudes(squares[i]);
+    if (b == LANES - 1 || at + BLOCK >= segment->length)
+        encode_squares(SQUARES(1, row) - b * SQUARE_BYTES, tile, b + 1);
+}
+
+INLINE void
+decode_squares(floats *squares, const uint8_t *packed)
+{
+    ints codes[VECTORS];
+    int32_t header;
+    load_codes(codes, packed, 4);
+    memcpy(&header, packed + 32, sizeof header);
+    ints levels[16 / LANES];
+    EACH(i, 16 / LANES) {
+        const ints code = LANE_NUMBERS + i * LANES;
+        const ints word = ALL(header) >> 2 * (code & 8) & 0xffff;
+        levels[i] = ((word >> 5 << 20) - (~code & 7) * to_ints(spacings_of(word))) & (code != 0);
+    }
+    EACH(i, VECTORS)
+        squares[i] = (floats)pick(codes[i] > 7, look_up(levels[8 / LANES], codes[i]), look_up(levels[0], codes[i]));
+}
+
+CLONES void
+pack_squares(const Segment *segments, int count, float limit)
+{
+    ints tile[LANES][VECTORS];
+    EACH_ROW(segment, row) {
+        for (int64_t at = 0; at < segment->length; at += BLOCK) {
+            floats squares[VECTORS], momentum[VECTORS], moment[VECTORS];
+            LOAD(squares, 0, row);
+            EACH(i, VECTORS) squares[i] *= squares[i];
+            if (segment->tensors[2].data) {
+                LOAD(momentum, 2, row);
+                LOAD(moment, 3, row);
+                EACH(i, VECTORS) {
+                    const floats own = smaller(momentum[i] * momentum[i], moment[i] * limit);
+                    squares[i] = larger(own * (float)segment->factor, squares[i]);
+                    squares[i] = choose(squares[i] < moment[i] * NEGLIGIBLE, (floats){0}, squares[i]);
+                }
+            }
+            collect_squares(tile, squares, segment, row, at);
+        }
     }
 }
 
 CLONES void
-replace_squares(const Segment *segments, int count, int bits, float floor)
+add_squares(const Segment *segments, int count)
 {
-    const Format format = {bits, 1};
+    ints tile[LANES][VECTORS];
     EACH_BLOCK(segment, at) {
-        floats mean[VECTORS] = {{0}};
-        const int64_t length = segment->length - at;
-        const float weight = (float)segment->factor;
-        if (segment->tensors[1].data) {
-            Block block = {0};
-            ints shifts[VECTORS];
-            find_shifts(shifts, SIZES(segment, at), format);
-            load_block(&block, PACKED(segment, 1, 0, at), bits);
-            decode(mean, &block, format);
-            EACH(i, VECTORS) mean[i] *= unit_of(shifts[i]);
-        }
+        floats squares[VECTORS], total[VECTORS];
+        EACH(i, VECTORS) total[i] = (floats){0};
         for (int64_t row = 0; row < segment->rows; row++) {
-            floats moment[VECTORS], values[VECTORS] = {{0}};
-            load_values(moment, ROW(float, segment, 0, row) + at, length);
-            if (segment->tensors[3].data)
-                load_values(values, ROW(float, segment, 3, row) + at, length);
+            decode_squares(squares, SQUARES(2, row));
+            EACH(i, VECTORS) total[i] += squares[i] * ROW(float, segment, 0, 0)[row];
+        }
+        collect_squares(tile, total, segment, 0, at);
+    }
+}
+
+CLONES void
+replace_squares(const Segment *segments, int count, float floor)
+{
+    EACH_BLOCK(segment, at) {
+        const float weight = (float)segment->factor;
+        floats mean[VECTORS], moment[VECTORS], values[VECTORS];
+        EACH(i, VECTORS) mean[i] = values[i] = (floats){0};
+        if (segment->tensors[1].data)
+            decode_squares(mean, SQUARES(1, 0));
+        for (int64_t row = 0; row < segment->rows; row++) {
+            LOAD(moment, 0, row);
+            if (segment->tensors[2].data)
+                LOAD(values, 2, row);
             EACH(i, VECTORS) {
                 const floats own = values[i] * values[i];
-                const floats replaced = moment[i] + weight * (mean[i] + MIN_SQUARE - own);
-                const floats least = weight * (floor * own);
-                moment[i] = choose(replaced < least, least, replaced);
+                const floats replaced = moment[i] + weight * (mean[i] + (floats)ALL(LEAST) - own);
+                moment[i] = larger(weight * (floor * own), replaced);
             }
-            store_values(ROW(float, segment, 0, row) + at, moment, length);
+            STORE(0, row, moment);
         }
     }
 }

@@ -9,7 +9,6 @@ from hvd_gossip.compression.few_bits import reference
 from hvd_gossip.mixing.kernels.gpu_tiles import (
     BLOCK,
     INFINITE,
-    ONE,
     ROUNDER,
     ROWS,
     address_of,
@@ -29,102 +28,101 @@ from hvd_gossip.mixing.kernels.gpu_tiles import (
 
 __all__ = ["launch"]
 
-DOUBLING = tl.constexpr(reference.DOUBLING)
-LEAST_SLACKS = tl.constexpr(reference.LEAST_SLACKS)
-SLACK_END = tl.constexpr(reference.SLACK_END)
-RANGE = tl.constexpr(reference.RANGE)
-DECAYS = tl.constexpr(reference.DECAYS)
-DESCENT = tl.constexpr(reference.DESCENT)
 LEAST = tl.constexpr(reference.LEAST)
 LARGEST = tl.constexpr(reference.LARGEST)
+MAX_SHIFT = tl.constexpr(reference.MAX_SHIFT)
+DECAY = tl.constexpr(reference.DECAY)
+DESCENT = tl.constexpr(reference.DESCENT)
 UNEVEN_BITS = tl.constexpr(reference.UNEVEN_BITS)
 STEP_FACTOR = tl.constexpr(reference.STEP_FACTOR)
-SHIFTS = tl.constexpr(reference.SHIFTS)
-EXCESS = tl.constexpr(reference.EXCESS)
-THRESHOLDS = tl.constexpr(reference.THRESHOLDS)
-USUAL_SHIFTS = tl.constexpr(reference.USUAL_SHIFTS)
-REACH = tl.constexpr(reference.REACH)
-MIN_SQUARE = tl.constexpr(reference.MIN_SQUARE)
+NEGLIGIBLE = tl.constexpr(reference.NEGLIGIBLE)
+MIN_SPACING = tl.constexpr(reference.MIN_SPACING)
 
 
 @triton.jit(do_not_specialize=["count"])
-def pack_kernel(table, count, bits: tl.constexpr, is_square: tl.constexpr, limit, kind: tl.constexpr):
+def pack_kernel(table, count, bits: tl.constexpr, kind: tl.constexpr):
     segment, length, blocks, at = find_segment(table, count)
-    _, shifts = load_sizes(segment, at, blocks * BLOCK < length, is_square)
+    _, shifts = load_sizes(segment, at, blocks * BLOCK < length)
     anchor = load_values(segment, 3, 0, at, length, 0)
     for row in range(rows_of(segment)):
-        loaded = load_values(segment, 0, row, at, length, kind)
-        if is_square:
-            momentum = load_values(segment, 4, row, at, length, kind)
-            most = load_values(segment, 5, row, at, length, kind) * limit
-            least = tl.where(momentum * momentum < most, momentum * momentum, most) * factor_of(segment)
-            loaded = tl.where(loaded * loaded < least, least, loaded * loaded)
-        values = loaded - anchor
-        is_present = (loaded != 0) & (values != 0) & (magnitude_of(values) < INFINITE)
-        codes, words = round_blocks(in_units(tl.where(is_present, values, 0.0), shifts), is_present, bits, is_square)
-        store_blocks(segment, row, blocks, length, codes, words, bits)
+        values = load_values(segment, 0, row, at, length, kind)
+        codes, headers = encode(tl.where(values != 0, values - anchor, 0.0), shifts, bits)
+        store_blocks(segment, row, blocks, length, codes, headers, bits, 3)
 
 
 @triton.jit(do_not_specialize=["count"])
-def add_up_kernel(table, count, bits: tl.constexpr, is_square: tl.constexpr, kind: tl.constexpr):
+def add_up_kernel(table, count, bits: tl.constexpr, kind: tl.constexpr):
     segment, length, blocks, at = find_segment(table, count)
-    total = tl.zeros((ROWS, BLOCK), tl.float32)
-    seen = tl.zeros((ROWS, BLOCK), tl.int32)
+    _, shifts = load_sizes(segment, at, at < length)
+    total = load_values(segment, 4, 0, at, length, 0)
     for row in range(rows_of(segment)):
-        codes, words = load_blocks(segment, 3, row, blocks, length, bits)
-        total += decode(codes, words, bits, is_square) * tl.load(address_of(segment, 0, 0, tl.float32) + row)
-        seen |= codes
-    leftover_length = length_of(segment, 4, length)
-    _, shifts = load_sizes(segment, at, at < leftover_length, is_square)
-    leftover = load_values(segment, 4, 0, at, length, 0)
-    total += in_units(leftover, shifts)
-    codes, words = round_blocks(total, (seen != 0) | (leftover != 0), bits, is_square)
-    store_blocks(segment, 0, blocks, length, codes, words, bits)
-    leftover = (total - decode(codes, words, bits, is_square)) * units_of(shifts)
-    store_values(segment, 4, 0, at, leftover_length, leftover, 0)
+        weight = tl.load(address_of(segment, 0, 0, tl.float32) + row)
+        total += load_differences(segment, 3, row, blocks, length, shifts, bits) * weight
+    codes, headers = encode(total, shifts, bits)
+    store_blocks(segment, 0, blocks, length, codes, headers, bits, 3)
+    store_values(segment, 4, 0, at, length_of(segment, 4, length), total - decode(codes, headers, shifts, bits), 0)
 
 
 @triton.jit(do_not_specialize=["count"])
-def unpack_kernel(table, count, bits: tl.constexpr, is_square: tl.constexpr, kind: tl.constexpr):
+def unpack_kernel(table, count, bits: tl.constexpr, learns: tl.constexpr, kind: tl.constexpr):
     segment, length, blocks, at = find_segment(table, count)
-    _, shifts = load_sizes(segment, at, at < length, is_square)
+    sizes, shifts = load_sizes(segment, at, at < length)
     for row in range(rows_of(segment)):
-        codes, words = load_blocks(segment, 1, row, blocks, length, bits)
-        store_values(segment, 0, row, at, length, decode(codes, words, bits, is_square) * units_of(shifts), kind)
-
-
-@triton.jit(do_not_specialize=["count"])
-def learn_kernel(table, count, bits: tl.constexpr, is_square: tl.constexpr, kind: tl.constexpr):
-    segment, length, blocks, at = find_segment(table, count)
-    learn_blocks(segment, length, blocks, at, bits, is_square)
+        values = load_differences(segment, 1, row, blocks, length, shifts, bits)
+        store_values(segment, 0, row, at, length, values, kind)
+        if learns:
+            learn(segment, at, sizes, values)
 
 
 @triton.jit(do_not_specialize=["count"])
 def apply_mean_kernel(table, count, bits: tl.constexpr, kind: tl.constexpr):
     segment, length, blocks, at = find_segment(table, count)
-    mean, units = learn_blocks(segment, length, blocks, at, bits, False)
-    mean *= units
+    sizes, shifts = load_sizes(segment, at, blocks * BLOCK < length)
+    mean = load_differences(segment, 1, 0, blocks, length, shifts, bits)
+    learn(segment, at, sizes, mean)
     anchor = load_values(segment, 3, 0, at, length, 0)
     for row in range(rows_of(segment)):
-        codes, words = load_blocks(segment, 4, row, blocks, length, bits)
-        change = mean - decode(codes, words, bits, False) * units
-        values = load_values(segment, 0, row, at, length, kind)
-        values = tl.where((values == 0) & (anchor != 0), values, values + change)
-        takes_part = tl.load(address_of(segment, 5, 0, tl.int8) + row) != 0
-        store_values(segment, 0, row, at, tl.where(takes_part, length, 0), values, kind)
+        change = mean - load_differences(segment, 4, row, blocks, length, shifts, bits)
+        used = tl.where(tl.load(address_of(segment, 5, 0, tl.int8) + row) != 0, length, 0)
+        before = load_values(segment, 0, row, at, used, kind)
+        values = tl.where((before == 0) & (anchor != 0), before, before + change)
+        store_values(segment, 0, row, at, used, values, kind)
+        roots = tl.where(at < length_of(segment, 7, used), tl.sqrt_rn(load_values(segment, 7, row, at, used, 0)), 1.0)
+        momentum = load_values(segment, 6, row, at, used, 0)
+        momentum += factor_of(segment) * tl.where(before == values, 0.0, before - values) * roots
+        store_values(segment, 6, row, at, length_of(segment, 6, used), momentum, 0)
     store_values(segment, 3, 0, at, length, anchor + mean, 0)
 
 
 @triton.jit(do_not_specialize=["count"])
-def replace_squares_kernel(table, count, bits: tl.constexpr, floor, kind: tl.constexpr):
+def pack_squares_kernel(table, count, limit, kind: tl.constexpr):
     segment, length, blocks, at = find_segment(table, count)
-    mean_length = length_of(segment, 1, length)
-    _, shifts = load_sizes(segment, at, blocks * BLOCK < mean_length, True)
-    codes, words = load_blocks(segment, 1, 0, blocks, mean_length, bits)
-    mean = decode(codes, words, bits, True) * units_of(shifts) + MIN_SQUARE
+    for row in range(rows_of(segment)):
+        values = load_values(segment, 0, row, at, length, kind)
+        momentum = load_values(segment, 2, row, at, length, kind)
+        moment = load_values(segment, 3, row, at, length, kind)
+        most = moment * limit
+        least = tl.where(momentum * momentum < most, momentum * momentum, most) * factor_of(segment)
+        squares = tl.where(values * values < least, least, values * values)
+        store_squares(segment, row, blocks, length, tl.where(squares < moment * NEGLIGIBLE, 0.0, squares))
+
+
+@triton.jit(do_not_specialize=["count"])
+def add_squares_kernel(table, count, kind: tl.constexpr):
+    segment, length, blocks, _ = find_segment(table, count)
+    total = tl.zeros((ROWS, BLOCK), tl.float32)
+    for row in range(rows_of(segment)):
+        total += load_squares(segment, 2, row, blocks, length) * tl.load(address_of(segment, 0, 0, tl.float32) + row)
+    store_squares(segment, 0, blocks, length, total)
+
+
+@triton.jit(do_not_specialize=["count"])
+def replace_squares_kernel(table, count, floor, kind: tl.constexpr):
+    segment, length, blocks, at = find_segment(table, count)
+    mean = load_squares(segment, 1, 0, blocks, length_of(segment, 1, length)) + LEAST
     weight = factor_of(segment)
     for row in range(rows_of(segment)):
-        values = load_values(segment, 3, row, at, length, kind)
+        values = load_values(segment, 2, row, at, length, kind)
         own = values * values
         replaced = load_values(segment, 0, row, at, length, kind) + weight * (mean - own)
         least = weight * (floor * own)
@@ -132,173 +130,138 @@ def replace_squares_kernel(table, count, bits: tl.constexpr, floor, kind: tl.con
 
 
 @triton.jit
-def learn_blocks(segment, length, blocks, at, bits: tl.constexpr, is_square: tl.constexpr):
-    """Let the sizes follow the segment's packed vector, and return its values in their units, and the old units."""
-    is_used = blocks * BLOCK < length
-    old, shifts = load_sizes(segment, at, is_used, is_square)
-    codes, words = load_blocks(segment, 1, 0, blocks, length, bits)
-    values = decode(codes, words, bits, is_square)
-    magnitudes = magnitude_of(values) >> 16
-    is_present = magnitudes != 0
-    found = tl.where(is_present, magnitudes + shifts, 0)
-    if is_square:
-        is_confirmed = codes >= bits
-        guess = found
-    else:
-        is_confirmed = is_present
-        guess = tl.where(old == 0, words & 0x7FFF, old) - DESCENT
-        is_present |= (words & 0x7FFF != 0) & (codes >= (0 if bits <= UNEVEN_BITS else 1))
-    peak = tl.maximum((old - DECAYS[is_square]) * (old & 1), found)
-    new = tl.where(is_confirmed | (old & 1 != 0), tl.maximum(peak, 2) | 1, tl.maximum(guess, 2) & -2)
-    tl.store(address_of(segment, 2, 0, tl.int16) + at, tl.where(is_present, new, old).to(tl.int16), is_used)
-    return values, units_of(shifts)
-
-
-@triton.jit
-def load_sizes(segment, at, is_used, is_square: tl.constexpr):
-    """Return the sizes of a tile, and the logarithms of their units."""
+def load_sizes(segment, at, is_used):
+    """Return the sizes of a tile, and their shifts."""
     sizes = tl.load(address_of(segment, 2, 0, tl.int16) + at, is_used, 0).to(tl.int32)
-    distances = tl.where(sizes != 0, tl.max(sizes, 1)[:, None] - sizes, 0)
-    if is_square:
-        distances = tl.where(sizes != 0, distances, tl.max(distances * (sizes & 1), 1)[:, None])
-    least: tl.constexpr = LEAST_SLACKS[is_square]
-    slack = tl.maximum(tl.minimum(-distances + SLACK_END, least + 2 * DOUBLING), least)
-    return sizes, tl.maximum(tl.minimum(slack - distances, 0), -RANGE)
+    return sizes, tl.where(sizes != 0, tl.minimum((largest_of(sizes) - sizes) << 16, MAX_SHIFT), 0)
 
 
 @triton.jit
-def units_of(shifts):
-    return float_of(shifts * 65536 + ONE)
+def learn(segment, at, old, mean):
+    found = magnitude_of(mean) >> 16
+    top = largest_of(found)
+    peak = tl.maximum(tl.maximum((old - DECAY) * (old & 1), found), 2) | 1
+    guess = tl.maximum(tl.where(old == 0, top, old) - DESCENT, 2) & -2
+    new = tl.where((found | old & 1) != 0, peak, guess)
+    # The blocks behind the end have a mean of zero too.
+    tl.store(address_of(segment, 2, 0, tl.int16) + at, new.to(tl.int16), top != 0)
 
 
 @triton.jit
-def in_units(values, shifts):
-    return tl.minimum(tl.maximum(tl.div_rn(values, units_of(shifts)), -LARGEST), LARGEST)
-
-
-@triton.jit
-def round_blocks(values, is_present, bits: tl.constexpr, is_square: tl.constexpr):
-    exact_top = tl.max(magnitude_of(values), 1)[:, None]
+def encode(values, shifts, bits: tl.constexpr):
+    """Return the codes of differences, and their headers as a column."""
+    zero: tl.constexpr = (1 << bits - 1) - 1
+    values = finite(values)
+    magnitudes = magnitude_of(values)
+    exact_top = largest_of(magnitudes)
+    shifts = tl.where(magnitudes >= 1 << 23, shifts, 0)
+    lift = (largest_of(shifts - (exact_top - magnitudes)) + (1 << 21) - 1) >> 21
+    values = float_of(bits_of(values) + tl.maximum(shifts - (lift << 21), 0))
     top = tl.maximum(float_of(exact_top), LEAST)
-    if is_square:
-        codes, words = round_squares(values, is_present, top, bits)
-    else:
-        codes, words = round_differences(values, is_present, top, bits)
-    return codes, tl.where(exact_top != 0, words, 0)
-
-
-@triton.jit
-def round_differences(values, is_present, top, bits: tl.constexpr):
-    zero: tl.constexpr = (1 << bits - 1) - (bits <= UNEVEN_BITS)
-    steps = tl.div_rn(top, column((1 << bits) - 1 - zero))
+    steps = top * (1 / (zero + (bits <= UNEVEN_BITS)))
     if bits <= UNEVEN_BITS:
         scale = tl.div_rn(column(1023), top)
         numbers = (values * scale).to(tl.int32)
-        usual = quotient(sum_of(numbers * numbers), tl.maximum(sum_of(tl.abs(numbers)), 1), scale)
+        usual = tl.div_rn(sum_of(numbers * numbers), tl.maximum(sum_of(tl.abs(numbers)), 1.0) * scale)
         steps = tl.minimum(tl.maximum(usual * STEP_FACTOR, LEAST), steps)
         steps = tl.where(sum_of(tl.abs(numbers) * numbers) < 0, -steps, steps)
     words = to_bfloat16(steps) & 0xFFFF
     shifted = values * tl.div_rn(column(1), from_bfloat16(words)) + ROUNDER
-    codes = tl.minimum(bits_of(shifted) - bits_of(column(ROUNDER)) + zero, (1 << bits) - 1)
-    codes = tl.maximum(codes, 0) if bits <= UNEVEN_BITS else tl.where(is_present, tl.maximum(codes, 1), 0)
-    return codes, words
+    codes = tl.minimum(tl.maximum(bits_of(shifted) - bits_of(column(ROUNDER)) + zero, 0), (1 << bits) - 1)
+    return codes, tl.where(exact_top != 0, words, 0) | lift << 16
 
 
 @triton.jit
-def round_squares(values, is_present, top, bits: tl.constexpr):
-    scale = tl.div_rn(column(65536), top)
-    numbers = (values * scale).to(tl.int32)
-    total = sum_of(numbers)
-    counted = values if bits == 1 else tl.where(is_present, values, LARGEST)
-    lowest = tl.min(bits_of(counted), 1)[:, None] + (EXCESS << 23)
-    if bits == 1:
-        codes = (numbers * BLOCK >= total).to(tl.int32)
-        weight = sum_of(codes).to(tl.float32)
-        low_count = sum_of(1 - codes)
-        low_total = sum_of(numbers * (1 - codes))
-        high = quotient(total - low_total, weight, scale)
-        low = quotient(low_total + low_count, tl.maximum(low_count, 1), scale)
-        shifts = (bits_of(high) - tl.minimum(bits_of(low), lowest) + (1 << 22)) >> 23
-        shifts = tl.minimum(tl.maximum(shifts, 0), SHIFTS)
-    else:
-        codes = 1 + (numbers > THRESHOLDS[0]).to(tl.int32) + (numbers > THRESHOLDS[1]).to(tl.int32)
-        codes = tl.where(is_present, codes, 0)
-        low = tl.max(tl.where(codes == 1, bits_of(values), 0), 1)[:, None] - (1 << 23)
-        shifts = (bits_of(top) - tl.minimum(low, lowest) - (5 << 23)) >> 24
-        shifts = tl.minimum(tl.maximum(shifts, 0), SHIFTS)
-        middle = middle_shift(shifts)
-        below = bits_of(top) - bits_of(values)
-        is_high = below < tl.minimum(middle, 2 * REACH) << 22
-        wide_codes = 1 + (below < (middle + REACH) << 23).to(tl.int32) + is_high.to(tl.int32)
-        codes = tl.where((shifts > USUAL_SHIFTS) & is_present, wide_codes, codes)
-        weight = tl.maximum(sum_of((codes == 3).to(tl.int32)), 1).to(tl.float32)
-        weight += sum_of((codes == 2).to(tl.int32)).to(tl.float32) * units_of(-middle * DOUBLING)
-        low_count = sum_of((codes == 1).to(tl.int32))
-    high = quotient(total, weight + low_count.to(tl.float32) * lowest_level(shifts, bits), scale)
-    return codes, (bits_of(high) + (1 << 19)) >> 20 << 5 | shifts
+def decode(codes, headers, shifts, bits: tl.constexpr):
+    scaled = (codes - ((1 << bits - 1) - 1)).to(tl.float32) * from_bfloat16(headers)
+    shifts = tl.maximum(shifts - (headers >> 16 << 21), 0)
+    return float_of(bits_of(scaled) - tl.minimum(shifts, magnitude_of(scaled)))
 
 
 @triton.jit
-def decode(codes, words, bits: tl.constexpr, is_square: tl.constexpr):
-    if is_square:
-        high = float_of(words >> 5 << 20)
-        low = high * lowest_level(words & SHIFTS, bits)
-        values = tl.where(codes == (1 << bits) - 1, high, low)
-        if bits == 2:
-            middle = high * units_of(-middle_shift(words & SHIFTS) * DOUBLING)
-            values = tl.where(codes == 2, middle, tl.where(codes == 0, 0.0, values))
-    elif bits <= UNEVEN_BITS:
-        values = (codes - ((1 << bits - 1) - 1)).to(tl.float32) * from_bfloat16(words)
-    else:
-        values = tl.where(codes != 0, codes - (1 << bits - 1), 0).to(tl.float32) * from_bfloat16(words)
-    return values
+def load_differences(segment, index, row, blocks, length, shifts, bits: tl.constexpr):
+    codes, headers = load_blocks(segment, index, row, blocks, length, bits, 3)
+    return decode(codes, headers, shifts, bits)
 
 
 @triton.jit
-def middle_shift(shifts):
-    return tl.maximum(shifts, USUAL_SHIFTS) - 1
+def store_squares(segment, row, blocks, length, squares):
+    squares = finite(squares)
+    logarithms = bits_of(tl.maximum(squares, LEAST))
+    top = largest_of(logarithms)
+    bottom = tl.min(tl.where(squares != 0, logarithms, top), 1)[:, None]
+    is_upper = logarithms >= bottom + ((top - bottom) >> 1)
+    upper_levels, upper = round_band(logarithms, (squares != 0) & is_upper, 7)
+    lower_levels, lower = round_band(logarithms, (squares != 0) & ~is_upper, 6)
+    codes = tl.where(is_upper, 15 - upper_levels, 7 - lower_levels)
+    store_blocks(segment, row, blocks, length, tl.where(squares != 0, codes, 0), upper << 16 | lower, 4, 4)
 
 
 @triton.jit
-def lowest_level(shifts, bits: tl.constexpr):
-    if bits == 1:
-        levels = tl.where(shifts != SHIFTS, units_of(-shifts * DOUBLING), 0.0)
-    else:
-        levels = units_of(-(6 + 2 * shifts) * DOUBLING)
-    return levels
+def load_squares(segment, index, row, blocks, length):
+    codes, headers = load_blocks(segment, index, row, blocks, length, 4, 4)
+    words = tl.where(codes > 7, headers >> 16, headers) & 0xFFFF
+    logarithms = (words >> 5 << 20) - (7 - (codes & 7)) * spacing_of(words).to(tl.int32)
+    return float_of(tl.where(codes != 0, logarithms, 0))
 
 
 @triton.jit
-def load_blocks(segment, index, row, blocks, length, bits: tl.constexpr):
-    """Return the codes of a tile, and its words as a column. A code may begin in one row and end in the next."""
+def round_band(logarithms, is_member, intervals: tl.constexpr):
+    top = largest_of(tl.where(is_member, logarithms, 0))
+    distances = tl.where(is_member, top - logarithms, 0)
+    exact = bits_of(largest_of(distances).to(tl.float32) * (1 / intervals))
+    word = (tl.maximum(exact, MIN_SPACING) - MIN_SPACING + (1 << 21) - 1) >> 21
+    levels = (distances.to(tl.float32) * tl.div_rn(column(1), spacing_of(word)) + 0.5).to(tl.int32)
+    base = tl.where(is_member, top % (1 << 23) + MIN_SPACING, 0)
+    wanted = sum_of(float_of(base - distances).to(tl.int32))
+    sent = sum_of(float_of(base - levels * spacing_of(word).to(tl.int32)).to(tl.int32))
+    top = bits_of(float_of(top) * tl.div_rn(wanted, tl.maximum(sent, 1.0)))
+    return levels, (top + (1 << 19)) >> 20 << 5 | word
+
+
+@triton.jit
+def spacing_of(words):
+    return float_of(((words & 31) << 21) + MIN_SPACING)
+
+
+@triton.jit
+def load_blocks(segment, index, row, blocks, length, bits: tl.constexpr, header_bytes: tl.constexpr):
+    """Return the codes of a tile, and its headers as a column. A code may begin in one byte and end in the next."""
     is_used = blocks * BLOCK < length
-    packed = address_of(segment, index, row, tl.uint8) + blocks * (8 * bits + 2)
-    columns = tl.arange(0, BLOCK)[None, :]
-    first_bit = columns // 8 * bits
-    first = packed + first_bit // 8 * 8 + columns % 8
-    pairs = tl.load(first, is_used, 0).to(tl.int32)
-    pairs |= tl.load(first + 8, is_used & (first_bit % 8 + bits > 8), 0).to(tl.int32) << 8
-    words = tl.load(packed + 8 * bits, is_used, 0).to(tl.int32)
-    words |= tl.load(packed + 8 * bits + 1, is_used, 0).to(tl.int32) << 8
-    return (pairs >> first_bit % 8) & ((1 << bits) - 1), words
+    packed = address_of(segment, index, row, tl.uint8) + blocks * (8 * bits + header_bytes)
+    first_bit = tl.arange(0, BLOCK)[None, :] // 8 * bits
+    pairs = tl.load(packed + place_of(first_bit // 8, bits), is_used, 0).to(tl.int32)
+    is_split = is_used & (first_bit % 8 + bits > 8)
+    pairs |= tl.load(packed + place_of(first_bit // 8 + 1, bits), is_split, 0).to(tl.int32) << 8
+    headers = tl.zeros((ROWS, 1), tl.int32)
+    for byte in tl.static_range(header_bytes):
+        headers |= tl.load(packed + 8 * bits + byte, is_used, 0).to(tl.int32) << 8 * byte
+    return (pairs >> first_bit % 8) & ((1 << bits) - 1), headers
 
 
 @triton.jit
-def store_blocks(segment, row, blocks, length, codes, words, bits: tl.constexpr):
+def store_blocks(segment, row, blocks, length, codes, headers, bits: tl.constexpr, header_bytes: tl.constexpr):
     is_used = blocks * BLOCK < length
-    packed = address_of(segment, 1, row, tl.uint8) + blocks * (8 * bits + 2)
+    packed = address_of(segment, 1, row, tl.uint8) + blocks * (8 * bits + header_bytes)
     columns = tl.arange(0, BLOCK)[None, :]
     places = tl.arange(0, 8)[None, :, None]
     lanes = tl.sum(tl.reshape(codes, (ROWS, 8, 8)).to(tl.int64) << places * bits, 1)
     rows = tl.reshape(lanes[:, None, :] >> 8 * places, (ROWS, BLOCK))
-    tl.store(packed + columns, rows.to(tl.uint8), is_used & (columns < 8 * bits))
-    tl.store(packed + 8 * bits, words.to(tl.uint8), is_used)
-    tl.store(packed + 8 * bits + 1, (words >> 8).to(tl.uint8), is_used)
+    tl.store(packed + place_of(columns // 8, bits), rows.to(tl.uint8), is_used & (columns < 8 * bits))
+    for byte in tl.static_range(header_bytes):
+        tl.store(packed + 8 * bits + byte, (headers >> 8 * byte).to(tl.uint8), is_used)
 
 
 @triton.jit
-def quotient(first, second, third):
-    return tl.div_rn(tl.div_rn(first.to(tl.float32), second.to(tl.float32)), third)
+def place_of(byte, bits: tl.constexpr):
+    """Return the place in a block of one byte of each column's lane."""
+    lanes = tl.arange(0, BLOCK)[None, :] % 8
+    return tl.where(byte < (4 if bits >= 4 else 0), 4 * lanes + byte, 8 * byte + lanes)
+
+
+@triton.jit
+def finite(values):
+    return tl.where(magnitude_of(values) < INFINITE, tl.minimum(tl.maximum(values, -LARGEST), LARGEST), 0.0)
 
 
 @triton.jit
@@ -307,5 +270,10 @@ def column(number: tl.constexpr):
 
 
 @triton.jit
+def largest_of(numbers):
+    return tl.max(numbers, 1)[:, None]
+
+
+@triton.jit
 def sum_of(numbers):
-    return tl.sum(numbers, 1)[:, None]
+    return tl.sum(numbers, 1)[:, None].to(tl.float32)

@@ -45,6 +45,10 @@ class WireFormat(ABC):
             dtype: the real dtype of the members' vectors.
         """
 
+    def receiver(self, out: Tensor, results: Tensor, length: int) -> Tensor:
+        """Return the vector in which the results of all owners arrive, unless the format works in place."""
+        return results.new_empty(length)
+
     def apply(self, out: Tensor, own: Tensor, result: Tensor) -> None:
         """Write the average of a member's own values, given what the owners have returned; `out` may be `own`."""
         if result is not out:

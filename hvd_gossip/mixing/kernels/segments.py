@@ -22,14 +22,14 @@ from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.compiled import load_library
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["BLOCK", "TILE_BLOCKS", "Kernels", "Segment", "count_blocks", "pieces", "split_blocks"]
+__all__ = ["BLOCK", "PIECE_BLOCKS", "TILE_BLOCKS", "Kernels", "Segment", "count_blocks", "pieces", "split_blocks"]
 
 BLOCK = 64
 TILE_BLOCKS = 16
 """One program of a GPU handles so many blocks."""
 PIECE_BLOCKS = 1 << 15
 """PyTorch's operators handle so many blocks at a time, for which they need about 100 MB."""
-MAX_TENSORS = 6
+MAX_TENSORS = 8
 ENTRY = struct.Struct(f"qqqd{2 * MAX_TENSORS}q")
 """`Segment` in `blocks.h`."""
 GPU_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
@@ -56,7 +56,7 @@ class Kernels:
     """The kernels of one job, each of which has the same name and arguments in C and in Triton.
 
     Args:
-        library: the name of the compiled module.
+        library: the name of the compiled module. One with the suffix `_avx512` takes its place where it can run.
         module: the name of the module in Triton.
         example: uses all kernels on a device, and returns results that have to equal those of the CPU.
     """
@@ -70,7 +70,9 @@ class Kernels:
     @cached_property
     def library(self) -> ctypes.CDLL | None:
         """The functions in C, or None if the package was installed without a compiler."""
-        return load_library(self._library)
+        has_avx512 = torch.backends.cpu.get_cpu_capability() == "AVX512"
+        wide = load_library(f"{self._library}_avx512") if has_avx512 else None
+        return wide or load_library(self._library)
 
     def triton(self, device: torch.device) -> ModuleType | None:
         """Return the kernels in Triton if they work on a device. The first call tries them, and waits for the GPU."""

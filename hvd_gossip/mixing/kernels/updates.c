@@ -5,10 +5,6 @@
 #define KNEE 0x44800000
 #define SIGNS 0x2545f4914f6cdd1d
 
-#define EACH_ROW(segment, row) \
-    for (const Segment *segment = segments; segment < segments + count; segment++) \
-        for (int64_t row = 0; row < segment->rows; row++)
-
 /* The difference of equal infinities is zero too. */
 INLINE float
 subtract(float first, float second)
@@ -59,12 +55,14 @@ sum_blocks(const Segment *segments, int count)
         for (int64_t at = 0; at < segment->length; at += BLOCK) {
             floats values[VECTORS], lanes = {0};
             load_values(values, ROW(float, segment, 0, row) + at, segment->length - at);
-            EACH(i, VECTORS) {
+            const int has_large = largest(values)[0] > KNEE;
+            for (int i = 0; has_large && i < VECTORS; i++) {
                 const ints bits = (ints)values[i] & MAGNITUDE;
                 const floats bent = __builtin_convertvector(bits - KNEE, floats) / 8192 + 1024;
                 const floats magnitude = choose((bits > KNEE) & (bits <= INFINITE), bent, (floats)bits);
-                lanes += (floats)((ints)magnitude ^ ((ints)values[i] & ~MAGNITUDE) ^ signs[i]);
+                values[i] = (floats)((ints)magnitude ^ ((ints)values[i] & ~MAGNITUDE));
             }
+            EACH(i, VECTORS) lanes += (floats)((ints)values[i] ^ signs[i]);
             lanes += SHUFFLE(lanes, 4, 5, 6, 7, 0, 1, 2, 3);
             lanes += SHUFFLE(lanes, 2, 3, 0, 1, 6, 7, 4, 5);
             ROW(float, segment, 1, row)[at / BLOCK] = lanes[0] + lanes[1];

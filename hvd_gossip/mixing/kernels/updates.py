@@ -15,7 +15,7 @@ from torch import Tensor
 from hvd_gossip.mixing.kernels.segments import BLOCK, Kernels, Segment, count_blocks, pieces
 from hvd_gossip.utils import accelerator
 
-__all__ = ["Correction", "Update", "correct_momenta", "lerp", "scale_updates", "subtract", "sum_blocks"]
+__all__ = ["Correction", "Update", "correct_momenta", "elementwise", "lerp", "scale_updates", "subtract", "sum_blocks"]
 
 KNEE = 0x44800000
 """The bits of 1024. Larger magnitudes count by their logarithm, so that they do not swamp the sum of their block."""

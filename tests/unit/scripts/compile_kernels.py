@@ -42,8 +42,9 @@ if __name__ == "__main__":
     for job in (few_bits, updates):
         job.example(torch.device("cpu"))
     table = torch.zeros(16, dtype=torch.int64)
-    for bits, is_square in ((1, False), (1, True), (5, False)):
-        compile_launch(few_bit_kernels.pack_kernel, 1, table, 1, bits, is_square, 1.0, kind=1)
+    for bits in (1, 5):
+        compile_launch(few_bit_kernels.pack_kernel, 1, table, 1, bits, kind=1)
+    compile_launch(few_bit_kernels.unpack_kernel, 1, table, 1, 4, True, kind=0)
     compile_launch(gpu_updates.scale_updates_kernel, 1, table, 1, 0.5, kind=2)
     packed = torch.zeros(BLOCK_BYTES, dtype=torch.uint8)
     errors = torch.zeros(64, dtype=torch.bfloat16)

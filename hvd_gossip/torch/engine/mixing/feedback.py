@@ -226,8 +226,8 @@ def shared_part(state: Mapping[str, Any]) -> list[Any]:
     squares = state.get("squares") or {}
     anchor = state.get("anchor") or {}
     counters = [bool(squares.get("delayed") or "packed" in squares), anchor.get("restarts"), anchor.get("wants_exact")]
-    tensors = [squares.get("sizes"), *anchor.get("vectors", ()), *anchor.get("sizes", ())]
-    checksums = [checksum(tensor) for tensor in tensors if tensor is not None]
+    tensors = [*anchor.get("vectors", ()), *anchor.get("sizes", ())]
+    checksums = [checksum(tensor) for tensor in tensors]
     return [loop, pending, state["controller"], state["gains"], state["clipping"], counters, checksums]
 
 

@@ -13,7 +13,7 @@ from pretended_gpu import Streams, strict_groups
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_model_state_dict, get_state_dict, set_state_dict
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
-from torch.distributed.tensor import DTensor, Shard
+from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.sim import Simulator
@@ -199,18 +199,25 @@ def test_sharded_replicas_share_their_second_moments(here, mesh):
         return torch.cat([whole(optimizer.state[p]["exp_avg_sq"]).flatten() for p in model.parameters()])
 
     model, optimizer = distributed(mesh, "adamw", algorithm="gossip")
-    train(here, model, optimizer, range(5))
-    decayed = 0.999 * second_moments(model, optimizer)
-    train(here, model, optimizer, range(5, 6))
-    first = here.bcast(second_moments(model, optimizer))
-    # While a second moment is young, a replica may have to raise it to its own part of the mean square.
-    added = second_moments(model, optimizer) - decayed
-    assert torch.isclose(added, here.bcast(added), rtol=1e-6, atol=1e-15).float().mean() > 0.9
-    states = simulated(here, mesh, "adamw", 6).optimizer.state.values()
-    expected = torch.cat([state["exp_avg_sq"][0].flatten() for state in states])
-    # Shards have other blocks than the simulator, so their squares round differently.
-    assert first.sum().item() == pytest.approx(expected.sum().item(), rel=0.15)
-    assert torch.cosine_similarity(first, expected, dim=0) > 0.9
+    scales = torch.arange(1.0, mesh["replicate"].size() + 1)
+    expected = 0
+    # The first step replaces the squares after the update, and later ones before it.
+    for step in range(3):
+        optimizer.zero_grad()
+        generator = torch.Generator().manual_seed(step)
+        patterns = [10.0 ** torch.randint(2, p.shape, generator=generator).double() for p in model.parameters()]
+        for parameter, pattern in zip(model.parameters(), patterns, strict=True):
+            gradient = pattern * scales[mesh["replicate"].get_local_rank()]
+            if isinstance(parameter, DTensor):
+                gradient = distribute_tensor(gradient, parameter.device_mesh, parameter.placements)
+            parameter.grad = gradient
+        optimizer.step()
+        squares = torch.cat([pattern.flatten() for pattern in patterns]).square() * scales.square().mean()
+        expected = 0.999 * expected + 0.001 * squares
+        found = second_moments(model, optimizer)
+        torch.testing.assert_close(found, here.bcast(found), rtol=1e-12, atol=0)
+        # Each band of a block has a single level, which is rounded twice by up to a sixteenth.
+        torch.testing.assert_close(found, expected, rtol=(17 / 16) ** 2 - 1, atol=0)
 
 
 @pytest.mark.parametrize(

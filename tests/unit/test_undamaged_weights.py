@@ -172,7 +172,7 @@ def test_second_moments_do_not_grow_with_neighbors_whose_sizes_are_not_known(cas
         expected = 0.999 * expected + 0.001 * gradients.square().mean(0)
     (state,) = sim.optimizer.state.values()
     ratios = (state["exp_avg_sq"] / expected)[:, 32:]
-    # Even without large neighbors, the momentum adds to the few squares of a rare gradient, and all may be rounded up.
-    is_rare = case == "rare gradients"
-    assert ratios.median() == pytest.approx(1.2 if is_rare else 1, abs=0.25)
-    assert ratios.max() < (64 if is_rare else 4)
+    # The small squares span up to 24 doublings, in 6 intervals, so the nearest level is within a factor of 4.
+    assert ratios.min() > 1 / 4 and ratios.max() < 4
+    # The floors add a little.
+    assert 0.9 < ratios.median() < 1.25

@@ -190,7 +190,7 @@ def test_the_kernels_of_few_bits_cost_time_and_memory(capsys, per_node):
     mean = methods["4-bit mean"]
     assert mean["seconds_per_step"] - 100 == pytest.approx(0.012 / per_node) == mean["kernel_seconds_per_step"]
     assert mean["extra_copies"] - methods["DDP"]["extra_copies"] == pytest.approx(1.125 / per_node)
-    assert methods["gossip"]["kernel_seconds_per_step"] == pytest.approx(0.0865)
+    assert methods["gossip"]["kernel_seconds_per_step"] == pytest.approx(0.073)
 
 
 @pytest.mark.parametrize("bandwidth", ["1.25e5", "1.25e6", "1.25e7"])

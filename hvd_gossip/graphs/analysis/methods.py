@@ -25,13 +25,13 @@ FOUR_BITS = "4-bit mean"
 """The name of what `DistributedOptimizer` runs between nodes without arguments, and of the hook for DDP."""
 MEMORY_BANDWIDTH = 1e12
 """The bytes per second that kernels are assumed to read and write: half of the peak of an A100."""
-KERNEL_BYTES = {FOUR_BITS: 24, GOSSIP: 173}
+KERNEL_BYTES = {FOUR_BITS: 24, GOSSIP: 146}
 """The memory traffic of few bits per parameter and step, beyond that of DDP, as counted on a mock GPU."""
-GOSSIP_COPIES = 3.8
+GOSSIP_COPIES = 3.6
 """The copies of the model that gossip with few bits adds at its peak, counted likewise."""
 STEPS = {GOSSIP: 1.05, "AD-PSGD": 1.49}
 """The steps to full accuracy relative to allreduce, on the task of the study on which a method needs the most."""
-FEW_BITS = 4.5
+FEW_BITS = 8.9
 """The bits per parameter that gossip usually sends between nodes, with the squared gradients of Adam."""
 DELAYED_PART = 0.7
 """The part of its averages that gossip has delayed in the study. These hide behind the whole next step."""

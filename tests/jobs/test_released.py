@@ -13,6 +13,7 @@ needs_the_stored_text = pytest.mark.skipif(
     zlib.crc32("".join(read_topics("characters")).encode()) != 3328411364,
     reason="the run was trained on the help topics of Python 3.11.7, and this Python has other ones",
 )
+RELEASED_GAIN = [SCRIPTS / "with_released_gain.py"]
 # Shared second moments change the steps of AdamW. Without them, the old numbers show that the whole state was loaded.
 with_and_without_sharing = pytest.mark.parametrize(
     ("wrapper", "tolerance"),
@@ -118,22 +119,27 @@ def test_a_script_continues_its_stored_states_of_the_default(run, wrapper, toler
     [
         ("ac6d12b", "script", 0.01),
         ("1c7ae52", "script", 5e-4),
-        ("095e0aa", "script", 0.01),
         ("095e0aa", "few_bits", 0.03),
     ],
 )
 def test_a_script_goes_on_gossiping_from_states_in_the_first_format_of_few_bits(run, commit, name, tolerance):
     # The second loss shows that the delayed average was applied. Later averages round differently than they did then.
-    for found, then in zip(*check_stored_script(run, commit, [], tolerance, name), strict=True):
+    for found, then in zip(*check_stored_script(run, commit, RELEASED_GAIN, tolerance, name), strict=True):
         assert found["losses"][0] == pytest.approx(then["losses"][0], abs=1e-6)
         assert found["losses"][1] == pytest.approx(then["losses"][1], abs=5e-4)
 
 
-@pytest.mark.parametrize(
-    ("commit", "name"), [("few_bits", "script"), ("9260c89", "few_bits"), ("few_bits_3", "script")]
-)
-def test_a_script_continues_its_stored_few_bit_averages(run, commit, name):
-    check_stored_script(run, commit, [], 1e-4, name)
+# The mean of the stored squares is now rounded more finely. It weighs six times as much after 21 steps as after 120.
+@pytest.mark.parametrize(("commit", "name", "tolerance"), [("few_bits", "script", 1e-3), ("9260c89", "few_bits", 1e-4)])
+def test_a_script_continues_its_stored_few_bit_averages(run, commit, name, tolerance):
+    # The first step applies the stored means of format 2. Later ones have other bits, and send what those left out.
+    for found, then in zip(*check_stored_script(run, commit, RELEASED_GAIN, 0.03, name), strict=True):
+        assert found["losses"][0] == pytest.approx(then["losses"][0], abs=1e-6)
+        assert found["losses"][1] == pytest.approx(then["losses"][1], abs=tolerance)
+
+
+def test_a_script_continues_its_states_in_the_third_format_of_few_bits(run):
+    check_stored_script(run, "few_bits_3", [], 1e-4)
 
 
 def test_a_script_continues_its_stored_4_bit_means_exactly(run):
@@ -155,11 +161,15 @@ def test_a_sharded_script_continues_its_stored_replicas(run, wrapper, tolerance)
     check_sharded_script(run, "2d6ca6c", wrapper, tolerance)
 
 
-def test_a_sharded_script_goes_on_gossiping_from_its_stored_replicas(run):
-    # The first two losses show that model and optimizer were loaded. Squares now round differently.
-    for found, then in zip(*check_sharded_script(run, "095e0aa", [], 0.01), strict=True):
-        assert found[0] == pytest.approx(then[0], abs=1e-6)
-        assert found[1] == pytest.approx(then[1], abs=1e-3)
+@pytest.mark.parametrize(("name", "check"), [("script", check_stored_script), ("sharded", check_sharded_script)])
+def test_scripts_go_on_gossiping_from_their_states_of_exact_averages(run, name, check):
+    check(run, "095e0aa", RELEASED_GAIN, 0.01)
+    # Squares now round differently. Without sharing them, the release's numbers show that the whole state was loaded.
+    folder = ROOT / "tests/released/stored_095e0aa"
+    job = run(4, SCRIPTS / "with_own_second_moments.py", folder / f"{name}.py", folder / name).check()
+    expected = json.loads((folder / "own_second_moments.json").read_text())[name]
+    for found, then in zip(json.loads(job.out), expected, strict=True):
+        assert (found["losses"] if name == "script" else found) == pytest.approx(then, abs=1e-5)
 
 
 # The 4-bit mean of 9260c89 had no error bound, so only the first loss after resuming is the same.

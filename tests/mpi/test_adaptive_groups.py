@@ -282,9 +282,9 @@ def test_adpsgd_has_the_gain_at_any_pace():
     assert hvd.size() == 1 or 1.1 < script.gossip.feedback.gain <= hvd.size() ** 0.5
 
 
-@pytest.mark.parametrize(("kind", "copies"), [(torch.optim.SGD, 0), (torch.optim.AdamW, 1.5)])
+@pytest.mark.parametrize(("kind", "copies"), [(torch.optim.SGD, 0), (torch.optim.AdamW, 1)])
 def test_gossip_keeps_few_copies_of_the_model(kind, copies):
-    """AdamW needs one for the parameters before their average, and half of one for the sizes of the squares."""
+    """AdamW needs one for the parameters before their average."""
 
     def live_bytes():
         gc.collect()

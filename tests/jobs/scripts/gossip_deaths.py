@@ -20,7 +20,15 @@ from hvd_gossip.comm.mixers.background import BackgroundAverage
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.runtime import failures, world
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
-from hvd_gossip.comm.transport import allreduce, background_means, chunks, dist_graph, group_average, votes
+from hvd_gossip.comm.transport import (
+    allreduce,
+    background_means,
+    chunks,
+    dist_graph,
+    group_average,
+    packed_means,
+    votes,
+)
 from hvd_gossip.comm.transport.mpi_backend import MpiBackend
 from hvd_gossip.comm.transport.shared_memory import SharedBuffers
 from hvd_gossip.compression import few_bits
@@ -42,7 +50,7 @@ POINTS = {
     "before the scatter": (group_average.Piece, "scatter"),
     "before the gather": (group_average.Piece, "gather"),
     "after the gather": (CliqueAverage, "apply"),
-    "before the packed sum": (few_bits.PackedVectors, "sum"),
+    "before the packed sum": (packed_means.StageMean, "reduce"),
     "before the anchor moves": (few_bits, "apply_mean"),
     "before the mean of all": (allreduce, "start_allreduce"),
     "during the mean of all": (allreduce, "divide"),

@@ -24,6 +24,7 @@ from hvd_gossip.mixing.kernels import segments, updates
 # The interpreter computes with NumPy, which warns of infinities.
 pytestmark = pytest.mark.filterwarnings("ignore:(overflow|invalid value|divide by zero) encountered")
 DTYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64]
+ROUNDING_KERNELS = ("pack_kernel", "add_up_kernel", "pack_squares_kernel", "add_squares_kernel")
 
 
 def use(name, monkeypatch):
@@ -152,7 +153,7 @@ def test_every_kernel_compiles_for_gpus_with_exact_arithmetic(tmp_path, target):
             # Without a rounding mode, the assembler would be free to fuse these.
             assert not re.search(r"\b(add|sub|mul)\.f32", text), name
             divisions = text.count("div.rn.f32")
-        assert bool(divisions) == (name in ("pack_kernel", "add_up_kernel")), name
+        assert bool(divisions) == (name in ROUNDING_KERNELS), name
 
 
 @pytest.mark.parametrize("name", ["c", "triton", "operators"])

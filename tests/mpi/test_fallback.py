@@ -155,7 +155,7 @@ def test_one_line_says_so_and_the_feedback_can_be_read(here, caplog):
     if here.rank == 0 and here.size > 1:
         (line,) = set(caplog.messages)
         assert "no tested rule for ClampingAdam" in line
-        assert 'algorithm="adaptive_groups"' in line
+        assert "set optimizer.normalizes_gradients" in line
     if here.size > 1:
         feedback = optimizer.gossip.feedback
         assert (feedback.group_size, feedback.gain, feedback.excess_loss) == (here.size, 1, 0)

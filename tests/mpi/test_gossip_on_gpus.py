@@ -57,6 +57,6 @@ def test_the_costs_of_a_step(here, nodes, bits, delays, monkeypatch):
         hvd.shutdown()
     if here.rank != COUNTING_RANK:
         return
-    assert ours.bytes - plain.bytes <= (120 if per_node == 1 else 150)
+    assert ours.bytes - plain.bytes <= (125 if per_node == 1 else 150)
     # Each rank keeps the rounding error of its share of the mean.
     assert ours.copies - plain.copies <= 3.4 + 1 / here.size

@@ -110,7 +110,8 @@ def compare(found, expected, description):
         assert length == pytest.approx(1, abs=1e-3 if is_exact else 0.2), f"length of {name} with {description}"
 
 
-@pytest.mark.sampled(18)
+# Seeds 17 and 35 fail if the squares of rare gradients are rounded coarsely.
+@pytest.mark.sampled(18, shift=17)
 @pytest.mark.parametrize("seed", range(48))
 def test_each_tensor_moves_as_with_allreduce(seed):
     expected, _ = movements(seed, "allreduce")

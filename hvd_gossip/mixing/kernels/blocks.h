@@ -16,11 +16,6 @@
 #endif
 #define INLINE static inline __attribute__((always_inline))
 #define EACH(i, count) _Pragma("GCC unroll 8") for (int i = 0; i < (count); i++)
-#ifdef __clang__
-#define SHUFFLE(vector, ...) __builtin_shufflevector(vector, vector, __VA_ARGS__)
-#else
-#define SHUFFLE(vector, ...) __builtin_shuffle(vector, (ints){__VA_ARGS__})
-#endif
 /* This warning is about passing vectors between functions, and all such functions are inlined. */
 #pragma GCC diagnostic ignored "-Wpsabi"
 

@@ -63,8 +63,8 @@ sum_blocks(const Segment *segments, int count)
                 values[i] = (floats)((ints)magnitude ^ ((ints)values[i] & ~MAGNITUDE));
             }
             EACH(i, VECTORS) lanes += (floats)((ints)values[i] ^ signs[i]);
-            lanes += SHUFFLE(lanes, 4, 5, 6, 7, 0, 1, 2, 3);
-            lanes += SHUFFLE(lanes, 2, 3, 0, 1, 6, 7, 4, 5);
+            lanes += (floats)swap((ints)lanes, 4);
+            lanes += (floats)swap((ints)lanes, 2);
             ROW(float, segment, 1, row)[at / BLOCK] = lanes[0] + lanes[1];
         }
     }

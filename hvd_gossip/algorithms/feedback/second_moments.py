@@ -184,7 +184,7 @@ class SecondMoments:
     ) -> PackedSquares:
         """Return the packed squares, with one row for each replica if there are several."""
         rows = [block.rows for block in blocks]
-        lengths = lengths_of(blocks[0], trained[0])
+        lengths = local_lengths(blocks[0], trained[0])
         shape = sum(rows), SQUARE_BYTES * sum(map(count_blocks, lengths))
         packed = torch.empty(shape, dtype=torch.uint8, device=trained[0][0].parameter.device)
         if any(tensor is None for tensors in values for tensor in tensors):
@@ -209,7 +209,7 @@ class SecondMoments:
         self, blocks: Sequence[Block], trained: Sequence[Sequence[Trained]], mean: Tensor | None, values: Values
     ) -> Iterator[tuple[int, Share]]:
         """Yield the share of each parameter, with the index of its optimizer."""
-        means = [None] * len(trained[0]) if mean is None else split_blocks(mean, lengths_of(blocks[0], trained[0]))
+        means = [None] * len(trained[0]) if mean is None else split_blocks(mean, local_lengths(blocks[0], trained[0]))
         for index, block in enumerate(blocks):
             for fields in zip(trained[index], means, values[index], strict=True):
                 yield index, Share(block, *fields)
@@ -266,7 +266,7 @@ class SecondMoments:
         for optimizer, _ in blocks:
             members = positioned_parameters(optimizer)
             trained.append([members[position] for position in positions])
-        if own.shape[-1] != SQUARE_BYTES * sum(map(count_blocks, lengths_of(blocks[0], trained[0]))):
+        if own.shape[-1] != SQUARE_BYTES * sum(map(count_blocks, local_lengths(blocks[0], trained[0]))):
             # A checkpoint may have been saved for another shard.
             return
         own = own.to(trained[0][0].parameter.device)
@@ -299,8 +299,8 @@ def pack_again(squares: Tensor) -> Tensor:
     return packed.squeeze(0)
 
 
-def lengths_of(block: Block, trained: Sequence[Trained]) -> list[int]:
-    """Return the number of real values that each parameter has in one replica."""
+def local_lengths(block: Block, trained: Sequence[Trained]) -> list[int]:
+    """Return the number of real values that each parameter has in one replica, or in this rank's shard of it."""
     return [real_length(member.parameter) // block.rows for member in trained]
 
 

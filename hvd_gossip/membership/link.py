@@ -28,6 +28,7 @@ __all__ = [
     "folder",
     "folder_of",
     "is_asked_to_leave",
+    "is_waiting",
     "note",
     "waiting",
 ]
@@ -114,6 +115,11 @@ def count_commit() -> None:
     global _commits
     _commits += 1
     note(commits=_commits)
+
+
+def is_waiting() -> bool:
+    """Return whether this rank has been waiting for others for a while. This also works without an agent."""
+    return _waits > 0
 
 
 @contextmanager

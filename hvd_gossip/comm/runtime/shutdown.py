@@ -52,6 +52,7 @@ __all__ = [
     "end_alone",
     "end_job_on_uncaught_error",
     "exit_comm",
+    "fail_job",
     "leave_services",
     "log_reason",
     "register_service",
@@ -183,7 +184,7 @@ def _end_by_error(kind: type[BaseException], error: BaseException | None, trace:
     if _wait_for_survivors:
         _fail_alone(1, ERROR_GRACE_SECONDS)
     else:
-        _fail_job(130 if kind is KeyboardInterrupt else 1)
+        fail_job(130 if kind is KeyboardInterrupt else 1)
     main = threading.main_thread()
     is_interruptible = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     if not _is_main_thread() and main.ident and main.is_alive() and is_interruptible:
@@ -226,7 +227,7 @@ def _ending_on_death() -> Iterator[None]:
             raise
         if not _failure:
             log_reason(_explain_death(dead))
-            _fail_job(1)
+            fail_job(1)
 
 
 def log_reason(text: str, prefix: str = "\n") -> None:
@@ -250,11 +251,11 @@ def abort(status: int) -> NoReturn:
     Raises:
         RankEndsError: always; the job ends also if it is caught.
     """
-    _fail_job(status)
+    fail_job(status)
     raise RankEndsError("the job ends")
 
 
-def _fail_job(status: int) -> None:
+def fail_job(status: int) -> None:
     """Begin the end of all ranks."""
     if _failure:
         return
@@ -271,7 +272,7 @@ def _learn_of_failure() -> bool:
     """Return whether this rank has to end, of which another one may have told it."""
     for comm in _usable_failure_comms():
         if not _failure and (message := comm.improbe()) is not None:
-            _fail_job(message.recv())
+            fail_job(message.recv())
     return bool(_failure)
 
 

@@ -61,6 +61,7 @@ class Network:
 
     Attributes:
         teams: this rank's group in each stage, up to the first in which it owns no slice.
+        peers: the most ranks that any rank exchanges with.
         factors: the factor of the sums in each stage.
         dtype: the 16-bit format of all stages, or None.
         is_local: whether all ranks are on one node, and the mean does not take 4 bits.
@@ -92,6 +93,9 @@ class Network:
         self.traffic = traffic
         self.backend = backend
         self.teams = find_teams(plan, rank, self.size, graphs, backend.is_mpi)
+        self.peers = sum(max(map(len, stage.groups)) - 1 for stage in plan)
+        if is_packed:
+            backend.connect([team.group for team in self.teams])
         self.share = [self.teams[0].group.place, self.teams[0].group.owners] if self.has_node_stage else [0, 1]
         self.staging = Staging()
 

@@ -81,6 +81,7 @@ __all__ = [
     "skip_compilation",
     "sparse_entries",
     "start_batch",
+    "store_and_timeout",
     "tree_leaves",
     "tree_map",
     "unfinished_collectives",
@@ -544,6 +545,11 @@ def register_backend(group: Any, name: str, device: torch.device, backend: Any) 
     kind = getattr(dist.ProcessGroup.BackendType, name.upper())
     group._set_default_backend(kind)
     group._register_backend(device, kind, backend)
+
+
+def store_and_timeout(group: Any, device: torch.device) -> tuple[Any, timedelta]:
+    """Return the store of a script's process group, and the timeout of its backend for a device."""
+    return dist.distributed_c10d._get_process_group_store(group), group._get_backend(device).options._timeout
 
 
 def start_batch(group: Any, device: torch.device) -> None:

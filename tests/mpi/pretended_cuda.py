@@ -16,7 +16,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import torch
-from pretended_gpu import StrictGroup, check_batches
+from pretended_gpu import StrictGroup, check_batches, create_subgroup
 from torch import Tensor
 from torch._C import _functorch
 from torch.overrides import TorchFunctionMode
@@ -24,6 +24,7 @@ from torch.utils._python_dispatch import _disable_current_modes
 
 import hvd_gossip
 from hvd_gossip.comm.transport import torch_group
+from hvd_gossip.comm.transport.subgroups import Subgroups
 from hvd_gossip.utils import accelerator
 
 PACKAGE = Path(hvd_gossip.__file__).parent
@@ -385,6 +386,13 @@ class Nccl(StrictGroup):
         super()._end_coalescing(device)
         return self._as_one(self._works)
 
+    def alltoall(self, *arguments, **options):
+        # PyTorch keeps the tensors of a collective alive until its wait, and does not tell the allocator.
+        held_back = self.held_back
+        work = super().alltoall(*arguments, **options)
+        self.held_back = held_back
+        return work
+
     def allreduce(self, tensors):
         return self._as_one([super().allreduce(tensors)])
 
@@ -441,6 +449,7 @@ def pretended_cuda(monkeypatch):
         patch.setattr(accelerator, "lock_pages", lambda *_: None)
         patch.setattr(accelerator, "_own", threading.local())
         patch.setattr(torch_group, "create", create_group)
+        patch.setattr(Subgroups, "_create", create_subgroup)
         patch.setattr(torch_group, "missing_support", lambda backend: None)
         # A mode holds neither in other threads nor in the hooks of a backward pass.
         patch.setattr(threading.Thread, "run", with_rules(run_thread))

@@ -12,6 +12,7 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from torch.utils._pytree import tree_leaves
 
 from hvd_gossip.comm.transport import torch_group
+from hvd_gossip.comm.transport.subgroups import Subgroups
 from hvd_gossip.compression import few_bits
 from hvd_gossip.mixing.kernels import compiled_mean, updates
 from hvd_gossip.utils import accelerator
@@ -163,6 +164,7 @@ class StrictGroup:
     def __init__(self, group, streams=None):
         self.group, self.streams, self.batches, self.open = group, streams, [], None
         self.stream = Stream(is_late=True)
+        self.collectives = 0
 
     def check(self, tensor):
         assert self.open is None or self.opener is threading.current_thread(), "two threads at once"
@@ -187,6 +189,27 @@ class StrictGroup:
         self.check(*tensors)
         self.batches.append([(kind, peer, -tensors[0].nbytes) for peer in self.others() for kind in ("send", "recv")])
         return self.launch([partial(self.group.allreduce, tensors)]) if self.streams else self.group.allreduce(tensors)
+
+    def alltoall(self, outputs, inputs, members=None):
+        """Exchange in one batch. Like PyTorch, this sends empty messages too, so every member has to call it."""
+        members = members or range(self.size())
+        assert len({tensor.dtype for tensor in outputs + inputs}) == 1, "several dtypes"
+        self.collectives += 1
+        self._start_coalescing(None)
+        for peer, received, sent in zip(members, outputs, inputs, strict=True):
+            if peer == self.rank():
+                assert len(received) == len(sent) == 0, "a copy to oneself"
+            else:
+                self.message("recv", [received], peer, 0)
+                self.message("send", [sent], peer, 0)
+        self.batches[-1][:] = [(kind, peer, (tuple(members), nbytes)) for kind, peer, nbytes in self.batches[-1]]
+        return self._end_coalescing(None)
+
+    def rank(self):
+        return self.group.rank()
+
+    def size(self):
+        return self.group.size()
 
     def others(self):
         return set(range(self.group.size())) - {self.group.rank()}
@@ -213,6 +236,14 @@ class StrictGroup:
 
     def abort(self):
         self.stream.queue.clear()
+
+
+def create_subgroup(subgroups, members, store, timeout):
+    """Return a communicator of some ranks. It shares its parent's queue, since NCCL keeps the order of launches."""
+    assert torch_group.has_launch_order(), "a second communicator, in an order that NCCL does not keep"
+    store.set(str(members.index(subgroups.parent.rank())), str(subgroups.parent.rank()))
+    assert tuple(int(store.get(str(place))) for place in range(len(members))) == members
+    return SimpleNamespace(alltoall=partial(subgroups.parent.alltoall, members=members), shutdown=lambda: None)
 
 
 def check_batches(of_ranks):
@@ -251,6 +282,7 @@ def strict_groups(world, monkeypatch, streams=None):
         return works
 
     monkeypatch.setattr(torch_group, "create", create_strict)
+    monkeypatch.setattr(Subgroups, "_create", create_subgroup)
     monkeypatch.setattr(torch_group.TorchGroup, "_post", post_batch)
     if streams:
         monkeypatch.setattr(torch_group, "missing_support", lambda backend: None)

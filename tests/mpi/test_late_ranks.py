@@ -11,8 +11,9 @@ from stragglers import COMM, straggler
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.runtime import stall, world
-from hvd_gossip.comm.transport import torch_group
+from hvd_gossip.comm.transport import subgroups, torch_group, transfer_watch
 from hvd_gossip.comm.transport.batches import Enqueued, finish, mean_steps
+from hvd_gossip.membership import link
 
 pytestmark = pytest.mark.ranks(2, 3, 4, reason="a single rank waits for nobody")
 LATE = 0
@@ -206,7 +207,39 @@ def test_ranks_that_swap_two_averages_get_an_error_instead_of_a_result(group):
 def test_the_watchdog_waits_longer_than_the_stall_limit(here, monkeypatch, limit, timeout):
     create_nccl = Mock()
     monkeypatch.setattr(stall, "STALL_SHUTDOWN_TIME_SECONDS", limit)
-    monkeypatch.setattr(torch_group, "create_nccl", create_nccl)
-    monkeypatch.setattr(torch_group, "register_backend", Mock())
+    monkeypatch.setattr(subgroups, "create_nccl", create_nccl)
+    monkeypatch.setattr(subgroups, "register_backend", Mock())
     torch_group.create("nccl", torch.distributed.HashStore(), here, torch.device("cpu"))
     assert create_nccl.call_args.args[-1] == timeout
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Mock(return_value=0.0)
+    monkeypatch.setattr(transfer_watch, "time", Mock(monotonic=clock))
+    monkeypatch.setattr(transfer_watch, "_deadlines", set())
+    return clock
+
+
+@pytest.mark.parametrize("last_rank", ["stuck too", "waiting", "late"])
+def test_a_transfer_expires_unless_some_rank_is_late(here, clock, last_rank):
+    deadline = transfer_watch.Deadline(here.duplicate(), "nccl")
+    is_stuck = here.rank < here.size - 1 or last_rank == "stuck too"
+    deadline.marks = [Mock(event=Mock(query=lambda: not is_stuck))]
+    expired = []
+    with link.waiting() if last_rank == "waiting" else nullcontext():
+        for check in range(2 * transfer_watch.CHECKS):
+            clock.return_value = check * transfer_watch.TRANSFER_SECONDS / transfer_watch.CHECKS
+            expired.append(deadline.has_expired())
+            COMM.Barrier()
+    assert not any(expired[: transfer_watch.CHECKS])
+    assert any(expired) == (is_stuck and last_rank != "late")
+
+
+def test_the_deadline_holds_until_the_gpu_has_completed_a_transfer(clock, group, flush):
+    work = start(group, exchange(group))
+    clock.return_value = 2 * transfer_watch.TRANSFER_SECONDS
+    assert group._deadline.has_expired()
+    COMM.Barrier()
+    work.result()
+    assert not group._deadline._is_stuck()

@@ -20,7 +20,7 @@ from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import real_rows
 from hvd_gossip.utils import accelerator
 
-__all__ = ["TCP_PIECE_BYTES", "Backend", "BackendTransport", "Slices", "check_buffer"]
+__all__ = ["TCP_PIECE_BYTES", "Backend", "BackendTransport", "Exchange", "Group", "Slices", "check_buffer"]
 
 TCP_PIECE_BYTES = 120_000
 """Bytes of a piece over TCP, until the members have agreed on a size that fits their links."""
@@ -47,6 +47,52 @@ class Slices(NamedTuple):
     tensor: Tensor
     begins: Sequence[int]
     lengths: Sequence[int]
+
+
+class Group(NamedTuple):
+    """The members of a group, identified by their places from 0 to `size - 1`.
+
+    Attributes:
+        size: the number of members.
+        owners: the number of slices; members at later places own an empty slice.
+        place: the place of this rank.
+        sources: the places of the other members, in the order of their ranks.
+        destinations: their places in the order in which this rank sends to them.
+        ranks: the rank at each place, if the group may have a communicator of its own.
+    """
+
+    size: int
+    owners: int
+    place: int
+    sources: Sequence[int]
+    destinations: Sequence[int]
+    ranks: tuple[int, ...] = ()
+
+
+class Exchange(NamedTuple):
+    """A scatter, which sends the slices of a vector and receives rows, or a gather, which does the opposite.
+
+    Attributes:
+        vector: has a slice for each place.
+        bounds: of these slices.
+        rows: a matrix with a row for each place, or one vector for all of them.
+    """
+
+    vector: Tensor
+    bounds: Sequence[int]
+    rows: Tensor
+    is_gather: bool
+
+    def slices_at(self, places: Sequence[int]) -> Slices:
+        """Return the slices of the members at these places."""
+        begins = [self.bounds[place] for place in places]
+        return Slices(self.vector, begins, [self.bounds[place + 1] - self.bounds[place] for place in places])
+
+    def rows_at(self, places: Sequence[int]) -> Slices:
+        """Return the rows of the members at these places."""
+        length = self.rows.shape[-1]
+        stride = self.rows.stride(0) if self.rows.dim() > 1 and length else 0
+        return Slices(self.rows, [place * stride for place in places], [length] * len(places))
 
 
 class Backend(ABC):
@@ -80,6 +126,15 @@ class Backend(ABC):
     @abstractmethod
     def start(self, peers: Neighbors, sent: Slices, received: Slices) -> Callable[[], None]:
         """Start to exchange one slice with each peer, and return a function that waits for the exchange."""
+
+    def connect(self, groups: Sequence[Group]) -> None:  # noqa: B027
+        """Prepare for many averages in this rank's group of each stage. All ranks call this together."""
+
+    def start_in_group(self, peers: Neighbors, group: Group, exchange: Exchange) -> Callable[[], None]:
+        """Start a scatter or a gather on all members of a group, and return a function that waits for it."""
+        if exchange.is_gather:
+            return self.start(peers, exchange.rows_at(group.destinations), exchange.slices_at(group.sources))
+        return self.start(peers, exchange.slices_at(group.destinations), exchange.rows_at(group.sources))
 
     @abstractmethod
     def stream(

@@ -13,12 +13,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import islice
+from operator import sub
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.transport.backend import TCP_PIECE_BYTES, Backend, Slices
+from hvd_gossip.comm.transport.backend import TCP_PIECE_BYTES, Backend, Exchange, Group, Slices
 from hvd_gossip.comm.transport.base import Steps
 from hvd_gossip.comm.transport.chunks import Edges, Neighbors
 from hvd_gossip.comm.transport.script_group import ScriptGroup
@@ -34,7 +35,7 @@ __all__ = ["BatchBackend", "Enqueued", "exchange_now", "finish", "mean_by", "mea
 CHUNK_BYTES = 32 << 20
 """For one neighbor in one batch: a millisecond of a fast network, and little of the memory of a GPU."""
 MAX_PIECES = 2
-"""Of a group average by NCCL. Each piece costs the host one call for each member, during which the GPU may idle."""
+"""Of a group average by NCCL. A piece may cost the host one call for each member, during which the GPU may idle."""
 TCP_CHUNK_BYTES = 256 << 10
 """That of Gloo between nodes: more would wait in the queues of a slow link, and its acknowledgments behind it."""
 
@@ -49,7 +50,7 @@ def finish(steps: Steps) -> int:
 
 
 class BatchBackend(Backend):
-    """Carries averages by a group of torch.distributed, with one batch for each exchange. Its peers are `Edges`.
+    """Carries averages by a group of torch.distributed, with one batch or collective for each exchange.
 
     Memory: a few chunks for each source. A group average by NCCL holds all that it has received, and so does any
     average while it is enqueued for Gloo.
@@ -72,6 +73,24 @@ class BatchBackend(Backend):
         assert isinstance(peers, Edges)
         self.messages += len(peers.destinations)
         return self._group.batch(messages(peers.destinations, sent), messages(peers.sources, received), peers.tag)
+
+    def connect(self, groups: Sequence[Group]) -> None:
+        self._group.connect([group.ranks for group in groups])
+
+    def start_in_group(self, peers: Neighbors, group: Group, exchange: Exchange) -> Callable[[], None]:
+        subgroups = self._group.subgroups
+        if subgroups is None or subgroups.get(group.ranks) is None:
+            return super().start_in_group(peers, group, exchange)
+        assert isinstance(peers, Edges)
+        self.messages += group.size - 1
+        vector, bounds, matrix, is_gather = exchange
+        # Lists of views allow unequal slices and aligned rows without a copy, unlike `all_to_all_single`.
+        slices = list(vector.split_with_sizes(list(map(sub, bounds[1:], bounds))))
+        rows = list(matrix.unbind()) if matrix.dim() > 1 else [matrix] * group.size
+        slices[group.place] = rows[group.place] = vector[:0]
+        if is_gather:
+            return self._group.all_to_all(group.ranks, rows, slices, key=None)
+        return self._group.all_to_all(group.ranks, slices, rows, peers.tag)
 
     def stream(
         self, peers: Neighbors, chunks: Sequence[Tensor], dtype: torch.dtype, ahead: int | None = None

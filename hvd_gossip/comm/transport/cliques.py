@@ -43,7 +43,9 @@ def find_clique(
     size = len(average.members)
     sources = np.searchsorted(average.members, replicas[row.sources]).tolist()
     destinations = np.searchsorted(average.members, replicas[sending_order(row.destinations.tolist(), rank)]).tolist()
-    return edges, row, Group(size, size, average.place, sources, destinations), average
+    ranks = np.full(size, rank)
+    ranks[sources] = row.sources
+    return edges, row, Group(size, size, average.place, sources, destinations, tuple(ranks.tolist())), average
 
 
 class CliqueTransport(BackendTransport):

@@ -12,35 +12,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from functools import lru_cache
 
 from torch import Tensor
 
-from hvd_gossip.comm.transport.backend import Backend, Slices
+from hvd_gossip.comm.transport.backend import Backend, Exchange, Group
 from hvd_gossip.comm.transport.base import Position
 from hvd_gossip.comm.transport.chunks import Neighbors
 from hvd_gossip.mixing.dtypes import as_real
 from hvd_gossip.mixing.kernels.clique_average import WireFormat
 
 __all__ = ["Group", "Piece", "cut", "group_average"]
-
-
-class Group(NamedTuple):
-    """The members of a group, identified by their places from 0 to `size - 1`.
-
-    Attributes:
-        size: the number of members.
-        owners: the number of slices; members at later places own an empty slice.
-        place: the place of this rank.
-        sources: the places of the other members, in the order of their ranks.
-        destinations: their places in the order in which this rank sends to them.
-    """
-
-    size: int
-    owners: int
-    place: int
-    sources: Sequence[int]
-    destinations: Sequence[int]
 
 
 class Piece:
@@ -66,21 +48,19 @@ class Piece:
         self.out = out
         self.end = end
 
-    def scatter(self, group: Group, encoded: Tensor) -> tuple[Slices, Slices]:
+    def scatter(self, group: Group, encoded: Tensor) -> Exchange:
         """Return what this rank sends to the owners, and where it receives its own slice of every member."""
-        length = encoded.numel()
         unit = self.wire_format.unit
-        self._bounds = [length // unit * place // group.owners * unit for place in range(group.owners)]
-        self._bounds += [length] * (group.size + 1 - group.owners)
+        self._bounds = slice_bounds(encoded.numel(), unit, group.owners, group.size)
         self._owned = slice(self._bounds[group.place], self._bounds[group.place + 1])
         self._encoded = encoded
         self.own = encoded[self._owned]
         # Only the last slice may end within a unit, but each of its rows has to be aligned too.
         self.received = encoded.new_empty(group.size, self.own.numel() + -self.own.numel() % unit)
         self.received = self.received[:, : self.own.numel()] if self.own.numel() % unit else self.received
-        return self._slices(encoded, group.destinations), rows(self.received, group.sources)
+        return Exchange(encoded, self._bounds, self.received, is_gather=False)
 
-    def gather(self, group: Group, results: Tensor) -> tuple[Slices, Slices]:
+    def gather(self, group: Group, results: Tensor) -> Exchange:
         """Return what this rank sends to the members, and where it receives the results of the other owners."""
         if self.wire_format.is_in_place:
             self.received = self._encoded
@@ -88,7 +68,7 @@ class Piece:
             self.received = self.wire_format.receiver(self.out, results, self._bounds[-1])
             self.received[self._owned].copy_(results if results.dim() == 1 else results[group.place])
         del self.own, self._encoded
-        return rows(results, group.destinations), self._slices(self.received, group.sources)
+        return Exchange(self.received, self._bounds, results, is_gather=True)
 
     def complete(self, wait: Callable[[], None]) -> bool:
         """Wait for the current exchange; after the gather, write the average and return True."""
@@ -99,16 +79,12 @@ class Piece:
         self.wire_format.apply(self.out, self.values, self.received)
         return True
 
-    def _slices(self, vector: Tensor, places: Sequence[int]) -> Slices:
-        begins = [self._bounds[place] for place in places]
-        return Slices(vector, begins, [self._bounds[place + 1] - self._bounds[place] for place in places])
 
-
-def rows(tensor: Tensor, places: Sequence[int]) -> Slices:
-    """Return the rows of a matrix for the members at these places, or a whole vector for each of them."""
-    length = tensor.shape[-1]
-    stride = tensor.stride(0) if tensor.dim() > 1 and length else 0
-    return Slices(tensor, [place * stride for place in places], [length] * len(places))
+@lru_cache(maxsize=1024)
+def slice_bounds(length: int, unit: int, owners: int, size: int) -> Sequence[int]:
+    """Return where the slice of each place begins, followed by the length."""
+    bounds = [length // unit * place // owners * unit for place in range(owners)]
+    return bounds + [length] * (size + 1 - owners)
 
 
 def cut(wire_format: WireFormat, index: int, buffer: Tensor, out: Tensor, lengths: Iterator[int]) -> Iterator[Piece]:
@@ -147,10 +123,10 @@ def group_average(
                     yield oldest.end
             if is_gather:
                 results = piece.wire_format.reduce(piece.own, piece.received, piece.values.dtype)
-                sent, received = piece.gather(group, results)
+                exchange = piece.gather(group, results)
             else:
-                sent, received = piece.scatter(group, piece.wire_format.encode(piece.values))
-            pending.append((piece, backend.start(peers, sent, received)))
+                exchange = piece.scatter(group, piece.wire_format.encode(piece.values))
+            pending.append((piece, backend.start_in_group(peers, group, exchange)))
         if starts_all:
             yield 0, 0
         while pending:

@@ -79,7 +79,8 @@ def find_teams(plan: Sequence[Stage], rank: int, size: int, graphs: DistGraphs |
             destinations = sending_order(sources, rank)
             places = [list(map(members.index, others)) for others in (sources, destinations)]
             peers = Edges(comm, sources, destinations, TAG) if graph is None else graph
-            teams.append(Team(Group(len(members), owners, members.index(rank), *places), peers, sources, own_weights))
+            own_group = Group(len(members), owners, members.index(rank), places[0], places[1], tuple(members))
+            teams.append(Team(own_group, peers, sources, own_weights))
         holders = [[ranks[group[place]] for group in groups] for ranks in holders for place in range(owners)]
     return teams
 
@@ -205,6 +206,8 @@ class PackedTransport:
             # Ranks start other means at different points of a step, where they cannot build communicators together.
             has_graphs = self._backend.is_mpi and packed.is_equal_on_node
             self._teams[key] = find_teams(plan, world.rank, world.size, self._graphs, has_graphs)
+            if packed.is_equal_on_node:
+                self._backend.connect([team.group for team in self._teams[key]])
         return self._teams[key]
 
     def steps(self, packed: Packed, out: Buffers, is_enqueued: bool = False) -> Steps:

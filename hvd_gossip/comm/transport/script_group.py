@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import atexit
 import os
+import secrets
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +18,11 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
-from hvd_gossip.comm.transport.torch_group import Messages, as_bytes, wait_for
+from hvd_gossip.comm.transport.subgroups import Members, Subgroups
+from hvd_gossip.comm.transport.torch_group import LAUNCH_ORDER, Messages, as_bytes, has_launch_order, wait_for
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.torch_internals import store_and_timeout
+from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["ScriptGroup"]
 
@@ -26,6 +31,14 @@ TAG = 0x4B175
 
 _thread = ThreadPoolExecutor(1, "hvd_gossip exchange")
 """All groups share one thread, so their messages leave in the order of the script's calls, which all ranks share."""
+
+
+@cache
+def subgroups_of(group: Any, device: torch.device) -> Subgroups:
+    """Return the subgroups that all hooks of a group share. Ranks free their models at different times."""
+    subgroups = Subgroups(group, device)
+    atexit.register(subgroups.shutdown)
+    return subgroups
 
 
 class ScriptGroup:
@@ -54,6 +67,31 @@ class ScriptGroup:
         firsts: dict[object, int] = {}
         self.nodes = [firsts.setdefault(name, rank) for rank, name in enumerate(names)]
         self.spans_nodes = len(firsts) > 1
+        self.subgroups = None if self.blocks_host else subgroups_of(group or dist.group.WORLD, device)
+
+    def connect(self, stages: Sequence[Members]) -> None:
+        """Let this rank's group of each stage use `all_to_all` if NCCL allows that. All ranks call this together."""
+        if self.subgroups is None:
+            return
+        reports = self.allgather((bool(self.subgroups.missing(stages)), has_launch_order(), secrets.token_hex(8)))
+        are_missing, keep_order, names = zip(*reports, strict=True)
+        if any(are_missing) and all(keep_order):
+            store, timeout = store_and_timeout(self.subgroups.parent, self.device)
+            # The store may have outlived an earlier start of the job.
+            self.subgroups.connect(stages, dist.PrefixStore(names[0], store), timeout)
+        elif any(are_missing) and self.rank == 0:
+            warn_user(
+                f"The hook makes a call for each peer, which is slow on many nodes. Set {LAUNCH_ORDER}=1, or leave it "
+                "unset and import hvd_gossip.ddp before init_process_group.",
+                RuntimeWarning,
+            )
+
+    def all_to_all(
+        self, members: Members, sent: list[Tensor], received: list[Tensor], key: int | None
+    ) -> Callable[[], None]:
+        """Start to exchange a vector with each member of one of the `subgroups`; return a function as `batch` does."""
+        assert self.subgroups is not None
+        return partial(wait_for, [self.subgroups.get(members).alltoall(received, sent)], (sent, received))
 
     def allgather(self, value: Any) -> list[Any]:
         """Return the values of all ranks. This waits for the GPU."""

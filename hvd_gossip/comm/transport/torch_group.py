@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import atexit
 import os
-import struct
 import threading
 import time
 import weakref
@@ -27,22 +26,21 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
-from operator import methodcaller
 from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hvd_gossip.comm.runtime import mpi as MPI, shutdown, stall
+from hvd_gossip.comm.runtime import mpi as MPI, progress_thread, shutdown, stall
 from hvd_gossip.comm.runtime.communicators import start_barrier
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.chunks import Edges
+from hvd_gossip.comm.transport.subgroups import Members, Subgroups, connect_nccl
+from hvd_gossip.comm.transport.transfer_watch import TRANSFER_SECONDS, Deadline, Notices, Wait
 from hvd_gossip.mixing.layout import alias
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import (
     create_gloo_on_loopback,
-    create_nccl,
     end_batch,
     register_backend,
     start_batch,
@@ -54,6 +52,7 @@ __all__ = [
     "Messages",
     "TorchGroup",
     "as_bytes",
+    "has_launch_order",
     "is_only_group",
     "keep_launch_order",
     "missing_support",
@@ -64,14 +63,10 @@ __all__ = [
 T = TypeVar("T")
 Messages = Sequence[tuple[int, Tensor]]
 """Contiguous vectors, each with the rank at the other end."""
-Wait = Callable[[], float]
-"""Waits for the notices of an operation, and returns the seconds that it took."""
 
 BACKENDS = ("nccl", "gloo")
 START_SECONDS = float(os.environ.get("HVD_GOSSIP_TRANSPORT_START_SECONDS", "120"))
 """Time for all ranks to connect and to do a first exchange."""
-TRANSFER_SECONDS = 30 * 60
-"""Time for a transfer, in addition to the time for which a peer may be late."""
 MAX_TIMEOUT_SECONDS = 21 * 24 * 3600
 """Stands for no timeout. In milliseconds, it still fits into 32 bits."""
 LOOK_SECONDS = 0.005
@@ -150,21 +145,23 @@ def rendezvous(world: World, connect: Callable[[Any], T]) -> T:
             store.set(key, value)
 
 
+def watchdog_timeout() -> timedelta:
+    """Return PyTorch's timeout. It counts from the launch, when a peer may be missing, so our own limits come first."""
+    return timedelta(seconds=min(stall.STALL_SHUTDOWN_TIME_SECONDS + TRANSFER_SECONDS, MAX_TIMEOUT_SECONDS))
+
+
 def create(backend: str, store: Any, world: World, device: torch.device) -> Any:
     """Return a process group that torch.distributed does not know of, so that a script may have a default one."""
-    group: Any = dist.ProcessGroup(store, world.rank, world.size)
-    # The timeout counts from the launch, when a peer may still be missing. The stall limit has to expire first.
-    timeout = timedelta(seconds=min(stall.STALL_SHUTDOWN_TIME_SECONDS + TRANSFER_SECONDS, MAX_TIMEOUT_SECONDS))
+    timeout = watchdog_timeout()
     if backend == "nccl":
-        carrier = create_nccl(store, world.rank, world.size, timeout)
-    elif world.local_size < world.size or "GLOO_SOCKET_IFNAME" in os.environ:
+        return connect_nccl(store, world.rank, world.size, device, timeout)
+    group = dist.ProcessGroup(store, world.rank, world.size)
+    if world.local_size < world.size or "GLOO_SOCKET_IFNAME" in os.environ:
         carrier = dist.ProcessGroupGloo(store, world.rank, world.size, timeout)
     else:
         # Gloo would listen at the address of this host's name, where other machines reach it.
         carrier = create_gloo_on_loopback(store, world.rank, world.size, timeout)
     register_backend(group, backend, device, carrier)
-    if backend == "nccl":
-        carrier.eager_connect_single_device(device)
     return group
 
 
@@ -195,6 +192,11 @@ def wait_for(works: Iterable[Any], kept: object = None) -> None:
         work.wait()
 
 
+def shut_down(subgroups: Subgroups) -> None:
+    subgroups.shutdown()
+    subgroups.parent.shutdown()
+
+
 class TorchGroup:
     """Batches of messages, and sums; all ranks create it together, and make their calls in one order.
 
@@ -210,6 +212,7 @@ class TorchGroup:
         waited: seconds for which the caller was held up so far.
         unfinished: each completes work whose messages are under way.
         started: the number of operations so far that `wait_for_peers` can wait for.
+        subgroups: the communicators for `all_to_all`, or None with Gloo, which only has batches.
 
     Raises:
         RuntimeError: on every rank, unless a first exchange gives the right values in time.
@@ -245,15 +248,22 @@ class TorchGroup:
                 threading.Thread(target=self._group.abort, name="hvd_gossip abort", daemon=True).start()
             raise
         _retired.clear()
-        self._comm = world.duplicate()
+        self._world = world
+        self._like = like.new_empty(0)
+        self.subgroups = None if self.blocks_host else Subgroups(self._group, self.device)
+        comm = world.duplicate()
+        self._notices = Notices(comm)
+        self._deadline = Deadline(comm, backend)
+        if progress_thread.is_allowed() and not world.may_lose_ranks:
+            self._deadline.start()
         self._reporter = stall.StallReporter(world.duplicate(), world.name and world.unique_name("group"))
         # Stall reports compare this count between ranks, so it has to exist before the first sum.
         self._sum_context(0)
         world.register_cleanup(self.free)
-        if not self.blocks_host:
+        if self.subgroups:
             _on_gpus.add(self)
             # Few scripts shut down, and NCCL complains of a group that is left at the end.
-            self._shut_down = weakref.finalize(self, methodcaller("shutdown"), self._group)
+            self._shut_down = weakref.finalize(self, shut_down, self.subgroups)
         atexit.register(self._wait_at_exit)
 
     @property
@@ -330,12 +340,13 @@ class TorchGroup:
         peers = sorted({rank for rank, _ in (*sends, *receives)})
         if not peers:
             return lambda: None
-        wait = self._send_notices(peers, key)
+        wait = self._notices.send(tuple(peers), (key, self._sums))
         if not self.blocks_host:
             connections: set[Hashable] = {("to", rank) for rank, _ in sends}
             connections |= {("from", rank) for rank, _ in receives}
             self._prepare_launch(wait, connections)
-        works = self._post(sends, receives)
+        with self._deadline:
+            works = self._post(sends, receives)
 
         def arrive() -> None:
             # Gloo's batches do not queue behind each other, so each waits only for its own peers.
@@ -345,25 +356,35 @@ class TorchGroup:
 
         return arrive
 
-    def _send_notices(self, peers: Sequence[int], key: int) -> Wait:
-        """Tell the peers of a batch that this rank has started it."""
-        # Notices are matched by their order, as the messages are. A key in the tag would miss two swapped batches.
-        own = struct.pack("2Q", key, self._sums)
-        notices = [bytearray(len(own)) for _ in peers]
-        have_arrived = Edges(self._comm, peers, peers).start([own] * len(peers), notices)
-        context = stall.current_context()
+    def connect(self, stages: Sequence[Members]) -> None:
+        """Let this rank's group of each stage use `all_to_all` if NCCL allows that. All ranks call this together.
 
-        def wait() -> float:
-            seconds = context.wait(have_arrived)
-            for peer, notice in zip(peers, notices, strict=True):
-                if notice != own:
-                    raise RuntimeError(
-                        f"Ranks {self.rank} and {peer} have started different averages. All ranks must take the same "
-                        "number of steps, and call the same operations in the same order."
-                    )
-            return seconds
+        Raises:
+            RuntimeError: on every rank, if a group does not connect.
+        """
+        if self.subgroups is None:
+            return
+        reports = self._world.allgather((bool(self.subgroups.missing(stages)), has_launch_order()))
+        are_missing, keep_order = zip(*reports, strict=True)
+        if any(are_missing) and all(keep_order):
+            connect = partial(self.subgroups.connect, stages, timeout=watchdog_timeout())
+            rendezvous(self._world, accelerator.handed_over(connect, [self._like]))
 
-        return wait
+    def all_to_all(
+        self, members: Members, sent: list[Tensor], received: list[Tensor], key: int | None
+    ) -> Callable[[], None]:
+        """Start to exchange a vector with each member of one of the `subgroups`; return a function as `batch` does.
+
+        A key of None sends no notices. That suits a gather, which no script can hold up after its scatter.
+        """
+        assert self.subgroups is not None
+        if key is not None:
+            place = members.index(self.rank)
+            wait = self._notices.send(members[:place] + members[place + 1 :], (key, self._sums))
+            self._prepare_launch(wait, {members})
+        with self._deadline:
+            work = self.subgroups.get(members).alltoall(received, sent)
+        return partial(self._complete, [work], (sent, received))
 
     def _post(self, sends: Messages, receives: Messages) -> list[Any]:
         """Start one batch of bytes."""
@@ -390,7 +411,8 @@ class TorchGroup:
         self._prepare_launch(wait, {(len(values), values.dtype)})
         count = self.started
         if len(values):
-            works.append(self._group.allreduce([values]))
+            with self._deadline:
+                works.append(self._group.allreduce([values]))
 
         def arrive() -> None:
             if self.blocks_host:
@@ -405,7 +427,9 @@ class TorchGroup:
 
     def _complete(self, works: Iterable[Any], kept: object) -> None:
         start = time.perf_counter()
-        wait_for(works, kept)
+        with self._deadline:
+            wait_for(works, kept)
+            self._deadline.marks = accelerator.marks([self._like])
         self.waited += time.perf_counter() - start
 
     def _wait_at_exit(self) -> None:
@@ -413,6 +437,8 @@ class TorchGroup:
         if shutdown.takes_part() and not MPI.Is_finalized():
             with suppress(shutdown.RankEndsError):
                 self.wait_for_peers(self.started)
+            self._notices.free()
+        self._deadline.stop()
 
     def free(self) -> None:
         """Complete what is under way, and close the connections; calling it again does nothing."""
@@ -420,6 +446,9 @@ class TorchGroup:
         while self.unfinished:
             self.unfinished.pop(0)()
         self._shut_down()
+        self._deadline.stop()
+        self._notices.free()
+        self.subgroups = None
         _on_gpus.discard(self)
         if self.blocks_host:
             _retired.append(self._group)

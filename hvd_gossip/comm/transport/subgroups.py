@@ -1,0 +1,61 @@
+"""A communicator of NCCL for each stage of a group average, so that a scatter or a gather is one collective.
+
+A batch of messages costs the host a call for each peer. A collective on the communicator of all ranks would be no
+cure, since PyTorch sends even its empty messages, and so would connect every pair of ranks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any, TypeAlias
+
+import torch
+import torch.distributed as dist
+
+from hvd_gossip.utils.torch_internals import create_nccl, register_backend
+
+__all__ = ["Members", "Subgroups", "connect_nccl"]
+
+Members: TypeAlias = tuple[int, ...]
+"""The ranks of a group, in the order of their places."""
+
+
+def connect_nccl(store: Any, rank: int, size: int, device: torch.device, timeout: timedelta) -> Any:
+    """Return a connected process group that torch.distributed does not know of."""
+    group = dist.ProcessGroup(store, rank, size)
+    backend = create_nccl(store, rank, size, timeout)
+    register_backend(group, "nccl", device, backend)
+    backend.eager_connect_single_device(device)
+    return group
+
+
+class Subgroups:
+    """The process groups of some ranks of a parent. Use them as one communicator: in one thread, and in one order."""
+
+    def __init__(self, parent: Any, device: torch.device) -> None:
+        self.parent = parent
+        self._device = device
+        self._everyone = tuple(range(parent.size()))
+        self._groups: dict[Members, Any] = {}
+
+    def get(self, members: Members) -> Any:
+        """Return the process group of these ranks, or None if they have none."""
+        return self.parent if members == self._everyone else self._groups.get(members)
+
+    def missing(self, stages: Sequence[Members]) -> list[Members]:
+        """Return the groups that have yet to connect."""
+        return [members for members in stages if len(members) > 1 and self.get(members) is None]
+
+    def connect(self, stages: Sequence[Members], store: Any, timeout: timedelta) -> None:
+        """Connect this rank's group of each stage, through a store that all ranks share."""
+        for members in self.missing(stages):
+            self._groups[members] = self._create(members, dist.PrefixStore(str(members), store), timeout)
+
+    def _create(self, members: Members, store: Any, timeout: timedelta) -> Any:
+        return connect_nccl(store, members.index(self.parent.rank()), len(members), self._device, timeout)
+
+    def shutdown(self) -> None:
+        """Close all groups but the parent."""
+        while self._groups:
+            self._groups.popitem()[1].shutdown()

@@ -13,14 +13,21 @@ from hvd_gossip.compression.four_bits import BLOCK, count_blocks
 from hvd_gossip.mixing.dtypes import as_real
 from hvd_gossip.mixing.layout import Layout, Slot
 
-__all__ = ["MAX_BUCKET_LENGTH", "Bucket", "Buckets", "Destination", "is_packed"]
+__all__ = ["MAX_BUCKET_LENGTH", "Bucket", "Buckets", "Destination", "is_packed", "scale_for"]
 
 MIN_BUCKET_LENGTH = 1 << 13
 """A shorter bucket would cost more in the headers of its messages than its overlap saves."""
 MAX_BUCKET_LENGTH = 6 << 20
 """About the 25 MB of DistributedDataParallel."""
+PEERS_PER_SCALE = 8
+MAX_SCALE = 4
 MIN_DIRECT_LENGTH = 1 << 17
 """Copying so many values takes a CPU about as long as one more call of a kernel."""
+
+
+def scale_for(peers: int) -> int:
+    """Return how much longer buckets may be with so many peers, whose messages would otherwise be many and short."""
+    return min(MAX_SCALE, max(1, -(-peers // PEERS_PER_SCALE)))
 
 
 class Part(NamedTuple):
@@ -52,32 +59,40 @@ class Buckets:
     Args:
         parameters: whose gradients are meant.
         part: within the limits of its length, a bucket ends with the tensor that fills this part of its buffer.
+        scale: multiplies `MAX_BUCKET_LENGTH`.
 
     Attributes:
         all: the buckets, in the order in which a backward pass probably fills them.
     """
 
-    def __init__(self, parameters: Sequence[Tensor], part: float) -> None:
+    def __init__(self, parameters: Sequence[Tensor], part: float, scale: int = 1) -> None:
         self.parameters = list(parameters)
         self._layout = Layout(self.parameters, shared=False)
-        buckets = [bucket for buffer in range(len(self._layout.kinds)) for bucket in self._cut(buffer, part)]
-        self.all = sorted(buckets, key=lambda bucket: -min(bucket.members, default=0))
-        self._kept: dict[tuple[int, int], Tensor] = {}
+        self._part = part
         self._zeros: dict[int, Tensor] = {}
         self._converted: tuple[int, Tensor] | None = None
+        self.cut(scale)
 
-    def _cut(self, buffer: int, part: float) -> list[Bucket]:
+    def cut(self, scale: int) -> None:
+        """Cut the gradients anew, for another scale."""
+        self.scale = scale
+        buffers = range(len(self._layout.kinds))
+        buckets = [bucket for buffer in buffers for bucket in self._cut(buffer, scale * MAX_BUCKET_LENGTH)]
+        self.all = sorted(buckets, key=lambda bucket: -min(bucket.members, default=0))
+        self._kept: dict[tuple[int, int], Tensor] = {}
+
+    def _cut(self, buffer: int, limit: int) -> list[Bucket]:
         dtype, _ = self._layout.kinds[buffer]
         width = 2 if dtype.is_complex else 1
         slots = {index: self._layout.slots[index] for index in self._layout.members[buffer]}
         spans = {index: (slot.offset * width, slot.end * width) for index, slot in slots.items()}
         bounds = [count_blocks(self._layout.lengths[buffer] * width) * BLOCK]
-        length = min(max(MIN_BUCKET_LENGTH, part * bounds[0]), MAX_BUCKET_LENGTH)
+        length = min(max(MIN_BUCKET_LENGTH, self._part * bounds[0]), limit)
         for offset, _ in reversed(spans.values()):
             # A block that two tensors share waits for the later one.
             begin = count_blocks(offset) * BLOCK
-            while bounds[-1] - begin > 2 * MAX_BUCKET_LENGTH:
-                bounds.append(bounds[-1] - MAX_BUCKET_LENGTH)
+            while bounds[-1] - begin > 2 * limit:
+                bounds.append(bounds[-1] - limit)
             if bounds[-1] - begin >= length or begin == 0 < bounds[-1]:
                 bounds.append(begin)
         return [Bucket(buffer, begin, end, find_parts(spans, begin, end)) for end, begin in pairwise(bounds)]

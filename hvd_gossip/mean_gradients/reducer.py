@@ -20,7 +20,7 @@ from torch import Tensor
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, digest
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.compression.base import all_finite
-from hvd_gossip.mean_gradients.buckets import MAX_BUCKET_LENGTH, Buckets, Destination
+from hvd_gossip.mean_gradients.buckets import MAX_BUCKET_LENGTH, Buckets, Destination, scale_for
 from hvd_gossip.mean_gradients.edits import WatchedGradients
 from hvd_gossip.mean_gradients.exchange import BucketMean, RankNetwork
 from hvd_gossip.mean_gradients.rounds import Rounds
@@ -56,11 +56,11 @@ class Reducer:
         self._network = network
         # Between the processors of one node, an exchange is only more computation.
         self._gains_by_overlap = not (network.is_local and all(p.is_cpu for p in parameters.values()))
-        self.buckets = Buckets(list(parameters.values()), BUCKET_PART if self._gains_by_overlap else 1.0)
+        part = BUCKET_PART if self._gains_by_overlap else 1.0
+        self.buckets = Buckets(list(parameters.values()), part, scale_for(network.peers))
         self._positions = digest(list(parameters)) % 2**32
         self.rounds = Rounds(world, network, self.buckets)
-        self._means = [BucketMean(network) for _ in self.buckets.all]
-        self._order = list(range(len(self._means)))
+        self._create_means()
         self._indices = {id(parameter): index for index, parameter in enumerate(parameters.values())}
         self._passes: Counter[int] = Counter()
         self._last_passes: Counter[int] = Counter()
@@ -77,6 +77,10 @@ class Reducer:
         self._tag: int | None = None
         self._age = 0
         self.loaded: Mapping[str, Any] | None = None
+
+    def _create_means(self) -> None:
+        self._means = [BucketMean(self._network) for _ in self.buckets.all]
+        self._order = list(range(len(self._means)))
 
     def add_gradient(self, parameter: Tensor, passes_per_step: int) -> None:
         """Take a gradient from a backward pass, and send the buckets that it completes if no more passes are due."""
@@ -243,10 +247,21 @@ class Reducer:
             "format": 1,
             "tag": self._tag,
             "age": self._age,
+            "scale": self.buckets.scale,
             "slice": self._slice(),
             "rank": self._place,
             "buckets": [mean.state_dict() for mean in self._means],
         }
+
+    def adopt_loaded_buckets(self, world: World) -> None:
+        """Keep the short buckets of a state from an earlier release. All ranks call this before the first round."""
+        if self.buckets.scale == 1:
+            return
+        state = self.loaded or {}
+        is_short = "rank" in state and state["rank"][1] == world.size and state.get("scale", 1) == 1
+        if all(world.allgather(is_short)):
+            self.buckets.cut(scale=1)
+            self._create_means()
 
     def _slice(self) -> list[int]:
         """Return numbers that identify the values for which this rank keeps sizes."""

@@ -1,6 +1,7 @@
 """The mean gradient on a pretended GPU: its costs, its waits, edits of gradients, and NCCL's rules."""
 
 import contextlib
+import copy
 import os
 from types import SimpleNamespace
 
@@ -15,10 +16,13 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.transport import script_group, torch_group
+from hvd_gossip.comm.transport.batches import BatchBackend
+from hvd_gossip.comm.transport.subgroups import Subgroups
 from hvd_gossip.comm.transport.torch_group import LAUNCH_ORDER
 from hvd_gossip.ddp import Int4State, int4_hook
 from hvd_gossip.mean_gradients import buckets, reducer
 from hvd_gossip.mean_gradients.simulated import FourBitMixer
+from hvd_gossip.mixing import packed_means
 
 pytestmark = [
     pytest.mark.ranks(2, 4, reason="one rank sends nothing"),
@@ -118,7 +122,7 @@ def test_the_costs_of_a_step(here, cuda, per_node, monkeypatch):
 
 
 @contextlib.contextmanager
-def pretended_process_group(here, monkeypatch):
+def pretended_process_group(here, monkeypatch, store=None):
     """Let torch.distributed stand for one communicator of NCCL, as far as the hook uses it."""
     group = connect(here)
 
@@ -139,10 +143,12 @@ def pretended_process_group(here, monkeypatch):
         "all_gather_object": all_gather_object,
         "P2POp": lambda function, tensor, peer, *_: (function, tensor, peer),
         "batch_isend_irecv": batch_isend_irecv,
+        "group": SimpleNamespace(WORLD=group),
     }
     with monkeypatch.context() as patch:
         for name, function in functions.items():
             patch.setattr(dist, name, function)
+        patch.setattr(script_group, "store_and_timeout", lambda *_: (store, None))
         patch.setattr(script_group, "Future", lambda devices: torch.futures.Future())
         yield group
 
@@ -178,6 +184,62 @@ def test_the_costs_of_the_hook(here, cuda, monkeypatch):
         assert (costs.peak - before) / (4 * PARAMETERS) <= most_copies(here.size)
     assert (group.unaligned, group.held_back) == (0, 0)
     assert torch.equal(torch.stack(buffers).cpu(), expected[-1, :, 0])
+
+
+# Collectives
+
+LAYOUTS = {"grid": [0, 1, 2, 3], "pairs": [0, 0, 2, 2], "interleaved": [0, 1, 0, 1], "unequal": [0, 0, 2, 3]}
+
+
+@pytest.mark.ranks(4, reason="stages need four ranks")
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("options", [{}, {"algorithm": "gossip", "kind": torch.optim.Adam}], ids=["mean", "gossip"])
+def test_each_stage_takes_collectives_with_the_bits_of_batches(cuda, layout, options, monkeypatch):
+    pretend_nodes(monkeypatch, LAYOUTS[layout])
+    monkeypatch.setattr(packed_means, "MAX_GROUP", 3)
+    script = Script(device="cuda", **options)
+    script.train(range(3))
+    with monkeypatch.context() as patch:
+        # Gossip's exact mean of a pair is a plain exchange, which is no stage.
+        patch.setattr(BatchBackend, "start", None)
+        result = script.train(range(3, 6))
+    script.optimizer.gossip.cancel_pending()
+    assert cuda.groups[0].collectives
+    monkeypatch.setattr(Subgroups, "get", lambda *_: None)
+    script = Script(device="cuda", **options)
+    assert torch.equal(result, script.train(range(6)))
+    script.optimizer.gossip.cancel_pending()
+
+
+@pytest.mark.ranks(4, reason="stages need four ranks")
+@pytest.mark.parametrize("keeps_order", [True, False])
+def test_the_hook_has_communicators_only_if_nccl_orders_them(here, cuda, keeps_order, monkeypatch, tmp_path, recwarn):
+    monkeypatch.setenv(LAUNCH_ORDER, str(int(keeps_order)))
+    monkeypatch.setattr(script_group, "name_node", lambda: here.rank // 2)
+    store = dist.FileStore(here.allgather(str(tmp_path / "store"))[0], here.size)
+    parameters = [torch.zeros(())]
+    with pretended_process_group(here, monkeypatch, store) as group:
+        state = Int4State()
+        for _ in range(2):
+            mean = state.average(torch.full((5000,), float(here.rank), device="cuda"), parameters).value()
+    torch.testing.assert_close(mean.cpu(), torch.full((5000,), 1.5), rtol=0.02, atol=0)
+    assert group.collectives == 8 * keeps_order
+    assert any("a call for each peer" in str(w.message) for w in recwarn) == (here.rank == 0 and not keeps_order)
+
+
+def test_a_state_with_short_buckets_resumes_exactly(cuda, monkeypatch):
+    monkeypatch.setattr(buckets, "MAX_BUCKET_LENGTH", 64)
+    old = Script(compression="int4")
+    old.train(range(3))
+    model, optimizer = copy.deepcopy((old.model.state_dict(), old.optimizer.state_dict()))
+    del optimizer["hvd_gossip"]["mean_gradients"]["scale"]
+    monkeypatch.setattr(reducer, "scale_for", lambda peers: 4)
+    new = Script(compression="int4")
+    counts = [len(script.optimizer.gossip.agreement.reducer.buckets.all) for script in (new, old)]
+    assert counts[0] < counts[1]
+    new.model.load_state_dict(model)
+    new.optimizer.load_state_dict(optimizer)
+    assert torch.equal(new.train(range(3, 6)), old.train(range(3, 6)))
 
 
 # Waits and edits

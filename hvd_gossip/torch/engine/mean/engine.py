@@ -92,6 +92,7 @@ class MeanEngine(Engine, ReleasedAttributes):
             parameters = dict(zip(self._parameters.positions, tensors, strict=True))
             self.agreement = Agreement(self._world, parameters, network, self._runner.scale)
         self.agreement.reducer.loaded = self._loaded
+        self.agreement.reducer.adopt_loaded_buckets(self._world)
         self._loaded = None
         self.feedback = ConstantFeedback(self._world.size, bits=None if network.packed_depth is None else 4)
 
@@ -232,6 +233,8 @@ class MeanEngine(Engine, ReleasedAttributes):
     # Checkpoints
 
     def compare_loaded(self) -> int:
+        if self.agreement:
+            self.agreement.reducer.adopt_loaded_buckets(self._world)
         self._replicas.loaded_steps = self._runner.step_count
         loaded = Loaded(self._runner.step_count, has_state=False, is_foreign=False)
         return common_step_count(self._world.allgather(loaded), self._method)

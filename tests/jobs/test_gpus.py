@@ -1,11 +1,12 @@
 """What users of GPUs run, on CPUs with Gloo: the check of a machine, and training by another transport."""
 
+import json
 import re
 import shutil
 
 import pytest
 import torch
-from harness import ROOT, SMALL, check_refusals, finish, records, start
+from harness import ROOT, SCRIPTS, SMALL, check_refusals, finish, records, start
 
 OPTIONS = [*SMALL, "--graph", "random_ring", "--device", "cpu", "--progress", "lines"]
 CHECK = ROOT / "mpi_scripts" / "benchmarks" / "gpu_check.sh"
@@ -42,6 +43,13 @@ def test_the_benchmark_of_sharded_replicas_holds_gossip_at_pairs():
     job = finish(start(4, "python", CHECK.with_name("sharded_step.py"), *options)).check()
     assert re.search(r"^HSDP .* ms +1\.00 ", job.out, re.MULTILINE)
     assert re.search(r"^gossip at pairs .* 2 in 100% of steps$", job.out, re.MULTILINE)
+
+
+def test_the_calls_of_the_host_do_not_grow_with_the_peers(run):
+    calls = json.loads(run(1, SCRIPTS / "counts_host_calls.py", CHECK.parent).check().out)
+    for method in ("optimizer", "hook"):
+        few, many = calls[method]
+        assert 0 < many <= few
 
 
 def test_the_check_fails_where_its_jobs_do(tmp_path):

@@ -15,9 +15,10 @@ import pytest
 from hvd_gossip.cli.main import main
 from hvd_gossip.cli.parsers import make_parser
 from hvd_gossip.graphs import schedule
+from hvd_gossip.graphs.analysis import methods as ranking
 from hvd_gossip.graphs.analysis.cost import ring_allreduce_cost, schedule_cost
-from hvd_gossip.graphs.analysis.machine import Link, Machine
-from hvd_gossip.graphs.analysis.recommend import CANDIDATES, Choice, recommend
+from hvd_gossip.graphs.analysis.machine import Link, Machine, parse_links
+from hvd_gossip.graphs.analysis.recommend import CANDIDATES, Choice, Training, recommend
 from hvd_gossip.graphs.analysis.step_time import StepTimes
 
 
@@ -188,7 +189,7 @@ def test_the_kernels_of_few_bits_cost_time_and_memory(capsys, per_node):
     job = f"-n {4 * per_node} --ranks_per_node {per_node} --parameters 1e9 --compute 100 --memory_bandwidth 2e12"
     methods = {method["method"]: method for method in ranked_methods(capsys, *job.split())}
     mean = methods["4-bit mean"]
-    assert mean["seconds_per_step"] - 100 == pytest.approx(0.012 / per_node) == mean["kernel_seconds_per_step"]
+    assert mean["seconds_per_step"] - 100 == pytest.approx(0.011 / per_node + 0.004) == mean["kernel_seconds_per_step"]
     assert mean["extra_copies"] - methods["DDP"]["extra_copies"] == pytest.approx(1.125 / per_node)
     assert methods["gossip"]["kernel_seconds_per_step"] == pytest.approx(0.073)
 
@@ -243,3 +244,10 @@ def test_steps_over_slow_links_take_what_is_predicted_and_come_in_that_order(job
 def test_half_of_the_measurements_were_not_used_for_fitting():
     rows = [row for job in measured_jobs().values() for row in job]
     assert len(rows) >= 12 and 2 * sum(row["fitted"] == "no" for row in rows) >= len(rows)
+
+
+def test_no_network_makes_the_4_bit_mean_faster_than_its_host():
+    links = parse_links([f"{kind}_node:bandwidth=1e18,latency=0,overhead=0" for kind in ("intra", "inter")])
+    job = {"parameters": 100 * ranking.BUCKET_LENGTH, "bytes_per_parameter": 4, "compute": 0.0}
+    training = Training(n=1024, machine=Machine(8, **links), epsilon=1e-3, seed=0, slowdown=1.0, **job)
+    assert ranking.four_bit_method(training, 1e20).seconds == pytest.approx(3 * 100 * ranking.HOST_SECONDS)

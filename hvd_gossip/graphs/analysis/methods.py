@@ -25,8 +25,15 @@ FOUR_BITS = "4-bit mean"
 """The name of what `DistributedOptimizer` runs between nodes without arguments, and of the hook for DDP."""
 MEMORY_BANDWIDTH = 1e12
 """The bytes per second that kernels are assumed to read and write: half of the peak of an A100."""
-KERNEL_BYTES = {FOUR_BITS: 24, GOSSIP: 146}
+KERNEL_BYTES = {FOUR_BITS: 22, GOSSIP: 146}
 """The memory traffic of few bits per parameter and step, beyond that of DDP, as counted on a mock GPU."""
+CHECK_BYTES = 8
+"""Each rank of a node reads all of its gradients twice, to check that they are unchanged."""
+HOST_SECONDS = 2.5e-4
+"""The time that the host spends on one stage of one bucket, from `host_time.py`."""
+BUCKET_LENGTH = 6 << 20
+GOSSIP_BUCKETS = 4
+"""Gossip sends its differences and its squares in a few long pieces."""
 GOSSIP_COPIES = 3.6
 """The copies of the model that gossip with few bits adds at its peak, counted likewise."""
 STEPS = {GOSSIP: 1.05, "AD-PSGD": 1.49}
@@ -91,12 +98,22 @@ def four_bit_method(training: Training, memory_bandwidth: float) -> Method:
     within = ring_allreduce_cost(machine.ranks_per_node, training.parameters, machine, training.bytes_per_parameter)
     between = ring_allreduce_cost(nodes, training.parameters, replace(machine, ranks_per_node=1), 4.375 / 8)
     kernels = KERNEL_BYTES[FOUR_BITS] * training.parameters / machine.ranks_per_node / memory_bandwidth
-    seconds = training.times.during_backward(within.seconds + between.seconds) + kernels
+    kernels += CHECK_BYTES * training.parameters / memory_bandwidth
+    host = host_seconds(training, math.ceil(training.parameters / BUCKET_LENGTH))
+    seconds = training.times.during_backward(max(within.seconds + between.seconds, host)) + kernels
     # Besides the buckets, a rank keeps sizes and errors for its slice, and the errors of the sums that it owns.
     copies = 1 + (4 + 2 / nodes) / machine.ranks_per_node / training.bytes_per_parameter
     # The command line rounds between all ranks, which is the same only with one rank on each node.
     options = "--algorithm allreduce --compression int4" if machine.ranks_per_node == 1 else ""
     return Method(FOUR_BITS, options, seconds, 1.0, kernels, copies)
+
+
+def host_seconds(training: Training, buckets: int) -> float:
+    """Return the time in which the host launches the exchanges of so many buckets. No network can be faster."""
+    ranks_per_node = training.machine.ranks_per_node
+    # The ranks of a node form one stage, and more than 32 nodes form two.
+    stages = 1 + (ranks_per_node > 1) + (training.n > 32 * ranks_per_node)
+    return HOST_SECONDS * stages * buckets
 
 
 def mean_seconds(training: Training, bytes_per_parameter: float | None = None) -> float:
@@ -111,7 +128,7 @@ def gossip_method(training: Training, memory_bandwidth: float) -> Method:
     times = training.times
     if training.n <= training.machine.ranks_per_node:
         return Method(GOSSIP, "", times.in_turn(mean_seconds(training)), STEPS[GOSSIP])
-    exchange = mean_seconds(training, FEW_BITS / 8)
+    exchange = max(mean_seconds(training, FEW_BITS / 8), host_seconds(training, GOSSIP_BUCKETS))
     seconds = DELAYED_PART * times.delayed(exchange) + (1 - DELAYED_PART) * times.in_turn(exchange)
     kernels = KERNEL_BYTES[GOSSIP] * training.parameters / memory_bandwidth
     return Method(GOSSIP, "", seconds + kernels, STEPS[GOSSIP], kernels, GOSSIP_COPIES)

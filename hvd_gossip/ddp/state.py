@@ -20,6 +20,7 @@ from hvd_gossip.compression.base import all_finite
 from hvd_gossip.mean_gradients.exchange import BucketMean, Compression, Network
 from hvd_gossip.mixing.dtypes import INT4, as_real
 from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.torch_internals import local_tensor, sparse_entries
@@ -115,6 +116,11 @@ class Int4State:
             sent = sparse_entries(gradients)[1] if gradients.is_sparse else gradients
             self._traffic.count_allreduce(sent, group.size)
             return group.start_mean(gradients)
+        if accelerator.is_capturing(gradients):
+            raise RuntimeError(
+                "The 4-bit hook cannot be captured in a CUDA graph, because its state moves in each step. Capture only "
+                "the model, with torch.cuda.make_graphed_callables."
+            )
         return group.start(self._prepare(as_real(gradients), parameters, network), gradients)
 
     def _connect(self, device: torch.device, parameters: Sequence[object]) -> tuple[ScriptGroup, Network]:

@@ -29,6 +29,7 @@ __all__ = [
     "has_streams",
     "host_memory",
     "identify",
+    "is_capturing",
     "is_on_device",
     "lock_pages",
     "marks",
@@ -60,6 +61,11 @@ def is_on_device(tensor: Tensor) -> bool:
 def has_streams(tensor: Tensor) -> bool:
     """Return whether a tensor lies on a GPU of NVIDIA or AMD."""
     return tensor.is_cuda
+
+
+def is_capturing(tensor: Tensor) -> bool:
+    """Return whether work on a tensor would now be recorded in a CUDA graph, whose replays run no Python."""
+    return tensor.is_cuda and cuda.is_current_stream_capturing()
 
 
 def use(device: torch.device) -> None:

@@ -85,6 +85,7 @@ class Event:
         self._has_time = enable_timing
 
     def record(self, stream=None):
+        assert not self._cuda.is_capturing, "an event that replays of a CUDA graph would not record"
         self.behind = Counter((stream or self._cuda.current_stream()).behind)
         self._cuda.enqueued += 1
         self._number = self._cuda.enqueued
@@ -141,6 +142,7 @@ class Cuda:
     def __init__(self):
         self.waits = Counter()
         self.is_behind = False
+        self.is_capturing = False
         self.enqueued = 0
         self.completed = 0
         self.seconds = 0.0
@@ -158,6 +160,7 @@ class Cuda:
 
     def wait(self, reason, until=None):
         """Note that the host waits for the GPU: for all of its work, or up to an event."""
+        assert not self.is_capturing, "a wait during the capture of a CUDA graph"
         frame = sys._getframe()
         while frame and not frame.f_code.co_filename.startswith(f"{PACKAGE}/"):
             frame = frame.f_back
@@ -231,7 +234,7 @@ class Cuda:
             "stream": self.stream,
             "device": self.device,
             "synchronize": self.synchronize,
-            "is_current_stream_capturing": lambda: False,
+            "is_current_stream_capturing": lambda: self.is_capturing,
             "get_rng_state": lambda device="cuda": torch.get_rng_state(),
             "set_rng_state": lambda state, device="cuda": torch.set_rng_state(state),
             "manual_seed_all": lambda seed: None,

@@ -331,6 +331,60 @@ def test_a_write_that_changes_nothing_keeps_the_overlap(cuda):
     assert script.optimizer.gossip.traffic.bytes == alone.optimizer.gossip.traffic.bytes
 
 
+# CUDA graphs
+
+
+def capture_backward(cuda, script):
+    script.optimizer.zero_grad()
+    inputs = torch.ones(8, 12, device="cuda")
+    cuda.is_capturing = True
+    script.model(inputs).sum().backward()
+    cuda.is_capturing = False
+
+
+@pytest.mark.two_ranks_suffice
+def test_replays_of_a_captured_backward_pass_are_clipped_and_averaged(cuda):
+    def clip(script, step):
+        HABITS["clipping by norm"](script)
+
+    script = Script(device="cuda", compression="int4")
+    script.train(range(2), clip)
+    capture_backward(cuda, script)
+    parameters = list(script.model.parameters())
+    gradients = [parameter.grad for parameter in parameters]
+    for step in range(2, 5):
+        # A replay writes the same memory, and calls no hook.
+        torch._foreach_copy_(gradients, torch.autograd.grad(script.loss(step), parameters))
+        clip(script, step)
+        script.optimizer.step()
+    assert torch.equal(script.values(), Script(compression="int4").train(range(5), clip))
+
+
+@pytest.mark.two_ranks_suffice
+@pytest.mark.parametrize("algorithm", ["auto", "gossip"])
+def test_a_captured_step_is_refused(cuda, algorithm):
+    script = Script(device="cuda", algorithm=algorithm)
+    script.train(range(2))
+    capture_backward(cuda, script)
+    cuda.is_capturing = True
+    with pytest.raises(RuntimeError, match="cannot be captured in a CUDA graph"):
+        script.optimizer.step()
+    cuda.is_capturing = False
+    script.optimizer.step()
+    script.optimizer.gossip.cancel_pending()
+
+
+def test_a_captured_hook_is_refused(here, cuda, monkeypatch):
+    bucket = torch.ones(64, device="cuda"), [torch.zeros(())]
+    with pretended_process_group(here, monkeypatch):
+        state = Int4State(compression="int4")
+        state.average(*bucket)
+        cuda.is_capturing = True
+        with pytest.raises(RuntimeError, match="make_graphed_callables"):
+            state.average(*bucket)
+        cuda.is_capturing = False
+
+
 # Several communicators
 
 METHODS = {

@@ -19,6 +19,7 @@ from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
 from hvd_gossip.comm.runtime.stall import SKIPPING
 from hvd_gossip.mean_gradients.agreement import Intent
 from hvd_gossip.torch.engine.gradient_warnings import GradientWarnings
+from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.torch_internals import call_after_backward, disable_dynamo, is_in_backward
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -68,6 +69,7 @@ class BackwardPasses:
         skipped: the most earlier gradients that no step has followed.
         count: the number of all passes so far.
         has_seen_step: whether the gradients of the last step came from a backward pass, and not from the script.
+        is_captured: whether a pass is part of a CUDA graph. Its replays count as gradients from the script.
     """
 
     def __init__(self, allowed: int, listener: Listener) -> None:
@@ -81,6 +83,7 @@ class BackwardPasses:
         self.warnings = GradientWarnings()
         self._is_in_step = False
         self.has_seen_step = False
+        self.is_captured = False
         self.count = 0
         self.is_unused = False
         self.skipped = 0
@@ -121,6 +124,9 @@ class BackwardPasses:
             parameter.requires_grad = requires_grad
 
     def _count(self, parameter: Tensor) -> None:
+        if not torch.compiler.is_compiling() and accelerator.is_capturing(parameter):
+            self.is_captured = True
+            return
         key, is_first = id(parameter), not self._in_this_pass
         is_extra = self._counts.get(key, 0) >= self.allowed
         if self.is_strict and is_extra and not (self.is_lenient or self._is_in_step):
@@ -187,7 +193,7 @@ class BackwardPasses:
         """Whether clipping has to average first: the gradients are not final, and their step is still to come."""
         if not self.clips_mean or self._is_superseded or self.stage not in (Stage.OWN, Stage.READ):
             return False
-        return self._passes > 0 or not self.has_seen_step
+        return self._passes > 0 or self.is_captured or not self.has_seen_step
 
     def note_mean(self, intent: Intent) -> None:
         """Note that the gradients have been averaged before the step."""

@@ -33,6 +33,7 @@ from hvd_gossip.torch.engine.mixing.engine import MixingEngine
 from hvd_gossip.torch.engine.non_finite import FiniteCheck
 from hvd_gossip.torch.engine.parameters import OptimizerParameters
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
+from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.logs import get_logger
 
 __all__ = ["OptimizerRunner"]
@@ -132,6 +133,7 @@ class OptimizerRunner:
     def begin_step(self) -> None:
         """Follow what all ranks have loaded, or done to their parameters. A step may call this several times."""
         self._world.check_in_use()
+        self._check_cuda_graphs()
         announce_step(self._number, self.step_count + 1)
         self.before_step(self.user_optimizer)
         self.engine.finish()
@@ -144,6 +146,15 @@ class OptimizerRunner:
             self.step_count = self.engine.compare_loaded()
             self.awaits_first_step = False
         self.engine.rebind()
+
+    def _check_cuda_graphs(self) -> None:
+        if self._world.size > 1 and any(map(accelerator.is_capturing, self.parameters.tensors[:1])):
+            raise RuntimeError(
+                "An average cannot be captured in a CUDA graph. Capture only the forward and backward passes, without "
+                "`overlap`, and clip and step after each replay."
+            )
+        if self.backward_passes.is_captured and self.mixers.overlaps:
+            raise RuntimeError("`overlap` cannot be combined with CUDA graphs, whose replays run no hooks. Remove it.")
 
     @torch.no_grad()
     def start(self) -> None:

@@ -19,5 +19,5 @@ def use_kernels(name, kernels, monkeypatch):
         pytest.skip("the package was installed without a compiler")
     elif name == "c without AVX-512":
         monkeypatch.setitem(vars(kernels), "library", load_library(kernels._library))
-    monkeypatch.setattr(kernels, "triton", lambda device: module)
+    monkeypatch.setattr(kernels, "triton", lambda *_: module)
     return module

@@ -8,14 +8,11 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from hvd_gossip.compression.four_bits import KERNELS, cpu
+from hvd_gossip.compression.four_bits import cpu, fingerprint
 from hvd_gossip.mean_gradients.buckets import is_packed
 from hvd_gossip.mixing.dtypes import as_real
 
 __all__ = ["WatchedGradients", "read_fingerprints", "take_fingerprints"]
-
-COLUMNS = 1021
-"""Operators weight the sums of so many columns. A prime does not line up with the rows of a matrix."""
 
 Fingerprint = int | Tensor
 """A number that changes with the values of a tensor. That of a GPU stays there until it is read."""
@@ -54,7 +51,7 @@ class WatchedGradients:
 
 
 def take_fingerprints(tensors: Sequence[Tensor | None]) -> list[Fingerprint]:
-    """Return a fingerprint of each tensor, with one launch for those of a GPU. Kinds of device give different ones."""
+    """Return a fingerprint of each tensor, with one launch for those of a GPU. All kernels give the same one."""
     numbers: list[Fingerprint] = [-1] * len(tensors)
     batches = defaultdict[tuple[torch.device, torch.dtype], dict[int, tuple[Tensor, int]]](dict)
     for index, tensor in enumerate(tensors):
@@ -68,11 +65,9 @@ def take_fingerprints(tensors: Sequence[Tensor | None]) -> list[Fingerprint]:
         else:
             words = words_of(values)
             batches[words.device, words.dtype][index] = words, seed
-    for (device, _), batch in batches.items():
+    for batch in batches.values():
         vectors, seeds = zip(*batch.values(), strict=True)
-        fused = KERNELS.triton(device)
-        results = fused.fingerprint(vectors, seeds) if fused else map(weighted_sum, vectors, seeds)
-        for index, result in zip(batch, results, strict=True):
+        for index, result in zip(batch, fingerprint(vectors, seeds), strict=True):
             numbers[index] = result
     return numbers
 
@@ -87,16 +82,6 @@ def packed_values(tensor: Tensor) -> Tensor:
 def words_of(tensor: Tensor) -> Tensor:
     values = as_real(tensor.as_strided([tensor.numel()], [1]))
     return values.view(torch.int32 if values.itemsize >= 4 else torch.int16)
-
-
-def weighted_sum(words: Tensor, seed: int) -> Tensor:
-    whole = len(words) - len(words) % COLUMNS
-    sums = words[whole:]
-    if whole:
-        sums = torch.cat([sums, words[:whole].view(-1, COLUMNS).sum(0, dtype=torch.int64)])
-    # A plain sum would miss a new order, and the negation of values of which half are positive.
-    weights = torch.arange(3, 3 + 2 * len(sums), 2, device=words.device).pow_(5)
-    return (sums * weights).sum() + seed
 
 
 def read_fingerprints(fingerprints: Sequence[Fingerprint]) -> list[int]:

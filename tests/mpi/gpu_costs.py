@@ -119,7 +119,7 @@ def counted_costs(monkeypatch):
     costs = Costs()
     run_thread = threading.Thread.run
 
-    def on_gpus(kernels, device):
+    def on_gpus(kernels, device, dtype=None):
         return import_module(kernels._module) if device.type == "cuda" and costs.uses_triton else None
 
     def run_counted(thread):

@@ -9,6 +9,8 @@ import os
 import re
 import subprocess
 import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -100,7 +102,7 @@ def test_a_nan_with_all_bits_set_stays_one_in_bfloat16(monkeypatch):
 def test_kernels_that_do_not_work_on_a_gpu_give_way_to_operators(fault, monkeypatch):
     pytest.importorskip("triton", reason="Triton is not installed")
 
-    def example(device):
+    def example(device, dtype):
         if device.type == "cuda" and fault == "error":
             raise RuntimeError("Failed to find C compiler")
         return [torch.tensor(device.type == "cuda" and fault == "wrong result")]
@@ -112,29 +114,117 @@ def test_kernels_that_do_not_work_on_a_gpu_give_way_to_operators(fault, monkeypa
         assert (kernels.triton(torch.device("cuda", 0)) is None) == bool(fault)
 
 
+def test_no_other_thread_gets_kernels_that_are_on_trial(monkeypatch):
+    gpu = torch.device("cuda", 0)
+    others = []
+
+    def example(device, dtype):
+        assert kernels.triton(gpu) is math
+        others.append(pool.submit(kernels.triton, gpu))
+        wait(others, timeout=0.1)
+        raise RuntimeError("no compiler")
+
+    kernels = segments.Kernels("", "math", example)
+    monkeypatch.setattr(segments, "has_triton", lambda device: True)
+    with ThreadPoolExecutor(1) as pool, pytest.warns(RuntimeWarning, match="no compiler") as caught:
+        assert kernels.triton(gpu, torch.bfloat16) is None
+    assert [other.result() for other in others] == [None]
+    assert len(caught) == 1
+
+
+def test_the_cache_is_local_and_private_unless_the_user_names_one(monkeypatch, tmp_path):
+    def cache():
+        with segments.local_cache():
+            return Path(os.environ["TRITON_CACHE_DIR"])
+
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setenv("TRITON_CACHE_DIR", "own")
+    assert cache() == Path("own")
+    monkeypatch.delenv("TRITON_CACHE_DIR")
+    folder = cache()
+    assert folder.parent == tmp_path and "TRITON_CACHE_DIR" not in os.environ
+    folder.chmod(0o777)
+    assert cache() != folder
+
+
+def variant_of(kernel, tiles, *arguments, **constants):
+    """Return what makes Triton compile a kernel again."""
+    key = [kernel.__name__, *constants.items()]
+    for name, value in zip(kernel.arg_names, arguments, strict=False):
+        assert name not in kernel.fn.__annotations__, "constants are passed by keyword"
+        key.append(getattr(value, "dtype", type(value)))
+        if name not in (kernel.rewriter.kwargs["do_not_specialize"] or ()) and not isinstance(value, float):
+            number = value if isinstance(value, int) else value.data_ptr()
+            key.append((number == 1, number % 16 == 0))
+    return tuple(key)
+
+
+@pytest.mark.parametrize("dtype", DTYPES[:3], ids=str)
 @pytest.mark.parametrize("job", [four_bits, few_bits, updates], ids=lambda job: job.__name__)
-def test_the_trial_on_a_gpu_runs_each_kernel_and_would_pass(job, monkeypatch):
-    expected = job.example(torch.device("cpu"))
+def test_the_trial_on_a_gpu_runs_each_variant_and_would_pass(job, dtype, monkeypatch):
+    expected = job.example(torch.device("cpu"), dtype)
     module = use_kernels("triton", job.KERNELS, monkeypatch)
-    launched = set()
+    tried = set()
     launch = module.launch
 
-    def note_launch(kernel, *arguments, **constants):
-        launched.add(kernel.__name__)
-        launch(kernel, *arguments, **constants)
+    def note_launch(*arguments, **constants):
+        tried.add(variant_of(*arguments, **constants))
+        launch(*arguments, **constants)
+
+    def check_launch(*arguments, **constants):
+        assert variant_of(*arguments, **constants) in tried
 
     monkeypatch.setattr(module, "launch", note_launch)
-    torch.testing.assert_close(job.example(torch.device("cpu")), expected, rtol=0, atol=0)
-    assert launched == {name for name in vars(module) if name.endswith("_kernel")} - {"fingerprint_kernel"}
+    torch.testing.assert_close(job.example(torch.device("cpu"), dtype), expected, rtol=0, atol=0)
+    assert {variant[0] for variant in tried} == {name for name in vars(module) if name.endswith("_kernel")}
+    monkeypatch.setattr(module, "launch", check_launch)
+    for bits, length in enumerate([256, 272, 300, 1024], 1):
+        take_means(0, length, dtype)
+        sizes = few_bits.new_sizes(length, torch.device("cpu"))
+        source = few_bits.Source(noise(0, 1, length).to(dtype), few_bits.new_packed(1, sizes, bits), sizes)
+        few_bits.pack([source], bits)
+        few_bits.unpack(source.packed, sizes, bits, learns=True)
+
+
+def test_a_triton_that_flushes_denormal_operands_gives_the_same_bits(monkeypatch):
+    def results():
+        tiny = noise(0, 64) * 2e-38
+        packed = four_bits.pack(tiny, torch.zeros(64).bfloat16(), torch.zeros(64, dtype=torch.int16))
+        momentum = torch.zeros(64)
+        updates.correct_momenta([updates.Correction(torch.zeros(64), torch.ones(64), momentum, tiny.abs(), 1.0)])
+        return *packed, momentum
+
+    def flushing(operation):
+        return lambda *handles: operation(*(type(h)(h.data * (abs(h.data) >= 2.0**-126), h.dtype) for h in handles))
+
+    expected = results()
+    for job in (four_bits, updates):
+        use_kernels("triton", job.KERNELS, monkeypatch)
+    builder = pytest.importorskip("triton.runtime.interpreter").interpreter_builder
+    for name in ("create_precise_divf", "create_precise_sqrt"):
+        monkeypatch.setattr(builder, name, flushing(getattr(builder, name)))
+    torch.testing.assert_close(results(), expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("name", ["triton", "operators"])
+def test_all_kernels_give_the_same_fingerprints(name, monkeypatch):
+    tensors = [noise(0, 3, length).to(dtype).T for length in (1, 700) for dtype in (*DTYPES, torch.complex64)]
+    expected = read_fingerprints(take_fingerprints(tensors))
+    use(name, monkeypatch)
+    monkeypatch.setattr(four_bits, "PIECE_ROWS", 2)
+    assert read_fingerprints(take_fingerprints(tensors)) == expected
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("target", ["sm_80", pytest.param("sm_90", marks=pytest.mark.exhaustive), "gfx90a"])
-def test_every_kernel_compiles_for_gpus_with_exact_arithmetic(tmp_path, target):
+@pytest.mark.parametrize(
+    ("target", "dtype"),
+    [("sm_80", "float32"), pytest.param("sm_90", "float16", marks=pytest.mark.exhaustive), ("gfx90a", "bfloat16")],
+)
+def test_every_kernel_compiles_for_gpus_with_exact_arithmetic(tmp_path, target, dtype):
     pytest.importorskip("triton", reason="Triton is not installed")
     environment = os.environ | {"TRITON_INTERPRET": "0", "TRITON_CACHE_DIR": str(tmp_path)}
-    command = [sys.executable, Path(__file__).with_name("scripts") / "compile_kernels.py", target]
+    command = [sys.executable, Path(__file__).with_name("scripts") / "compile_kernels.py", target, dtype]
     job = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert job.returncode == 0, job.stderr
     builds = json.loads(job.stdout)

@@ -129,7 +129,7 @@ def unpack(packed: Tensor, sizes: Tensor, bits: int, learns: bool = False) -> Te
     """Return packed rows in float32 and in whole blocks. With `learns`, the sizes then follow the only row."""
     values = packed.new_empty(len(packed), len(sizes), dtype=torch.float32)
     if KERNELS.supports(values):
-        KERNELS.run("unpack", [Segment([values, packed, sizes], len(sizes), len(packed))], bits, learns)
+        KERNELS.run("unpack", [Segment([values, packed, sizes], len(sizes), len(packed))], bits, int(learns))
         return values
     for at, place in pieces(len(sizes), block_bytes(bits)):
         values[:, at] = reference.unpack(packed[:, place], sizes[at], bits)
@@ -321,9 +321,8 @@ def replace_squares(replacements: Iterable[Replacement], floor: float) -> None:
         dtype = torch.promote_types(moment.dtype, torch.float32)
         own = moment.new_zeros(shape, dtype=dtype) if values is None else values.to(moment.device, dtype).square()
         own = own.view(shape)
-        difference = LEAST - own
-        if mean is not None:
-            difference.view(rows, -1).add_(unpack_squares(mean)[:length])
+        difference = -own
+        difference.view(rows, -1).add_(LEAST if mean is None else unpack_squares(mean)[:length])
         if dim is not None:
             own = own.mean(dim, keepdim=True)
             difference = difference.mean(dim, keepdim=True)
@@ -350,22 +349,24 @@ def as_factors(weights: Sequence[float], device: torch.device) -> Tensor:
     return accelerator.to_device(torch.tensor(weights, dtype=torch.float32, device="cpu"), device)
 
 
-def example(device: torch.device) -> list[Tensor]:
+def example(device: torch.device, dtype: torch.dtype = torch.float32) -> list[Tensor]:
     numbers = torch.arange(2 * 1100, dtype=torch.float32, device="cpu").view(2, -1)
-    values = (numbers.cos() * (numbers % 5) ** 4).to(device)
+    values = (numbers.cos() * (numbers % 5) ** 3).to(device, dtype)
     anchor = numbers[0].sin().to(device)
     sizes = new_sizes(len(anchor), device)
     source = Source(values, new_packed(2, sizes, 2), sizes, anchor)
     pack([source], 2)
     mean = PackedDifferences([], 2, [sizes], leftovers={}).sum(source.packed, [0.5, 0.5], Place(0, 0, ()))
     apply_mean([source], mean, 2, values.new_ones(2, dtype=torch.bool), {})
+    fine = new_packed(2, sizes, 5)
+    pack([Source(values, fine, sizes)], 5)
 
     squares = mean.new_empty(2, count_blocks(len(anchor)) * SQUARE_BYTES)
     pack_squares([Gradients(values, squares)])
     mean = PackedSquares(squares).sum(squares, [0.5, 0.5], Place(0, 0, ()))
     moment = values.abs()
     replace_squares([Replacement(moment, 0.25, mean, values, 2, values.shape)], 0.5)
-    return [values, anchor, unpack(source.packed, sizes, 2), moment]
+    return [values, anchor, unpack(fine, sizes, 5), moment]
 
 
 KERNELS = Kernels(f"{__name__}._cpu", f"{__name__}.gpu", example)

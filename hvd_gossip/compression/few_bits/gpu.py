@@ -21,6 +21,7 @@ from hvd_gossip.mixing.kernels.gpu_tiles import (
     length_of,
     load_values,
     magnitude_of,
+    root_of,
     rows_of,
     store_values,
     to_bfloat16,
@@ -39,8 +40,8 @@ NEGLIGIBLE = tl.constexpr(reference.NEGLIGIBLE)
 MIN_SPACING = tl.constexpr(reference.MIN_SPACING)
 
 
-@triton.jit(do_not_specialize=["count"])
-def pack_kernel(table, count, bits: tl.constexpr, kind: tl.constexpr):
+@triton.jit(do_not_specialize=["count", "bits"])
+def pack_kernel(table, count, bits, kind: tl.constexpr):
     segment, length, blocks, at = find_segment(table, count)
     _, shifts = load_sizes(segment, at, blocks * BLOCK < length)
     anchor = load_values(segment, 3, 0, at, length, 0)
@@ -50,8 +51,8 @@ def pack_kernel(table, count, bits: tl.constexpr, kind: tl.constexpr):
         store_blocks(segment, row, blocks, length, codes, headers, bits, 3)
 
 
-@triton.jit(do_not_specialize=["count"])
-def add_up_kernel(table, count, bits: tl.constexpr, kind: tl.constexpr):
+@triton.jit(do_not_specialize=["count", "bits"])
+def add_up_kernel(table, count, bits, kind: tl.constexpr):
     segment, length, blocks, at = find_segment(table, count)
     _, shifts = load_sizes(segment, at, at < length)
     total = load_values(segment, 4, 0, at, length, 0)
@@ -63,19 +64,19 @@ def add_up_kernel(table, count, bits: tl.constexpr, kind: tl.constexpr):
     store_values(segment, 4, 0, at, length_of(segment, 4, length), total - decode(codes, headers, shifts, bits), 0)
 
 
-@triton.jit(do_not_specialize=["count"])
-def unpack_kernel(table, count, bits: tl.constexpr, learns: tl.constexpr, kind: tl.constexpr):
+@triton.jit(do_not_specialize=["count", "bits", "learns"])
+def unpack_kernel(table, count, bits, learns, kind: tl.constexpr):
     segment, length, blocks, at = find_segment(table, count)
     sizes, shifts = load_sizes(segment, at, at < length)
     for row in range(rows_of(segment)):
         values = load_differences(segment, 1, row, blocks, length, shifts, bits)
         store_values(segment, 0, row, at, length, values, kind)
-        if learns:
+        if learns != 0:
             learn(segment, at, sizes, values)
 
 
-@triton.jit(do_not_specialize=["count"])
-def apply_mean_kernel(table, count, bits: tl.constexpr, kind: tl.constexpr):
+@triton.jit(do_not_specialize=["count", "bits"])
+def apply_mean_kernel(table, count, bits, kind: tl.constexpr):
     segment, length, blocks, at = find_segment(table, count)
     sizes, shifts = load_sizes(segment, at, blocks * BLOCK < length)
     mean = load_differences(segment, 1, 0, blocks, length, shifts, bits)
@@ -87,7 +88,7 @@ def apply_mean_kernel(table, count, bits: tl.constexpr, kind: tl.constexpr):
         before = load_values(segment, 0, row, at, used, kind)
         values = tl.where((before == 0) & (anchor != 0), before, before + change)
         store_values(segment, 0, row, at, used, values, kind)
-        roots = tl.where(at < length_of(segment, 7, used), tl.sqrt_rn(load_values(segment, 7, row, at, used, 0)), 1.0)
+        roots = tl.where(at < length_of(segment, 7, used), root_of(load_values(segment, 7, row, at, used, 0)), 1.0)
         momentum = load_values(segment, 6, row, at, used, 0)
         momentum += factor_of(segment) * tl.where(before == values, 0.0, before - values) * roots
         store_values(segment, 6, row, at, length_of(segment, 6, used), momentum, 0)
@@ -148,9 +149,9 @@ def learn(segment, at, old, mean):
 
 
 @triton.jit
-def encode(values, shifts, bits: tl.constexpr):
+def encode(values, shifts, bits):
     """Return the codes of differences, and their headers as a column."""
-    zero: tl.constexpr = (1 << bits - 1) - 1
+    zero = mask_of(bits - 1)
     values = finite(values)
     magnitudes = magnitude_of(values)
     exact_top = largest_of(magnitudes)
@@ -158,7 +159,7 @@ def encode(values, shifts, bits: tl.constexpr):
     lift = (largest_of(shifts - (exact_top - magnitudes)) + (1 << 21) - 1) >> 21
     values = float_of(bits_of(values) + tl.maximum(shifts - (lift << 21), 0))
     top = tl.maximum(float_of(exact_top), LEAST)
-    steps = top * (1 / (zero + (bits <= UNEVEN_BITS)))
+    steps = top * tl.div_rn(column(1), column(0) + tl.where(bits <= UNEVEN_BITS, zero + 1, zero).to(tl.float32))
     if bits <= UNEVEN_BITS:
         scale = tl.div_rn(column(1023), top)
         numbers = (values * scale).to(tl.int32)
@@ -167,19 +168,19 @@ def encode(values, shifts, bits: tl.constexpr):
         steps = tl.where(sum_of(tl.abs(numbers) * numbers) < 0, -steps, steps)
     words = to_bfloat16(steps) & 0xFFFF
     shifted = values * tl.div_rn(column(1), from_bfloat16(words)) + ROUNDER
-    codes = tl.minimum(tl.maximum(bits_of(shifted) - bits_of(column(ROUNDER)) + zero, 0), (1 << bits) - 1)
+    codes = tl.minimum(tl.maximum(bits_of(shifted) - bits_of(column(ROUNDER)) + zero, 0), mask_of(bits))
     return codes, tl.where(exact_top != 0, words, 0) | lift << 16
 
 
 @triton.jit
-def decode(codes, headers, shifts, bits: tl.constexpr):
-    scaled = (codes - ((1 << bits - 1) - 1)).to(tl.float32) * from_bfloat16(headers)
+def decode(codes, headers, shifts, bits):
+    scaled = (codes - mask_of(bits - 1)).to(tl.float32) * from_bfloat16(headers)
     shifts = tl.maximum(shifts - (headers >> 16 << 21), 0)
     return float_of(bits_of(scaled) - tl.minimum(shifts, magnitude_of(scaled)))
 
 
 @triton.jit
-def load_differences(segment, index, row, blocks, length, shifts, bits: tl.constexpr):
+def load_differences(segment, index, row, blocks, length, shifts, bits):
     codes, headers = load_blocks(segment, index, row, blocks, length, bits, 3)
     return decode(codes, headers, shifts, bits)
 
@@ -225,7 +226,7 @@ def spacing_of(words):
 
 
 @triton.jit
-def load_blocks(segment, index, row, blocks, length, bits: tl.constexpr, header_bytes: tl.constexpr):
+def load_blocks(segment, index, row, blocks, length, bits, header_bytes: tl.constexpr):
     """Return the codes of a tile, and its headers as a column. A code may begin in one byte and end in the next."""
     is_used = blocks * BLOCK < length
     packed = address_of(segment, index, row, tl.uint8) + blocks * (8 * bits + header_bytes)
@@ -236,11 +237,11 @@ def load_blocks(segment, index, row, blocks, length, bits: tl.constexpr, header_
     headers = tl.zeros((ROWS, 1), tl.int32)
     for byte in tl.static_range(header_bytes):
         headers |= tl.load(packed + 8 * bits + byte, is_used, 0).to(tl.int32) << 8 * byte
-    return (pairs >> first_bit % 8) & ((1 << bits) - 1), headers
+    return (pairs >> first_bit % 8) & mask_of(bits), headers
 
 
 @triton.jit
-def store_blocks(segment, row, blocks, length, codes, headers, bits: tl.constexpr, header_bytes: tl.constexpr):
+def store_blocks(segment, row, blocks, length, codes, headers, bits, header_bytes: tl.constexpr):
     is_used = blocks * BLOCK < length
     packed = address_of(segment, 1, row, tl.uint8) + blocks * (8 * bits + header_bytes)
     columns = tl.arange(0, BLOCK)[None, :]
@@ -253,10 +254,15 @@ def store_blocks(segment, row, blocks, length, codes, headers, bits: tl.constexp
 
 
 @triton.jit
-def place_of(byte, bits: tl.constexpr):
+def place_of(byte, bits):
     """Return the place in a block of one byte of each column's lane."""
     lanes = tl.arange(0, BLOCK)[None, :] % 8
-    return tl.where(byte < (4 if bits >= 4 else 0), 4 * lanes + byte, 8 * byte + lanes)
+    return tl.where(byte < tl.minimum(bits // 4, 1) * 4, 4 * lanes + byte, 8 * byte + lanes)
+
+
+@triton.jit
+def mask_of(bits):
+    return (tl.full((1, 1), 1, tl.int32) << bits) - 1
 
 
 @triton.jit

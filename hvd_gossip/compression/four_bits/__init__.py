@@ -31,6 +31,7 @@ Memory (1973), doi:10.1002/j.1538-7305.1973.tb02008.x, for sizes that follow the
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from types import ModuleType
 
 import torch
@@ -41,8 +42,20 @@ from hvd_gossip.compression.four_bits import cpu, reference
 from hvd_gossip.compression.four_bits.reference import BLOCK, BLOCK_BYTES
 from hvd_gossip.mixing.kernels.segments import Kernels, count_blocks, pieces
 
-__all__ = ["BLOCK", "BLOCK_BYTES", "add_up", "count_blocks", "first_sizes", "learn_sizes", "pack", "unpack"]
+__all__ = [
+    "BLOCK",
+    "BLOCK_BYTES",
+    "add_up",
+    "count_blocks",
+    "fingerprint",
+    "first_sizes",
+    "learn_sizes",
+    "pack",
+    "unpack",
+]
 
+PIECE_ROWS = 4096
+"""Operators take the fingerprint of so many rows at a time, for which they need about 100 MB."""
 GROWTH = 3
 """In each step, a size grows by this number times the square of its level, less the mean growth of its block."""
 EARLY_GROWTH = 30
@@ -70,7 +83,7 @@ def pack(values: Tensor, errors: Tensor, sizes: Tensor) -> tuple[Tensor, Tensor]
     assert len(errors) == len(sizes) == count_blocks(len(values)) * BLOCK
     packed = allocate_packed(sizes)
     new_errors = torch.empty_like(errors)
-    if fused := KERNELS.triton(values.device):
+    if fused := KERNELS.triton(values.device, values.dtype):
         fused.pack(packed, new_errors, values, errors, sizes)
         return packed, new_errors
     for at, place in pieces(len(values), BLOCK_BYTES):
@@ -99,7 +112,7 @@ def unpack(packed: Tensor, sizes: Tensor, out: Tensor | None = None, age: int | 
         out = torch.empty_like(sizes, dtype=torch.float32)
     assert len(sizes) == len(packed) // BLOCK_BYTES * BLOCK == count_blocks(len(out)) * BLOCK
     growth = None if age is None else growth_at(age)
-    if fused := KERNELS.triton(packed.device):
+    if fused := KERNELS.triton(out.device, out.dtype):
         fused.unpack(out, packed, sizes, growth)
         return out
     kernels = plain_kernels(packed)
@@ -123,6 +136,18 @@ def learn_sizes(sizes: Tensor, packed: Tensor, age: int) -> None:
         return
     for at, place in pieces(len(sizes), BLOCK_BYTES):
         plain_kernels(packed).unpack(None, packed[place], sizes[at], growth_at(age))
+
+
+def fingerprint(vectors: Sequence[Tensor], seeds: Sequence[int]) -> Sequence[Tensor]:
+    """Return each seed plus a number that changes with its vector. These have one device, and are int16 or int32."""
+    if fused := KERNELS.triton(vectors[0].device):
+        return list(fused.fingerprint(vectors, seeds))
+    totals = []
+    for words, seed in zip(vectors, seeds, strict=True):
+        parts = words.split(PIECE_ROWS * reference.COLUMNS)
+        sums = [reference.fingerprint(part, number * PIECE_ROWS) for number, part in enumerate(parts)]
+        totals.append(sum(sums[1:], sums[0] + seed))
+    return totals
 
 
 def growth_at(age: int) -> int:
@@ -151,13 +176,18 @@ def plain_kernels(tensor: Tensor) -> ModuleType:
     return cpu if tensor.is_cpu and cpu.library() else reference
 
 
-def example(device: torch.device) -> list[Tensor]:
-    numbers = torch.arange(32 * BLOCK, dtype=torch.float32, device="cpu")
-    values = (numbers.cos() * (numbers % 5)).to(device)
+def example(device: torch.device, dtype: torch.dtype = torch.float32) -> list[Tensor]:
+    numbers = torch.arange(17 * BLOCK, dtype=torch.float32, device="cpu")
+    values = (numbers.cos() * (numbers % 5)).to(device, dtype)
     sizes = (numbers * 5).to(device, torch.int16)
-    packed, errors = pack(values, numbers.sin().to(device, torch.bfloat16), sizes)
+    errors = numbers.sin().to(device, torch.bfloat16)
+    # Whole, incomplete and unaligned blocks have their own variants.
+    for part in (values, values[:-1], values[1:]):
+        packed, errors = pack(part, errors, sizes)
+        unpack(packed, sizes, part, age=100)
     total, errors = add_up(packed.expand(3, -1), 1 / 3, errors, sizes)
-    return [unpack(total, sizes, age=100), errors, sizes]
+    learn_sizes(sizes, total, age=100)
+    return [values, total, errors, sizes, *fingerprint([sizes], [0]), *fingerprint([sizes.view(torch.int32)], [1])]
 
 
 KERNELS = Kernels(f"{__name__}._cpu", f"{__name__}.gpu", example)

@@ -16,9 +16,10 @@
 #define CACHE_LINE 64
 /* Subtracting this from the bits of a float halves it, as ERROR_LIMIT in reference.py does. */
 #define HALVING (1 << 23)
-#define ODD 0x9e3779b97f4a7c15
+#define ODD 0x4f6cdd1d
 
 /* reference.py explains these constants. */
+#define COLUMNS 1024
 #define LEVELS 7
 #define ZERO 8
 #define DOUBLING 256
@@ -348,23 +349,35 @@ first_sizes(int16_t *restrict sizes, const float *restrict mean, size_t blocks)
     }
 }
 
-/* Return a number that changes with the bytes of a vector. The second sum of each lane notices their order. */
-CLONES uint64_t
-fingerprint(const uint8_t *bytes, size_t length)
+static inline int32_t
+weight_of(uint32_t position)
 {
-    typedef uint64_t quads __attribute__((vector_size(32), aligned(1), may_alias));
-    quads sums = {0}, ordered = {0};
-    uint64_t result = 0;
-    size_t at = 0;
-    for (; at + sizeof(quads) <= length; at += sizeof(quads)) {
-        const quads next = *(const quads *)(bytes + at);
-        __builtin_prefetch(bytes + at + 2048);
-        /* Without the shift, changes of two signs in the highest bit would cancel. */
-        sums += next ^ next >> 29;
-        ordered += sums;
+    int32_t mixed = (position + 1) * ODD;
+    mixed = (uint32_t)(mixed ^ mixed >> 15) * ODD;
+    return (mixed ^ mixed >> 15) | 1;
+}
+
+/* Return the fingerprint of so many integers of 2 or 4 bytes. */
+CLONES uint64_t
+fingerprint(const char *words, size_t length, int itemsize)
+{
+    int32_t weights[COLUMNS];
+    uint64_t total = 0;
+    for (int i = 0; i < COLUMNS; i++)
+        weights[i] = weight_of(i);
+    for (size_t at = 0; at < length; at += COLUMNS / 4) {
+        const char *part = words + at * itemsize;
+        const int32_t *factors = weights + at % COLUMNS;
+        const size_t count = length - at < COLUMNS / 4 ? length - at : COLUMNS / 4;
+        uint64_t sum = 0;
+        EACH(line, COLUMNS / CACHE_LINE) __builtin_prefetch(part + 4 * COLUMNS + line * CACHE_LINE);
+        if (itemsize == 2)
+            for (size_t i = 0; i < count; i++)
+                sum += (int64_t)((const int16_t *)part)[i] * factors[i];
+        else
+            for (size_t i = 0; i < count; i++)
+                sum += (int64_t)((const int32_t *)part)[i] * factors[i];
+        total += sum * weight_of(COLUMNS + at / COLUMNS);
     }
-    EACH(i, 4) result = ((result + sums[i]) * ODD + ordered[i]) * ODD;
-    for (; at < length; at++)
-        result = (result + bytes[at]) * ODD;
-    return result;
+    return total;
 }

@@ -19,7 +19,7 @@ def library() -> Any:
     """Return the compiled functions, or None if the package was installed without a compiler."""
     functions = load_library("hvd_gossip.compression.four_bits._cpu")
     if functions:
-        functions.fingerprint.restype = ctypes.c_uint64
+        functions.fingerprint.restype = ctypes.c_int64
     return functions
 
 
@@ -48,8 +48,9 @@ def unpack(values: Tensor | None, packed: Tensor, sizes: Tensor, growth: int | N
 
 
 def fingerprint(tensor: Tensor) -> int:
-    """Return a number that changes with the bytes of a tensor, which fill one range of memory."""
-    return int(library().fingerprint(address(tensor), ctypes.c_size_t(tensor.nbytes)))
+    """Return the fingerprint of a tensor whose values fill one range of memory."""
+    itemsize = 2 if tensor.dtype.to_real().itemsize < 4 else 4
+    return int(library().fingerprint(address(tensor), ctypes.c_size_t(tensor.nbytes // itemsize), itemsize))
 
 
 def address(tensor: Tensor) -> ctypes.c_void_p:

@@ -25,6 +25,7 @@ from hvd_gossip.mixing.kernels.gpu_tiles import (
     ROWS,
     address_of,
     bits_of,
+    divide,
     factor_of,
     find_segment,
     float_of,
@@ -53,13 +54,14 @@ TOP_ROUNDER = tl.constexpr(1 << (reference.TOP_SHIFT - 1))
 PER_LEVEL = tl.constexpr(1 / reference.LEVELS)
 MIN_RANGE = tl.constexpr(reference.MIN_RANGE)
 NEAR_OVERFLOW = tl.constexpr(reference.NEAR_OVERFLOW)
-ODD = tl.constexpr(0x2545F4914F6CDD1D)
+COLUMNS = tl.constexpr(reference.COLUMNS)
+ODD = tl.constexpr(reference.ODD)
 
 
 def pack(packed: Tensor, new_errors: Tensor, values: Tensor, errors: Tensor, sizes: Tensor) -> None:
     """Write values in 4 bits, and what is rounded away."""
     tensors = map(as_words, (packed, new_errors, values, errors, sizes))
-    launch(pack_kernel, count_tiles(sizes), *tensors, len(values))
+    launch(pack_kernel, count_tiles(sizes), *tensors, len(values), is_whole=is_whole(values))
 
 
 def add_up(packed: Tensor, new_errors: Tensor, parts: Tensor, factor: float, errors: Tensor, sizes: Tensor) -> None:
@@ -73,7 +75,7 @@ def unpack(values: Tensor | None, packed: Tensor, sizes: Tensor, growth: int | N
     # The kernel takes a pointer even if it writes no values.
     out = sizes if values is None else as_words(values)
     arguments = (out, packed, sizes, len(out), growth or 0)
-    launch(unpack_kernel, count_tiles(sizes), *arguments, writes=values is not None, learns=growth is not None)
+    launch(unpack_kernel, count_tiles(sizes), *arguments, writes=values is not None, is_whole=is_whole(out))
 
 
 def fingerprint(vectors: Sequence[Tensor], seeds: Sequence[int]) -> Sequence[Tensor]:
@@ -86,6 +88,11 @@ def fingerprint(vectors: Sequence[Tensor], seeds: Sequence[int]) -> Sequence[Ten
     return entries[-len(seeds) :].unbind()
 
 
+def is_whole(values: Tensor) -> bool:
+    """Return whether a vector consists of aligned blocks, which a GPU accesses 16 bytes at a time."""
+    return len(values) % BLOCK.value == 0 and values.data_ptr() % 16 == 0
+
+
 def count_tiles(sizes: Tensor) -> int:
     return triton.cdiv(len(sizes), ROWS.value * BLOCK.value)
 
@@ -94,18 +101,18 @@ def as_words(tensor: Tensor) -> Tensor:
     return tensor.view(torch.int16) if tensor.dtype == torch.bfloat16 else tensor
 
 
-@triton.jit
-def pack_kernel(packed, new_errors, values, errors, sizes, length):
+@triton.jit(do_not_specialize=["length"])
+def pack_kernel(packed, new_errors, values, errors, sizes, length, is_whole: tl.constexpr):
     rows, at = find_tile()
     is_used = rows * BLOCK < length
     offsets = offsets_of(tl.load(sizes + at, is_used, 0))
-    loaded = tl.load(values + at, at < length, 0)
+    loaded = tl.load(values + at, is_used if is_whole else at < length, 0)
     numbers = from_bfloat16(loaded) if loaded.dtype == tl.int16 else loaded.to(tl.float32)
     is_present = magnitude_of(numbers) != 0
     round_blocks(packed, new_errors, numbers, is_present, errors, offsets, is_used)
 
 
-@triton.jit(do_not_specialize=["members"])
+@triton.jit(do_not_specialize=["packed", "parts", "length", "members", "stride"])
 def add_up_kernel(packed, new_errors, parts, errors, sizes, length, members, stride, factor):
     rows, at = find_tile()
     is_used = rows * BLOCK < length
@@ -121,20 +128,21 @@ def add_up_kernel(packed, new_errors, parts, errors, sizes, length, members, str
     round_blocks(packed, new_errors, total, seen != 0, errors, offsets, is_used)
 
 
-@triton.jit(do_not_specialize=["growth"])
-def unpack_kernel(values, packed, sizes, length, growth, writes: tl.constexpr, learns: tl.constexpr):
+@triton.jit(do_not_specialize=["packed", "length", "growth"])
+def unpack_kernel(values, packed, sizes, length, growth, writes: tl.constexpr, is_whole: tl.constexpr):
     rows, at = find_tile()
     is_used = rows * BLOCK < length
     codes, top, cap = load_blocks(packed, is_used)
     old_sizes = tl.load(sizes + at, is_used, 0)
     offsets = offsets_of(old_sizes)
     if writes:
+        is_written = is_used if is_whole else at < length
         numbers = values_of(codes, steps_of(top, cap, offsets))
         if values.dtype.element_ty == tl.int16:
-            tl.store(values + at, to_words(numbers), at < length)
+            tl.store(values + at, to_words(numbers), is_written)
         else:
-            tl.store(values + at, numbers.to(values.dtype.element_ty), at < length)
-    if learns:
+            tl.store(values + at, numbers.to(values.dtype.element_ty), is_written)
+    if growth != 0:
         is_counted = (codes != 0) & (top < INFINITE)
         shrink = float_of(tl.minimum(cap - offsets, 0) + ONE)
         levels = (bits_of(values_of(codes, shrink) + (ROUNDER + ZERO)) & 15) - ZERO
@@ -152,11 +160,17 @@ def fingerprint_kernel(table, count, is_short: tl.constexpr):
         words = tl.load(address_of(segment, 0, 0, tl.int16) + at, at < length, 0)
     else:
         words = tl.load(address_of(segment, 0, 0, tl.int32) + at, at < length, 0)
-    mixed = (words.to(tl.int64) + (at << 32)).to(tl.uint64) * ODD
-    mixed = (mixed ^ (mixed >> 32)) * ODD
+    terms = words.to(tl.int64) * weights_of(at % COLUMNS) * weights_of(at // COLUMNS + COLUMNS)
     total = table + count * ENTRY + factor_of(segment).to(tl.int32)
     # Integer sums do not depend on the order in which the programs finish.
-    tl.atomic_add(total, tl.sum(tl.sum(mixed ^ (mixed >> 32), 1), 0).to(tl.int64), sem="relaxed")
+    tl.atomic_add(total, tl.sum(tl.sum(terms, 1), 0), sem="relaxed")
+
+
+@triton.jit
+def weights_of(positions):
+    mixed = (positions + 1).to(tl.int32) * ODD
+    mixed = (mixed ^ (mixed >> 15)) * ODD
+    return ((mixed ^ (mixed >> 15)) | 1).to(tl.int64)
 
 
 @triton.jit
@@ -168,7 +182,7 @@ def round_blocks(packed, new_errors, values, is_present, errors, offsets, is_use
     top = tl.minimum(exact_top + TOP_ROUNDER, INFINITE - 1) >> TOP_SHIFT << TOP_SHIFT
     cap = tl.maximum(exact_cap + (top - exact_top), 0) >> CAP_SHIFT << CAP_SHIFT
     steps = steps_of(top, cap, offsets)
-    shifted = tl.div_rn(wanted, steps) + (ROUNDER + ZERO)
+    shifted = divide(wanted, steps) + (ROUNDER + ZERO)
     codes = tl.where(is_present, bits_of(shifted) & 15, 0)
     remainders = wanted - (shifted - (ROUNDER + ZERO)) * steps
     words = (bits_of(remainders) + 0x8000) >> 16

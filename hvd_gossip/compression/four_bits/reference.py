@@ -12,7 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-__all__ = ["BLOCK", "BLOCK_BYTES", "add_up", "first_sizes", "pack", "unpack"]
+__all__ = ["BLOCK", "BLOCK_BYTES", "add_up", "fingerprint", "first_sizes", "pack", "unpack"]
 
 BLOCK = 64
 BLOCK_BYTES = BLOCK // 2 + 3
@@ -38,6 +38,9 @@ CAP_BITS = 10
 MAGNITUDE = 0x7FFFFFFF
 INFINITE = 0x7F800000
 ONE = 0x3F800000
+COLUMNS = 1024
+ODD = 0x4F6CDD1D
+"""Multiplying by it mixes the bits of a position."""
 MIN_RANGE = 0x02000000
 """About 1e-37, which keeps steps from being denormal or zero."""
 NEAR_OVERFLOW = 0x7F000000
@@ -189,3 +192,17 @@ def load_blocks(packed: Tensor) -> tuple[Tensor, Header]:
 
 def values_of(codes: Tensor, steps: Tensor) -> Tensor:
     return ((codes.float() - ZERO) * steps).masked_fill_(codes == 0, 0)
+
+
+def fingerprint(words: Tensor, first_row: int) -> Tensor:
+    """Return the sum of integers in rows of `COLUMNS`, weighted by their column and their row. Overflows wrap."""
+    rows = torch.nn.functional.pad(words, (0, -len(words) % COLUMNS)).view(-1, COLUMNS)
+    sums = (rows * weights_of(0, COLUMNS, words.device)).sum(1)
+    return (sums * weights_of(COLUMNS + first_row, len(rows), words.device)).sum()
+
+
+def weights_of(first: int, count: int, device: torch.device) -> Tensor:
+    """Return a pseudorandom weight for each position. They are odd, so that no change of one value is missed."""
+    mixed = torch.arange(first + 1, first + 1 + count, dtype=torch.int32, device=device) * ODD
+    mixed = (mixed ^ mixed >> 15) * ODD
+    return (mixed ^ mixed >> 15 | 1).long()

@@ -3,6 +3,9 @@
 A program handles a tile of `ROWS` blocks. Kernels give the same bits as those in C, because they divide by `div_rn`,
 round by integer arithmetic, and are compiled without fused multiply-adds. Triton reads annotations as its own types, so
 only constants have one. `kind` is the index of the values' dtype in `GPU_DTYPES`.
+
+Triton compiles a variant for each constant, and for whether each integer and address is a multiple of 16. All variants
+are tried in advance, so kernels keep them few with `do_not_specialize`.
 """
 
 from __future__ import annotations
@@ -22,6 +25,8 @@ ENTRY = tl.constexpr(segments.ENTRY.size // 8)
 MAGNITUDE = tl.constexpr(0x7FFFFFFF)
 INFINITE = tl.constexpr(0x7F800000)
 ONE = tl.constexpr(0x3F800000)
+TINY = tl.constexpr(2.0**-64)
+LIFT = tl.constexpr(2.0**24)
 ROUNDER = tl.constexpr(12582912.0)
 """Adding this number rounds a small float to the nearest integer, which then stands in the low bits of the sum."""
 
@@ -91,6 +96,20 @@ def store_values(segment, index, row, at, length, values, kind: tl.constexpr):
         tl.store(address_of(segment, index, row, tl.int16) + at, to_words(values), at < length)
     else:
         tl.store(address_of(segment, index, row, tl.float16) + at, values.to(tl.float16), at < length)
+
+
+@triton.jit
+def divide(numbers, divisors):
+    """Divide by positive numbers that are not far smaller. Some versions of Triton flush denormal operands to zero."""
+    scale = tl.where(divisors < TINY, LIFT, 1.0)
+    return tl.div_rn(numbers * scale, divisors * scale)
+
+
+@triton.jit
+def root_of(squares):
+    """Return square roots, also those of denormal numbers."""
+    is_tiny = squares < TINY
+    return tl.sqrt_rn(squares * tl.where(is_tiny, LIFT * LIFT, 1.0)) * tl.where(is_tiny, 1 / LIFT, 1.0)
 
 
 @triton.jit

@@ -20,6 +20,7 @@ from hvd_gossip.mixing.kernels.gpu_tiles import (
     length_of,
     load_values,
     magnitude_of,
+    root_of,
     rows_of,
     store_values,
     to_words,
@@ -66,7 +67,7 @@ def correct_momenta_kernel(table, count, kind: tl.constexpr):
         before = load_values(segment, 1, row, at, length, kind)
         after = load_values(segment, 2, row, at, length, kind)
         roots = tl.where(
-            at < length_of(segment, 3, length), tl.sqrt_rn(load_values(segment, 3, row, at, length, kind)), 1.0
+            at < length_of(segment, 3, length), root_of(load_values(segment, 3, row, at, length, kind)), 1.0
         )
         change = factor_of(segment) * tl.where(before == after, 0.0, before - after) * roots
         store_values(segment, 0, row, at, length, load_values(segment, 0, row, at, length, kind) + change, kind)

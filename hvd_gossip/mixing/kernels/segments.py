@@ -6,12 +6,17 @@ The kernel gets a table with the addresses of the tensors. So a GPU needs one la
 from __future__ import annotations
 
 import ctypes
+import os
 import struct
+import tempfile
+import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import cached_property
 from importlib import import_module
 from importlib.util import find_spec
 from itertools import pairwise
+from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
 
@@ -20,6 +25,7 @@ from torch import Tensor
 
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.compiled import load_library
+from hvd_gossip.utils.private_files import is_private
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["BLOCK", "PIECE_BLOCKS", "TILE_BLOCKS", "Kernels", "Segment", "count_blocks", "pieces", "split_blocks"]
@@ -33,6 +39,10 @@ MAX_TENSORS = 8
 ENTRY = struct.Struct(f"qqqd{2 * MAX_TENSORS}q")
 """`Segment` in `blocks.h`."""
 GPU_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
+CACHE_VARIABLE = "TRITON_CACHE_DIR"
+
+Example = Callable[[torch.device, torch.dtype], Sequence[Tensor]]
+_trial_lock = threading.RLock()
 
 
 class Segment(NamedTuple):
@@ -58,14 +68,15 @@ class Kernels:
     Args:
         library: the name of the compiled module. One with the suffix `_avx512` takes its place where it can run.
         module: the name of the module in Triton.
-        example: uses all kernels on a device, and returns results that have to equal those of the CPU.
+        example: launches every variant that Triton compiles for a dtype. Its results have to equal those of the CPU.
     """
 
-    def __init__(self, library: str, module: str, example: Callable[[torch.device], Sequence[Tensor]]) -> None:
+    def __init__(self, library: str, module: str, example: Example) -> None:
         self._library = library
         self._module = module
         self._example = example
-        self._on_gpus: dict[torch.device, ModuleType | None] = {}
+        self._on_gpus: dict[tuple[torch.device, torch.dtype], ModuleType | None] = {}
+        self._on_trial: set[tuple[torch.device, torch.dtype]] = set()
 
     @cached_property
     def library(self) -> ctypes.CDLL | None:
@@ -74,28 +85,43 @@ class Kernels:
         wide = load_library(f"{self._library}_avx512") if has_avx512 else None
         return wide or load_library(self._library)
 
-    def triton(self, device: torch.device) -> ModuleType | None:
-        """Return the kernels in Triton if they work on a device. The first call tries them, and waits for the GPU."""
-        if device not in self._on_gpus and has_triton(device):
-            try:
-                self._on_gpus[device] = import_module(self._module)
-                found = [result.cpu() for result in self._example(device)]
-                if not all(map(torch.equal, found, self._example(torch.device("cpu")))):
-                    raise RuntimeError("they gave other results than the CPU")
-            except Exception as error:
-                # Triton needs a C compiler, a writable cache and a recent GPU.
-                self._on_gpus[device] = None
-                reason = " ".join(str(error).split())[-200:] or type(error).__name__
-                warn_user(
-                    f"The kernels in Triton do not work on {device} ({reason}), so slower operators are used instead.",
-                    RuntimeWarning,
-                )
-        return self._on_gpus.setdefault(device, None)
+    def triton(self, device: torch.device, dtype: torch.dtype = torch.float32) -> ModuleType | None:
+        """Return the kernels in Triton if they work for such values. A first call tries them, and waits for the GPU."""
+        key = device, dtype
+        if key not in self._on_gpus:
+            with _trial_lock:
+                # Only the thread that runs a trial gets here during it.
+                if key in self._on_trial:
+                    return import_module(self._module)
+                if key not in self._on_gpus:
+                    is_possible = has_triton(device) if dtype == torch.float32 else self.triton(device)
+                    self._on_gpus[key] = self._try_out(device, dtype) if is_possible else None
+        return self._on_gpus[key]
+
+    def _try_out(self, device: torch.device, dtype: torch.dtype) -> ModuleType | None:
+        self._on_trial.add((device, dtype))
+        try:
+            with local_cache():
+                module = import_module(self._module)
+                found = [result.cpu() for result in self._example(device, dtype)]
+            if not all(map(torch.equal, found, self._example(torch.device("cpu"), dtype))):
+                raise RuntimeError("they gave other results than the CPU")
+        except Exception as error:
+            # Triton needs a C compiler, a writable cache and a recent GPU.
+            reason = " ".join(str(error).split())[-200:] or type(error).__name__
+            warn_user(
+                f"The kernels in Triton do not work on {device} ({reason}), so slower operators are used instead.",
+                RuntimeWarning,
+            )
+            return None
+        finally:
+            self._on_trial.remove((device, dtype))
+        return module
 
     def supports(self, values: Tensor) -> bool:
         """Return whether there are kernels for the device and the dtype of these values."""
-        if self.triton(values.device):
-            return values.dtype in GPU_DTYPES
+        if values.dtype in GPU_DTYPES and self.triton(values.device, values.dtype):
+            return True
         return values.is_cpu and values.dtype == torch.float32 and self.library is not None
 
     def run(self, name: str, segments: Iterable[Segment], *scalars: float) -> None:
@@ -108,13 +134,27 @@ class Kernels:
                 by_kind.setdefault((values.device, values.dtype), []).append(segment)
         for (device, dtype), group in by_kind.items():
             table, tiles = build_table(group)
-            if module := self.triton(device):
+            if module := self.triton(device, dtype):
                 entries = accelerator.to_device(torch.frombuffer(bytearray(table), dtype=torch.int64), device)
                 kernel = getattr(module, f"{name}_kernel")
                 module.launch(kernel, tiles, entries, len(group), *scalars, kind=GPU_DTYPES.index(dtype))
             else:
                 arguments = [ctypes.c_float(scalar) if isinstance(scalar, float) else scalar for scalar in scalars]
                 getattr(self.library, name)(table, len(group), *arguments)
+
+
+@contextmanager
+def local_cache() -> Iterator[None]:
+    """Let Triton compile into a folder of this node, unless the user has named one. Its default is often on NFS."""
+    with ExitStack() as stack:
+        if CACHE_VARIABLE not in os.environ:
+            folder = Path(tempfile.gettempdir(), f"hvd_gossip-triton-{os.getuid()}-{os.uname().nodename}")
+            folder.mkdir(mode=0o700, exist_ok=True)
+            if not is_private(folder):
+                folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            os.environ[CACHE_VARIABLE] = str(folder)
+            stack.callback(os.environ.pop, CACHE_VARIABLE, None)
+        yield
 
 
 def has_triton(device: torch.device) -> bool:

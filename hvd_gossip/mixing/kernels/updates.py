@@ -126,10 +126,10 @@ def sum_blocks(values: Tensor) -> Tensor:
 
 
 @torch.no_grad()
-def example(device: torch.device) -> list[Tensor]:
+def example(device: torch.device, dtype: torch.dtype = torch.float32) -> list[Tensor]:
     # With these numbers, no operation has to round.
-    numbers = torch.arange(4 * 1500, dtype=torch.float32, device="cpu").view(4, -1) % 37
-    parameter, copy, momentum, roots = numbers.to(device)
+    numbers = torch.arange(4 * 1500, dtype=torch.float32, device="cpu").view(4, -1) % 7
+    parameter, copy, momentum, roots = numbers.to(device, dtype)
     scale_updates([Update(parameter, copy, 1.5)], 0.5)
     correct_momenta([Correction(parameter, copy + 1, momentum, roots.square(), 0.25)])
     return [parameter, copy, momentum, sum_blocks(momentum), lerp(momentum, roots, 0.25)]

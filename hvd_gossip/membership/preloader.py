@@ -15,6 +15,7 @@ import os
 import select
 import signal
 import socket
+import struct
 import sys
 from contextlib import suppress
 from typing import Any, NoReturn
@@ -34,11 +35,16 @@ def folder_on_this_host(prefix: str) -> str:
     return f"{prefix}-{socket.gethostname().partition('.')[0][-32:]}"
 
 
+def is_same_user(connection: socket.socket) -> bool:
+    """Return whether the other end belongs to this user. The owner of a path could change after connecting."""
+    _, user, _ = struct.unpack("3I", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    return user == os.getuid()
+
+
 def request(folder: str, command: list[str]) -> NoReturn:
     """Run a Python command in a fork of the server, or else in the usual way."""
     connection = socket.socket(socket.AF_UNIX)
-    path = f"{folder}/{SOCKET}"
-    if connection.connect_ex(path) or os.lstat(path).st_uid != os.getuid():
+    if connection.connect_ex(f"{folder}/{SOCKET}") or not is_same_user(connection):
         os.execvp(command[0], command)
     # MPICH hands its ranks a connection to the launcher.
     files = [0, 1, 2, *([int(os.environ["PMI_FD"])] if "PMI_FD" in os.environ else [])]
@@ -85,7 +91,7 @@ def serve(folder: str) -> list[str]:
     print("ready", flush=True)
     while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:
         with listener.accept()[0] as connection:
-            if os.fork() == 0:
+            if is_same_user(connection) and os.fork() == 0:
                 listener.close()
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
                 return start(connection)

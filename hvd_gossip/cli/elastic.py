@@ -22,10 +22,11 @@ from hvd_gossip.cli.mpirun import mpi_family, mpirun_version
 from hvd_gossip.comm.runtime.launcher import forwarded, writable_temporary_folder
 from hvd_gossip.compat.spellings import read_variable
 from hvd_gossip.membership import link, preloader
-from hvd_gossip.membership.commits import is_private
+from hvd_gossip.membership.commits import list_commits
 from hvd_gossip.membership.decisions import Limits
 from hvd_gossip.membership.discovery import LOCAL_HOST, Discovery, count_slots
 from hvd_gossip.membership.driver import Driver
+from hvd_gossip.utils.private_files import check_owner, is_private
 
 __all__ = ["is_elastic", "run"]
 
@@ -140,6 +141,8 @@ def prepare_commit_folder(path: Path) -> Path:
         raise ValueError(f"--commit-folder {path} cannot be used: {error.strerror}.") from error
     if not is_private(folder):
         raise ValueError(f"Other users have access to --commit-folder {path}. Run chmod 700 on it, or name a new one.")
+    for commit in list_commits(folder):
+        check_owner(folder / commit.name)
     return folder
 
 

@@ -27,8 +27,9 @@ from pathlib import Path
 from typing import Any
 
 from hvd_gossip.membership import link
-from hvd_gossip.membership.commits import is_private, list_commits, rating
+from hvd_gossip.membership.commits import list_commits, rating
 from hvd_gossip.membership.messages import Report
+from hvd_gossip.utils.private_files import is_private
 
 REPORT_SECONDS = 0.5
 KILL_SECONDS = 5.0
@@ -49,6 +50,8 @@ class Rank:
     is_preempted: bool = False
     has_failed: bool = False
     has_finished: bool = False
+    has_resumed: bool = False
+    is_training: bool = False
 
     def kill(self) -> None:
         # A process outside this namespace has the number 0, which would stand for the agent's own process group.
@@ -186,6 +189,8 @@ class Agent:
             is_preempted=any(rank.is_preempted for rank in ranks),
             has_failed=any(rank.has_failed for rank in ranks),
             has_finished=any(rank.has_finished for rank in ranks),
+            has_resumed=any(rank.has_resumed for rank in ranks),
+            is_training=any(rank.is_training for rank in ranks),
         )
 
 
@@ -214,14 +219,15 @@ def remove_abandoned(base: Path) -> None:
 def own_folder(folder: Path) -> Iterator[None]:
     """Create a folder that only this user can enter, and remove it afterwards."""
     remove_abandoned(folder.parent)
-    while (folder / link.SOCKET).exists():
+    while is_private(folder) and (folder / link.SOCKET).exists():
         # The agent that was here before the host was cut off has not noticed that.
         with socket.socket(socket.AF_UNIX) as connection, suppress(OSError):
             connection.connect(str(folder / link.SOCKET))
             connection.sendall(b'{"is_successor": true}\n')
         time.sleep(REPORT_SECONDS)
         remove_abandoned(folder.parent)
-    folder.mkdir(mode=0o700, exist_ok=True)
+    with suppress(FileExistsError):
+        folder.mkdir(mode=0o700)
     if not is_private(folder) or lock(folder) is None:
         sys.exit(f"{folder} belongs to another process")
     try:

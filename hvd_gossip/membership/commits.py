@@ -6,15 +6,29 @@ commit only once all of them have completed the one before, and keep that one un
 
 from __future__ import annotations
 
-import os
 import re
-import stat
-from collections.abc import Collection, Iterable
+import shutil
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-__all__ = ["Commit", "choose", "is_private", "list_commits", "newest_of_each_state", "rating"]
+__all__ = [
+    "Commit",
+    "choose",
+    "forget_unused",
+    "links_of",
+    "list_commits",
+    "newest_of_each_state",
+    "parts_of",
+    "rating",
+    "remove",
+    "remove_earlier",
+    "thin_out",
+]
 
+SHARED = "shared"
+LINKS = "tensors-of-"
 NAME = re.compile(r"commit-(\d+)-(\d+)-(\d+)-(\d+)")
 
 
@@ -22,7 +36,7 @@ class Commit(NamedTuple):
     """The file of one rank in a commit.
 
     Attributes:
-        state: the number of the state, for scripts that train with several.
+        state: the number of the call of a training function, each of which has its own commits.
         attempt: the start of the job that wrote it.
         number: of the commit within that attempt.
         rank: the process that wrote it, as it was numbered when the attempt began.
@@ -68,14 +82,46 @@ def newest_of_each_state(files: Collection[Commit]) -> list[Commit]:
 
 
 def rating(files: Iterable[Commit]) -> int:
-    """Return a number that is larger for files of more states or of later attempts, and 0 for none."""
-    return sum({file.state: file.attempt for file in sorted(files)}.values())
+    """Return a number that is larger for files that reach a later call or attempt, and 0 for none."""
+    return max((file.state << 32 | file.attempt for file in files), default=0)
 
 
-def is_private(folder: Path) -> bool:
-    """Return whether a folder is this user's and closed to all others. Commits are pickles, which can run code."""
-    try:
-        status = folder.lstat()
-    except OSError:
-        return False
-    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid() and not status.st_mode & 0o077
+def links_of(path: Path) -> Path:
+    """Return the folder for the tensors that a file shares with others."""
+    return path.with_name(LINKS + path.name)
+
+
+def parts_of(path: Path) -> list[Path]:
+    """Return the files that make up a commit. Joined in this order, they are a commit too."""
+    return [*sorted(links_of(path).glob("*")), path]
+
+
+def remove(paths: Sequence[Path]) -> None:
+    """Remove files of one folder, with their tensors. Other ranks may do the same meanwhile."""
+    for path in paths:
+        path.unlink(missing_ok=True)
+        shutil.rmtree(links_of(path), ignore_errors=True)
+    if paths:
+        forget_unused(paths[0].parent)
+
+
+def forget_unused(folder: Path) -> None:
+    """Remove the shared tensors to which no commit links."""
+    for path in (folder / SHARED).glob("*"):
+        with suppress(FileNotFoundError):
+            if path.stat().st_nlink == 1:
+                path.unlink()
+
+
+def remove_earlier(folder: Path, state: int, attempt: int, spared: Iterable[Commit] = ()) -> None:
+    """Remove what the attempts before this one have written for a call, complete or not."""
+    names = {path.name.removeprefix(LINKS) for path in folder.iterdir()} - {file.name for file in spared}
+    matches = [re.fullmatch(rf"(?:commit|partial)-{state}-(\d+)-.*", name) for name in names]
+    remove([folder / match[0] for match in matches if match and int(match[1]) < attempt])
+
+
+def thin_out(folder: Path, states: Collection[int], outdated: Collection[int]) -> None:
+    """Leave only the first file of the newest commit of these calls, and none if they are outdated."""
+    files = [file for file in list_commits(folder) if file.state in states]
+    newest = {file.state: file for file in sorted(files, key=lambda file: file._replace(rank=-file.rank))}
+    remove([folder / file.name for file in files if file.state in outdated or file != newest[file.state]])

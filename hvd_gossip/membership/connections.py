@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
-from hvd_gossip.membership.commits import NAME, Commit, list_commits, newest_of_each_state
+from hvd_gossip.membership.commits import LINKS, NAME, Commit, list_commits, newest_of_each_state
 from hvd_gossip.membership.messages import Report
 
 __all__ = ["Connection"]
@@ -33,10 +33,12 @@ class Connection:
 
     Attributes:
         held: as in the last report.
+        cleared: the last attempt whose ranks are known to be gone, or None unless the agent runs.
     """
 
     def __init__(self, shell: Sequence[str], command: str, tell: Callable[[Connection, Report | str], None]) -> None:
         self.held = 0
+        self.cleared: int | None = None
         self._shell = shell
         self._folder = ""
         pipe = subprocess.PIPE
@@ -59,8 +61,10 @@ class Connection:
                     fields = json.loads(line)
                     self._folder = fields.pop("folder")
                     self.held = fields["held"]
+                    self.cleared = fields["attempt"] - (not fields["is_cleared"])
                     tell(self, Report(**fields))
         self.held = 0
+        self.cleared = None
         with output, self._errors as errors:
             errors.seek(0)
             last_line = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
@@ -100,9 +104,13 @@ class Connection:
         """
         matches = map(NAME.fullmatch, self._run("ls", seconds).decode(errors="replace").split())
         for commit in newest_of_each_state([Commit(*map(int, match.groups())) for match in matches if match]):
-            older = [old for old in list_commits(folder) if old.state == commit.state and old != commit]
+            older = [old for old in list_commits(folder) if old.state == commit.state]
+            if any(old[:3] >= commit[:3] for old in older):
+                continue
             with tempfile.NamedTemporaryFile(dir=folder, prefix="partial-") as file:
-                self._run(f"cat {commit.name}", seconds, stdout=file)
+                tensors = f"if test -e {LINKS}{commit.name}/00000000; then cat {LINKS}{commit.name}/*; fi"
+                # A rank renames a file before it overwrites it.
+                self._run(f"{tensors} && cat {commit.name} && test -e {commit.name}", seconds, stdout=file)
                 with suppress(FileExistsError):
                     os.link(file.name, folder / commit.name)
             for old in older:

@@ -46,6 +46,10 @@ PREEMPTION_SECONDS = 180.0
 """The cooldown of a preempted host, if none is given. Clouds give at most two minutes of notice."""
 LINGER_SECONDS = 10.0
 """Time for mpirun to end after its ranks have failed. Some versions hang there."""
+STARTS_AGAIN = (
+    "A restart runs the whole script again, so it has to cope with the files of its earlier start, as in "
+    "mkdir(exist_ok=True)"
+)
 
 
 class Limits(NamedTuple):
@@ -151,6 +155,7 @@ class Membership:
         self._waiting_since = now
         self._has_said_waiting = False
         self._is_stopping = False
+        self._was_training = last_attempt > 0
         self._actions: list[Action] = []
 
     # Events
@@ -211,10 +216,10 @@ class Membership:
     def _say(self, text: str) -> None:
         self._actions.append(Say(text))
 
-    def _exit(self, status: int, reason: str = "", keeps_state: bool = False) -> None:
+    def _exit(self, status: int, reason: str = "") -> None:
         if reason:
             self._say(reason)
-        self._actions.append(Exit(status, keeps_state))
+        self._actions.append(Exit(status))
         self.phase = Phase.DONE
 
     def _drop(self, host: str, what: str, now: float) -> None:
@@ -311,16 +316,16 @@ class Membership:
         resets = self.attempt.number - self._first_attempt + 1
         is_preparing = any(agent.report and not agent.is_ready for agent in self._agents.values())
         if self._is_stopping:
-            self._exit(STOPPED_STATUS, "stopped by a signal", keeps_state=True)
+            self._exit(STOPPED_STATUS, "stopped by a signal")
         elif resets > self.limits.resets:
-            self._exit(1, f"the job ends, because --reset-limit allows only {resets - 1} restarts", keeps_state=True)
+            self._exit(1, f"the job ends, because --reset-limit allows only {resets - 1} restarts")
         elif count >= needed and not is_out_of_reach:
             # After a failure, the hosts that are left should not be idle while others connect.
             if not (expects_more and self._is_first):
                 self._start(hosts)
         elif now - self._waiting_since > self.limits.timeout and not is_preparing:
             reason = f"the job ends, because it has waited {self.limits.timeout:.0f} s (--elastic-timeout) for hosts"
-            self._exit(1, reason, keeps_state=True)
+            self._exit(1, reason)
         elif not self._has_said_waiting and not expects_more:
             self._has_said_waiting = True
             problem = f"{count} of the {needed} slots that the job needs are available"
@@ -424,12 +429,17 @@ class Membership:
             self._failures = 0
         # mpirun may report success after a host has died, and in a tolerant job after all ranks have.
         has_finished = attempt.any("has_finished") or not (attempt.any("joined") or attempt.has_lost)
+        has_resumed = attempt.any("has_resumed")
+        if has_resumed:
+            self._was_training = attempt.any("is_training")
         if attempt.any("has_left"):
             self._rest_preempted(now)
+        elif attempt.status == 0 and has_finished and self._was_training and not has_resumed:
+            self._exit(1, f"the script has ended without continuing its interrupted training. {STARTS_AGAIN}")
         elif attempt.status == 0 and has_finished:
             self._exit(0)
         elif attempt.status in FINAL_STATUSES and not attempt.has_lost:
-            self._exit(attempt.status or 1, keeps_state=attempt.status == STOPPED_STATUS)
+            self._exit(attempt.status or 1)
         elif not attempt.has_lost:
             self._count_failure(now)
 
@@ -445,9 +455,11 @@ class Membership:
         status = attempt.status or 1
         self._failures += 1
         was_killed = status in KILLED_STATUSES and not attempt.any("has_failed")
+        if self._holders() and not (was_killed or attempt.any("has_resumed")):
+            self._say(f"the script failed before hvd.elastic.run continued its training. {STARTS_AGAIN}")
         if self._failures >= (MAX_KILLS if was_killed else MAX_FAILURES):
             reason = f"the job ends, because its ranks have failed {self._failures} times in a row"
-            self._exit(status, reason, keeps_state=was_killed)
+            self._exit(status, reason)
             return
         self._say(f"the ranks failed with status {status}")
         failed = {host for host, report in attempt.reports.items() if report.has_failed}

@@ -12,7 +12,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -79,14 +79,14 @@ class Driver:
         if discovery:
             found = partial(self._post, self._membership.discover)
             threading.Thread(target=discovery.watch, args=(found, say), daemon=True).start()
-        try:
-            end = self._loop()
-            self._finish(end)
-            return end.status
-        finally:
+        end = Exit(1)
+        with ExitStack() as cleanup:
+            cleanup.callback(self._close)
+            cleanup.callback(lambda: self._finish(end))
             if discovery:
-                discovery.close()
-            self._close()
+                cleanup.callback(discovery.close)
+            end = self._loop()
+        return end.status
 
     def _post(self, function: Callable[..., None], *arguments: object) -> None:
         """Let the main thread call a function."""
@@ -97,7 +97,7 @@ class Driver:
         while True:
             # A second signal, Ctrl-C and a closed terminal do not wait for a commit.
             if self._signals[1:] or {signal.SIGINT, signal.SIGHUP}.intersection(self._signals):
-                return Exit(128 + self._signals[-1], keeps_state=self._signals[0] in (signal.SIGTERM, signal.SIGUSR1))
+                return Exit(128 + self._signals[-1])
             if self._signals:
                 self._membership.stop()
             for action in self._membership.decide(time.monotonic()):
@@ -157,9 +157,9 @@ class Driver:
         self._fetch([connection for connection in leaving if connection.held > staying])
         self._threads += [connection.close() for connection in leaving]
 
-    def _fetch(self, connections: list[Connection]) -> None:
-        """Copy the newest commits of the first of these hosts that sends them."""
-        for connection in sorted(connections, key=lambda connection: -connection.held):
+    def _fetch(self, connections: list[Connection]) -> bool:
+        """Copy the newest commits of the first of these hosts that sends them, and return whether one has."""
+        for connection in sorted(connections, key=lambda connection: (-connection.held, -(connection.cleared or 0))):
             if self._folder is None:
                 self._folder = Path(tempfile.mkdtemp(prefix="hvd_gossip-commits-"))
             try:
@@ -167,7 +167,8 @@ class Driver:
             except (OSError, subprocess.SubprocessError) as error:
                 say(f"a commit could not be copied to {self._folder}: {error}")
             else:
-                return
+                return True
+        return False
 
     def _start(self, attempt: int, hosts: Mapping[str, int]) -> Exit | None:
         connections = [self._connections[host] for host in hosts]
@@ -176,7 +177,7 @@ class Driver:
         if self._folder and self._stored() > held:
             say(f"continuing from the commit in {self._folder}")
             if not any(self._push(connection, self._folder) for connection in connections):
-                return Exit(1, keeps_state=True)
+                return Exit(1)
         elif self._has_committed and not held:
             say("the job ends, because all hosts that had its last commit are gone. --commit-folder prevents that")
             return Exit(1)
@@ -220,28 +221,49 @@ class Driver:
         self._threads[-1].start()
 
     def _finish(self, end: Exit) -> None:
-        """Save the last commit if the job can be continued, or remove it if the job is done."""
+        """Save the last commit unless the job has succeeded, in which case it is removed."""
         self._end_mpirun()
         if end.status == 0 and self._commit_folder:
             for commit in list_commits(self._commit_folder):
                 (self._commit_folder / commit.name).unlink(missing_ok=True)
-        if end.keeps_state:
-            self._send(clear=self._membership.attempt.number)
-            self._fetch([connection for connection in self._connections.values() if connection.held])
-        if self._folder and self._stored() and (end.keeps_state or self._commit_folder):
-            if self._commit_folder is None:
-                self._commit_folder = self._keep(self._folder)
-            say(f"the last commit is kept. To continue, add --commit-folder {self._commit_folder}")
+        if end.status == 0:
+            return
+        self._await_last_reports()
+        holders = [connection for connection in self._connections.values() if connection.held]
+        if holders and self._commit_folder is None:
+            # The folder for temporary files may be too small.
+            self._move_to(Path.cwd())
+        if holders and not self._fetch(holders):
+            self._move_to(Path(tempfile.gettempdir()))
+            self._fetch(holders)
+        elif self._stored() and self._commit_folder is None:
+            self._move_to(Path.cwd())
+        if self._stored():
+            self._commit_folder = self._folder
+            say(f"the last commit is kept. To continue, add --commit-folder {self._folder}")
 
-    def _keep(self, temporary: Path) -> Path:
-        """Move commits to a new folder in the working directory if that is possible, and return where they are."""
+    def _await_last_reports(self) -> None:
+        """End the ranks, which would otherwise overwrite a commit while it is copied."""
+        attempt = self._membership.attempt.number
+        self._send(clear=attempt)
+        deadline = time.monotonic() + KILL_SECONDS
+        connections = [connection for connection in self._connections.values() if connection.cleared is not None]
+        while any(connection.cleared not in (None, attempt) for connection in connections):
+            if time.monotonic() > deadline:
+                return
+            time.sleep(0.01)
+
+    def _move_to(self, parent: Path) -> None:
+        """Keep the commits in a new folder from now on, if that can be written."""
         try:
-            kept = Path(tempfile.mkdtemp(prefix="commits-", dir=Path.cwd()))
-            for commit in list_commits(temporary):
-                shutil.copy(temporary / commit.name, kept)
+            kept = Path(tempfile.mkdtemp(prefix="commits-", dir=parent))
+            for path in self._folder.glob("commit-*") if self._folder else ():
+                shutil.copy(path, kept)
         except OSError:
-            return temporary
-        return kept
+            return
+        if self._folder and self._folder != self._commit_folder:
+            shutil.rmtree(self._folder, ignore_errors=True)
+        self._folder = self._commit_folder = kept
 
     def _close(self) -> None:
         self._end_mpirun()

@@ -12,8 +12,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from hvd_gossip.membership.commits import is_private
 from hvd_gossip.membership.preloader import folder_on_this_host
+from hvd_gossip.utils.private_files import is_private
 
 __all__ = [
     "ATTEMPT",
@@ -29,6 +29,7 @@ __all__ = [
     "folder_of",
     "is_asked_to_leave",
     "is_waiting",
+    "job_name",
     "note",
     "waiting",
 ]
@@ -44,6 +45,7 @@ SOCKET = "agent"
 _connection: socket.socket | None = None
 _folder: Path | None = None
 _lock = threading.Lock()
+_job = ""
 _waits = 0
 _commits = 0
 
@@ -59,7 +61,7 @@ def connect() -> None:
     Raises:
         RuntimeError: the agent cannot be reached.
     """
-    global _connection, _folder
+    global _connection, _folder, _job
     # Programs that this rank starts are no ranks of the job.
     job = os.environ.pop(JOB, None)
     if job is None:
@@ -74,6 +76,7 @@ def connect() -> None:
         )
     _connection = connection
     _folder = path
+    _job = job
     os.register_at_fork(after_in_child=_forget)
     note(attempt=attempt())
 
@@ -90,6 +93,11 @@ def _forget() -> None:
 def folder() -> Path | None:
     """Return the folder for commits, or None without an agent."""
     return _folder
+
+
+def job_name() -> str:
+    """Return the random name that all attempts of this job share."""
+    return _job
 
 
 def attempt() -> int:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 __all__ = [
     "DIVERGED_STATUS",
     "FINAL_STATUSES",
+    "MISTAKE_STATUS",
     "STOPPED_STATUS",
     "Action",
     "AskToLeave",
@@ -23,7 +24,8 @@ STOPPED_STATUS = 75
 """The exit status of a program that has saved its state and can go on: `EX_TEMPFAIL` of sysexits.h."""
 DIVERGED_STATUS = 76
 """The exit status of a run that has ended because a loss or a parameter was no longer finite."""
-FINAL_STATUSES = (2, STOPPED_STATUS, DIVERGED_STATUS)
+MISTAKE_STATUS = 2
+FINAL_STATUSES = (MISTAKE_STATUS, STOPPED_STATUS, DIVERGED_STATUS)
 """No restart helps after invalid options, after the program has stopped by its own choice, or after it has diverged."""
 
 
@@ -46,6 +48,8 @@ class Report(NamedTuple):
         is_preempted: whether it does so because this host has received a signal.
         has_failed: whether a rank has raised an error of its own.
         has_finished: whether a rank has reached the end of its program.
+        has_resumed: whether a rank has come as far in its script as the attempts before.
+        is_training: whether it has since been in a training function that has not returned.
     """
 
     is_ready: bool = False
@@ -63,6 +67,8 @@ class Report(NamedTuple):
     is_preempted: bool = False
     has_failed: bool = False
     has_finished: bool = False
+    has_resumed: bool = False
+    is_training: bool = False
 
 
 class Connect(NamedTuple):
@@ -103,10 +109,9 @@ class Say(NamedTuple):
 
 
 class Exit(NamedTuple):
-    """End the job with a status, and save its last commit in a folder if `keeps_state`."""
+    """End the job with a status. Unless that is 0, save its last commit in a folder."""
 
     status: int
-    keeps_state: bool = False
 
 
 Action = Connect | Disconnect | Start | AskToLeave | Clear | Say | Exit

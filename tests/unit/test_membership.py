@@ -2,12 +2,13 @@
 
 import math
 import random
+import socket
 from collections import Counter
 from dataclasses import dataclass, field
 
 import pytest
 
-from hvd_gossip.membership import discovery, messages, preloader
+from hvd_gossip.membership import agent, discovery, messages, preloader
 from hvd_gossip.membership.commits import Commit, choose, rating
 from hvd_gossip.membership.decisions import Limits, Membership, Phase
 from hvd_gossip.membership.discovery import Discovery
@@ -246,7 +247,7 @@ def test_below_the_least_number_the_job_says_so_once_and_ends_with_its_state():
     cluster.run(30)
     assert cluster.end is None
     cluster.run(5)
-    assert cluster.end == Exit(1, keeps_state=True)
+    assert cluster.end == Exit(1)
     assert sum("1 of the 2 slots" in line for line in cluster.lines) == 1
 
 
@@ -318,3 +319,19 @@ def test_a_process_that_has_opened_a_gpu_is_recognized(tmp_path, monkeypatch):
     with (tmp_path / "nvidiactl").open("w"):
         assert preloader.has_opened_gpu()
     assert not preloader.has_opened_gpu()
+
+
+def test_an_agent_does_not_wait_for_a_folder_that_is_open_to_others(tmp_path, monkeypatch):
+    (tmp_path / "agent").touch()
+    tmp_path.chmod(0o777)
+    monkeypatch.setattr(agent, "time", None)
+    with pytest.raises(SystemExit, match="belongs to another"), agent.own_folder(tmp_path):
+        pass
+
+
+def test_the_preloader_knows_the_user_at_the_other_end(monkeypatch):
+    first, second = socket.socketpair()
+    with first, second:
+        assert preloader.is_same_user(first)
+        monkeypatch.setattr(preloader.os, "getuid", lambda: 12345)
+        assert not preloader.is_same_user(first)

@@ -2,7 +2,10 @@
 
 A snapshot is the length of a pickle, that pickle, and the bytes of its tensors. Under an elastic launcher it is written
 straight into a file in the host's memory, so that one copy serves both `restore` and a restart. A commit's file holds
-the snapshot, a second pickle with whatever else is needed, and the length of the snapshot.
+the snapshot, a second pickle with whatever else is needed, its own length, `MAGIC`, and the length of the snapshot.
+
+Where ranks share a host, large tensors lie beside that file; see `shared_tensors`. A commit that leaves its host is one
+file, which begins with these tensors. Format 1 has none of them, and ends with only the length of the snapshot.
 """
 
 from __future__ import annotations
@@ -13,31 +16,39 @@ import os
 import pickle
 import shutil
 import struct
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from hvd_gossip.membership.commits import Commit, list_commits
+from hvd_gossip.membership.commits import Commit, links_of, list_commits, parts_of, remove
 from hvd_gossip.torch.collective_ops.objects import Arrival, dump
+from hvd_gossip.torch.elastic import shared_tensors
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.private_files import check_owner
 
-__all__ = ["Snapshots", "copy_to_folder", "load_object"]
+__all__ = ["Snapshots", "copy_to_folder", "load_object", "read_commit"]
 
-FORMAT = 1
+FORMAT = 2
 """Commits may be kept in a folder, so a new format needs a migration, and a stored example in the tests."""
 LENGTH = struct.Struct("<Q")
+FOOTER = struct.Struct("<Q8sQ")
+MAGIC = b"\0commit\0"
 ALIGNMENT = 64
 
 
 class Writer(pickle.Pickler):
     """Pickles an object without the values of its tensors, and lays these out one after the other."""
 
-    def __init__(self, file: io.BytesIO) -> None:
+    def __init__(self, file: io.BytesIO, shares: bool) -> None:
         super().__init__(file, protocol=4)
         self.tensors: list[tuple[int, Tensor]] = []
         self.size = 0
+        self.shared: list[Tensor] = []
+        self._shares = shares
         self._offsets: dict[tuple[Any, ...], int] = {}
 
     def persistent_id(self, value: Any) -> Any:
@@ -45,7 +56,11 @@ class Writer(pickle.Pickler):
             return None
         # Tied weights have two names.
         key = (value.device, value.data_ptr(), value.dtype, value.shape, value.stride())
-        if key not in self._offsets:
+        if key not in self._offsets and self._shares and shared_tensors.is_worth_sharing(value):
+            # A negative offset stands for the index of a shared tensor.
+            self._offsets[key] = ~len(self.shared)
+            self.shared.append(value)
+        elif key not in self._offsets:
             self._offsets[key] = self.size
             self.tensors.append((self.size, value))
             self.size += aligned(value.nbytes)
@@ -55,13 +70,16 @@ class Writer(pickle.Pickler):
 class Reader(Arrival):
     """Loads a snapshot, with copies of its tensors in main memory."""
 
-    def __init__(self, memory: Tensor) -> None:
+    def __init__(self, memory: Tensor, shared: Sequence[Tensor]) -> None:
+        self._shared = shared
         (length,) = LENGTH.unpack(memory[: LENGTH.size].numpy().tobytes())
         super().__init__(memory[LENGTH.size :][:length].numpy(), accelerator.current_device)
         self._values = memory[aligned(LENGTH.size + length) :]
 
     def persistent_load(self, place: Any) -> Tensor:
         offset, dtype, shape = place
+        if offset < 0:
+            return self._shared[~offset].clone().view(getattr(torch, dtype)).view(shape)
         return view(self._values, offset, getattr(torch, dtype), torch.Size(shape)).clone()
 
 
@@ -78,13 +96,34 @@ def load_object(data: Any) -> Any:
     return Arrival(data, accelerator.current_device).load()
 
 
+def read_commit(path: Path) -> list[Tensor]:
+    """Return the arguments of `Snapshots.load` for the file of a commit."""
+    check_owner(path)
+    return list(map(shared_tensors.map_file, parts_of(path)))
+
+
+@contextmanager
+def explaining_full_memory() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno != errno.ENOSPC:
+            raise
+        raise OSError(
+            errno.ENOSPC,
+            "/dev/shm has no room for a commit. A host needs about three copies of the state, or two for each rank "
+            "with gossip. Enlarge it, for example with Docker's --shm-size",
+        ) from None
+
+
 class Slot:
     """Memory for a snapshot, in a file if `path` is given. It is used again, because new pages are slow."""
 
-    def __init__(self, path: Path | None) -> None:
+    def __init__(self, path: Path | None, memory: Tensor | None = None) -> None:
         self.path = path
-        self.size = 0
-        self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
+        self.shared: Sequence[Tensor] = ()
+        self._memory = torch.empty(0, dtype=torch.uint8, device="cpu") if memory is None else memory
+        self.size = len(self._memory)
 
     @property
     def memory(self) -> Tensor:
@@ -105,30 +144,32 @@ class Slot:
         try:
             # Otherwise a write to a full file system would kill the process.
             os.posix_fallocate(descriptor, 0, size)
-        except OSError as error:
-            if error.errno != errno.ENOSPC:
-                raise
-            raise OSError(
-                errno.ENOSPC,
-                f"/dev/shm has no room for a commit of {size / 1e6:.0f} MB, of which each rank keeps two. Enlarge it, "
-                "for example with Docker's --shm-size",
-            ) from None
         finally:
             os.close(descriptor)
         return torch.from_file(str(self.path), shared=True, size=size, dtype=torch.uint8, device="cpu")
 
     def rename(self, name: str) -> None:
         assert self.path
-        if self.path.exists():
-            self.path.rename(self.path.with_name(name))
-        self.path = self.path.with_name(name)
+        path = self.path.with_name(name)
+        moves = [(self.path, path), (links_of(self.path), links_of(path))]
+        # A file has the name of a commit only while its tensors do.
+        for old, new in moves if name.startswith("partial") else reversed(moves):
+            if old.exists():
+                old.rename(new)
+        self.path = path
+
+    def share(self, tensors: Sequence[Tensor]) -> None:
+        if self.path and (tensors or self.shared):
+            # The old files are freed only once they are not mapped.
+            self.shared = ()
+            self.shared = shared_tensors.store(tensors, links_of(self.path))
 
     def append(self, data: bytes) -> None:
-        """End the file with some data and the length of the snapshot, behind the memory that is mapped."""
+        """End the file with some data and the footer, behind the memory that is mapped."""
         assert self.path
         with os.fdopen(os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
             file.seek(len(self._memory))
-            file.write(data + LENGTH.pack(len(self._memory)))
+            file.write(data + FOOTER.pack(len(self._memory) + len(data) + FOOTER.size, MAGIC, len(self._memory)))
             file.truncate()
 
 
@@ -140,21 +181,37 @@ class Snapshots:
         self._spare = self._current
         self._committed: Slot | None = None
         self._spare_name = ""
+        self._shares = False
 
-    def keep_in(self, folder: Path, name: str) -> None:
+    def keep_in(self, folder: Path, name: str, shares: bool = False) -> None:
         """Write further snapshots into files. `name` tells them from those of other ranks and states."""
         self._spare_name = f"partial-{name}"
         self._spare = Slot(folder / self._spare_name)
+        self._shares = shares
 
+    def keep_in_process(self) -> None:
+        """Leave these files as they are."""
+        self._spare = Slot(None)
+        self._committed = None
+        self._shares = False
+
+    def remove_spare(self) -> None:
+        """Remove all files but those of the last commit, which all ranks must have completed."""
+        if self._spare.path:
+            remove([self._spare.path])
+            self._spare = Slot(self._spare.path)
+
+    @explaining_full_memory()
     @torch.no_grad()
     def write(self, value: Any) -> None:
         """Take a snapshot of an object."""
         file = io.BytesIO()
-        writer = Writer(file)
+        writer = Writer(file, self._shares)
         writer.dump(value)
         header = bytearray(LENGTH.pack(file.tell()) + file.getvalue())
         start = aligned(len(header))
         slot = self._begin()
+        slot.share(writer.shared)
         slot.resize(start + writer.size)
         slot.memory[: len(header)] = torch.frombuffer(header, dtype=torch.uint8)
         for offset, tensor in writer.tensors:
@@ -168,8 +225,9 @@ class Snapshots:
 
     def read(self) -> Any:
         """Return a copy of the object in the last snapshot."""
-        return Reader(self._current.memory).load()
+        return Reader(self._current.memory, self._current.shared).load()
 
+    @explaining_full_memory()
     def publish(self, commit: Commit, rest: Any) -> Path:
         """Make the last snapshot and another object a commit, and return its file."""
         slot = self._begin()
@@ -177,30 +235,35 @@ class Snapshots:
             # A subclass has saved the state without a snapshot.
             slot.resize(self._current.size)
             slot.memory.copy_(self._current.memory)
-        slot.append(dump({"format": FORMAT, "rest": rest}))
+            slot.share([part.view(torch.int16) for part in self._current.shared])
+        slot.append(dump({"format": FORMAT, "rest": rest, "shared": list(map(len, slot.shared))}))
         slot.rename(commit.name)
         assert slot.path
         self._spare = self._committed or Slot(slot.path.with_name(self._spare_name))
         self._current = self._committed = slot
         return slot.path
 
-    def load(self, data: Tensor) -> Any:
-        """Take the snapshot in the bytes of a commit as the last one, and return the other object.
+    def load(self, *parts: Tensor) -> Any:
+        """Take the snapshot in the files of a commit as the last one, and return the other object.
 
         Raises:
             ValueError: they are damaged, or have a newer format.
         """
+        *shared, whole = parts
         try:
-            (length,) = LENGTH.unpack(data[-LENGTH.size :].numpy().tobytes())
+            size, magic, length = FOOTER.unpack(whole[-FOOTER.size :].numpy().tobytes())
+            data = whole[-size:] if magic == MAGIC else whole
             entries = load_object(data[length : -LENGTH.size].numpy())
             version = entries["format"]
         except (struct.error, pickle.UnpicklingError, EOFError, KeyError, TypeError, IndexError) as error:
             raise ValueError(f"The commit is damaged ({error!r}). Remove it to start from the beginning.") from error
         if version > FORMAT:
             raise ValueError(f"The commit has format {version} from a newer release. Upgrade hvd_gossip.")
-        self._current = Slot(None)
-        self._current.resize(length)
-        self._current.memory.copy_(data[:length])
+        sizes = entries.get("shared", [])
+        if sum(map(len, parts)) != sum(sizes) + len(data):
+            raise ValueError("The commit is damaged, since tensors are missing. Remove it to start from the beginning.")
+        self._current = Slot(None, data[:length])
+        self._current.shared = shared or whole.split([*sizes, len(data)])[:-1]
         return entries["rest"]
 
 
@@ -208,8 +271,10 @@ def copy_to_folder(path: Path, commit: Commit, folder: Path) -> None:
     """Keep a commit in a folder, in place of the earlier ones of its state."""
     partial = folder / f"partial-{commit.state}"
     partial.touch(mode=0o600)
-    with path.open("rb") as source, partial.open("wb") as file:
-        shutil.copyfileobj(source, file, 1 << 24)
+    with partial.open("wb") as file:
+        for part in parts_of(path):
+            with part.open("rb") as source:
+                shutil.copyfileobj(source, file, 1 << 24)
         file.flush()
         os.fsync(file.fileno())
     partial.rename(folder / commit.name)

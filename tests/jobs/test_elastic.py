@@ -206,3 +206,23 @@ def test_how_a_job_ends(tmp_path, options, command, status, starts, message):
     assert (job.returncode, job.stdout.count("go")) == (status, starts), job.stderr
     assert message in job.stderr
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("mishap", "message"), [("mkdir", "failed before hvd.elastic.run"), ("early exit", "ended without continuing")]
+)
+def test_a_job_that_does_not_succeed_keeps_its_last_commit(tmp_path, python, mishap, message):
+    command = ["--min-np", 2, *python, SCRIPTS / "elastic_mishaps.py"]
+    job = launch_here(tmp_path, *command, mishap)
+    assert job.returncode == 1
+    assert message in job.stderr and "A restart runs the whole script again" in job.stderr
+    (kept,) = tmp_path.glob("commits-*")
+    job = launch_here(tmp_path, "--commit-folder", kept, *command, "none")
+    assert (job.returncode, job.stdout.split()) == (0, ["3", "4"]), job.stderr
+
+
+def test_a_job_recovers_from_a_transfer_that_hangs(tmp_path):
+    command = ["--min-np", 2, "python", SCRIPTS / "elastic_mishaps.py", "hang"]
+    job = launch_here(tmp_path, *command, HVD_GOSSIP_TRANSFER_SECONDS="3")
+    assert (job.returncode, job.stdout.split()) == (0, ["1", "2", "3", "4"]), job.stderr
+    assert "has waited 3 s for a transfer of gloo, although no rank is late" in job.stderr

@@ -2,7 +2,6 @@
 
 import copy
 import inspect
-import itertools
 import random
 from pathlib import Path
 
@@ -16,7 +15,7 @@ from torch import nn
 from hvd_gossip import torch as hvd
 from hvd_gossip.membership import link
 from hvd_gossip.membership.commits import Commit, list_commits
-from hvd_gossip.torch.elastic import ElasticSampler, HostsUpdatedInterrupt, TorchState, running
+from hvd_gossip.torch.elastic import ElasticSampler, HostsUpdatedInterrupt, TorchState, keeper, running
 from hvd_gossip.torch.elastic.handlers import average_replicas
 from hvd_gossip.torch.elastic.snapshots import Snapshots
 
@@ -115,10 +114,10 @@ def test_a_change_of_hosts_waits_for_ranks_that_have_joined(algorithm):
 
 
 @pytest.mark.ranks(2, 3, 4, reason="one rank counts no backward passes")
-def test_a_commit_between_the_backward_passes_of_a_step_warns(tmp_path):
+def test_a_commit_between_the_backward_passes_of_a_step_warns():
     state = build_state()
     state.optimizer.set_backward_passes_per_step(2)
-    running.Keeper(state, tmp_path)
+    state._tracking.publish = lambda attributes: None
     state.model(torch.randn(4, 3)).sum().backward()
     with pytest.warns(UserWarning, match="A commit holds no gradients"):
         state.commit()
@@ -167,6 +166,7 @@ def test_a_restart_on_gpus_continues_from_the_mean_of_the_commits(here, algorith
     folder = tmp_path_factory.mktemp(f"host{here.rank}")
     monkeypatch.setattr(link, "folder", lambda: folder)
     pretend_nodes(monkeypatch, list(range(here.size)))
+    monkeypatch.setattr("hvd_gossip.torch.elastic.places.script_frames", lambda *_: [])
     weights = []
 
     @hvd.elastic.run
@@ -176,14 +176,16 @@ def test_a_restart_on_gpus_continues_from_the_mean_of_the_commits(here, algorith
             take_step(state)
             state.commit()
         weights.append(state.model[0].weight.detach().cpu())
+        raise InterruptedError
 
     with pretended_cuda(monkeypatch) as cuda:
         torch.cuda.set_device(here.rank)
         for attempt in (1, 2):
             monkeypatch.setenv(link.ATTEMPT, str(attempt))
-            monkeypatch.setattr(running, "_numbers", itertools.count())
+            monkeypatch.setattr(running, "_script", keeper.Script())
             state = build_state(algorithm, seed=attempt, device="cuda")
-            train(state)
+            with pytest.raises(InterruptedError):
+                train(state)
         torch.testing.assert_close(weights[2], hvd.allreduce(weights[1]))
         assert not torch.equal(weights[3], weights[2])
         assert state.step == 6
@@ -273,7 +275,7 @@ def test_a_stored_commit_is_continued(tmp_path):
     for _ in range(5):
         take_step(expected)
     state = build_state(seed=1, sampler=ElasticSampler(range(9)))
-    running.Keeper(state, tmp_path)._load(state, read(STORED), is_own=False)
+    keeper.Keeper(state, tmp_path, keeper.Script(), None)._load_parts([read(STORED)], is_own=False)
     assert state.step == 3 and state.sampler.state_dict() == {"epoch": 1, "processed_num": 4}
     for _ in range(2):
         take_step(state)

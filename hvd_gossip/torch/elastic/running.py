@@ -3,31 +3,20 @@
 from __future__ import annotations
 
 import functools
-import gc
-import io
-import itertools
-import os
-import random
 import signal
 import sys
 import threading
-import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
-import numpy as np
-import torch
-
 from hvd_gossip.comm.collectives.operation import CollectiveError, HorovodInternalError
-from hvd_gossip.comm.runtime import job, world
+from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.collective_checks import collective_error
-from hvd_gossip.membership import commits, link
-from hvd_gossip.membership.commits import Commit
-from hvd_gossip.membership.messages import STOPPED_STATUS
+from hvd_gossip.membership import link
 from hvd_gossip.torch.elastic.handlers import average_replicas
-from hvd_gossip.torch.elastic.snapshots import copy_to_folder
+from hvd_gossip.torch.elastic.keeper import Keeper, Script
+from hvd_gossip.torch.elastic.places import find_place
 from hvd_gossip.torch.elastic.state import HostsUpdatedInterrupt, State, count_deaths
 
 __all__ = ["run"]
@@ -35,15 +24,14 @@ __all__ = ["run"]
 Result = TypeVar("Result")
 PREEMPTION_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 
-_numbers = itertools.count()
-_keepers: weakref.WeakKeyDictionary[State, Keeper] = weakref.WeakKeyDictionary()
+_script = Script()
 
 
 def run(func: Callable[..., Result]) -> Callable[..., Result]:
     """Decorate a training function, so that it continues from the last commit when ranks come or go.
 
     The state is synchronized before the function is called. Under `hvd-gossip launch` with the elastic options, a
-    change of hosts starts the whole script again, and the first call of the function then restores the last commit.
+    change of hosts starts the whole script again, and each call of the function then restores its last commit.
     With `on_failure="continue"`, a death only calls the function again. Under a plain `mpirun`, it simply trains.
 
     Args:
@@ -69,23 +57,29 @@ def run(func: Callable[..., Result]) -> Callable[..., Result]:
                 f"The first argument of {func.__name__} must be a hvd.elastic.State whose __init__ has been called, "
                 f"but got {type(state).__name__}."
             )
+        function = functools.partial(func, state, *args, **kwargs)
+        if state._tracking.publish:
+            # The outer function keeps the commits, and handles all changes.
+            state.sync()
+            return function()
+        keeper = None
+        if folder := link.folder():
+            place = find_place(func, [*args, *kwargs.values()], sys._getframe(1))
+            keeper = Keeper(state, folder, _script, place)
         try:
             with noting_preemption(state):
-                return train(state, functools.partial(func, state, *args, **kwargs))
+                return train(state, function, keeper)
         finally:
             state._tracking.deaths = None
+            if keeper:
+                keeper.close()
 
     return wrapper
 
 
-def train(state: State, function: Callable[[], Result]) -> Result:
+def train(state: State, function: Callable[[], Result], keeper: Keeper | None) -> Result:
     tracking = state._tracking
-    folder = link.folder()
-    keeper = _keepers.get(state)
-    prepare: Callable[[], None] = state.sync
-    if folder and keeper is None:
-        keeper = _keepers[state] = Keeper(state, folder)
-        prepare = functools.partial(keeper.resume, state)
+    prepare = keeper.resume if keeper else state.sync
     while True:
         try:
             deaths = count_deaths()
@@ -94,15 +88,15 @@ def train(state: State, function: Callable[[], Result]) -> Result:
             prepare()
             tracking.deaths = deaths
             if keeper:
-                keeper.begin(state)
+                keeper.begin()
             prepare = functools.partial(roll_back, state)
-            result = function()
+            result = keeper.call(function) if keeper else function()
             if not world.started():
                 return result
-            # A rank may have died since the last commit, and the script may fail after this function.
+            # A rank may have died since the last commit.
             tracking.vote()
             if keeper:
-                state._commit()
+                keeper.finish(result)
             return result
         except CollectiveError:
             # A mistake in the script would only happen again.
@@ -112,7 +106,7 @@ def train(state: State, function: Callable[[], Result]) -> Result:
                 raise
         except HostsUpdatedInterrupt as interrupt:
             if keeper:
-                keeper.leave(state)
+                keeper.leave()
             prepare = functools.partial(reset, state, interrupt.skip_sync)
 
 
@@ -147,121 +141,3 @@ def noting_preemption(state: State) -> Iterator[None]:
         for number in numbers:
             if signal.getsignal(number) is note:
                 signal.signal(number, signal.SIG_DFL)
-
-
-class Keeper:
-    """Keeps the commits of a state in the folder of this host's agent.
-
-    Args:
-        state: whose commits are kept from now on.
-        folder: in this host's memory.
-    """
-
-    def __init__(self, state: State, folder: Path) -> None:
-        self._folder = folder
-        self._tracking = state._tracking
-        self._number = next(_numbers)
-        self._rank = job.comm().Get_rank()
-        self._has_resumed = False
-        self._tracking.snapshots.keep_in(folder, f"{self._number}-{link.attempt()}-{self._rank}")
-        self._tracking.publish = self._publish
-
-    def _publish(self, attributes: Any) -> None:
-        tracking = self._tracking
-        commit = Commit(self._number, link.attempt(), tracking.number, self._rank)
-        path = tracking.snapshots.publish(commit, {"attributes": attributes, "random": random_states()})
-        if world.current().rank == 0 and (folder := os.environ.get(link.COMMIT_FOLDER)):
-            copy_to_folder(path, commit, Path(folder))
-
-    def _earlier(self) -> list[Commit]:
-        """Return the files of this state from earlier attempts on this host."""
-        files = commits.list_commits(self._folder)
-        return [file for file in files if file.state == self._number and file.attempt < link.attempt()]
-
-    def resume(self, state: State) -> None:
-        """Give all ranks the last commit of an earlier attempt, or else the state of rank 0."""
-        ranks = world.current()
-        lists = ranks.allgather(self._earlier())
-        chosen = commits.choose({file for files in lists for file in files})
-        if not chosen:
-            if self._has_resumed:
-                raise collective_error("All hosts that had the last commit have died.", RuntimeError)
-            state.sync()
-            return
-        self._has_resumed = True
-        # Each file goes to one rank of its host.
-        owners: dict[int, Commit] = {}
-        for rank, files in enumerate(lists):
-            if free := [file for file in chosen if file in files and file not in owners.values()]:
-                owners[rank] = free[0]
-        own = owners.get(ranks.rank)
-        data = None if own is None else self._read(own)
-        if 0 not in owners:
-            # `sync` sends the state of rank 0.
-            first = ranks.bcast(data.numpy() if data is not None and ranks.rank == min(owners) else None, min(owners))
-            data = torch.from_numpy(first) if ranks.rank == 0 else data
-        ranks.run_collectively(lambda: self._load(state, data, is_own=own is not None))
-        average_replicas(state._values(), is_counted=own is not None)
-        reset(state)
-
-    def _read(self, commit: Commit) -> torch.Tensor:
-        path = self._folder / commit.name
-        return torch.from_file(str(path), shared=False, size=path.stat().st_size, dtype=torch.uint8, device="cpu")
-
-    def _load(self, state: State, data: torch.Tensor | None, is_own: bool) -> None:
-        if data is None:
-            return
-        entries = self._tracking.snapshots.load(data)
-        state._resume(entries["attributes"])
-        if is_own:
-            set_random_states(entries["random"])
-
-    def begin(self, state: State) -> None:
-        """Commit the state on all ranks, so that new hosts have it too, and then free the commits before."""
-        self._tracking.vote()
-        state._commit()
-        self._tracking.vote()
-        for file in self._earlier():
-            (self._folder / file.name).unlink(missing_ok=True)
-        for path in self._folder.glob(f"partial-{self._number}-*"):
-            if int(path.name.split("-")[2]) < link.attempt():
-                path.unlink(missing_ok=True)
-
-    def leave(self, state: State) -> None:
-        """End this process, so that the launcher can start the job on other hosts."""
-        ranks = world.current()
-        # `check_host_updates` does not commit, and the script may have changed its state in a `finally` block.
-        ranks.barrier("leave the job")
-        state._commit()
-        flush_files()
-        # The launcher may end all ranks once it has heard from one.
-        ranks.barrier("leave the job")
-        link.note(has_left=True, is_preempted=self._tracking.is_preempted)
-        sys.exit(STOPPED_STATUS)
-
-
-def flush_files() -> None:
-    """Write what the script's open files have buffered, since this process may be killed before it closes them."""
-    for value in gc.get_objects():
-        if type(value) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
-            # A pipe could block.
-            with suppress(OSError, ValueError):
-                if value.writable() and value.seekable():
-                    value.flush()
-
-
-def random_states() -> dict[str, Any]:
-    """Return the states of the global generators. A restarted script would otherwise repeat its random numbers."""
-    states = {"python": random.getstate(), "numpy": np.random.get_state()}  # noqa: NPY002
-    states["torch"] = torch.get_rng_state().numpy()
-    if torch.cuda.is_initialized():
-        states["cuda"] = torch.cuda.get_rng_state().numpy()
-    return states
-
-
-def set_random_states(states: dict[str, Any]) -> None:
-    random.setstate(states["python"])
-    np.random.set_state(states["numpy"])  # noqa: NPY002
-    torch.set_rng_state(torch.from_numpy(states["torch"]))
-    if "cuda" in states and torch.cuda.is_initialized():
-        torch.cuda.set_rng_state(torch.from_numpy(states["cuda"]))

@@ -69,6 +69,8 @@ class Tracking:
         number: of the last commit.
         is_preempted: whether this rank has received a signal to leave.
         publish: lets a commit outlive this process, given the attributes that a subclass has saved, or None.
+        source: the number of the call whose state this was last, or None.
+        is_frozen: whether commits do nothing, because the call has returned in an earlier attempt.
     """
 
     def __init__(self) -> None:
@@ -79,6 +81,8 @@ class Tracking:
         self.number = 0
         self.is_preempted = False
         self.publish: Callable[[Any], None] | None = None
+        self.source: int | None = None
+        self.is_frozen = False
 
     def vote(self) -> HostsUpdatedInterrupt | None:
         """Wait for all ranks, and return what they have to raise if the hosts change.
@@ -155,12 +159,15 @@ class State:
         # No rank may overwrite its last commit but one while another rank may still need that.
         interrupt = self._tracking.vote()
         self._commit()
-        link.count_commit()
+        if not self._tracking.is_frozen:
+            link.count_commit()
         if interrupt:
             raise interrupt
 
     def _commit(self) -> None:
         tracking = self._tracking
+        if tracking.is_frozen:
+            return
         tracking.number += 1
         if tracking.publish and any(map(is_accumulating, self._values())):
             warn_user(
@@ -181,9 +188,12 @@ class State:
         put_back(self, attributes)
         self.restore()
 
-    def _values(self) -> list[Any]:
+    def _named_values(self) -> dict[str, Any]:
         """Return the objects among which the models and the optimizers are."""
-        return list(vars(self).values())
+        return dict(vars(self))
+
+    def _values(self) -> list[Any]:
+        return list(self._named_values().values())
 
     def check_host_updates(self) -> None:
         """Check whether the hosts change, without the cost of a copy. All ranks must call it.
@@ -305,8 +315,8 @@ class TorchState(ObjectState):
     def _own_attributes(self) -> set[str]:
         return {*super()._own_attributes(), "_handlers", "_is_resuming", *self._handlers}
 
-    def _values(self) -> list[Any]:
-        return [handler.value for handler in self._handlers.values()]
+    def _named_values(self) -> dict[str, Any]:
+        return {name: handler.value for name, handler in self._handlers.items()}
 
     def _take_snapshot(self) -> None:
         state_dicts = {}

@@ -1,0 +1,185 @@
+"""The calls of training functions that a job has made. A restarted script repeats them, each with its own commits."""
+
+from __future__ import annotations
+
+import io
+import pickle
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from hvd_gossip.torch.collective_ops.objects import Arrival
+from hvd_gossip.torch.elastic.places import Place
+from hvd_gossip.utils import accelerator
+
+__all__ = ["Call", "History", "MismatchError", "dump_result", "load_result"]
+
+MAX_RESULT_BYTES = 1 << 16
+MAX_OLD_CALLS = 16
+
+
+class MismatchError(ValueError):
+    """A restarted script cannot be given the right state. Another restart would not help."""
+
+
+@dataclass
+class Call:
+    """One call of a training function.
+
+    Attributes:
+        number: under which its commits are kept.
+        model: the number of the first call that has trained the same model.
+        place: is None for a commit of format 1, which belongs to the first call with its state.
+        has_returned: whether its last commit is final.
+        result: from `dump_result`.
+        nbytes: the size of that commit.
+    """
+
+    number: int
+    model: int
+    place: Place | None = None
+    has_returned: bool = False
+    result: bytes | None = None
+    nbytes: int = 0
+
+    @property
+    def loop(self) -> tuple[int, str | None]:
+        """Is the same for calls that train one model from one line."""
+        return self.model, self.place.lines if self.place else None
+
+
+class History:
+    """Finds the call that a script makes. It is the same on all ranks.
+
+    Attributes:
+        calls: all of them, by number.
+        pending: those of earlier attempts that this process has neither repeated nor skipped.
+    """
+
+    def __init__(self) -> None:
+        self.calls: list[Call] = []
+        self.pending: list[Call] = []
+
+    def records(self) -> list[dict[str, Any]]:
+        """Return the calls as plain data."""
+        return [vars(call) | {"place": call.place and tuple(call.place)} for call in self.calls]
+
+    def load(self, records: list[dict[str, Any]], is_of_other_job: bool) -> None:
+        """Expect these calls."""
+        self.calls = [Call(**record) for record in records]
+        for call in self.calls:
+            call.place = call.place and Place(*call.place)
+        self.pending = list(self.calls)
+        *earlier, last = self.calls
+        if is_of_other_job and all(call.loop != last.loop for call in earlier):
+            # It may have returned only because that job's time was up.
+            last.has_returned = False
+
+    def enter(self, place: Place, model: int | None, is_new_state: bool) -> tuple[Call, bool]:
+        """Return the call at a place, and whether an earlier attempt has made it. `model` is None for a new one.
+
+        Raises:
+            MismatchError: it is not clear which call this is, or the script has left out the interrupted one.
+        """
+        call = self._match(place)
+        unplaced = [other for other in self.pending if other.place is None]
+        if call is None and unplaced and is_new_state:
+            call = unplaced[0]
+        if call:
+            call.place = place
+            self.pending = [other for other in self.pending if other.number > call.number or other.place is None]
+            return call, True
+        if self.pending and not unplaced and not self.pending[-1].has_returned:
+            raise MismatchError(
+                f"The job was interrupted in {self.pending[-1].place}, but the restarted script makes another call, of "
+                f"{place}. Let it repeat its calls from the same lines and with the same loop variables; it may skip "
+                "only those that have returned."
+            )
+        number = len(self.calls)
+        self.calls.append(Call(number, number if model is None else model, place))
+        return self.calls[-1], False
+
+    def _match(self, place: Place) -> Call | None:
+        alike = [call for call in self.pending if call.place and call.place._replace(details=place.details) == place]
+        if exact := [call for call in alike if call.place == place]:
+            return exact[0]
+        if len({call.model for call in alike}) > 1 and len({call.place for call in alike}) > 1:
+            raise MismatchError(
+                f"The restarted script calls {place} with other arguments than before, so it is not clear which model "
+                "it means. Call it in a loop over a number or a name, such as `for fold in range(5)`."
+            )
+        if alike:
+            return alike[0]
+        # The line of a script's only call may have been edited.
+        if len(self.calls) == len(self.pending) == 1 and not self.calls[0].has_returned:
+            only = self.calls[0]
+            return only if only.place and only.place._replace(lines=place.lines) == place else None
+        return None
+
+    def source_of(self, call: Call, kept: Collection[int]) -> Call:
+        """Return this call if its commit is kept, or else the next one of its loop that can stand in for it.
+
+        Raises:
+            MismatchError: there is none.
+        """
+        if call.number in kept:
+            return call
+        if call.has_returned and call.result is None:
+            raise MismatchError(
+                f"Neither the commit nor the result of {call.place} is kept. Move the loop into the function."
+            )
+        for later in self.calls[call.number :] if call.has_returned else ():
+            if later.loop == call.loop and later.has_returned and later.number in kept:
+                return later
+        raise MismatchError(f"All hosts that had the commit of {call.place} are gone. --commit-folder prevents that.")
+
+    def is_only_call(self, call: Call) -> bool:
+        """Return whether no other call has trained the same model."""
+        return sum(other.model == call.model for other in self.calls) == 1
+
+    def outdated(self, budget: int) -> set[int]:
+        """Return the calls whose commits are given up: all but the last of each loop, and those that fit a budget."""
+        loops = set()
+        older = []
+        for call in reversed(self.calls):
+            if call.has_returned and call.loop in loops:
+                older.append(call)
+            elif call.has_returned:
+                loops.add(call.loop)
+        numbers = set()
+        for index, call in enumerate(older):
+            budget -= call.nbytes
+            if budget < 0 or index >= MAX_OLD_CALLS:
+                numbers.add(call.number)
+        return numbers
+
+
+def dump_result(result: Any, objects: Mapping[str, Any]) -> bytes | None:
+    """Return a pickle that refers to these objects by name, or None if a result is large or cannot be pickled."""
+    names = {id(value): name for name, value in objects.items()}
+    file = io.BytesIO()
+
+    class Pickler(pickle.Pickler):
+        def persistent_id(self, value: Any) -> str | None:
+            if file.tell() + (value.nbytes if isinstance(value, torch.Tensor) else 0) > MAX_RESULT_BYTES:
+                raise pickle.PicklingError
+            return names.get(id(value))
+
+    try:
+        Pickler(file).dump(result)
+    except Exception:
+        # An object may raise anything when it is pickled.
+        return None
+    return file.getvalue() if file.tell() <= MAX_RESULT_BYTES else None
+
+
+def load_result(data: bytes, objects: Mapping[str, Any]) -> Any:
+    """Return such a result, with the objects of this process."""
+
+    class Unpickler(Arrival):
+        def persistent_load(self, name: str) -> Any:
+            return objects[name]
+
+    return Unpickler(data, accelerator.current_device).load()

@@ -1,0 +1,122 @@
+"""Describes where a script calls a training function, so that a restarted script's calls can be recognized."""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import linecache
+import sysconfig
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
+from itertools import islice
+from numbers import Number
+from pathlib import PurePath
+from types import FrameType
+from typing import Any, NamedTuple
+
+import numpy as np
+from torch import Tensor
+
+__all__ = ["Place", "find_place"]
+
+LIBRARIES = ("<frozen", *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")))
+MAX_ITEMS = 32
+"""Of a container or an array, so many items are described."""
+COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
+
+
+class Place(NamedTuple):
+    """What identifies a call. Commits store it, so a change of these descriptions needs a migration.
+
+    Attributes:
+        function: its name.
+        lines: a digest of the lines that lead to the call. Their numbers do not count, so a script can be repaired.
+        loops: the plain variables of the loops around it.
+        details: a digest of the arguments, and of more of these variables. They may depend on the number of ranks.
+    """
+
+    function: str
+    lines: str
+    loops: str
+    details: str
+
+    def __str__(self) -> str:
+        return f"{self.function}() with {self.loops[:100]}" if self.loops else f"{self.function}()"
+
+
+def find_place(function: Callable[..., Any], arguments: Sequence[Any], caller: FrameType) -> Place:
+    """Return the place of a call, given its arguments besides the state."""
+    lines = []
+    variables = []
+    for frame in script_frames(caller, function):
+        line, for_names, while_names = read_line(frame.f_code.co_filename, frame.f_lineno)
+        lines.append(line)
+        values = frame.f_locals
+        variables += [(name, values[name]) for name in for_names if name in values]
+        # A float in a condition is a loss or a time, which a restart does not repeat.
+        variables += [(name, values[name]) for name in while_names if isinstance(values.get(name), int | str)]
+    loops = ", ".join(f"{name}={describe(value)}" for name, value in variables)
+    details = [describe(value, is_detailed=True) for value in (*arguments, *dict(variables).values())]
+    return Place(getattr(function, "__name__", "function"), digest(lines), loops, digest(details))
+
+
+def script_frames(caller: FrameType, function: Callable[..., Any]) -> Iterator[FrameType]:
+    """Yield the frames of the user's own code, which may be installed like a library."""
+    own_package = str(function.__module__).partition(".")[0]
+    for frame, _ in traceback.walk_stack(caller):
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package == own_package or not (package == "hvd_gossip" or frame.f_code.co_filename.startswith(LIBRARIES)):
+            yield frame
+        if frame.f_code.co_name == "<module>":
+            return
+
+
+@cache
+def read_line(filename: str, number: int) -> tuple[str, list[str], list[str]]:
+    """Return a text that identifies a line, and the variables of the `for` and of the `while` loops around it."""
+    source = linecache.getlines(filename)
+    try:
+        tree = ast.parse("".join(source))
+        line = source[number - 1].strip()
+    except (SyntaxError, IndexError):
+        return str(number), [], []
+    for_names: set[str] = set()
+    while_names: set[str] = set()
+    for node in ast.walk(tree):
+        if not getattr(node, "lineno", 0) <= number <= getattr(node, "end_lineno", 0):
+            continue
+        if isinstance(node, (ast.For, *COMPREHENSIONS)):
+            for loop in getattr(node, "generators", [node]):
+                for_names |= names_in(loop.target, ast.Store)
+        elif isinstance(node, ast.While):
+            while_names |= names_in(node.test, ast.Load) & names_in(node, ast.Store)
+    occurrence = [other.strip() for other in source[:number]].count(line)
+    return f"{occurrence} {line}", sorted(for_names), sorted(while_names)
+
+
+def names_in(tree: ast.AST, context: type) -> set[str]:
+    return {node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, context)}
+
+
+def describe(value: Any, is_detailed: bool = False, depth: int = 3) -> str:
+    """Return a text that is the same in each process.
+
+    Example:
+        >>> describe([1, {"name": "b"}, object()])
+        '[1, [[name, b]], object]'
+    """
+    if value is None or isinstance(value, Number | str | PurePath | range):
+        return str(value)
+    if is_detailed and (isinstance(value, np.ndarray) or (type(value) is Tensor and not value.is_sparse)):
+        return str([*value.shape, describe(value.reshape(-1)[:MAX_ITEMS].tolist())])
+    if depth and isinstance(value, list | tuple | Mapping):
+        items = islice(value.items() if isinstance(value, Mapping) else value, MAX_ITEMS)
+        return f"[{', '.join(describe(item, is_detailed, depth - 1) for item in items)}]"
+    if is_detailed and hasattr(value, "__dict__"):
+        return describe(vars(value), depth=2)
+    return type(value).__name__
+
+
+def digest(texts: Sequence[str]) -> str:
+    return hashlib.sha256(ascii(texts).encode()).hexdigest()[:16]

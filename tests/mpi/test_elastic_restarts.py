@@ -1,0 +1,269 @@
+"""A restarted script gets the right model in each call, or stops. Restarts take place within this process."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import torch
+from adaptive_reference import flat
+from mean_scripts import pretend_nodes
+from torch import nn
+
+from hvd_gossip import torch as hvd
+from hvd_gossip.membership import link
+from hvd_gossip.membership.commits import list_commits
+from hvd_gossip.torch.elastic import TorchState, keeper, running, shared_tensors
+from hvd_gossip.torch.elastic.snapshots import Snapshots, read_commit
+
+pytestmark = pytest.mark.filterwarnings("ignore:The commits of the early calls")
+
+
+class Job:
+    def __init__(self, folder, monkeypatch):
+        self.folder = folder
+        self._monkeypatch = monkeypatch
+        self._attempt = 0
+        self._last_step = None
+        self.reasons = []
+        monkeypatch.setattr(link, "folder", lambda: folder if self._attempt else None)
+        monkeypatch.setattr(keeper.shutdown, "log_reason", self.reasons.append)
+        # The lines of the tests stand for those of the launcher.
+        monkeypatch.setattr("hvd_gossip.torch.elastic.places.script_frames", lambda caller, function: [caller])
+
+    def start(self, script, steps=None):
+        """Run a script, which dies after so many steps."""
+        hvd.barrier()
+        self._attempt += 1
+        self._last_step = steps
+        self._steps = 0
+        self._monkeypatch.setenv(link.ATTEMPT, str(self._attempt))
+        self._monkeypatch.setattr(running, "_script", keeper.Script())
+        with suppress(InterruptedError):
+            return script()
+
+    def step(self, state, target=1.0):
+        state.optimizer.zero_grad()
+        (state.model(torch.ones(2, state.model[0].in_features)) - target).square().mean().backward()
+        state.optimizer.step()
+        state.step += 1
+        state.commit()
+        if self._last_step:
+            self._steps += 1
+            if self._steps == self._last_step:
+                raise InterruptedError
+
+    def check_stop(self, script, text):
+        with pytest.raises(SystemExit, match="2"):
+            self.start(script)
+        assert hvd.rank() or text in self.reasons[-1]
+
+
+@pytest.fixture
+def job(here, monkeypatch, tmp_path):
+    hvd.init()
+    monkeypatch.setattr(shared_tensors, "MIN_BYTES", 32)
+    yield Job(Path(here.bcast(str(tmp_path))), monkeypatch)
+    hvd.barrier()
+    hvd.shutdown()
+
+
+def new_state(width=4, trained=slice(None), **options):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(width, width), nn.Tanh(), nn.Linear(width, 1))
+    optimizer = hvd.DistributedOptimizer(torch.optim.Adam(model[trained].parameters(), 0.01), **options)
+    return TorchState(model, optimizer, step=0)
+
+
+@hvd.elastic.run
+def train_until(state, job, end, target=1.0):
+    while state.step < end:
+        job.step(state, target)
+    return state.model, flat(state.model).sum().item()
+
+
+@hvd.elastic.run
+def train_epoch(state, job):
+    """Unlike `train_until`, this trains again if it is called again."""
+    _, result = train_until(state, job, 2)
+    state.step = 0
+    return result
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "gossip"])
+def test_frozen_parameters_modes_and_groups_return(job, algorithm):
+    @hvd.elastic.run
+    def train(state):
+        while state.step < 5:
+            if state.step == 1:
+                state.model[0].requires_grad_(True).eval()
+                state.model[2].bias.requires_grad = False
+                state.optimizer.add_param_group({"params": state.model[0].parameters(), "lr": 0.1})
+            job.step(state)
+
+    def script():
+        state = new_state(trained=2, algorithm=algorithm)
+        state.model[0].requires_grad_(False)
+        train(state)
+        return flat(state.model), [module.training for module in state.model]
+
+    expected = script()
+    job.start(script, steps=3)
+    torch.testing.assert_close(job.start(script), expected, rtol=0, atol=1e-6 if algorithm == "auto" else 0.005)
+
+
+def test_an_optimizer_of_another_class_stops_the_script(job):
+    @hvd.elastic.run
+    def train(state):
+        state.optimizer = hvd.DistributedOptimizer(torch.optim.SGD(state.model.parameters(), 0.1))
+        job.step(state)
+
+    def script():
+        train(new_state())
+
+    job.start(script, steps=1)
+    job.check_stop(script, "was SGD in the last commit, but is Adam")
+
+
+@pytest.mark.parametrize("steps", [1, 4])
+def test_each_stage_returns_its_own_model(job, steps):
+    def script():
+        state = new_state()
+        model, result = train_until(state, job, 3)
+        assert model is state.model
+        pretrained = flat(model)
+        nn.init.zeros_(model[2].weight)
+        state.commit()
+        train_until(state, job, 6, target=-1.0)
+        return result, pretrained, flat(model)
+
+    expected = script()
+    job.start(script, steps)
+    job.start(script, steps=1)
+    torch.testing.assert_close(job.start(script), expected)
+
+
+@pytest.mark.parametrize("skips", [True, False])
+@pytest.mark.parametrize("dies_between", [True, False])
+def test_each_fold_gets_its_own_model(job, skips, dies_between):
+    files = {}
+
+    def script():
+        for fold in range(3):
+            if skips and fold in files:
+                continue
+            state = new_state()
+            nn.init.constant_(state.model[2].bias, fold)
+            train_epoch(state, job)
+            files[fold] = flat(state.model)
+            if dies_between and link.attempt() == 1:
+                raise InterruptedError
+        return dict(files)
+
+    expected = script()
+    files.clear()
+    job.start(script, steps=3)
+    torch.testing.assert_close(job.start(script), expected)
+
+
+def test_a_script_that_leaves_out_the_interrupted_call_stops(job):
+    def script():
+        for _fold in range(link.attempt(), 3):
+            train_epoch(new_state(), job)
+
+    job.start(script, steps=1)
+    job.check_stop(script, "interrupted in train_epoch() with _fold=1")
+
+
+@pytest.mark.parametrize("budget", [0, 1 << 20])
+def test_a_call_in_each_epoch_needs_bounded_memory(job, budget, monkeypatch):
+    monkeypatch.setattr(keeper, "OLD_CALLS_BYTES", budget)
+
+    def script(saves=budget):
+        state = new_state()
+        results = []
+        for _ in range(6):
+            results.append(train_epoch(state, job))
+            if saves:
+                results.append(state.model.state_dict()["2.bias"].clone())
+        return results, flat(state.model)
+
+    expected = script()
+    job.start(script, steps=9)
+    hvd.barrier()
+    assert [file.state for file in list_commits(job.folder) if file.state < 4] == ([0, 1, 2, 3] if budget else [3])
+    if not budget:
+        job.check_stop(lambda: script(saves=True), "with _=0, which is no longer kept")
+    torch.testing.assert_close(job.start(script), expected)
+
+
+def test_a_loop_that_the_state_counts_may_always_save(job, monkeypatch):
+    monkeypatch.setattr(keeper, "OLD_CALLS_BYTES", 0)
+    files = {}
+
+    def script():
+        state = new_state()
+        while state.step < 10:
+            train_until(state, job, state.step + 2)
+            files[state.step] = state.model.state_dict()["2.bias"].clone()
+        return dict(files)
+
+    expected = script()
+    job.start(script, steps=7)
+    torch.testing.assert_close(job.start(script), expected)
+
+
+def test_the_next_job_continues_a_call_whose_time_was_up(job, monkeypatch):
+    def script():
+        state = new_state()
+        train_until(state, job, 2 * link.attempt())
+        return state.step
+
+    assert job.start(script) == 2
+    monkeypatch.setattr(link, "_job", "next")
+    assert job.start(script) == 4
+
+
+@pytest.mark.ranks(4, reason="two nodes need two ranks each")
+def test_a_node_needs_three_copies_of_the_state(here, job, monkeypatch):
+    pretend_nodes(monkeypatch, [0, 0, 2, 2])
+    folder = job.folder / str(here.rank // 2)
+    folder.mkdir(exist_ok=True)
+    monkeypatch.setattr(link, "folder", lambda: folder)
+    write = Snapshots.write
+    sizes = []
+
+    def write_and_measure(*arguments):
+        write(*arguments)
+        here.barrier()
+        sizes.append(sum({path.stat().st_ino: path.stat().st_size for path in folder.rglob("*")}.values()))
+        here.barrier()
+
+    def script():
+        train_until(new_state(width=512), job, 8)
+
+    monkeypatch.setattr(Snapshots, "write", write_and_measure)
+    job.start(script, steps=4)
+    job.start(script)
+    assert 2 < max(sizes) / (3 * 4 * 514 * 512) <= 3
+
+
+def test_a_copy_in_the_commit_folder_is_complete(job, monkeypatch):
+    copies = job.folder / "copies"
+    copies.mkdir(exist_ok=True)
+    monkeypatch.setenv(link.COMMIT_FOLDER, str(copies))
+
+    def script():
+        return train_until(new_state(), job, 4)[1]
+
+    expected = script()
+    job.start(script, steps=2)
+    monkeypatch.delenv(link.COMMIT_FOLDER)
+    monkeypatch.setattr(link, "folder", lambda: copies)
+    assert job.start(script, steps=3) == pytest.approx(expected)
+
+
+def test_a_commit_of_another_user_is_not_read(monkeypatch):
+    monkeypatch.setattr(os, "getuid", lambda: 12345)
+    with pytest.raises(ValueError, match="belongs to another user"):
+        read_commit(Path(__file__))

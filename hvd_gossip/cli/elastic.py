@@ -24,8 +24,9 @@ from hvd_gossip.compat.spellings import read_variable
 from hvd_gossip.membership import link, preloader
 from hvd_gossip.membership.commits import list_commits
 from hvd_gossip.membership.decisions import Limits
-from hvd_gossip.membership.discovery import LOCAL_HOST, Discovery, count_slots
+from hvd_gossip.membership.discovery import Discovery
 from hvd_gossip.membership.driver import Driver
+from hvd_gossip.membership.hosts import LOCAL_HOST, count_slots, merge_hosts, usable_hosts
 from hvd_gossip.utils.private_files import check_owner, is_private
 
 __all__ = ["is_elastic", "run"]
@@ -65,11 +66,12 @@ def run(arguments: Any, ranks: Ranks) -> int:
     if script := arguments.host_discovery_script:
         # Horovod passes the text to a shell too, which would not look in the working directory.
         discovery = Discovery(shlex.quote(str(Path(script).absolute())) if Path(script).is_file() else script, slots)
-    hosts = discovery.find() if discovery else fixed_hosts(ranks, slots, limits)
+    lines = discovery.lines if discovery else {host.name: host for host in fixed_hosts(ranks, slots, limits)}
+    hosts = discovery.find() if discovery else count_slots(list(lines.values()), slots)
     with writable_temporary_folder(), tempfile.TemporaryDirectory(prefix="hvd_gossip-hosts-") as folder:
-        commands = Commands(program, replace(ranks, per_node=None), limits, Path(folder))
+        commands = Commands(program, replace(ranks, per_node=None), limits, Path(folder), lines)
         if arguments.dry_run:
-            print(shlex.join(commands.ranks(1, hosts)[0]))
+            print(shlex.join(commands.ranks(1, limits.capped(hosts))[0]))
             return 0
         launch.check_programs(words, program[0])
         commit_folder = None
@@ -122,13 +124,13 @@ def seconds_in(variable: str, read: Any, default: str) -> float:
         raise ValueError(f"{variable} must be a number of seconds, but got {text!r}.") from None
 
 
-def fixed_hosts(ranks: Ranks, slots: int | None, limits: Limits) -> dict[str, int]:
+def fixed_hosts(ranks: Ranks, slots: int | None, limits: Limits) -> list[Host]:
     """Return the hosts of the host file or of the batch job, or else this host."""
     if path := launch.hostfile(ranks, os.environ):
-        return count_slots((host.name, host.slots or slots or 1) for host in read_hosts(Path(path)))
-    if names := restarts.list_hosts(ranks, os.environ):
-        return count_slots((name, slots or math.ceil(limits.first / len(names))) for name in names)
-    return {LOCAL_HOST: slots or limits.first}
+        lines = usable_hosts(read_hosts(Path(path).expanduser()))
+        return merge_hosts([host._replace(slots=host.slots or slots or host.limit or 1) for host in lines])
+    names = restarts.list_hosts(ranks, os.environ) or [LOCAL_HOST]
+    return [Host(name, slots or math.ceil(limits.first / len(names))) for name in names]
 
 
 def prepare_commit_folder(path: Path) -> Path:
@@ -154,12 +156,16 @@ class Commands:
         ranks: what each rank gets.
         limits: of the job.
         folder: for host files.
+        lines: of the hosts, with their users and ports.
 
     Attributes:
         environment: of mpirun, which passes the package's variables on.
     """
 
-    def __init__(self, program: Sequence[str], ranks: Ranks, limits: Limits, folder: Path) -> None:
+    def __init__(
+        self, program: Sequence[str], ranks: Ranks, limits: Limits, folder: Path, lines: Mapping[str, Host]
+    ) -> None:
+        self._lines = lines
         self._ranks = ranks
         self._folder = folder
         self._family = mpi_family(mpirun_version())
@@ -178,7 +184,7 @@ class Commands:
         if host == LOCAL_HOST:
             return ["sh", "-c"]
         shell = remote.remote_shell(self.environment, self._family)
-        return [word.replace("HOST", host) for word in shlex.split(shell)]
+        return remote.shell_on(shlex.split(shell), self._lines[host].ssh_arguments())
 
     def agent(self) -> str:
         variables = [f"{name}={value}" for name, value in forwarded(self.environment).items()]
@@ -189,7 +195,8 @@ class Commands:
 
     def ranks(self, attempt: int, hosts: Mapping[str, int]) -> tuple[list[str], dict[str, str]]:
         path = self._folder / f"hosts-{attempt}"
-        path.write_text(format_hosts([Host(name, slots) for name, slots in hosts.items()], self._family))
+        lines = [Host(name) if name == LOCAL_HOST else self._lines[name] for name in hosts]
+        path.write_text(format_hosts([line._replace(slots=hosts[line.name]) for line in lines], self._family))
         ranks = replace(self._ranks, n=sum(hosts.values()), hostfile=str(path))
         environment = {**self.environment, link.ATTEMPT: str(attempt)}
         return launch.command_line(self._program, ranks, environment, "mpirun"), environment

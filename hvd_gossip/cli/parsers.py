@@ -117,7 +117,7 @@ def add_elastic_options(parser: Parser) -> None:
     add("--min-np", "--min-num-proc", kind=PositiveInt, text="elastic: with fewer slots, the job waits (default: -n)")
     add("--max-np", "--max-num-proc", kind=PositiveInt, text="elastic: largest number of ranks (default: all slots)")
     add("--host-discovery-script", kind=str, text="elastic: command that prints a line HOST:SLOTS for each usable host")
-    add("--slots-per-host", kind=PositiveInt, text="elastic: slots of a host that is listed without them")
+    add("--slots-per-host", "--slots", kind=PositiveInt, text="elastic: slots of a host that is listed without them")
     add("--reset-limit", kind=NonNegativeInt, text="elastic: largest number of restarts (default: no limit)")
     add("--elastic-timeout", kind=PositiveFloat, text="elastic: seconds to wait for enough slots (default: 600)")
     add("--commit-folder", kind=str, text="elastic: shared folder that also keeps the last commit, and resumes from it")

@@ -58,6 +58,12 @@ def remote_shell(environment: Mapping[str, str], family: str | None = None) -> s
     return SRUN if environment.get("SLURM_JOB_ID") else SSH
 
 
+def shell_on(shell: Sequence[str], arguments: Sequence[str]) -> list[str]:
+    """Return the words of that command for the host that ssh reaches with these arguments."""
+    host = arguments[-1].rpartition("@")[2]
+    return [part for word in shell for part in (arguments if word == "HOST" else [word.replace("HOST", host)])]
+
+
 def daemon_options(environment: Mapping[str, str]) -> list[str]:
     """Return the options with which mpirun keeps the daemons of all hosts beside it."""
     settings = {
@@ -73,14 +79,20 @@ def daemon_options(environment: Mapping[str, str]) -> list[str]:
 def run_daemon(words: Sequence[str]) -> int:
     """Become the daemon of a host, or return the status of a shell that cannot reach the host."""
     end = words.index("--")
+    words = list(words)
+    port = []
+    if "-p" in words[end:]:
+        index = words.index("-p", end)
+        port = [words.pop(index), words.pop(index)]
     # mpirun puts options of ssh before the host.
     first = next(index for index in range(end + 1, len(words)) if not words[index].startswith("-"))
-    shell = [word.replace("HOST", words[first]) for word in words[:end]]
+    shell = shell_on(words[:end], [*port, words[first]])
+    host = words[first].rpartition("@")[2]
     # Without this trial the other ranks would wait for those of this host.
     status = subprocess.run([*shell, "true"], stdin=subprocess.DEVNULL, check=False).returncode
     if status == 0:
         # A daemon asks the system for the name of its host, unless it believes to be started by Slurm.
-        os.environ |= {SHELL: shlex.join(shell), "SLURM_NODEID": "0", "SLURMD_NODENAME": words[first]}
+        os.environ |= {SHELL: shlex.join(shell), "SLURM_NODEID": "0", "SLURMD_NODENAME": host}
         os.environ.setdefault("SLURM_JOBID", "0")
         command = " ".join(words[first + 1 :]).replace('--prtemca ess "env"', '--prtemca ess "slurm"')
         os.execvp("sh", ["sh", "-c", command])

@@ -17,6 +17,7 @@ from hvd_gossip.cli.hosts import read_hosts
 from hvd_gossip.cli.launch import Ranks, command_line, goes_on, hostfile
 from hvd_gossip.comm.runtime.launcher import writable_temporary_folder
 from hvd_gossip.compat.spellings import read_variable
+from hvd_gossip.membership.hosts import usable_hosts
 from hvd_gossip.membership.messages import FINAL_STATUSES, STOPPED_STATUS
 
 __all__ = ["STALL_SHUTDOWN_SECONDS", "list_hosts", "make_elastic", "run_with_restarts"]
@@ -134,7 +135,7 @@ def list_hosts(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
         ValueError: the host file cannot be read.
     """
     if path := hostfile(ranks, environment):
-        return list(dict.fromkeys(host.name for host in read_hosts(Path(path))))
+        return list(dict.fromkeys(host.name for host in usable_hosts(read_hosts(Path(path)))))
     if nodes := environment.get("SLURM_JOB_NODELIST"):
         words = ["scontrol", "show", "hostnames", nodes]
         return subprocess.run(words, capture_output=True, text=True, check=True).stdout.split()

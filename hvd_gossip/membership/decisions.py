@@ -75,6 +75,16 @@ class Limits(NamedTuple):
     stall: float = 600.0
     is_tolerant: bool = False
 
+    def capped(self, hosts: Mapping[str, int]) -> dict[str, int]:
+        """Return the first slots of some hosts, up to the largest number of ranks."""
+        capped: dict[str, int] = {}
+        left = self.most
+        for host, slots in hosts.items():
+            if count := int(min(slots, left)):
+                capped[host] = count
+                left -= count
+        return capped
+
 
 class Phase(Enum):
     WAITING = auto()
@@ -265,16 +275,7 @@ class Membership:
         """Return the listed hosts that are not left out. Those that have the state come first, so they are kept."""
         hosts = [host for host in self._listed if self._resting_until.get(host, now) <= now]
         hosts.sort(key=lambda host: (host not in self.attempt.hosts, host not in self._agents))
-        return self._capped({host: self._listed[host] for host in hosts})
-
-    def _capped(self, hosts: Mapping[str, int]) -> dict[str, int]:
-        capped: dict[str, int] = {}
-        left = self.limits.most
-        for host, slots in hosts.items():
-            if count := int(min(slots, left)):
-                capped[host] = count
-                left -= count
-        return capped
+        return self.limits.capped({host: self._listed[host] for host in hosts})
 
     def _follow_list(self, now: float) -> None:
         wanted = self._wanted(now)

@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-import ipaddress
 import os
 import re
 import signal
-import socket
 import subprocess
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 
-__all__ = ["LOCAL_HOST", "Discovery", "count_slots"]
+from hvd_gossip.membership.hosts import Host, count_slots, parse_host, without_comment
 
-LOCAL_HOST = "localhost"
+__all__ = ["Discovery"]
+
 PAUSE_SECONDS = 1.0
 SCRIPT_SECONDS = 30.0
-LINE = re.compile(r"(?P<name>\w[\w.-]*)(?:(?:\s*:\s*|\s+slots=)(?P<slots>\d{1,6}))?", re.ASCII)
+ERROR_CODE = re.compile(r"(\w+\s+)?\d+")
+"""A line such as "Error 503" would pass for a host and its slots."""
 
 
 class Discovery:
@@ -26,9 +26,13 @@ class Discovery:
     Args:
         script: a shell command that prints a line `HOST` or `HOST:SLOTS` for each host.
         slots: of a host that is listed without them, or None if all need their own.
+
+    Attributes:
+        lines: the last line of each host that has ever been listed, which may name a user or a port.
     """
 
     def __init__(self, script: str, slots: int | None) -> None:
+        self.lines: dict[str, Host] = {}
         self._script = script
         self._slots = slots
         self._process: subprocess.Popen[bytes] | None = None
@@ -59,20 +63,14 @@ class Discovery:
 
     def _parse(self, text: str) -> dict[str, int]:
         """Return the hosts in the script's output. As in Horovod, a host that is listed twice counts once."""
-        hosts: dict[str, int] = {}
-        for line in text.splitlines():
-            if not (line := line.partition("#")[0].strip()):
-                continue
-            match = LINE.fullmatch(line)
-            if match is None or match["name"].isdecimal():
+        hosts: dict[str, Host] = {}
+        for line in filter(None, map(without_comment, text.splitlines())):
+            host = parse_host(line)
+            if host is None or host.name.isdecimal() or ERROR_CODE.fullmatch(line):
                 raise ValueError(f"the host discovery script printed {line[:80]!r}, but expected HOST or HOST:SLOTS")
-            slots = int(match["slots"]) if match["slots"] else self._slots
-            if slots is None:
-                raise ValueError(
-                    f"the host discovery script printed {line[:80]!r} without slots, and --slots-per-host is not set"
-                )
-            hosts[match["name"]] = slots
-        return count_slots(hosts.items())
+            hosts[host.name] = host
+        self.lines.update(hosts)
+        return count_slots(list(hosts.values()), self._slots)
 
     def watch(self, found: Callable[[dict[str, int]], None], say: Callable[[str], None]) -> None:
         """Pass on the hosts until `close` is called. Each problem is told once, and leaves the hosts as they were."""
@@ -96,25 +94,3 @@ class Discovery:
         if process := self._process:
             with suppress(OSError):
                 os.killpg(process.pid, signal.SIGKILL)
-
-
-def count_slots(hosts: Iterable[tuple[str, int]]) -> dict[str, int]:
-    """Return the slots of each host that has any. All names of this host count as one.
-
-    Example:
-        >>> count_slots([("127.0.0.1", 2), ("far", 0), ("localhost", 1)])
-        {'localhost': 3}
-    """
-    counts: dict[str, int] = {}
-    for name, slots in hosts:
-        host = LOCAL_HOST if is_local(name) else name
-        if slots:
-            counts[host] = counts.get(host, 0) + slots
-    return counts
-
-
-def is_local(name: str) -> bool:
-    with suppress(ValueError):
-        return ipaddress.ip_address(name).is_loopback
-    own = socket.gethostname()
-    return name in (LOCAL_HOST, own, own.partition(".")[0])

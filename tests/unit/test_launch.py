@@ -285,3 +285,24 @@ def test_daemons_of_several_hosts_load_their_guard_beside_what_the_user_preloads
     words = command_line(["train", "--on_failure=replace"], Ranks(2, hosts=("a", "b")), {"LD_PRELOAD": "own.so"})
     assert words[:3] == ["env", f"LD_PRELOAD=own.so:{guard._name}", "mpirun"]
     assert words[words.index("prte_launch_agent") + 1] == f"env {words[1]} prted"
+
+
+@pytest.mark.usefixtures("no_launcher")
+@pytest.mark.parametrize("source", ["--hostfile", "--host-discovery-script"])
+def test_elastic_jobs_read_hosts_as_plain_jobs_do(source, tmp_path, monkeypatch, capsys):
+    def run(driver, hosts, discovery):
+        assert hosts == {"me@n1": 4, "n4": 2, "n5": 3, "fd00::1": 2, "fd00::2": 1}
+        assert driver._commands.shell("n5")[-3:] == ["-p", "2222", "you@n5"]
+        words, _ = driver._commands.ranks(1, {"n5": 1})
+        assert Path(words[words.index("--hostfile") + 1]).read_text().endswith("1 username=you port=2222\n")
+        return 0
+
+    lines = ["me@n1:4", "n2 slots=0", "n3:2", "^n3", "n4 max_slots=2", "n5 username=you port=2222", "[fd00::1]:2"]
+    path = tmp_path / "hosts"
+    path.write_text("\n".join([*lines, "fd00::2 slots=1"]))
+    monkeypatch.setattr("hvd_gossip.membership.driver.Driver.run", run)
+    options = [source, str(path) if source == "--hostfile" else f"cat {path}", "--min-np", "1", "--slots", "3"]
+    for more in ([], ["--dry_run", "--max-np", "5"]):
+        with pytest.raises(SystemExit, match="0"):
+            cli.main(["launch", *options, *more, "true"])
+    assert " -n 5 " in capsys.readouterr().out

@@ -19,7 +19,7 @@ from hvd_gossip.cli import launch, remote, restarts
 from hvd_gossip.cli.hosts import Host, format_hosts, read_hosts
 from hvd_gossip.cli.launch import Ranks
 from hvd_gossip.cli.mpirun import mpi_family, mpirun_version
-from hvd_gossip.comm.runtime.launcher import forwarded, writable_temporary_folder
+from hvd_gossip.comm.runtime.launcher import writable_temporary_folder
 from hvd_gossip.compat.spellings import read_variable
 from hvd_gossip.membership import link, preloader
 from hvd_gossip.membership.commits import list_commits
@@ -159,7 +159,7 @@ class Commands:
         lines: of the hosts, with their users and ports.
 
     Attributes:
-        environment: of mpirun, which passes the package's variables on.
+        environment: of mpirun, which passes it on.
     """
 
     def __init__(
@@ -186,12 +186,12 @@ class Commands:
         shell = remote.remote_shell(self.environment, self._family)
         return remote.shell_on(shlex.split(shell), self._lines[host].ssh_arguments())
 
-    def agent(self) -> str:
-        variables = [f"{name}={value}" for name, value in forwarded(self.environment).items()]
-        words = ["env", *variables, sys.executable, "-m", "hvd_gossip.membership.agent", str(self._silence)]
+    def agent(self) -> tuple[str, bytes]:
+        words = [sys.executable, "-m", "hvd_gossip.membership.agent", str(self._silence)]
         if self._preloads:
             words.append("preload")
-        return f"cd {shlex.quote(str(Path.cwd()))} && exec {shlex.join(words)}"
+        script = f"{remote.READ_VARIABLES} && cd {shlex.quote(str(Path.cwd()))} && exec {shlex.join(words)}"
+        return f"exec sh -c {shlex.quote(script)}", remote.encode_variables(self.environment)
 
     def ranks(self, attempt: int, hosts: Mapping[str, int]) -> tuple[list[str], dict[str, str]]:
         path = self._folder / f"hosts-{attempt}"

@@ -36,6 +36,14 @@ KEEP_REPLACEMENTS = ("--prtemca", "state_base_recoverable", "1")
 """Options with which Open MPI's launcher treats ranks that are started later as all others."""
 RANK_COMMANDS = ("train", "bench", "doctor")
 """Subcommands of hvd-gossip that run on all ranks of a job."""
+RANK_VARIABLES = {
+    "Open MPI": tuple(f"OMPI_COMM_WORLD_{name}" for name in ("RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE")),
+    "MPICH": ("PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS"),
+    "srun": ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID"),
+    "jsrun": ("JSM_NAMESPACE_RANK", "JSM_NAMESPACE_SIZE", "JSM_NAMESPACE_LOCAL_RANK", "JSM_NAMESPACE_LOCAL_SIZE"),
+    "flux": ("FLUX_TASK_RANK", "FLUX_JOB_SIZE", "FLUX_TASK_LOCAL_ID"),
+}
+BINDING_VARIABLES = ("PRTE_MCA_hwloc_default_binding_policy", "OMPI_MCA_hwloc_base_binding_policy")
 
 
 @dataclass(frozen=True)
@@ -95,13 +103,25 @@ def command_line(
     if words[0] in RANK_COMMANDS:
         words.insert(0, "hvd-gossip")
     name = launcher or choose_launcher(environment)
-    if not goes_on(words):
-        return [*LAUNCHERS[name](ranks, environment), *words]
-    if name == "srun" and launcher is None:
+    if goes_on(words) and name == "srun" and launcher is None:
         # Slurm ends a step with the first rank that dies.
         name = "mpirun"
     command = LAUNCHERS[name](ranks, environment)
-    return [*outlive_failures(command, ranks, environment, words), *words] if name == "mpirun" else [*command, *words]
+    if goes_on(words) and name == "mpirun":
+        command = outlive_failures(command, ranks, environment, words)
+    if words[0] != "hvd-gossip":
+        command += horovod_variables(name, environment)
+    return [*command, *words]
+
+
+def horovod_variables(launcher: str, environment: Mapping[str, str]) -> list[str]:
+    """Return the words before a program that set `HOROVOD_RANK` and its relatives. `hvd.init` adds the others."""
+    kind = mpi_family(mpirun_version(environment)) if launcher == "mpirun" else launcher
+    if kind not in RANK_VARIABLES:
+        return []
+    pairs = zip(("RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE"), RANK_VARIABLES[kind], strict=False)
+    # Unlike a shell, env expands variables without dropping exported functions or reading any file.
+    return ["env", "-S", " ".join(f"HOROVOD_{name}=${{{source}}}" for name, source in pairs)]
 
 
 def goes_on(program: Sequence[str], choice: str = "continue|replace") -> bool:
@@ -204,9 +224,16 @@ def mpirun(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
     if ranks.per_node or ranks.cores:
         unit = f"ppr:{ranks.per_node}:node" if ranks.per_node else "slot"
         words += ["--map-by", f"{unit}:PE={ranks.cores}" if ranks.cores else unit]
-    if not hosts:
+    family = mpi_family(mpirun_version(environment))
+    if family == "Open MPI" and not ranks.cores and not any(map(environment.get, BINDING_VARIABLES)):
+        # Open MPI would bind a rank to one core, with its data loader and NCCL's threads.
+        words += ["--bind-to", "none"]
+    if not hosts or family == "MPICH":
+        # Slurm and MPICH pass on the whole environment themselves.
         return words
-    # Ranks on other nodes are started by ssh, and Open MPI forwards only its own variables.
+    if family == "Open MPI":
+        # Values stay off the command line, and env finds the program on the PATH that it has received.
+        return [*words, *(word for name in remote.exported(environment) for word in ("-x", name)), "env"]
     return [*words, "env", *(f"{name}={value}" for name, value in forwarded(environment).items())]
 
 

@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 from collections.abc import Mapping
+from functools import cache
 
 __all__ = ["mpi_family", "mpirun_version"]
 
@@ -34,8 +35,11 @@ def mpi_family(text: str) -> str | None:
 def mpirun_version(environment: Mapping[str, str] = os.environ) -> str:
     """Return the path of the `mpirun` on the PATH, and the version that it prints."""
     path = shutil.which("mpirun", path=environment.get("PATH"))
-    if path is None:
-        return "no mpirun on the PATH"
+    return version_of(path) if path else "no mpirun on the PATH"
+
+
+@cache
+def version_of(path: str) -> str:
     try:
         result = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=30, check=False)
     except (OSError, subprocess.TimeoutExpired):

@@ -11,7 +11,9 @@ its daemons run this file as a program:
 # Each rank has a process that runs this file: it imports nothing that takes time.
 from __future__ import annotations
 
+import base64
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -20,19 +22,19 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-__all__ = ["FORWARDED", "RANK", "daemon_options", "remote_shell"]
+__all__ = ["RANK", "READ_VARIABLES", "daemon_options", "encode_variables", "exported", "remote_shell", "shell_on"]
 
-FORWARDED = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "OMP_NUM_THREADS", "HVD_GOSSIP_")
-"""Those of `comm.runtime.launcher`, which this program does not import."""
-LAUNCHER = ("OMPI_", "OPAL_", "PMIX_", "PRTE_")
-"""Beginnings of the variables that a daemon gives to its ranks."""
+OF_THIS_HOST = re.compile(r"_|(OLD)?PWD|HOSTNAME|\w*_VISIBLE_DEVICES|SLURM\w*|SSH_\w*|HOROVOD_SECRET_KEY")
+"""Variables that other hosts do not get."""
+READ_VARIABLES = 'read -r variables && eval "$(echo "$variables" | base64 -d)"'
+"""Takes them from the first line of the input. Other users could read them on a command line."""
 SSH = "ssh -x -o ServerAliveInterval=5 -o ServerAliveCountMax=3 HOST"
 """The command that runs a text as a shell on a host; it ends when the host does not answer for 15 to 20 seconds."""
 SRUN = "srun --quiet --nodes=1 --ntasks=1 --overlap --mem=0 --mpi=none --no-kill --nodelist=HOST sh -c"
 """The same in a job of Slurm."""
 SHELL = "HVD_GOSSIP_SHELL"
 """Variable that holds this command for the host of a daemon."""
-SCRIPT = """cd {folder} || exit
+SCRIPT = """{read_variables} && cd {folder} || exit
 exec 3<&0
 {command} </dev/null 3<&- &
 rank=$!
@@ -47,6 +49,18 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal
 THIS = (sys.executable, "-I", "-S", str(Path(__file__).resolve()))
 RANK = (*THIS, "rank")
 """Words before a program that start it on the host of its daemon."""
+
+
+def exported(environment: Mapping[str, str]) -> list[str]:
+    """Return the names of the variables that ranks on other hosts get: nearly all, as with horovodrun."""
+    return [name for name in environment if name.isascii() and name.isidentifier() and not OF_THIS_HOST.fullmatch(name)]
+
+
+def encode_variables(environment: Mapping[str, str]) -> bytes:
+    """Return the line for `READ_VARIABLES`."""
+    # Without `command`, a variable that is read-only would end the shell.
+    lines = [f"command export {name}={shlex.quote(environment[name])} 2>/dev/null" for name in exported(environment)]
+    return base64.b64encode(os.fsencode("\n".join([*lines, "true"]))) + b"\n"
 
 
 def remote_shell(environment: Mapping[str, str], family: str | None = None) -> str:
@@ -108,6 +122,8 @@ def run_rank(program: Sequence[str]) -> int:
     with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as process:
         assert process.stdin is not None
         pipe = process.stdin.fileno()
+        with suppress(BrokenPipeError):
+            os.write(pipe, encode_variables(os.environ))
         for name in SIGNALS:
             signal.signal(name, lambda number, _: forward_signal(number, pipe))
         status = process.wait()
@@ -128,9 +144,8 @@ def forward_signal(number: int, pipe: int) -> None:
 
 def remote_command(program: Sequence[str]) -> str:
     """Return the command, for any shell, that runs a program as it would run here."""
-    names = (*FORWARDED, *LAUNCHER)
-    variables = [f"{name}={value}" for name, value in os.environ.items() if name.startswith(names)]
-    script = SCRIPT.format(folder=shlex.quote(str(Path.cwd())), command=shlex.join(["env", *variables, *program]))
+    folder = shlex.quote(str(Path.cwd()))
+    script = SCRIPT.format(read_variables=READ_VARIABLES, folder=folder, command=shlex.join(["env", *program]))
     return f"exec sh -c {shlex.quote(script)}"
 
 

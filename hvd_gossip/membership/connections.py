@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import shlex
@@ -29,6 +30,7 @@ class Connection:
     Args:
         shell: the words before a text that the host runs as a shell command.
         command: starts the agent.
+        first_input: is read by that command.
         tell: is called in another thread with each report, and finally with the reason why the connection has ended.
 
     Attributes:
@@ -36,7 +38,9 @@ class Connection:
         cleared: the last attempt whose ranks are known to be gone, or None unless the agent runs.
     """
 
-    def __init__(self, shell: Sequence[str], command: str, tell: Callable[[Connection, Report | str], None]) -> None:
+    def __init__(
+        self, shell: Sequence[str], command: str, first_input: bytes, tell: Callable[[Connection, Report | str], None]
+    ) -> None:
         self.held = 0
         self.cleared: int | None = None
         self._shell = shell
@@ -50,6 +54,10 @@ class Connection:
         assert self._process.stdin and self._process.stdout
         self._input = self._process.stdin
         # A host that has frozen must not stop the launcher.
+        with suppress(OSError):
+            fcntl.fcntl(self._input, fcntl.F_SETPIPE_SZ, len(first_input) + (1 << 15))
+        with suppress(OSError):
+            self._input.write(first_input)
         os.set_blocking(self._input.fileno(), False)
         threading.Thread(target=self._read, args=(self._process.stdout, tell), daemon=True).start()
 

@@ -38,8 +38,8 @@ class Commands(Protocol):
     def shell(self, host: str) -> list[str]:
         """Return the words before a text that a host runs as a shell command."""
 
-    def agent(self) -> str:
-        """Return the shell command that starts an agent."""
+    def agent(self) -> tuple[str, bytes]:
+        """Return the shell command that starts an agent, and its first input."""
 
     def ranks(self, attempt: int, hosts: Mapping[str, int]) -> tuple[list[str], dict[str, str]]:
         """Return the command that starts so many ranks on each host, and its environment."""
@@ -117,7 +117,7 @@ class Driver:
                 say(text)
             case messages.Connect(host):
                 tell = partial(self._post, self._hear, host)
-                self._connections[host] = Connection(self._commands.shell(host), self._commands.agent(), tell)
+                self._connections[host] = Connection(self._commands.shell(host), *self._commands.agent(), tell)
             case messages.Disconnect(hosts):
                 self._disconnect(hosts)
             case messages.Start(attempt, hosts):

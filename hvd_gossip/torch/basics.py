@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import socket
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -77,6 +79,7 @@ def init(
     else:
         world.start(None if is_list else comm, on_failure)
     keep_launch_order()
+    complete_horovod_variables()
     prepare_global_set()
     if world.current().recovery is None:
         # All ranks are here now; later one may ask for its neighbors, or two may gossip, without the others.
@@ -87,6 +90,14 @@ def init(
         set_topology(topology_fn(size()), is_weighted)
     if rank() == 0:
         warn_of_variables()
+
+
+def complete_horovod_variables() -> None:
+    """Add the variables that `hvd-gossip launch` cannot know before the ranks have met."""
+    if "HOROVOD_RANK" in os.environ:
+        os.environ.setdefault("HOROVOD_HOSTNAME", socket.gethostname())
+        for name in ("local_size", "cross_rank", "cross_size"):
+            os.environ.setdefault(f"HOROVOD_{name.upper()}", str(getattr(world.current(), name)))
 
 
 def shutdown() -> None:

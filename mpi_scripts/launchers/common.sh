@@ -30,7 +30,7 @@ activate_environment() {
 forward_variables() {
   local name
   launcher+=(env)
-  for name in PATH LD_LIBRARY_PATH PYTHONPATH OMP_NUM_THREADS "${!HVD_GOSSIP_@}" "${!NCCL_@}"; do
+  for name in PATH LD_LIBRARY_PATH PYTHONPATH OMP_NUM_THREADS "${!HVD_GOSSIP_@}" "${!NCCL_@}" "${!TRITON_@}"; do
     [ -z "${!name:-}" ] || launcher+=("$name=${!name}")
   done
 }

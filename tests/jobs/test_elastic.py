@@ -1,5 +1,6 @@
 """Elastic jobs: hosts are added and withdrawn, and die, stall or are preempted."""
 
+import json
 import os
 import signal
 import stat
@@ -226,3 +227,29 @@ def test_a_job_recovers_from_a_transfer_that_hangs(tmp_path):
     job = launch_here(tmp_path, *command, HVD_GOSSIP_TRANSFER_SECONDS="3")
     assert (job.returncode, job.stdout.split()) == (0, ["1", "2", "3", "4"]), job.stderr
     assert "has waited 3 s for a transfer of gloo, although no rank is late" in job.stderr
+
+
+REPORT_VARIABLES = """
+import json, os, pathlib, subprocess
+commands = subprocess.getoutput("cat /proc/*/cmdline")
+report = dict(os.environ, commands=commands, cores=len(os.sched_getaffinity(0)))
+pathlib.Path(os.environ["HOROVOD_RANK"]).write_text(json.dumps(report))
+"""
+
+
+@needs_hosts
+@pytest.mark.parametrize("kind", ["plain", "elastic", "tolerant"])
+def test_ranks_get_the_environment_and_the_cores_that_horovodrun_gives_them(tmp_path, kind):
+    token = "it's a\n$very secret"
+    with cluster(2, tmp_path) as hosts:
+        hosts.list(1, 2)
+        hosts.environment = {name: value for name, value in hosts.environment.items() if "binding" not in name}
+        command = ["hvd-gossip", "launch", "--min-np" if kind == "elastic" else "-n", "2", "--hostfile", "hosts"]
+        command += ["python", "-c", REPORT_VARIABLES, *["--on_failure=continue"] * (kind == "tolerant")]
+        assert hosts.start(command, NCCL_DEBUG="INFO", TOKEN=token).wait(LIMIT) == 0, hosts.output
+    for rank in "01":
+        report = json.loads((tmp_path / rank).read_text())
+        assert (report["NCCL_DEBUG"], report["TOKEN"]) == ("INFO", token)
+        assert [report[f"HOROVOD_{name}"] for name in ("SIZE", "LOCAL_RANK", "LOCAL_SIZE")] == ["2", "0", "1"]
+        assert report["cores"] == len(os.sched_getaffinity(0))
+        assert "very secret" not in report["commands"]

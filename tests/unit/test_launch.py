@@ -15,7 +15,7 @@ from hvd_gossip.cli import main as cli, remote
 from hvd_gossip.cli.commands import COMMANDS, SINGLE_PROCESS_COMMANDS
 from hvd_gossip.cli.launch import KEEP_REPLACEMENTS, LAUNCHERS, RANK_COMMANDS, Ranks, command_line, start
 from hvd_gossip.cli.restarts import Supervisor
-from hvd_gossip.comm.runtime.launcher import FORWARDED, RANK, REMOTE_SHELL, SIZE
+from hvd_gossip.comm.runtime.launcher import RANK, REMOTE_SHELL, SIZE
 from hvd_gossip.utils.compiled import load_library
 
 # Slurm's variables were recorded in jobs of Slurm 22.05; those of the others are what their manuals describe.
@@ -52,6 +52,11 @@ PBS = {
     "PBS_NUM_PPN": "4",
 }
 FLUX = {"FLUX_URI": "local:///run/flux/local", "SLURM_JOB_ID": "1"}
+
+
+@pytest.fixture(autouse=True)
+def _unknown_mpi(monkeypatch):
+    monkeypatch.setattr("hvd_gossip.cli.launch.mpirun_version", lambda environment: "")
 
 
 @pytest.mark.parametrize(
@@ -110,8 +115,7 @@ def test_mpirun_leaves_ranks_alone_that_go_on_without_others(option: list[str]) 
     assert words[:6] == ["mpirun", "--with-ft", "ulfm", *KEEP_REPLACEMENTS]
 
 
-def test_all_ranks_on_other_hosts_get_the_same_variables() -> None:
-    assert remote.FORWARDED == FORWARDED
+def test_a_rank_knows_the_variable_of_its_remote_shell() -> None:
     assert remote.SHELL == REMOTE_SHELL
 
 
@@ -306,3 +310,12 @@ def test_elastic_jobs_read_hosts_as_plain_jobs_do(source, tmp_path, monkeypatch,
         with pytest.raises(SystemExit, match="0"):
             cli.main(["launch", *options, *more, "true"])
     assert " -n 5 " in capsys.readouterr().out
+
+
+def test_open_mpi_gets_the_environment_by_name_and_binds_no_rank(monkeypatch):
+    monkeypatch.setattr("hvd_gossip.cli.launch.mpirun_version", lambda environment: "Open MPI")
+    environment = {"NCCL_DEBUG": "INFO", "TOKEN": "secret", "CUDA_VISIBLE_DEVICES": "0", "BASH_FUNC_f%%": "() { :; }"}
+    found = shlex.join(command_line(["train"], Ranks(2, hostfile="hosts"), environment))
+    assert found == "mpirun --hostfile hosts -n 2 --bind-to none -x NCCL_DEBUG -x TOKEN env hvd-gossip train"
+    assert "--bind-to" not in command_line(["train"], Ranks(2, cores=4), {})
+    assert "--bind-to" not in command_line(["train"], Ranks(2), {"PRTE_MCA_hwloc_default_binding_policy": "numa"})

@@ -50,8 +50,8 @@ LOCAL_RANK = (
     "PALS_LOCAL_RANKID",
     "HOROVOD_LOCAL_RANK",
 )
-FORWARDED = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "OMP_NUM_THREADS", "HVD_GOSSIP_")
-"""Variables, or beginnings of their names, that ranks on other nodes need, and that no launcher gives them."""
+FORWARDED = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "OMP_NUM_THREADS", "HVD_GOSSIP_", "NCCL_", "TRITON_", "GLOO_")
+"""Variables, or beginnings of their names, that other nodes need and that may stand on a command line."""
 CONNECTION = ("PMIX_NAMESPACE", "PMIX_SERVER_URI", "PMI_FD", "PMI_PORT")
 """Beginnings of the variables by which MPI finds its launcher; one process alone can use them."""
 TAKEN = "_HVD_GOSSIP_RANK_IS_TAKEN"

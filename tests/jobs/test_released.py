@@ -204,3 +204,11 @@ def test_an_elastic_job_continues_its_stored_commit(cli, python, tmp_path):
     job = cli(0, "launch", *options, *python, UNBOUNDED / "elastic.py").check()
     assert json.loads(job.out)["12"] == pytest.approx(expected["12"], abs=1e-6)
     assert json.loads(job.out) == pytest.approx(expected, abs=0.01)
+
+
+def test_an_elastic_job_continues_commits_of_format_2(cli, python, tmp_path):
+    stored = UNBOUNDED.with_name("elastic_format_2")
+    commits = shutil.copytree(stored / "commits", tmp_path / "commits")
+    commits.chmod(0o700)
+    job = cli(0, "launch", "--min-np", 2, "--commit-folder", commits, *python, stored / "script.py").check()
+    assert job.out.splitlines() == ["2.0 []", "5.0 [5, 6]"]

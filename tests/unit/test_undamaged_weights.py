@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch import nn
 
+from hvd_gossip.algorithms.feedback.anchor import checked_part
 from hvd_gossip.sim import Simulator
 
 REPLICAS, LENGTH = 3, 300
@@ -176,3 +177,11 @@ def test_second_moments_do_not_grow_with_neighbors_whose_sizes_are_not_known(cas
     assert ratios.min() > 1 / 4 and ratios.max() < 4
     # The floors add a little.
     assert 0.9 < ratios.median() < 1.25
+
+
+@pytest.mark.parametrize("interval", [1, 4, 8])
+def test_the_ranks_compare_every_part_of_a_long_anchor(interval):
+    anchor = torch.zeros((1 << 20) + 5)
+    for step in range(0, 64 * interval, interval):
+        checked_part(anchor, step).fill_(1)
+    assert anchor.all()

@@ -17,6 +17,7 @@ Source: Koloskova et al., Decentralized Stochastic Optimization and Gossip Algor
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Iterator, Mapping
 from functools import partial
 from itertools import chain, pairwise
@@ -318,7 +319,9 @@ class AnchoredAverages(Averages):
 
 def checked_part(vector: Tensor, step: int) -> Tensor:
     """Return the part of an anchor that the ranks compare in a step. An eighth of a long one saves most of a pass."""
-    return vector.chunk(8)[step % 8] if len(vector) > 1 << 20 else vector
+    # Measurements come at even intervals, so the step itself would select only some of the parts.
+    index = zlib.crc32(str(step).encode()) % 8
+    return vector.chunk(8)[index] if len(vector) > 1 << 20 else vector
 
 
 def pack_again(differences: Tensor, sizes: Tensor) -> Tensor:

@@ -46,9 +46,13 @@ PREEMPTION_SECONDS = 180.0
 """The cooldown of a preempted host, if none is given. Clouds give at most two minutes of notice."""
 LINGER_SECONDS = 10.0
 """Time for mpirun to end after its ranks have failed. Some versions hang there."""
-STARTS_AGAIN = (
-    "A restart runs the whole script again, so it has to cope with the files of its earlier start, as in "
-    "mkdir(exist_ok=True)"
+FAILED_EARLY = (
+    "the script failed before hvd.elastic.run continued its training. A restart runs the whole script again, so it has "
+    "to cope with the files of its earlier start, as in mkdir(exist_ok=True)"
+)
+ENDED_EARLY = (
+    "the script has ended without continuing its interrupted training. A restart runs the whole script again, so it "
+    "has to reach the same call. Decide on early stopping inside the training function"
 )
 
 
@@ -431,12 +435,12 @@ class Membership:
         # mpirun may report success after a host has died, and in a tolerant job after all ranks have.
         has_finished = attempt.any("has_finished") or not (attempt.any("joined") or attempt.has_lost)
         has_resumed = attempt.any("has_resumed")
-        if has_resumed:
+        if has_resumed or attempt.any("is_training"):
             self._was_training = attempt.any("is_training")
         if attempt.any("has_left"):
             self._rest_preempted(now)
         elif attempt.status == 0 and has_finished and self._was_training and not has_resumed:
-            self._exit(1, f"the script has ended without continuing its interrupted training. {STARTS_AGAIN}")
+            self._exit(1, ENDED_EARLY)
         elif attempt.status == 0 and has_finished:
             self._exit(0)
         elif attempt.status in FINAL_STATUSES and not attempt.has_lost:
@@ -457,7 +461,7 @@ class Membership:
         self._failures += 1
         was_killed = status in KILLED_STATUSES and not attempt.any("has_failed")
         if self._holders() and not (was_killed or attempt.any("has_resumed")):
-            self._say(f"the script failed before hvd.elastic.run continued its training. {STARTS_AGAIN}")
+            self._say(FAILED_EARLY)
         if self._failures >= (MAX_KILLS if was_killed else MAX_FAILURES):
             reason = f"the job ends, because its ranks have failed {self._failures} times in a row"
             self._exit(status, reason)

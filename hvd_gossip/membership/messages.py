@@ -49,7 +49,7 @@ class Report(NamedTuple):
         has_failed: whether a rank has raised an error of its own.
         has_finished: whether a rank has reached the end of its program.
         has_resumed: whether a rank has come as far in its script as the attempts before.
-        is_training: whether it has since been in a training function that has not returned.
+        is_training: whether its last training function has not returned, or has given it the state of another call.
     """
 
     is_ready: bool = False

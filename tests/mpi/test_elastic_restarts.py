@@ -197,6 +197,56 @@ def test_a_call_in_each_epoch_needs_bounded_memory(job, budget, monkeypatch):
     torch.testing.assert_close(job.start(script), expected)
 
 
+@pytest.mark.parametrize("has_own_states", [True, False])
+def test_folds_that_reset_one_model_never_score_that_of_another(job, has_own_states, monkeypatch):
+    monkeypatch.setattr(keeper, "OLD_CALLS_BYTES", 0)
+
+    def script():
+        state = new_state()
+        scores = []
+        for fold in range(2):
+            nn.init.constant_(state.model[2].bias, fold)
+            if has_own_states:
+                state = TorchState(state.model, state.optimizer, step=0)
+            for _ in range(3):
+                train_epoch(state, job)
+            scores.append(state.model(torch.ones(4)).item())
+        return scores
+
+    expected = script()
+    job.start(script, steps=11)
+    if has_own_states:
+        assert job.start(script) == pytest.approx(expected)
+    else:
+        job.check_stop(script, "fold=0, _=2, which is no longer kept")
+
+
+@pytest.mark.parametrize("goes_on", [True, False])
+def test_a_plateau_of_stand_ins_does_not_pass_for_early_stopping(job, goes_on, monkeypatch):
+    monkeypatch.setattr(keeper, "OLD_CALLS_BYTES", 0)
+    facts = {}
+    monkeypatch.setattr(link, "note", facts.update)
+
+    def script():
+        state = new_state()
+        scores = []
+        for _ in range(5):
+            train_epoch(state, job)
+            scores.append(state.model(torch.ones(4)).item())
+            if len(set(scores)) < len(scores):
+                break
+        if goes_on:
+            train_epoch(state, job)
+
+    job.start(script)
+    facts.clear()
+    if goes_on:
+        job.check_stop(script, "has left its loop after train_epoch() with _=1")
+    else:
+        job.start(script)
+        assert facts["is_training"] and "has_resumed" not in facts
+
+
 def test_a_loop_that_the_state_counts_may_always_save(job, monkeypatch):
     monkeypatch.setattr(keeper, "OLD_CALLS_BYTES", 0)
     files = {}

@@ -335,3 +335,11 @@ def test_the_preloader_knows_the_user_at_the_other_end(monkeypatch):
         assert preloader.is_same_user(first)
         monkeypatch.setattr(preloader.os, "getuid", lambda: 12345)
         assert not preloader.is_same_user(first)
+
+
+@pytest.mark.parametrize("has_resumed", [True, False])
+def test_a_script_that_ends_before_it_has_caught_up_does_not_succeed(has_resumed):
+    cluster = started()
+    cluster.exit_ranks(0, has_finished=True, is_training=True, has_resumed=has_resumed)
+    cluster.run(3)
+    assert cluster.end == Exit(0 if has_resumed else 1)

@@ -14,10 +14,11 @@ from hvd_gossip.torch.collective_ops.objects import Arrival
 from hvd_gossip.torch.elastic.places import Place
 from hvd_gossip.utils import accelerator
 
-__all__ = ["Call", "History", "MismatchError", "dump_result", "load_result"]
+__all__ = ["CURE", "Call", "History", "MismatchError", "dump_result", "load_result"]
 
 MAX_RESULT_BYTES = 1 << 16
 MAX_OLD_CALLS = 16
+CURE = "Move the code between the calls into the training function, and keep its scores and copies in the state."
 
 
 class MismatchError(ValueError):
@@ -31,6 +32,7 @@ class Call:
     Attributes:
         number: under which its commits are kept.
         model: the number of the first call that has trained the same model.
+        loop: the number of the first call of its loop. A loop trains one model from one line.
         place: is None for a commit of format 1, which belongs to the first call with its state.
         has_returned: whether its last commit is final.
         result: from `dump_result`.
@@ -39,15 +41,11 @@ class Call:
 
     number: int
     model: int
+    loop: int
     place: Place | None = None
     has_returned: bool = False
     result: bytes | None = None
     nbytes: int = 0
-
-    @property
-    def loop(self) -> tuple[int, str | None]:
-        """Is the same for calls that train one model from one line."""
-        return self.model, self.place.lines if self.place else None
 
 
 class History:
@@ -56,11 +54,13 @@ class History:
     Attributes:
         calls: all of them, by number.
         pending: those of earlier attempts that this process has neither repeated nor skipped.
+        misled_at: the last call, if it has received the state of another iteration.
     """
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
         self.pending: list[Call] = []
+        self.misled_at: Place | None = None
 
     def records(self) -> list[dict[str, Any]]:
         """Return the calls as plain data."""
@@ -87,6 +87,10 @@ class History:
         unplaced = [other for other in self.pending if other.place is None]
         if call is None and unplaced and is_new_state:
             call = unplaced[0]
+        if self.misled_at and (not self.pending or call is not self.pending[0]):
+            raise MismatchError(
+                f"The restarted script has left its loop after {self.misled_at}, whose model is no longer kept. {CURE}"
+            )
         if call:
             call.place = place
             self.pending = [other for other in self.pending if other.number > call.number or other.place is None]
@@ -94,12 +98,21 @@ class History:
         if self.pending and not unplaced and not self.pending[-1].has_returned:
             raise MismatchError(
                 f"The job was interrupted in {self.pending[-1].place}, but the restarted script makes another call, of "
-                f"{place}. Let it repeat its calls from the same lines and with the same loop variables; it may skip "
-                "only those that have returned."
+                f"{place}. Let it repeat its calls from the same lines and with the same loop variables. To skip "
+                "finished work, loop over all of it and use `continue`."
             )
         number = len(self.calls)
-        self.calls.append(Call(number, number if model is None else model, place))
+        model = number if model is None else model
+        self.calls.append(Call(number, model, self._find_loop(place, model, is_new_state), place))
         return self.calls[-1], False
+
+    def _find_loop(self, place: Place, model: int, is_new_state: bool) -> int:
+        for call in reversed(self.calls):
+            if call.model == model and call.place and call.place.lines == place.lines:
+                # Folds may reset one model instead of building a new one.
+                is_next_fold = is_new_state and call.place.outer != place.outer
+                return len(self.calls) if is_next_fold else call.loop
+        return len(self.calls)
 
     def _match(self, place: Place) -> Call | None:
         alike = [call for call in self.pending if call.place and call.place._replace(details=place.details) == place]

@@ -24,7 +24,7 @@ from hvd_gossip.membership import commits, link
 from hvd_gossip.membership.commits import Commit
 from hvd_gossip.membership.messages import MISTAKE_STATUS, STOPPED_STATUS
 from hvd_gossip.torch.elastic.handlers import average_replicas
-from hvd_gossip.torch.elastic.history import Call, History, MismatchError, dump_result, load_result
+from hvd_gossip.torch.elastic.history import CURE, Call, History, MismatchError, dump_result, load_result
 from hvd_gossip.torch.elastic.places import Place
 from hvd_gossip.torch.elastic.snapshots import Snapshots, copy_to_folder, read_commit
 from hvd_gossip.torch.elastic.state import State, count_deaths
@@ -53,7 +53,7 @@ class Script:
 
 
 class StandInGuard:
-    """A hook that stops a script before it saves the model of a later call as that of an earlier one."""
+    """A hook that stops a script before it takes the model of a later call for that of an earlier one."""
 
     def __init__(self, call: Call) -> None:
         self._place = call.place
@@ -64,10 +64,7 @@ class StandInGuard:
             self.__reduce__()
 
     def __reduce__(self) -> NoReturn:
-        shutdown.log_reason(
-            f"The restarted script saves or copies the model of {self._place}, which is no longer kept. Do that inside "
-            "the training function, or skip the calls that have returned."
-        )
+        shutdown.log_reason(f"The restarted script uses the model of {self._place}, which is no longer kept. {CURE}")
         sys.exit(MISTAKE_STATUS)
 
 
@@ -119,12 +116,13 @@ class Keeper:
     def _enter(self, place: Place) -> None:
         if not self._history.calls and self._kept:
             last = max(self._kept)
-            unplaced = [{"number": number, "model": number} for number in range(last + 1)]
+            unplaced = [{"number": number, "model": number, "loop": number} for number in range(last + 1)]
             name, records = self._read_entry(self._owners(last), "calls") or ("", unplaced)
             self._history.load(records, is_of_other_job=name != link.job_name())
         model = next(iter(modules_in(self._state._named_values()).values()), self._state)
         is_new_state = self._tracking.source is None
         self._call, self._is_repeated = self._history.enter(place, self._script.models.get(model), is_new_state)
+        self._history.misled_at = None
         self._had_returned = self._call.has_returned
         self._script.models[model] = self._call.model
         self._script.guards.pop(self._call.model, ExitStack()).close()
@@ -175,7 +173,8 @@ class Keeper:
             if world.current().rank == 0:
                 warn_user(
                     f"The commits of the early calls of {self._place.function}() are no longer kept, so the code "
-                    f"between them sees the state after call {source.number + 1}. Move the loop into the function."
+                    f"between them sees the state after call {source.number + 1}. Any scores or averages that it "
+                    f"computes for them are wrong. {CURE}"
                 )
         self._tracking.source = source.number
         self._tracking.is_frozen = source is not self._call
@@ -218,8 +217,10 @@ class Keeper:
         commits.remove_earlier(self._folder, self._call.number, link.attempt())
         self._prune()
         self._tracking.is_frozen = self._had_returned
+        # A script that ends with a stand-in has not finished its training either.
+        link.note(is_training=not self._had_returned or self._tracking.source != self._call.number)
         if not (self._had_returned and self._history.pending):
-            link.note(has_resumed=True, is_training=not self._had_returned)
+            link.note(has_resumed=True)
 
     def _prune(self) -> None:
         """Leave one file of each earlier call that has returned, and none of those that are outdated."""
@@ -278,9 +279,14 @@ class Keeper:
         place = self._history.calls[self._tracking.source or 0].place
         # If only the state counts the calls, the script knows which model it has.
         if place and self._call.place and place.loops != self._call.place.loops:
+            self._history.misled_at = self._call.place
+            guard = StandInGuard(self._call)
             hooks = self._script.guards[self._call.model] = ExitStack()
             for module in modules_in(self._state._named_values()).values():
-                hooks.enter_context(nn.Module.register_state_dict_pre_hook(module, StandInGuard(self._call)))
+                hooks.enter_context(nn.Module.register_state_dict_pre_hook(module, guard))
+                if place.outer != self._call.place.outer:
+                    # This may be the model of another fold.
+                    hooks.enter_context(nn.Module.register_forward_pre_hook(module, guard))
 
     def leave(self) -> None:
         """End this process, so that the launcher can start the job on other hosts."""

@@ -26,6 +26,13 @@ MAX_ITEMS = 32
 COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
 
 
+class Loop(NamedTuple):
+    """The variables that count a loop, and the type of the values that identify an iteration."""
+
+    names: set[str]
+    kind: Any = object
+
+
 class Place(NamedTuple):
     """What identifies a call. Commits store it, so a change of these descriptions needs a migration.
 
@@ -33,12 +40,14 @@ class Place(NamedTuple):
         function: its name.
         lines: a digest of the lines that lead to the call. Their numbers do not count, so a script can be repaired.
         loops: the plain variables of the loops around it.
+        outer: the same without the innermost loop.
         details: a digest of the arguments, and of more of these variables. They may depend on the number of ranks.
     """
 
     function: str
     lines: str
     loops: str
+    outer: str
     details: str
 
     def __str__(self) -> str:
@@ -48,17 +57,26 @@ class Place(NamedTuple):
 def find_place(function: Callable[..., Any], arguments: Sequence[Any], caller: FrameType) -> Place:
     """Return the place of a call, given its arguments besides the state."""
     lines = []
-    variables = []
+    variables: list[dict[str, Any]] = []
     for frame in script_frames(caller, function):
-        line, for_names, while_names = read_line(frame.f_code.co_filename, frame.f_lineno)
+        line, loops = read_line(frame.f_code.co_filename, frame.f_lineno)
         lines.append(line)
         values = frame.f_locals
-        variables += [(name, values[name]) for name in for_names if name in values]
-        # A float in a condition is a loss or a time, which a restart does not repeat.
-        variables += [(name, values[name]) for name in while_names if isinstance(values.get(name), int | str)]
-    loops = ", ".join(f"{name}={describe(value)}" for name, value in variables)
-    details = [describe(value, is_detailed=True) for value in (*arguments, *dict(variables).values())]
-    return Place(getattr(function, "__name__", "function"), digest(lines), loops, digest(details))
+        for names, kind in loops:
+            known = sorted(names & values.keys())
+            variables.append({name: values[name] for name in known if isinstance(values[name], kind)})
+    details = [*arguments, *(value for loop in variables for value in loop.values())]
+    return Place(
+        function=getattr(function, "__name__", "function"),
+        lines=digest(lines),
+        loops=describe_loops(variables),
+        outer=describe_loops(variables[1:]),
+        details=digest([describe(value, is_detailed=True) for value in details]),
+    )
+
+
+def describe_loops(variables: Sequence[Mapping[str, Any]]) -> str:
+    return ", ".join(f"{name}={describe(value)}" for loop in reversed(variables) for name, value in loop.items())
 
 
 def script_frames(caller: FrameType, function: Callable[..., Any]) -> Iterator[FrameType]:
@@ -73,26 +91,25 @@ def script_frames(caller: FrameType, function: Callable[..., Any]) -> Iterator[F
 
 
 @cache
-def read_line(filename: str, number: int) -> tuple[str, list[str], list[str]]:
-    """Return a text that identifies a line, and the variables of the `for` and of the `while` loops around it."""
+def read_line(filename: str, number: int) -> tuple[str, list[Loop]]:
+    """Return a text that identifies a line, and the loops around it from the inside."""
     source = linecache.getlines(filename)
     try:
         tree = ast.parse("".join(source))
         line = source[number - 1].strip()
     except (SyntaxError, IndexError):
-        return str(number), [], []
-    for_names: set[str] = set()
-    while_names: set[str] = set()
+        return str(number), []
+    loops = []
     for node in ast.walk(tree):
         if not getattr(node, "lineno", 0) <= number <= getattr(node, "end_lineno", 0):
             continue
         if isinstance(node, (ast.For, *COMPREHENSIONS)):
-            for loop in getattr(node, "generators", [node]):
-                for_names |= names_in(loop.target, ast.Store)
+            loops += [Loop(names_in(loop.target, ast.Store)) for loop in getattr(node, "generators", [node])]
         elif isinstance(node, ast.While):
-            while_names |= names_in(node.test, ast.Load) & names_in(node, ast.Store)
+            # A float in a condition is a loss or a time, which a restart does not repeat.
+            loops.append(Loop(names_in(node.test, ast.Load) & names_in(node, ast.Store), int | str))
     occurrence = [other.strip() for other in source[:number]].count(line)
-    return f"{occurrence} {line}", sorted(for_names), sorted(while_names)
+    return f"{occurrence} {line}", loops[::-1]
 
 
 def names_in(tree: ast.AST, context: type) -> set[str]:

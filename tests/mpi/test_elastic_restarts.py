@@ -274,6 +274,18 @@ def test_the_next_job_continues_a_call_whose_time_was_up(job, monkeypatch):
     assert job.start(script) == 4
 
 
+def test_the_next_job_may_skip_the_last_call_that_has_returned(job, monkeypatch):
+    def script():
+        for _fold in [link.attempt()]:
+            state = new_state()
+            train_until(state, job, 3 - link.attempt())
+        return state.step
+
+    assert job.start(script) == 2
+    monkeypatch.setattr(link, "_job", "next")
+    assert job.start(script) == 1
+
+
 @pytest.mark.ranks(4, reason="two nodes need two ranks each")
 def test_a_node_needs_three_copies_of_the_state(here, job, monkeypatch):
     pretend_nodes(monkeypatch, [0, 0, 2, 2])

@@ -61,6 +61,7 @@ class History:
         self.calls: list[Call] = []
         self.pending: list[Call] = []
         self.misled_at: Place | None = None
+        self._continued: Call | None = None
 
     def records(self) -> list[dict[str, Any]]:
         """Return the calls as plain data."""
@@ -75,7 +76,7 @@ class History:
         *earlier, last = self.calls
         if is_of_other_job and all(call.loop != last.loop for call in earlier):
             # It may have returned only because that job's time was up.
-            last.has_returned = False
+            self._continued = last
 
     def enter(self, place: Place, model: int | None, is_new_state: bool) -> tuple[Call, bool]:
         """Return the call at a place, and whether an earlier attempt has made it. `model` is None for a new one.
@@ -93,6 +94,7 @@ class History:
             )
         if call:
             call.place = place
+            call.has_returned &= call is not self._continued
             self.pending = [other for other in self.pending if other.number > call.number or other.place is None]
             return call, True
         if self.pending and not unplaced and not self.pending[-1].has_returned:

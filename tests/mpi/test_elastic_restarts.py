@@ -263,6 +263,23 @@ def test_a_loop_that_the_state_counts_may_always_save(job, monkeypatch):
     torch.testing.assert_close(job.start(script), expected)
 
 
+def test_a_counter_that_is_committed_between_the_calls_does_not_run_ahead(job, monkeypatch):
+    monkeypatch.setattr(keeper, "OLD_CALLS_BYTES", 0)
+
+    def script():
+        plain = new_state()
+        state = TorchState(plain.model, plain.optimizer, step=0, epoch=0)
+        while state.epoch < 5:
+            train_epoch(state, job)
+            state.epoch += 1
+            state.commit()
+        return flat(state.model)
+
+    expected = script()
+    job.start(script, steps=9)
+    torch.testing.assert_close(job.start(script), expected)
+
+
 def test_the_next_job_continues_a_call_whose_time_was_up(job, monkeypatch):
     def script():
         state = new_state()

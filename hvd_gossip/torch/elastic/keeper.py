@@ -90,6 +90,7 @@ class Keeper:
         self._rank = job.comm().Get_rank()
         self._is_repeated: bool | None = None
         self._had_returned = False
+        self._last_kept = -1
 
     # The beginning
 
@@ -114,8 +115,11 @@ class Keeper:
             sys.exit(MISTAKE_STATUS)
 
     def _enter(self, place: Place) -> None:
+        last = max(self._kept, default=-1)
+        if last < self._last_kept:
+            raise MismatchError("All hosts that had the last commit have died. --commit-folder prevents that.")
+        self._last_kept = last
         if not self._history.calls and self._kept:
-            last = max(self._kept)
             unplaced = [{"number": number, "model": number, "loop": number} for number in range(last + 1)]
             name, records = self._read_entry(self._owners(last), "calls") or ("", unplaced)
             self._history.load(records, is_of_other_job=name != link.job_name())
@@ -165,7 +169,7 @@ class Keeper:
         source = self._history.source_of(self._call, self._kept)
         if source is self._call:
             self._load(source)
-        elif self._tracking.source == source.number:
+        elif self._tracking.source == source.number and self._tracking.snapshots.is_from_call:
             self._state.restore()
         else:
             self._load(source)

@@ -16,7 +16,7 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 import numpy as np
-from torch import Tensor
+from torch import Tensor, strided
 
 __all__ = ["Place", "find_place"]
 
@@ -125,10 +125,11 @@ def describe(value: Any, is_detailed: bool = False, depth: int = 3) -> str:
     """
     if value is None or isinstance(value, Number | str | PurePath | range):
         return str(value)
-    if is_detailed and (isinstance(value, np.ndarray) or (type(value) is Tensor and not value.is_sparse)):
+    is_dense = type(value) is Tensor and value.layout == strided and not (value.is_meta or value.is_nested)
+    if is_detailed and (is_dense or isinstance(value, np.ndarray)):
         return str([*value.shape, describe(value.reshape(-1)[:MAX_ITEMS].tolist())])
-    if depth and isinstance(value, list | tuple | Mapping):
-        items = islice(value.items() if isinstance(value, Mapping) else value, MAX_ITEMS)
+    if depth and isinstance(value, list | tuple | dict):
+        items = islice(value.items() if isinstance(value, dict) else value, MAX_ITEMS)
         return f"[{', '.join(describe(item, is_detailed, depth - 1) for item in items)}]"
     if is_detailed and hasattr(value, "__dict__"):
         return describe(vars(value), depth=2)

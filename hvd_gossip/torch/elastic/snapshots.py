@@ -195,6 +195,11 @@ class Snapshots:
         self._committed = None
         self._shares = False
 
+    @property
+    def is_from_call(self) -> bool:
+        """Whether the last snapshot was taken in a file, rather than after `keep_in_process`."""
+        return self._current.path is not None
+
     def remove_spare(self) -> None:
         """Remove all files but those of the last commit, which all ranks must have completed."""
         if self._spare.path:

@@ -460,7 +460,7 @@ class Membership:
         status = attempt.status or 1
         self._failures += 1
         was_killed = status in KILLED_STATUSES and not attempt.any("has_failed")
-        if self._holders() and not (was_killed or attempt.any("has_resumed")):
+        if self._holders() and not (was_killed or attempt.any("has_resumed") or attempt.any("is_training")):
             self._say(FAILED_EARLY)
         if self._failures >= (MAX_KILLS if was_killed else MAX_FAILURES):
             reason = f"the job ends, because its ranks have failed {self._failures} times in a row"

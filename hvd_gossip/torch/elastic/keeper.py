@@ -97,6 +97,7 @@ class Keeper:
     def resume(self) -> None:
         """Give all ranks this call's last commit of an earlier attempt, or else the state of rank 0."""
         ranks = world.current()
+        link.note(is_training=True)
         self._tracking.deaths = count_deaths()
         earlier = [file for file in commits.list_commits(self._folder) if file.attempt < link.attempt()]
         lists, places = zip(*ranks.allgather((earlier, self._place)), strict=True)

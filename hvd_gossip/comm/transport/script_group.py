@@ -67,7 +67,9 @@ class ScriptGroup:
         firsts: dict[object, int] = {}
         self.nodes = [firsts.setdefault(name, rank) for rank, name in enumerate(names)]
         self.spans_nodes = len(firsts) > 1
-        self.subgroups = None if self.blocks_host else subgroups_of(group or dist.group.WORLD, device)
+        # Older versions of PyTorch cannot close a private group.
+        has_subgroups = not self.blocks_host and hasattr(dist.ProcessGroup, "shutdown")
+        self.subgroups = subgroups_of(group or dist.group.WORLD, device) if has_subgroups else None
 
     def connect(self, stages: Sequence[Members]) -> None:
         """Let this rank's group of each stage use `all_to_all` if NCCL allows that. All ranks call this together."""

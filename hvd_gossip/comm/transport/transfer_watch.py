@@ -13,7 +13,7 @@ import numpy as np
 from hvd_gossip.comm.runtime import job, mpi as MPI, shutdown, stall, tree
 from hvd_gossip.comm.runtime.communicators import receive_notices, send_notice
 from hvd_gossip.membership import link
-from hvd_gossip.utils.accelerator import Mark
+from hvd_gossip.utils.accelerator import Mark, using
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Prequest
@@ -90,6 +90,12 @@ class Notices:
                 channel.free()
 
 
+def is_reached(mark: Mark) -> bool:
+    # A new thread would otherwise create a context on GPU 0.
+    with using(mark.device):
+        return bool(mark.event.query())
+
+
 _deadlines: set[Deadline] = set()
 
 
@@ -158,4 +164,4 @@ class Deadline:
         return time.monotonic() - self._called_at > QUIET_PART * TRANSFER_SECONDS
 
     def _is_stuck(self) -> bool:
-        return self._is_quiet() and (self._is_in_call or not all(mark.event.query() for mark in self.marks))
+        return self._is_quiet() and (self._is_in_call or not all(map(is_reached, self.marks)))

@@ -15,6 +15,7 @@ from hvd_gossip.algorithms import algorithm
 from hvd_gossip.comm.mixers.neighbor import NeighborMixer
 from hvd_gossip.comm.transport import batches, choice, staging, torch_group
 from hvd_gossip.comm.transport.choice import TransportChoice
+from hvd_gossip.comm.transport.chunks import Edges
 from hvd_gossip.graphs import schedule
 from hvd_gossip.mixing.base import Average, assign
 from hvd_gossip.mixing.flat_buffers import FlatParameters
@@ -190,8 +191,8 @@ def test_a_neighbor_operation_in_the_background_waits_for_the_stream_of_its_call
 def test_mpi_gets_the_memory_of_a_device_in_single_messages_only(here, gpu, monkeypatch):
     monkeypatch.setattr(staging, "cuda_aware", lambda: True)
     started = []
-    start = torch_group.Edges.start
-    monkeypatch.setattr(torch_group.Edges, "start", lambda edges, *rest: started.append(1) or start(edges, *rest))
+    start = Edges.start
+    monkeypatch.setattr(Edges, "start", lambda edges, *rest: started.append(1) or start(edges, *rest))
     _, optimizer = trained(here, transport="mpi", graph="ring")
     assert optimizer.gossip.transport_details == "mpi, in the memory of GPUs"
     assert (len(started), gpu.host) == (6 * (here.size > 1), {})

@@ -112,6 +112,18 @@ def test_frozen_parameters_modes_and_groups_return(job, algorithm):
     torch.testing.assert_close(job.start(script), expected, rtol=0, atol=1e-6 if algorithm == "auto" else 0.005)
 
 
+def test_a_group_that_the_commit_lacks_is_not_dropped_silently(job):
+    def script():
+        state = new_state(trained=2)
+        if link.attempt() > 1:
+            state.optimizer.add_param_group({"params": state.model[0].parameters()})
+        train_until(state, job, 3)
+
+    job.start(script, steps=1)
+    with pytest.raises(ValueError, match="different number of parameter groups"):
+        job.start(script)
+
+
 def test_an_optimizer_of_another_class_stops_the_script(job):
     @hvd.elastic.run
     def train(state):

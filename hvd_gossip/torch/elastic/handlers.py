@@ -128,8 +128,6 @@ class OptimizerStateHandler(StateDictHandler):
                 # A job that has grown from one node to several should now send few bits.
                 del state["feedback"]
             state_dict = {**state_dict, "hvd_gossip": state}
-        # A script that returns to an earlier commit adds its later groups again.
-        del self.value.param_groups[len(state_dict.get("param_groups", self.value.param_groups)) :]
         self.value.load_state_dict(state_dict)
 
     def sync(self) -> None:

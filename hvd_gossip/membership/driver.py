@@ -230,14 +230,12 @@ class Driver:
             return
         self._await_last_reports()
         holders = [connection for connection in self._connections.values() if connection.held]
-        if holders and self._commit_folder is None:
+        if self._commit_folder is None and (holders or self._stored()):
             # The folder for temporary files may be too small.
             self._move_to(Path.cwd())
         if holders and not self._fetch(holders):
             self._move_to(Path(tempfile.gettempdir()))
             self._fetch(holders)
-        elif self._stored() and self._commit_folder is None:
-            self._move_to(Path.cwd())
         if self._stored():
             self._commit_folder = self._folder
             say(f"the last commit is kept. To continue, add --commit-folder {self._folder}")
@@ -247,8 +245,7 @@ class Driver:
         attempt = self._membership.attempt.number
         self._send(clear=attempt)
         deadline = time.monotonic() + KILL_SECONDS
-        connections = [connection for connection in self._connections.values() if connection.cleared is not None]
-        while any(connection.cleared not in (None, attempt) for connection in connections):
+        while any(connection.cleared not in (None, attempt) for connection in self._connections.values()):
             if time.monotonic() > deadline:
                 return
             time.sleep(0.01)

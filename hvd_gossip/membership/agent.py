@@ -16,7 +16,6 @@ import selectors
 import shutil
 import signal
 import socket
-import struct
 import subprocess
 import sys
 import time
@@ -29,6 +28,7 @@ from typing import Any
 from hvd_gossip.membership import link
 from hvd_gossip.membership.commits import list_commits, rating
 from hvd_gossip.membership.messages import Report
+from hvd_gossip.membership.preloader import peer_of
 from hvd_gossip.utils.private_files import is_private
 
 REPORT_SECONDS = 0.5
@@ -147,7 +147,7 @@ class Agent:
 
     def _accept(self, listener: socket.socket) -> None:
         connection = listener.accept()[0]
-        pid = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
+        pid, _, _ = peer_of(connection)
         self._ranks[connection.fileno()] = Rank(pid)
         self._selector.register(connection, selectors.EVENT_READ, self._read_notes)
 

@@ -35,9 +35,14 @@ def folder_on_this_host(prefix: str) -> str:
     return f"{prefix}-{socket.gethostname().partition('.')[0][-32:]}"
 
 
+def peer_of(connection: socket.socket) -> tuple[int, ...]:
+    """Return the IDs of the process, the user and the group at the other end."""
+    return struct.unpack("3I", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+
+
 def is_same_user(connection: socket.socket) -> bool:
     """Return whether the other end belongs to this user. The owner of a path could change after connecting."""
-    _, user, _ = struct.unpack("3I", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    _, user, _ = peer_of(connection)
     return user == os.getuid()
 
 

@@ -420,9 +420,9 @@ def test_another_rank_takes_the_place_of_each_that_dies(python, tmp_path):
             assert process.poll() is None
             time.sleep(0.02)
         os.kill(ranks_of(process)[rank], signal.SIGKILL)
-    finish(process).check()
+    job = finish(process).check()
     lines = records(run)
-    assert [entry["ranks"] for line in lines for entry in line.get("replacements", [])] == [[0], [0]]
+    assert [entry["ranks"] for line in lines for entry in line.get("replacements", [])] == [[0], [0]], job.err
     assert len(lines) == 8 and len(lines[-1]["accuracy_replicas"]) == 4 and lines[-1]["accuracy"] > 0.9
 
 

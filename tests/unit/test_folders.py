@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 import yaml
 
+from hvd_gossip.comm.runtime import job
+from hvd_gossip.tasks import ACCURACY
 from hvd_gossip.train.config import TrainConfig, nested, with_optimizer
+from hvd_gossip.train.records.log import Recorder
 from hvd_gossip.train.records.run_folder import claim
 
 VALUES = {**nested(with_optimizer(TrainConfig())), "n": 4}
@@ -22,6 +27,26 @@ def test_the_same_run_may_come_back_but_not_while_another_job_is_there(tmp_path)
         claim(tmp_path, VALUES)
     first.close()
     claim(tmp_path, VALUES).close()
+
+
+def test_a_survivor_takes_over_while_the_dead_rank_still_has_the_lock(tmp_path):
+    dead = claim(tmp_path, VALUES)
+    config = TrainConfig(run=str(tmp_path), epochs=2, progress="none")
+    with Recorder(SimpleNamespace(rank=0), config, 1, ACCURACY) as survivor:
+        survivor.take_over(0)
+        assert survivor.log
+        dead.close()
+        survivor.take_over(1)
+        with pytest.raises(ValueError, match="is in use by another job"):
+            claim(tmp_path, VALUES)
+        survivor.close()
+
+
+def test_a_replacement_claims_the_folder_while_the_dead_rank_still_has_the_lock(tmp_path, monkeypatch):
+    with claim(tmp_path, VALUES):
+        monkeypatch.setattr(job, "replacement", job.Replacement([0], 4, 1.0))
+        with claim(tmp_path, VALUES) as held:
+            assert not held.closed
 
 
 def test_another_run_is_refused_and_nothing_changes(tmp_path):

@@ -235,12 +235,15 @@ class Recorder:
 
     def take_over(self, done: int) -> None:
         """Keep the records from now on, if process 0, which has done so, has died."""
+        if self._lock:
+            # The lock of a dead process can outlast it, on NFS by minutes.
+            run_folder.try_lock(self._lock)
         if self._group.rank or self.log:
             return
         # It may have died before it has written the last record.
         if len(records := read(path := self.folder / "metrics.jsonl")) == done - 1:
             write_records(path, [*records, finite(self._last_record)])
-        self._lock = run_folder.lock(self.folder)
+        self._lock = run_folder.lock(self.folder, is_own=True)
         self.open(done)
 
     def epoch(self, record: dict[str, Any], schedule: Schedule | None) -> None:

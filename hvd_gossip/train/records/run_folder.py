@@ -21,7 +21,7 @@ import yaml
 from torch import nn
 
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
-from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.comm.runtime import job, mpi as MPI
 from hvd_gossip.membership import link
 from hvd_gossip.tasks import Task
 from hvd_gossip.train import config as configuration
@@ -73,7 +73,8 @@ def claim(folder: Path, values: dict[str, Any]) -> IO[str]:
         raise ValueError(f"{folder} is not empty and is not a run folder. Choose another folder with --run.")
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        held = lock(folder)
+        is_restarted = bool(link.folder()) and link.attempt() > 1
+        held = lock(folder, is_own=is_restarted or job.replacement is not None)
         if not path.exists():
             write(path, yaml.safe_dump(values, sort_keys=False).encode())
     except OSError as error:
@@ -81,28 +82,32 @@ def claim(folder: Path, values: dict[str, Any]) -> IO[str]:
     return held
 
 
-def lock(folder: Path) -> IO[str]:
+def lock(folder: Path, is_own: bool = False) -> IO[str]:
     """Lock the folder against other jobs, where its file system has locks.
+
+    Args:
+        folder: the run folder.
+        is_own: whether this job has held the folder before. A dead or stalled rank may then still have the lock.
 
     Raises:
         ValueError: another job holds it.
     """
     # A link that somebody else has put there must not lead to another file.
     held = os.fdopen(os.open(folder / LOCK, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o666), "w")
-    try:
-        fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError as error:
-        if link.folder() and link.attempt() > 1:
-            # The lock is that of an earlier start of this job, on a host that has stalled.
-            return held
-        held.close()
-        raise ValueError(
-            f"{folder} is in use by another job. Wait for it, or choose another folder with --run."
-        ) from error
-    except OSError:
-        # Some parallel file systems are mounted without locks.
+    if try_lock(held) or is_own:
         return held
-    return held
+    held.close()
+    raise ValueError(f"{folder} is in use by another job. Wait for it, or choose another folder with --run.")
+
+
+def try_lock(file: IO[str]) -> bool:
+    """Lock an open file, or return False if another process has locked it."""
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        # Some parallel file systems are mounted without locks.
+        return not isinstance(error, BlockingIOError)
+    return True
 
 
 def check_same_run(path: Path, new: dict[str, Any]) -> None:

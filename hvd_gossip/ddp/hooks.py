@@ -7,6 +7,7 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
+from hvd_gossip.balance.monitor import SHARDED, training
 from hvd_gossip.ddp.state import Int4State
 
 __all__ = ["int4_hook", "register_fsdp_hook"]
@@ -28,7 +29,7 @@ def int4_hook(state: Int4State, bucket: dist.GradBucket) -> torch.futures.Future
         TypeError: If `state` is not an `Int4State`.
     """
     check_state(state)
-    return state.average(bucket.buffer(), bucket.parameters())
+    return state.average(bucket.buffer(), bucket.parameters(), bucket.is_last())
 
 
 def register_fsdp_hook(model: torch.nn.Module, state: Int4State) -> None:
@@ -58,6 +59,7 @@ def register_fsdp_hook(model: torch.nn.Module, state: Int4State) -> None:
             "The model's mesh must not contain the ranks of other replicas, and the state's process group must contain "
             'only those. Use fully_shard(..., mesh=mesh["shard"]) and Int4State(mesh.get_group("replicate")).'
         )
+    training.obstacle = SHARDED
     for unit in units:
         unit.set_all_reduce_hook(partial(average_shard, state, unit))
 

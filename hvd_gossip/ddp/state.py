@@ -14,7 +14,9 @@ from torch.futures import Future
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
+from hvd_gossip.balance.monitor import REMEDIES, StepMonitor, StepTimes
 from hvd_gossip.comm.transport.batches import BatchBackend
+from hvd_gossip.comm.transport.maxima import GroupMaxima
 from hvd_gossip.comm.transport.script_group import ScriptGroup
 from hvd_gossip.compression.base import all_finite
 from hvd_gossip.mean_gradients.exchange import BucketMean, Compression, Network
@@ -23,7 +25,8 @@ from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.logs import get_logger
-from hvd_gossip.utils.torch_internals import local_tensor, sparse_entries
+from hvd_gossip.utils.timer import timer
+from hvd_gossip.utils.torch_internals import call_after_backward, is_in_backward, local_tensor, sparse_entries
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["Int4State"]
@@ -33,6 +36,10 @@ logger = get_logger(__name__)
 FORMAT = 1
 COMPRESSIONS: dict[str, Compression] = {"auto": "auto", "int4": INT4}
 HINTS = {"str": " Did you mean `compression=`?", "DeviceMesh": " Use its method get_group()."}
+HOOK_REMEDIES = REMEDIES | {
+    "balance": "Use hvd_gossip.ddp.BalancedLoader, which gives slow ranks smaller batches.",
+    "vary": 'Use hvd.DistributedOptimizer with algorithm="gossip", which absorbs varying step times.',
+}
 PIECE_LENGTH = 12 << 20
 """Longer buckets, such as DDP's first one, are averaged in pieces to bound the memory. This is part of the format."""
 
@@ -91,6 +98,9 @@ class Int4State:
         self.process_group = process_group
         self.compression = compression
         self._traffic = Traffic()
+        has_all_ranks = process_group is None or process_group.size() == dist.get_world_size()
+        self._monitor = StepMonitor(None if has_all_ranks else "a hook for only some ranks. Use a DataLoader")
+        self._monitor.remedies = HOOK_REMEDIES
         self._connection: tuple[ScriptGroup, Network] | None = None
         self._means: dict[Members, VectorMean] = {}
         # Keeping the parameters keeps their ids from being reused.
@@ -104,7 +114,11 @@ class Int4State:
         """The bytes of gradients that this rank has sent to other ranks."""
         return self._traffic.bytes
 
-    def average(self, gradients: Tensor, parameters: Sequence[object]) -> Future[Tensor]:
+    def step_times(self) -> StepTimes | None:
+        """Return the same as `optimizer.step_times()` does for DistributedDataParallel. With FSDP2, return None."""
+        return self._monitor.step_times()
+
+    def average(self, gradients: Tensor, parameters: Sequence[object], is_last: bool = False) -> Future[Tensor]:
         """Start to replace the flat gradients of some parameters, or of a module, by their mean, on all ranks."""
         if self._connection is None:
             self._connection = self._connect(gradients.device, parameters)
@@ -112,6 +126,8 @@ class Int4State:
         if self._loaded is not None:
             self._load(self._loaded, group, network)
             self._loaded = None
+        if is_last and not accelerator.is_capturing(gradients):
+            self._end_step(gradients)
         if network.packed_depth is None or group.size == 1 or gradients.is_sparse:
             sent = sparse_entries(gradients)[1] if gradients.is_sparse else gradients
             self._traffic.count_allreduce(sent, group.size)
@@ -122,6 +138,16 @@ class Int4State:
                 "the model, with torch.cuda.make_graphed_callables."
             )
         return group.start(self._prepare(as_real(gradients), parameters, network), gradients)
+
+    def _end_step(self, gradients: Tensor) -> None:
+        """Count the time from the last bucket to the end of the backward pass as blocked."""
+        # A rank that has joined calls the hook without a backward pass.
+        has_data = is_in_backward()
+        if has_data:
+            timer.set_blocked(True)
+            # DistributedDataParallel waits in a callback that it adds after this one, so ours has to queue again.
+            call_after_backward(partial(call_after_backward, unblock))
+        self._monitor.end_step(gradients, has_data)
 
     def _connect(self, device: torch.device, parameters: Sequence[object]) -> tuple[ScriptGroup, Network]:
         group = ScriptGroup(self.process_group, device)
@@ -134,6 +160,7 @@ class Int4State:
                 "The ranks of Int4State's process group have different parameters, so they are not replicas of one "
                 "model. Pass the group that DistributedDataParallel uses, or start all replicas from the same weights."
             )
+        self._monitor.connect(GroupMaxima(group))
         backend = BatchBackend(group)
         # Gloo cannot send from a GPU.
         backend.needs_staging = group.blocks_host
@@ -226,6 +253,10 @@ class Int4State:
         self.load_state_dict(state["state"])
         if state["has_own_group"]:
             warn_user("A pickled Int4State has lost its process group. Set `state.process_group` before you use it.")
+
+
+def unblock() -> None:
+    timer.set_blocked(False)
 
 
 def describe(compression: str, nodes: int) -> str:

@@ -26,9 +26,9 @@ from hvd_gossip.comm.transport.bit_vote import Vote
 from hvd_gossip.mean_gradients.edits import read_fingerprints, take_fingerprints
 from hvd_gossip.mean_gradients.exchange import RankNetwork
 from hvd_gossip.mean_gradients.reducer import Reducer
-from hvd_gossip.mean_gradients.stragglers import Stragglers
 from hvd_gossip.mean_gradients.tentative import TentativeMean, copy_gradients
 from hvd_gossip.utils.profiling import profile_range
+from hvd_gossip.utils.timer import Blocked
 
 __all__ = ["Action", "Agreement", "Call", "Flags", "Intent", "Step", "Tally", "decide", "may_leave"]
 
@@ -168,13 +168,11 @@ class Agreement:
         self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("steps"))
         self.reducer = Reducer(world, parameters, network)
         self.has_edited_apart = False
-        self._stragglers = Stragglers(self._ranks)
         self._traffic = network.traffic
         self._holds_mean = False
         self._has_asked = False
         self._has_discarded = False
         self._has_new_gradient = False
-        self._has_data = False
         self._scales_differ = False
         self._scales_differed = False
         self._tentative: TentativeMean | None = None
@@ -237,26 +235,23 @@ class Agreement:
         step.unscale()
         if tally.anyone.overflow:
             self.reducer.drop_errors()
-        self._stragglers.end_step(self._has_data)
         self._holds_mean = False
         self._has_asked = False
-        self._has_data = False
         self._set_aside = None
         self._scales_differed = self._scales_differ
         self._scales_differ = False
         return tally
 
     def _meet(self, call: Call, step: Step) -> Tally:
-        with profile_range("exchange"), self._traffic.timed():
+        with profile_range("exchange"), self._traffic.timed(), Blocked():
             vote = self._vote(call, step)
-            with self._stragglers.exchanging():
-                begin = time.perf_counter()
-                self.reducer.rounds.rest()
-                self._ranks.wait(vote.is_done, f"average its gradients ({call.name})")
-                self._traffic.waited += time.perf_counter() - begin
-                anyone, differ, kinds = vote.result()
-                tally = Tally(Flags(**anyone), **differ, kinds=kinds, checksum=zlib.crc32(vote.message.tobytes()))
-                self._act(tally, is_waiting=not may_leave(tally, call.intent))
+            begin = time.perf_counter()
+            self.reducer.rounds.rest()
+            self._ranks.wait(vote.is_done, f"average its gradients ({call.name})")
+            self._traffic.waited += time.perf_counter() - begin
+            anyone, differ, kinds = vote.result()
+            tally = Tally(Flags(**anyone), **differ, kinds=kinds, checksum=zlib.crc32(vote.message.tobytes()))
+            self._act(tally, is_waiting=not may_leave(tally, call.intent))
         return tally
 
     def _vote(self, call: Call, step: Step) -> Vote:
@@ -266,7 +261,6 @@ class Agreement:
             self.discard()
         is_new = self._has_new_gradient or not self._holds_mean
         has_own = self.reducer.rounds.is_open or (is_new and any(kinds))
-        self._has_data |= has_own
         flags = Flags(
             reads=call.intent is Intent.READ,
             is_before_step=call.intent is not Intent.STEP,

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from hvd_gossip.algorithms.compatibility import requires_closure
 from hvd_gossip.algorithms.feedback.local_update import whole_of
+from hvd_gossip.balance.monitor import StepTimes
 from hvd_gossip.comm.collectives.process_set import ProcessSet
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.torch.accelerate import synchronize_before_clipping
@@ -138,6 +139,16 @@ class GossipOptimizer(torch.optim.Optimizer):
                 graph then stays in use.
         """
         self.gossip.set_graph(graph)
+
+    def step_times(self) -> StepTimes | None:
+        """Return this rank's mean seconds of computation, waiting and exchange per step since the last call.
+
+        A rank may call this alone. It waits for the GPU, but not for other ranks.
+
+        Returns:
+            None if there is no new step, and until all ranks have taken about 20 steps.
+        """
+        return self.gossip.monitor.step_times()
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """Refuse copies: communicators belong to this process and this object."""

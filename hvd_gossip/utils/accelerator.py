@@ -17,6 +17,8 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
+from hvd_gossip.utils.torch_internals import is_in_backward
+
 __all__ = [
     "HostCopy",
     "Mark",
@@ -196,6 +198,14 @@ class Stopwatch:
     def stop(self, start: Any) -> None:
         """End the interval that `start` has begun."""
         self._intervals.append((start, self._record()))
+
+    def mark(self) -> Any:
+        """Return an event at the end of the stream, or None while a CUDA graph is captured."""
+        return None if cuda.is_current_stream_capturing() else self._record()
+
+    def is_in_backward(self) -> bool:
+        """Return whether the calling thread runs a backward pass."""
+        return is_in_backward()
 
     def _record(self) -> Any:
         event = cuda.Event(enable_timing=True)

@@ -26,6 +26,7 @@ import hvd_gossip
 from hvd_gossip.comm.transport import torch_group
 from hvd_gossip.comm.transport.subgroups import Subgroups
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.timer import Timer, timer
 
 PACKAGE = Path(hvd_gossip.__file__).parent
 GPUS = 16
@@ -451,6 +452,8 @@ def pretended_cuda(monkeypatch):
         patch.setattr(torch.UntypedStorage, "__getitem__", index_storage)
         patch.setattr(accelerator, "lock_pages", lambda *_: None)
         patch.setattr(accelerator, "_own", threading.local())
+        # A real process keeps its GPU.
+        patch.setattr(timer, "__dict__", vars(Timer()))
         patch.setattr(torch_group, "create", create_group)
         patch.setattr(Subgroups, "_create", create_subgroup)
         patch.setattr(torch_group, "missing_support", lambda backend: None)

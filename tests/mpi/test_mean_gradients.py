@@ -2,8 +2,6 @@
 
 import concurrent.futures
 import copy
-import logging
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -13,7 +11,7 @@ from pretended_cuda import check_groups, pretended_cuda
 from torch import nn
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.mean_gradients import buckets, exchange, reducer, stragglers
+from hvd_gossip.mean_gradients import buckets, exchange, reducer
 from hvd_gossip.mixing import packed_means
 from hvd_gossip.sim import Simulator
 
@@ -321,26 +319,6 @@ def test_a_gpu_gets_the_result_of_a_cpu(here, transport, compression, monkeypatc
     torch.testing.assert_close(result, expected, rtol=0, atol=0 if compression == "int4" else 1e-6)
     if transport == "nccl":
         check_groups(here, cuda)
-
-
-@several_ranks
-@pytest.mark.parametrize(("slow_steps", "is_told"), [(range(99), True), ([5, 20], False)], ids=["always", "rarely"])
-def test_one_line_names_stragglers(slow_steps, is_told, monkeypatch, caplog):
-    clock = SimpleNamespace(now=0.0)
-    monkeypatch.setattr(stragglers, "time", SimpleNamespace(perf_counter=lambda: clock.now))
-
-    def compute(script, step):
-        clock.now += 1.0 if hvd.rank() == 1 and step in slow_steps else 0.1
-
-    logger = logging.getLogger(stragglers.__name__)
-    logger.addHandler(caplog.handler)
-    try:
-        Script().train(range(2 * stragglers.STEPS), compute)
-    finally:
-        logger.removeHandler(caplog.handler)
-    lines = {id(record): record.message for record in caplog.records if "waiting for slower" in record.message}
-    assert len(lines) == (is_told and hvd.rank() == 0)
-    assert all('"gossip"' in line and "adpsgd" in line for line in lines.values())
 
 
 @pytest.mark.parametrize(

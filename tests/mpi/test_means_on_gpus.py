@@ -176,6 +176,7 @@ def test_the_costs_of_the_hook(here, cuda, monkeypatch):
             cuda.waits.clear()
             for buffer, parameter in zip(buffers, parameters, strict=True):
                 bucket = SimpleNamespace(buffer=lambda buffer=buffer: buffer, parameters=lambda p=parameter: [p])
+                bucket.is_last = lambda p=parameter: p is parameters[-1]
                 assert int4_hook(state, bucket).value() is buffer
     if here.rank == COUNTING_RANK:
         assert cuda.waits == {}

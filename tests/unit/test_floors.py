@@ -20,7 +20,7 @@ PACKAGE = "hvd_gossip"
 FLOORS = {
     **dict.fromkeys(("", "compat", "graphs", "membership", "metrics", "utils"), 0),
     **dict.fromkeys(("mixing", "compression", "asynchronous"), 1),
-    **dict.fromkeys(("algorithms", "comm", "mean_gradients"), 2),
+    **dict.fromkeys(("algorithms", "balance", "comm", "mean_gradients"), 2),
     **dict.fromkeys(("torch", "ddp", "sim", "tasks", "models"), 3),
     "train": 4,
     **dict.fromkeys(("bench", "dbench"), 5),

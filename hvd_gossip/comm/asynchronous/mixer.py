@@ -179,7 +179,7 @@ class PairwiseMixer(RankMixer):
         self._pace.count_step(0, staleness)
         self._parameters.follow()
         with self._own.locked(is_owner=True):
-            self._pace.wait_seconds[0] += time.perf_counter() - start
+            self._count_wait(start)
             if self._momentum:
                 self._average.flow_all(self._own)
             self._parameters.take()
@@ -191,6 +191,11 @@ class PairwiseMixer(RankMixer):
         # A rank that computes faster than it can exchange leaves exchanges out.
         if len(self._thread.rounds) < MAX_ROUNDS_LATE * max(1, self._rate):
             self._thread.begin(rounds_of_step(self._round, self._rate), self._epoch)
+
+    def _count_wait(self, start: float) -> None:
+        seconds = time.perf_counter() - start
+        self._pace.wait_seconds[0] += seconds
+        self.traffic.waited += seconds
 
     def _measure_step(self, now: float) -> None:
         """Tell how long a step takes, by which the momentum measures time; the mean over about the last ten."""
@@ -255,7 +260,7 @@ class PairwiseMixer(RankMixer):
             # Others may still average with this rank; it answers until nobody has anything left to do.
             self._world.barrier("complete its exchanges")
             self._waiting_for.wait(self.is_idle, needs_all=False)
-        self._pace.wait_seconds[0] += time.perf_counter() - start
+        self._count_wait(start)
         self._steps.come_back()
         if self.is_learner:
             with self._own.locked(is_owner=True):

@@ -22,6 +22,7 @@ from hvd_gossip.comm.runtime import job, stall, tree
 from hvd_gossip.comm.runtime.collective_checks import CollectiveChecks, collective_error, digest
 from hvd_gossip.comm.runtime.progress_thread import ProgressThread, delegated, is_at_rest, note_caller
 from hvd_gossip.comm.runtime.stall import StallContext, rank_list
+from hvd_gossip.utils.timer import Blocked
 
 __all__ = ["Coordinator", "Handle", "InterruptibleChecks"]
 
@@ -145,9 +146,10 @@ class Coordinator:
     def wait(self, operation: Operation) -> Any:
         """Wait for an operation, and return its result or raise its error."""
         self._awaited, self._awaited_since = operation, time.monotonic()
-        # A thread that leads another operation does this one on the way.
-        if not operation.done() and not self._lead(operation, blocking=self._thread is None):
-            self.start(operation)
+        with Blocked():
+            # A thread that leads another operation does this one on the way.
+            if not operation.done() and not self._lead(operation, blocking=self._thread is None):
+                self.start(operation)
         try:
             return operation.wait()
         finally:

@@ -110,11 +110,6 @@ class CollectiveChecks:
         """Return the result of an operation of all ranks."""
         return operation()
 
-    def reduce_in_place(self, maxima: np.ndarray, sums: np.ndarray, purpose: str) -> None:
-        """Replace one array by its maxima over all ranks and another by its sums, in the time of one exchange."""
-        requests = [start_allreduce(self.comm, maxima, MPI.MAX), start_allreduce(self.comm, sums, MPI.SUM)]
-        self.wait(lambda: MPI.Request.Testall(requests), purpose)
-
     def maxima_of_last(self, values: Sequence[int]) -> list[int]:
         """Return the largest values of all ranks in the last call, zeros in the first one.
 

@@ -17,8 +17,10 @@ from typing import NamedTuple
 
 from hvd_gossip.comm.runtime.stall import SKIPPING
 
-__all__ = ["Statement", "explain", "find_deadlock"]
+__all__ = ["UNSERVED", "Statement", "explain", "find_deadlock"]
 
+UNSERVED = "unserved"
+"""Begins the name of an operation in which ranks that have joined take no part."""
 MAX_TEXT = 300
 """Characters of an operation in a message."""
 
@@ -53,13 +55,17 @@ class Statement(NamedTuple):
         assert self.operation is not None
         return self.operation, self.begun[self.operation]
 
+    def serves(self, operation: str) -> bool:
+        """Return whether the rank takes part in an operation while it waits."""
+        return self.has_joined and not operation.startswith(UNSERVED)
+
     def is_later_than(self, other: Statement) -> bool:
         """Return whether both ranks have met to free an optimizer since the other one spoke, so its wait is over."""
         return any(self.releases.get(name, 0) > count for name, count in other.releases.items())
 
     def is_missing_in(self, other: Statement) -> bool:
         """Return whether the rank has not begun the operation that another one waits in, and cannot do so meanwhile."""
-        if self.has_joined or other.operation is None:
+        if other.operation is None or self.serves(other.operation):
             return False
         name, count = other.awaited
         if name not in self.begun and self.is_later_than(other):
@@ -89,8 +95,8 @@ def dependencies(statements: Mapping[int, Statement]) -> dict[Hashable, list[Has
         for lower, higher in pairwise(numbers):
             graph[name, higher].append((name, lower))
     for rank, statement in statements.items():
-        for name, begun in () if statement.has_joined else statement.begun.items():
-            if name in counts and begun < counts[name][-1]:
+        for name, begun in statement.begun.items():
+            if name in counts and begun < counts[name][-1] and not statement.serves(name):
                 graph[name, counts[name][bisect_right(counts[name], begun)]].append(rank)
     return graph
 
@@ -144,7 +150,7 @@ def find_deadlock(statements: Mapping[int, Statement]) -> tuple[int, int] | None
 
 def furthest_behind(statements: Mapping[int, Statement], name: str) -> list[int]:
     """Return the rank that has begun an operation least often, among those that wait and among those that ended."""
-    members = [rank for rank, statement in statements.items() if name in statement.begun and not statement.has_joined]
+    members = [rank for rank, statement in statements.items() if name in statement.begun and not statement.serves(name)]
     ended = [rank for rank in members if statements[rank].operation is None]
     waiting = [rank for rank in members if statements[rank].operation is not None]
     return [min(ranks, key=lambda rank: statements[rank].begun[name]) for ranks in (ended, waiting) if ranks]

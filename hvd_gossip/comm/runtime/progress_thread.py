@@ -13,6 +13,7 @@ from typing import Any
 from weakref import WeakSet
 
 from hvd_gossip.comm.runtime import mpi as MPI
+from hvd_gossip.utils.timer import Blocked
 
 __all__ = [
     "NOT_ALLOWED",
@@ -64,7 +65,8 @@ def delegated() -> Iterator[None]:
     is_main = threading.current_thread() is threading.main_thread()
     _delegations += is_main
     try:
-        yield
+        with Blocked():
+            yield
     finally:
         _delegations -= is_main
 

@@ -19,6 +19,7 @@ from hvd_gossip.compat.spellings import read_variable
 from hvd_gossip.membership import link
 from hvd_gossip.utils.logs import get_logger, with_prefix
 from hvd_gossip.utils.profiling import is_profiling, profiled
+from hvd_gossip.utils.timer import Blocked
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -184,7 +185,8 @@ def wait(done: Callable[[], bool], rank: int | None = None, needs_all: bool = Tr
     if context.last_wait and context.last_wait > LONG_WAIT_SECONDS:
         nap = nap or nap_after(context.last_wait)
     try:
-        seconds = _poll(done, rank, needs_all, nap, start)
+        with Blocked():
+            seconds = _poll(done, rank, needs_all, nap, start)
     except BaseException:
         communicators.abandon_all()
         raise

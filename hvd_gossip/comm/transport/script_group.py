@@ -104,7 +104,11 @@ class ScriptGroup:
 
     def start_mean(self, values: Tensor) -> Future[Tensor]:
         """Start to replace a tensor by its exact mean, as DistributedDataParallel does without a hook."""
-        work = dist.all_reduce(values.div_(self.size), group=self._group, async_op=True)
+        return self.start_allreduce(values.div_(self.size), dist.ReduceOp.SUM)
+
+    def start_allreduce(self, values: Tensor, op: Any) -> Future[Tensor]:
+        """Start to reduce a tensor in place."""
+        work = dist.all_reduce(values, op=op, group=self._group, async_op=True)
         if self.blocks_host:
             # Gloo's thread would need the GIL to free a callback, and a model that is deleted after
             # `destroy_process_group` joins that thread while it holds the GIL.

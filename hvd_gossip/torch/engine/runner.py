@@ -14,9 +14,12 @@ from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.notices import warn_of_short_steps
 from hvd_gossip.algorithms.runner import needs_feedback_loop
 from hvd_gossip.algorithms.solo import Solo
+from hvd_gossip.balance.monitor import StepMonitor
 from hvd_gossip.comm.collectives.joined_steps import announce_step, forget_undone_steps, register_steps
+from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.comm.transport.blocking_calls import watch_blocking_calls
+from hvd_gossip.comm.transport.maxima import WorldMaxima
 from hvd_gossip.compat.states import upgrade_counters
 from hvd_gossip.graphs import Schedule, Topology
 from hvd_gossip.mean_gradients.agreement import Call
@@ -35,6 +38,7 @@ from hvd_gossip.torch.engine.parameters import OptimizerParameters
 from hvd_gossip.torch.engine.trained_parameters import parameters_of
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.logs import get_logger
+from hvd_gossip.utils.timer import Blocked, timer
 
 __all__ = ["OptimizerRunner"]
 
@@ -58,6 +62,7 @@ class OptimizerRunner:
         requested_algorithm: the method of the next step.
         algorithm: the same, except that a single replica takes plain steps.
         engine: takes the steps. After loading, it may belong to another method until the next step begins.
+        monitor: compares the times of the ranks' steps.
         idle_steps: the number of steps that this rank has taken only for the sake of others, as in `join`.
         rejoin_step: the first step in which all ranks average again after one has died, and 0 once they do.
         observers: are called in each step, between the local update and the average that follows.
@@ -105,6 +110,20 @@ class OptimizerRunner:
         self._running = method
         self.awaits_first_step = self.engine.needs_all_ranks
         watch_blocking_calls(self._joining_ranks)
+        self.monitor = StepMonitor(self._obstacle_to_balancing(), method.asynchronous)
+        self._connect_monitor()
+        self._is_idle = False
+
+    def _obstacle_to_balancing(self) -> str | None:
+        if self.requested_algorithm.asynchronous:
+            return "an asynchronous algorithm, whose ranks do not step together. Use the default or gossip"
+        if self._world.size < world.current().size:
+            return "an optimizer for a process set. Use a DataLoader"
+        return "`on_failure`" if self._world.may_lose_ranks else None
+
+    def _connect_monitor(self) -> None:
+        with self.resources.collect():
+            self.monitor.connect(WorldMaxima(self._joining_ranks))
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_") or name == "engine":
@@ -119,7 +138,10 @@ class OptimizerRunner:
             if self._awaits_engine:
                 self.begin_step()
             loss, closure = self.engine.prepare_step(closure)
-            result = self._take_step(update, closure)
+            with Blocked():
+                result = self._take_step(partial(timer.compute, update), closure)
+                first = next(iter(self.parameters.tensors), None)
+                self.monitor.end_step(first, not self._is_idle, self.algorithm.centralized)
         return loss if closure is None else result
 
     def _take_step(self, update: Update, closure: Closure | None) -> Any:
@@ -207,7 +229,7 @@ class OptimizerRunner:
             return
         call = call or Call()
         if self.shares_gradients:
-            with torch.no_grad():
+            with torch.no_grad(), Blocked():
                 self.begin_step()
                 if not self.engine.synchronize(call):
                     return
@@ -240,9 +262,11 @@ class OptimizerRunner:
             # They may be views of the flat gradients, which the step overwrites.
             gradients = copy_gradients(parameters)
         self.idle_steps += 1
+        self._is_idle = True
         with self.backward_passes.set_aside():
             self.user_optimizer.zero_grad()
             self.user_optimizer.step()
+        self._is_idle = False
         for parameter, gradient in zip(parameters, gradients, strict=True):
             parameter.grad = gradient
 

@@ -87,5 +87,6 @@ class SurvivingRunner(OptimizerRunner):
         self._engines = {type(self.engine): self.engine}
         try:
             self.engine.recover()
+            self._connect_monitor()
         finally:
             self._lost_traffic = traffic.since(self.engine.traffic)

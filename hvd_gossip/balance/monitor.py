@@ -1,0 +1,209 @@
+"""Compares the steps of all ranks, and tells the user once if they spend much of their time waiting for each other.
+
+The rank that arrives last waits for nobody. So the shortest time for which a step has blocked any rank is its exchange,
+and the rest is waiting. No rank ever waits for a comparison, so ranks may take different numbers of steps.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import NamedTuple
+
+import numpy as np
+from torch import Tensor
+
+from hvd_gossip.comm.runtime.stall import SHOWN_RANKS, rank_list
+from hvd_gossip.comm.transport.maxima import Maxima, PendingMaxima
+from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.logs import get_logger
+from hvd_gossip.utils.timer import Reading, timer
+
+__all__ = ["ADAPTING", "REMEDIES", "SHARDED", "StepMonitor", "StepTimes", "training"]
+
+logger = get_logger(__name__)
+
+STEPS = 16
+"""The ranks compare so many steps at a time."""
+LAG = 2
+"""The newest steps belong to the next comparison, since the host is ahead of its GPU."""
+MAX_OPEN = 2
+SLOW_FACTOR = 1.3
+MAX_WAITING_PART = 0.2
+MIN_SECONDS = 3.0
+"""A shorter time says more about the machine's scheduler than about the ranks."""
+ADAPTING = "adapting"
+SHARDED = "FSDP, whose ranks wait for each other in every layer. Pass fixed `shares`"
+REMEDIES = {
+    "balance": "Use hvd.BalancedLoader, which gives slow ranks smaller batches.",
+    "own pace": "Let the ranks train for the same time between collectives, not for the same number of batches.",
+    "fixed": "Give the slow ranks smaller `shares`, or remove that argument.",
+    "limit": "Raise max_batch_size on the fast ranks, if their memory allows it.",
+    "replace": "Smaller batches cannot help here, so replace the slow hosts or leave them out.",
+    "vary": 'Use algorithm="gossip", which absorbs varying step times.',
+}
+
+
+@dataclass
+class Training:
+    """What the optimizers, hooks and loaders of this process know of each other.
+
+    Attributes:
+        is_timed: whether there is an optimizer or a hook, which tells the timer when this rank waits.
+        obstacle: what keeps the newest of these from working with balanced batches.
+        loader_remedy: while a `BalancedLoader` is iterated, the key of the remedy for slow ranks, or `ADAPTING`.
+    """
+
+    is_timed: bool = False
+    obstacle: str | None = None
+    loader_remedy: str | None = None
+
+
+training = Training()
+
+
+class StepTimes(NamedTuple):
+    """The mean seconds of one rank's steps, including all that the script does between them.
+
+    Attributes:
+        computation: Everything that needs no other rank, including data loading and the optimizer's update.
+        waiting: The time spent waiting for slower ranks.
+        exchange: The part of the communication that is not overlapped with computation.
+        slow_ranks: The host of each rank that has lately computed for much longer than the fast ones.
+    """
+
+    computation: float
+    waiting: float
+    exchange: float
+    slow_ranks: dict[int, str]
+
+
+class StepMonitor:
+    """Watches the steps of one optimizer or hook.
+
+    Attributes:
+        remedies: what the hint advises in each case. Without an entry, there is no hint.
+    """
+
+    def __init__(self, obstacle: str | None = None, is_asynchronous: bool = False) -> None:
+        training.is_timed = True
+        training.obstacle = obstacle
+        timer.follow_thread()
+        self.remedies: Mapping[str, str] = REMEDIES
+        self._is_asynchronous = is_asynchronous
+        self._waits_for_all = True
+        self._open: deque[PendingMaxima] = deque()
+        self._readings: list[Reading] = []
+        self._last_asked = Reading()
+        self._steps_since_asked = -1
+        self._exchange: float | None = None
+        self._slow: set[int] = set()
+
+    def connect(self, ranks: Maxima) -> None:
+        """Compare the steps of these ranks from now on. All of them call this together."""
+        self._ranks = ranks
+        self._hosts = ranks.allgather(socket.gethostname())
+        self._open.clear()
+        self._readings = []
+        self._slow = set()
+        self._unsent = np.zeros(3)
+        self._evidence = np.zeros(4)
+        self._cause: str | None = None
+
+    def end_step(self, tensor: Tensor | None, has_data: bool = True, waits_for_all: bool = True) -> None:
+        """Count a step on the device of a tensor. A comparison is void if a rank has had no data, as after `join`."""
+        if timer.events is None and tensor is not None and accelerator.has_streams(tensor):
+            timer.events = accelerator.Stopwatch(tensor.device)
+        self._waits_for_all = waits_for_all
+        reading = timer.read()
+        self._readings.append(reading if has_data else Reading())
+        self._steps_since_asked += 1
+        if self._steps_since_asked == 0:
+            # The first step sets up connections.
+            self._last_asked = reading
+        self._receive()
+        if len(self._readings) > STEPS + LAG:
+            self._send(np.array([end.since(begin) for begin, end in pairwise(self._readings[: STEPS + 1])]))
+            del self._readings[:STEPS]
+
+    def step_times(self) -> StepTimes | None:
+        """Return the times since the last call, or None without a new step or before the first comparison."""
+        self._receive()
+        if self._exchange is None or self._steps_since_asked < 1:
+            return None
+        now = timer.read()
+        timer.collect(waits=True)
+        computation, blocked = (seconds / self._steps_since_asked for seconds in now.since(self._last_asked))
+        self._last_asked = now
+        self._steps_since_asked = 0
+        exchange = min(blocked, self._exchange)
+        slow_ranks = {rank: self._hosts[rank] for rank in sorted(self._slow)}
+        return StepTimes(computation, blocked - exchange, exchange, slow_ranks)
+
+    def _send(self, steps: np.ndarray) -> None:
+        is_void = bool(np.isnan(steps).any())
+        computation, blocked = np.nan_to_num(steps).T
+        self._unsent += [computation.sum(), blocked.sum(), STEPS]
+        # A rank that is far ahead sends its totals later. In a process group, no collective may be left out.
+        if self._ranks.world and len(self._open) >= MAX_OPEN:
+            return
+        table = np.zeros((self._ranks.size, 4))
+        table[self._ranks.rank] = [np.median(computation), *self._unsent]
+        self._unsent[:] = 0
+        message = np.concatenate([[is_void], computation, -blocked, table.ravel()], dtype=np.float32)
+        self._open.append(self._ranks.start(message))
+
+    def _receive(self) -> None:
+        while self._open and self._open[0].is_done():
+            is_void, longest, negated, table = np.split(self._open.popleft().wait(), [1, 1 + STEPS, 1 + 2 * STEPS])
+            if not is_void[0]:
+                self._compare(float(np.median(longest)), -float(negated.mean()), table.reshape(-1, 4))
+
+    def _compare(self, longest: float, exchange: float, table: np.ndarray) -> None:
+        # Medians ignore single pauses, such as an evaluation on rank 0.
+        medians = table[:, 0]
+        fast = np.sort(medians)[(len(medians) - 1) // 4]
+        slow = set(np.flatnonzero(medians > SLOW_FACTOR * fast).tolist())
+        still_slow = slow & self._slow
+        self._slow = slow
+        self._exchange = exchange
+        cause = None
+        if longest - medians.mean() > MAX_WAITING_PART * (longest + exchange):
+            cause = "slow" if still_slow else "vary"
+        if cause != self._cause or training.loader_remedy == ADAPTING:
+            self._evidence[:] = 0
+        self._cause = cause
+        computation, blocked, steps = table[:, 1:].mean(axis=0)
+        self._evidence += [computation, blocked - steps * exchange, steps * exchange, steps]
+        seconds = self._evidence[:3].sum()
+        # It takes two comparisons to tell slow ranks from varying steps.
+        is_certain = seconds > MIN_SECONDS and (still_slow or self._evidence[3] > steps)
+        if cause and is_certain and self._evidence[1] > MAX_WAITING_PART * seconds and self._ranks.rank == 0:
+            self._tell(sorted(still_slow), float(medians.max() / max(fast, 1e-9)))
+
+    def _tell(self, slow: list[int], factor: float) -> None:
+        if not (remedy := self._remedy(bool(slow))):
+            return
+        self.remedies = {}
+        cause = "the ranks' step times vary"
+        if slow:
+            hosts = ", ".join(dict.fromkeys(self._hosts[rank] for rank in slow[:SHOWN_RANKS]))
+            ranks = f"ranks {rank_list(slow)} on {hosts} are up to" if slow[1:] else f"rank {slow[0]} on {hosts} is"
+            cause = f"{ranks} {factor:.1f} times slower than the others"
+        computation, waiting, exchange = 1000 * self._evidence[:3] / self._evidence[3]
+        logger.warning(
+            f"{cause}. An average step has {computation:.1f} ms of computation, {waiting:.1f} ms of waiting and "
+            f"{exchange:.1f} ms of exchange. {remedy}"
+        )
+
+    def _remedy(self, has_slow_ranks: bool) -> str | None:
+        if not has_slow_ranks:
+            return self.remedies.get("vary") if self._waits_for_all else None
+        if self._is_asynchronous:
+            return self.remedies.get("own pace")
+        if training.loader_remedy is not None:
+            return self.remedies.get(training.loader_remedy)
+        return self.remedies.get("replace" if training.obstacle else "balance")

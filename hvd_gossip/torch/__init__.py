@@ -8,6 +8,8 @@ before `init()`.
 
 from __future__ import annotations
 
+from hvd_gossip.balance.loader import BalancedLoader
+from hvd_gossip.balance.monitor import StepTimes
 from hvd_gossip.comm.collectives.operation import HorovodInternalError
 from hvd_gossip.comm.collectives.process_set import ProcessSet, add_process_set, global_process_set, remove_process_set
 from hvd_gossip.compat.aliases import keep_old_names
@@ -129,6 +131,7 @@ from hvd_gossip.torch.sync_batch_norm import SyncBatchNorm
 __all__ = [
     "Adasum",
     "Average",
+    "BalancedLoader",
     "CommunicationType",
     "Compression",
     "DistributedAdaptThenCombineOptimizer",
@@ -152,6 +155,7 @@ __all__ = [
     "Product",
     "ReduceOp",
     "ReplicaState",
+    "StepTimes",
     "Sum",
     "SyncBatchNorm",
     "add_process_set",

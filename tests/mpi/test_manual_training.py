@@ -6,7 +6,7 @@ import pytest
 from code_blocks import run_example
 
 
-@pytest.mark.parametrize("page", ["gpus.rst", "optimizer.rst", "simulator.rst"])
+@pytest.mark.parametrize("page", ["gpus.rst", "optimizer.rst", "simulator.rst", "stragglers.rst"])
 def test_the_first_example_runs(here, page):
     run_example(page)
 

@@ -9,6 +9,7 @@ import warnings
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -21,8 +22,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
 from hvd_gossip.comm.transport import batches, script_group
-from hvd_gossip.ddp import Int4State, int4_hook, register_fsdp_hook, state as state_module
+from hvd_gossip.ddp import BalancedLoader, Int4State, int4_hook, register_fsdp_hook, state as state_module
 from hvd_gossip.mean_gradients.simulated import FourBitMixer
+from hvd_gossip.utils import timer
+from hvd_gossip.utils.torch_internals import call_after_backward
 
 STEPS = range(8)
 NODES = {"own": [0, 1, 2, 3], "pairs": [0, 0, 1, 1], "uneven": [0, 1, 1, 1], "one": [0, 0, 0, 0]}
@@ -334,6 +337,42 @@ def check_mistakes():
     with pytest.MonkeyPatch.context() as patch, pytest.raises(RuntimeError, match="the link is down"):
         patch.setattr(script_group.ScriptGroup, "batch", lambda *_: (_ for _ in ()).throw(OSError("the link is down")))
         Script(Int4State(compression="int4")).train([0])
+
+
+def check_balanced():
+    """The clock advances in the forward pass, and when DistributedDataParallel gets the mean of its last bucket."""
+    on_nodes("one")
+    samples = torch.randn(40 * 8 * size + 3, 12, generator=torch.Generator().manual_seed(0))
+    clock = SimpleNamespace(seconds=0.0)
+
+    def wait():
+        clock.seconds += 100
+
+    def hook(state, bucket):
+        future = int4_hook(state, bucket)
+        if bucket.is_last():
+            call_after_backward(wait)
+        return future
+
+    def train(model, batches):
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        for inputs in batches:
+            optimizer.zero_grad()
+            clock.seconds += len(inputs) * (3 if rank == 1 else 1)
+            ((model(inputs) - inputs[:, :1]).square().mean() * getattr(batches, "weight", 1)).backward()
+            optimizer.step()
+        return values_of(model)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(timer, "time", SimpleNamespace(perf_counter=lambda: clock.seconds))
+        state = Int4State()
+        model = DistributedDataParallel(network(), bucket_cap_mb=0.002)
+        model.register_comm_hook(state, hook)
+        loader = BalancedLoader(samples, 8)
+        result = train(model, loader)
+        assert state.step_times().exchange == pytest.approx(100)
+    assert loader.shares == [10, 3, 10, 9]
+    torch.testing.assert_close(result, train(network(), samples.split(8 * size)), rtol=0, atol=1e-6)
 
 
 warnings.simplefilter("error", RuntimeWarning)

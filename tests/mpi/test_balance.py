@@ -1,0 +1,333 @@
+"""Balanced batches and the times of steps. The clock advances only when a test says so."""
+
+import logging
+import socket
+from itertools import islice
+from types import SimpleNamespace
+
+import pytest
+import torch
+from mean_scripts import loss_of, network, pretend_nodes, sgd
+from pretended_cuda import pretended_cuda
+from torch.nn.utils import parameters_to_vector
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from hvd_gossip import torch as hvd
+from hvd_gossip.balance import monitor
+from hvd_gossip.comm.runtime import world
+from hvd_gossip.utils import timer as timers
+
+pytestmark = pytest.mark.usefixtures("initialized")
+several_ranks = pytest.mark.ranks(2, 4, reason="one rank has nobody to wait for")
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch):
+    clock = SimpleNamespace(seconds=0.0)
+    monkeypatch.setattr(timers, "time", SimpleNamespace(perf_counter=lambda: clock.seconds))
+    monkeypatch.setattr(timers.timer, "__dict__", vars(timers.Timer()))
+    monkeypatch.setattr(monitor.training, "__dict__", vars(monitor.Training(is_timed=True)))
+    return clock
+
+
+@pytest.fixture
+def hints(monkeypatch):
+    lines = []
+    monkeypatch.setattr(logging.getLogger(monitor.__name__), "warning", lines.append)
+    return lines
+
+
+def slowness():
+    return 3 if hvd.rank() == hvd.size() - 1 else 1
+
+
+def compute(clock, seconds, exchange=0.0):
+    """Compute, wait for the slowest rank, and exchange."""
+    clock.seconds += seconds
+    with timers.Blocked():
+        clock.seconds += max(world.current().allgather(seconds)) - seconds + exchange
+
+
+def global_batches(loader, clock, steps=None):
+    """Return the samples that have a weight in each step, and check that these weights are equal."""
+    batches = []
+    for batch in islice(loader, steps):
+        clock.seconds += slowness() * len(batch)
+        parts = [part for part in world.current().allgather((batch.tolist(), loader.weight)) if part[1]]
+        batches.append([sample for samples, _ in parts for sample in samples])
+        assert [weight / len(samples) for samples, weight in parts] == pytest.approx(
+            [hvd.size() / len(batches[-1])] * len(parts)
+        )
+    return batches
+
+
+def plain_loader(dataset, epoch):
+    sampler = DistributedSampler(dataset, 1, 0)
+    sampler.set_epoch(epoch)
+    return DataLoader(dataset, 8 * hvd.size(), sampler=sampler)
+
+
+def expected_batches(dataset, epoch):
+    return [batch.tolist() for batch in plain_loader(dataset, epoch)]
+
+
+@pytest.mark.parametrize(("rest", "has_workers"), [(0, False), (1, False), (3, True), (7, False)])
+def test_global_batches_do_not_depend_on_the_shares(clock, rest, has_workers):
+    dataset = range(20 * 8 * hvd.size() + rest)
+    # The ranks prefetch differently far.
+    workers = {"num_workers": 1, "prefetch_factor": 5 - hvd.rank(), "persistent_workers": hvd.rank() == 0}
+    loader = hvd.BalancedLoader(dataset, 8, shuffle=True, **(workers if has_workers and hvd.rank() != 1 else {}))
+    assert len(loader) == 20 + bool(rest)
+    for epoch in range(2):
+        assert global_batches(loader, clock) == expected_batches(dataset, epoch)
+    assert loader.shares == {1: [8], 2: [12, 4], 4: [10, 10, 9, 3]}[hvd.size()]
+
+
+def test_drop_last(clock):
+    loader = hvd.BalancedLoader(range(2 * hvd.size() + 1), 2, drop_last=True)
+    assert global_batches(loader, clock) == [list(range(2 * hvd.size()))]
+    assert len(loader) == 1
+
+
+@several_ranks
+def test_each_rank_has_its_own_limit(clock):
+    loader = hvd.BalancedLoader(range(1000), 8, max_batch_size=5 if hvd.rank() == 0 else 20)
+    assert loader.shares[0] == 5
+    global_batches(loader, clock)
+    assert loader.shares == {2: [5, 11], 4: [5, 12, 12, 3]}[hvd.size()]
+
+
+@several_ranks
+def test_fixed_shares_stay(clock):
+    shares = [1, *[8] * (hvd.size() - 2), 15]
+    loader = hvd.BalancedLoader(range(1000), 8, shuffle=True, shares=shares)
+    assert global_batches(loader, clock) == expected_batches(range(1000), 0)
+    assert loader.shares == shares
+
+
+def test_a_pass_after_a_break_starts_over_and_a_loaded_one_continues(clock):
+    dataset = range(999)
+    loader = hvd.BalancedLoader(dataset, 8, shuffle=True)
+    loader.set_epoch(3)
+    expected = expected_batches(dataset, 3)
+    assert global_batches(loader, clock, 5) == expected[:5]
+    assert global_batches(loader, clock, 14) == expected[:14]
+    # This is format 1.
+    order = {"len(dataset)": 999, "shuffle": True, "seed": 0}
+    state = {"format": 1, "epoch": 3, "samples": 14 * 8 * hvd.size(), "order": order}
+    assert loader.state_dict() == state
+    for epoch, rest in ((3, expected[14:]), (4, expected_batches(dataset, 4))):
+        resumed = hvd.BalancedLoader(dataset, 8, shuffle=True)
+        resumed.load_state_dict(state)
+        resumed.set_epoch(epoch)
+        assert global_batches(resumed, clock) == rest
+    with pytest.raises(ValueError, match=r"saved with .*'seed': 0"):
+        hvd.BalancedLoader(dataset, 8, shuffle=True, seed=1).load_state_dict(state)
+    with pytest.raises(ValueError, match="in format 1"):
+        loader.load_state_dict(state | {"format": 2})
+
+
+def test_ranks_that_break_one_batch_apart_meet_in_the_next_pass(clock):
+    loader = hvd.BalancedLoader(range(999), 8, shuffle=True)
+    assert all(loader.weight for _ in islice(loader, 4 + hvd.rank() % 2))
+    assert global_batches(loader, clock) == expected_batches(range(999), 0)
+
+
+def test_an_elastic_state_returns_to_its_commit(clock):
+    loader = hvd.BalancedLoader(range(999), 8, shuffle=True)
+    state = hvd.elastic.TorchState(loader=loader)
+    global_batches(loader, clock, 3)
+    state.commit()
+    global_batches(loader, clock)
+    state.restore()
+    state.sync()
+    assert global_batches(loader, clock) == expected_batches(range(999), 0)[3:]
+
+
+def train(loader, clock, passes=1, kind=sgd, device="cpu", **options):
+    model = network().to(device)
+    optimizer = kind(model.parameters())
+    is_balanced = isinstance(loader, hvd.BalancedLoader)
+    if is_balanced:
+        optimizer = hvd.DistributedOptimizer(optimizer, backward_passes_per_step=passes, **options)
+    for number, inputs in enumerate(loader, 1):
+        (loss_of(model, inputs.to(device)) * (loader.weight if is_balanced else 1) / passes).backward()
+        clock.seconds += slowness() * len(inputs)
+        if number % passes == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+    with hvd.averaged(model):
+        return parameters_to_vector(model.parameters()).detach().cpu()
+
+
+def samples():
+    return torch.randn(29 * 8 * hvd.size() + 3, 12, generator=torch.Generator().manual_seed(0))
+
+
+@pytest.mark.parametrize(("passes", "kind"), [(1, sgd), (3, torch.optim.AdamW)])
+def test_exact_means_give_the_weights_of_one_process(clock, passes, kind):
+    loader = hvd.BalancedLoader(samples(), 8, shuffle=True)
+    result = train(loader, clock, passes, kind)
+    assert loader.shares[-1] < 8 or hvd.size() == 1
+    torch.testing.assert_close(result, train(plain_loader(samples(), 0), clock, passes, kind), rtol=0, atol=1e-6)
+
+
+@several_ranks
+@pytest.mark.parametrize("options", [{}, {"algorithm": "gossip"}], ids=["4 bits", "gossip"])
+def test_a_gpu_is_timed_by_its_events(options, monkeypatch):
+    """The host's clock stands still."""
+    pretend_nodes(monkeypatch, range(hvd.size()))
+    with pretended_cuda(monkeypatch) as cuda:
+        torch.cuda.set_device(hvd.rank())
+        loader = hvd.BalancedLoader(samples(), 8, shuffle=True)
+        train(loader, cuda, device="cuda", **options)
+    assert loader.shares[-1] == {2: 4, 4: 3}[hvd.size()]
+
+
+def test_the_timer_never_waits_for_a_gpu(monkeypatch):
+    with pretended_cuda(monkeypatch) as cuda:
+        cuda.is_behind = True
+        timers.timer.follow_thread()
+        timers.timer.events = monitor.accelerator.Stopwatch(torch.device("cuda", 0))
+        begin = timers.timer.read()
+        compute(cuda, 2.0, exchange=0.5)
+        end = timers.timer.read()
+        assert torch.tensor(end.since(begin)).isnan().all()
+        cuda.completed = cuda.enqueued
+        timers.timer.read()
+        assert end.since(begin) == (2.0, 0.5)
+        assert cuda.waits == {}
+
+
+class Stream(IterableDataset):
+    def __len__(self):
+        return 9
+
+    def __iter__(self):
+        return iter(range(9))
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"dataset": Stream()}, "expected a map-style dataset"),
+        ({"dataset": []}, "is empty"),
+        ({"batch_size": None}, "batch_size = None"),
+        ({"shuffle": "no"}, "shuffle = 'no'"),
+        ({"sampler": [0]}, "Remove the sampler"),
+        ({"in_order": False}, "Remove in_order"),
+        ({"num_workers": -1}, "num_workers"),
+        ({"workers": 1}, "unexpected keyword argument 'workers'"),
+        ({"min_batch_size": 5}, "must not exceed"),
+        ({"max_batch_size": 2}, "adds up to"),
+        ({"shares": [1]}, "batch sizes that add up to"),
+        ({"shares": [0.5, 0.5]}, "a share = 0.5"),
+    ],
+    ids=lambda value: str(list(value)) if isinstance(value, dict) else "",
+)
+def test_a_bad_argument_on_one_rank_raises_on_all(options, message):
+    arguments = {"dataset": range(9), "batch_size": 4, "max_batch_size": 4}
+    with pytest.raises(ValueError, match=message):
+        hvd.BalancedLoader(**arguments | (options if hvd.rank() == hvd.size() - 1 else {}))
+
+
+@several_ranks
+def test_ranks_that_disagree_are_named():
+    with pytest.raises(ValueError, match=r"len\(dataset\) differs between ranks: rank 0 has 9, rank 1 has 10"):
+        hvd.BalancedLoader(range(9 + hvd.rank()))
+    loader = hvd.BalancedLoader(range(9))
+    loader.set_epoch(hvd.rank())
+    with pytest.raises(ValueError, match="the epoch differs between ranks"):
+        next(iter(loader))
+
+
+@several_ranks
+def test_an_asynchronous_optimizer_is_refused(clock):
+    with pytest.raises(ValueError, match="cannot measure speeds with an asynchronous algorithm"):
+        train(hvd.BalancedLoader(samples(), 8), clock, algorithm="adpsgd", graph="ring")
+
+
+def test_a_script_that_forgets_the_weight_is_warned_once(recwarn):
+    loader = hvd.BalancedLoader(range(99), 4)
+    assert len(list(loader)) == len(loader)
+    assert ["loader.weight was not read" in str(warning.message) for warning in recwarn] == [True] * (hvd.rank() == 0)
+    with pytest.raises(RuntimeError, match="inside the loop"):
+        _ = loader.weight
+
+
+def take_steps(clock, seconds, batches=None, **options):
+    model = network()
+    optimizer = hvd.DistributedOptimizer(sgd(model.parameters()), **options)
+    assert optimizer.step_times() is None
+    for batch in batches or range(60):
+        optimizer.zero_grad()
+        (loss_of(model, torch.ones(1, 12) / 12) * getattr(batches, "weight", 1)).backward()
+        compute(clock, seconds(batch), exchange=0.05)
+        optimizer.step()
+    return optimizer
+
+
+@several_ranks
+@pytest.mark.parametrize(
+    ("options", "remedy"),
+    [
+        ({}, "balance"),
+        ({"algorithm": "gossip"}, "balance"),
+        ({"algorithm": "allreduce", "allreduce_backend": "mpi"}, "balance"),
+        ({"algorithm": "adpsgd", "graph": "ring"}, "own pace"),
+    ],
+    ids=str,
+)
+def test_one_line_names_the_slow_rank_and_the_remedy(clock, hints, options, remedy):
+    times = take_steps(clock, lambda step: 0.1 * slowness(), **options).step_times()
+    last = hvd.size() - 1
+    assert times[:3] == pytest.approx((0.1 * slowness(), 0.3 - 0.1 * slowness(), 0.05), abs=1e-6)
+    assert times.slow_ranks == {last: socket.gethostname()}
+    computation = 100 + 200 / hvd.size()
+    line = (
+        f"rank {last} on {socket.gethostname()} is 3.0 times slower than the others. An average step has {computation} "
+        f"ms of computation, {300 - computation} ms of waiting and 50.0 ms of exchange. {monitor.REMEDIES[remedy]}"
+    )
+    assert hints == [line] * (hvd.rank() == 0)
+
+
+@several_ranks
+def test_a_pause_is_no_straggler(clock, hints):
+    take_steps(clock, lambda step: 9.0 if hvd.rank() == 0 and step % 10 == 0 else 0.1)
+    assert hints == []
+
+
+@several_ranks
+@pytest.mark.parametrize("algorithm", ["auto", "gossip"])
+def test_varying_steps_suggest_gossip_unless_it_runs(clock, hints, algorithm):
+    take_steps(clock, lambda step: 0.5 if step % hvd.size() == hvd.rank() else 0.1, algorithm=algorithm)
+    assert [line.endswith(monitor.REMEDIES["vary"]) for line in hints] == [True] * (
+        hvd.rank() == 0 and algorithm == "auto"
+    )
+
+
+@several_ranks
+@pytest.mark.parametrize(("highest", "power", "remedy"), [(12, 1, None), (8, 1, "limit"), (12, 0, "replace")])
+def test_with_a_balanced_loader_the_hint_says_what_is_left(clock, hints, highest, power, remedy):
+    loader = hvd.BalancedLoader(range(110 * 8 * hvd.size()), 8, max_batch_size=highest)
+    take_steps(clock, lambda batch: 0.1 * slowness() * (len(batch) / 8) ** power, loader)
+    expected = [monitor.REMEDIES[remedy]] if remedy and hvd.rank() == 0 else []
+    assert [line.partition("exchange. ")[2] for line in hints] == expected
+
+
+@several_ranks
+def test_waits_in_the_collectives_of_a_script_are_no_computation(clock, monkeypatch):
+    """Each look for the other ranks takes a second."""
+    wait = world.CollectiveChecks.wait
+
+    def slow_wait(self, *arguments):
+        clock.seconds += 1
+        wait(self, *arguments)
+
+    hvd.allreduce(torch.ones(1))
+    timers.timer.follow_thread()
+    monkeypatch.setattr(world.CollectiveChecks, "wait", slow_wait)
+    begin = timers.timer.read()
+    hvd.allreduce(torch.ones(1))
+    computation, blocked = timers.timer.read().since(begin)
+    assert computation == 0 < blocked

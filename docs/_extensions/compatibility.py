@@ -52,6 +52,7 @@ FEATURES = {
     "``norms_every``": Options(norms_every=True),
     "``probe_every``": Options(probe_every=True),
     "``data.sharding=dynamic``": Options(dynamic_sharding=True),
+    "``data.sharding=balanced``": Options(balanced_sharding=True),
     "``data.dirichlet``": Options(dirichlet=True),
     "``lr.progress=global``": Options(global_progress=True),
     "``failures``": Options(failures=True),

@@ -90,6 +90,7 @@ class Options(NamedTuple):
     estimates_step_size: bool = False
     has_separate_optimizers: bool = False
     is_simulated: bool = False
+    balanced_sharding: bool = False
 
 
 class Effect(Enum):
@@ -156,6 +157,7 @@ def sums_by_mpi(algorithm: Algorithm, options: Options) -> bool:
 
 OWN_GROUPS = ("which chooses its own groups", "Remove one of them, or use algorithm 'dpsgd:gain=true'.")
 ALL_RANKS = "which averages over all ranks"
+BALANCED = "`data.sharding=balanced`"
 OWN_PACE = ("whose replicas do not step together", "Norms are recorded at the end of each epoch instead.")
 COMMON_PACE = ("whose replicas step together", "It is meant for adpsgd.")
 CLOSURE = "{options.optimizer_name} evaluates its closure several times per step, "
@@ -302,6 +304,13 @@ RULES = (
     Rule(lambda a, o: o.global_progress and not a.asynchronous, conflict("`lr.progress=global`", *COMMON_PACE)),
     Rule(
         lambda a, o: o.dirichlet and o.dynamic_sharding, option_conflict("`data.dirichlet`", "`data.sharding=dynamic`")
+    ),
+    Rule(lambda a, o: o.balanced_sharding and a.asynchronous, conflict(BALANCED, OWN_PACE[0], "Use dynamic sharding.")),
+    Rule(lambda a, o: o.balanced_sharding and o.dirichlet, option_conflict("`data.dirichlet`", BALANCED)),
+    Rule(lambda a, o: o.balanced_sharding and o.on_failure, option_conflict("`on_failure`", BALANCED)),
+    Rule(
+        lambda a, o: o.balanced_sharding and o.is_simulated,
+        f"{BALANCED} measures the speeds of real ranks, so it cannot be simulated. Remove it, or use train.",
     ),
     Rule(lambda a, o: o.failures and o.clock, option_conflict("`failures`", "`clock`")),
     Rule(

@@ -137,6 +137,8 @@ def rank_by_step(arguments: Any) -> None:
         print_table(graph_tables.method_table(methods))
         print_table(graph_tables.recommendation_table(result, n, arguments.epsilon, arguments.max_steps))
         print(f"computed for: {assumptions(arguments)}")
+        if job["slowdown"] > 1:
+            print("not ranked: --data.sharding balanced, with which a straggler costs only its own share")
         print(graph_tables.recommended_command(methods, result))
         for name, reason in result.skipped.items():
             print(f"skipped: {reason if name in reason else f'{name}: {reason}'}")

@@ -20,9 +20,9 @@ class DataConfig:
     """Batch size per replica (default: from the task's recipe)."""
     dirichlet: PositiveFloat | None = None
     """Dirichlet concentration for non-IID data, e.g. 0.1 for strong label skew (default: equal IID shards)."""
-    sharding: Literal["static", "dynamic"] = "static"
-    """With static, each replica has its own shard. With dynamic (for adpsgd), replicas draw batches from a shared
-    order, so faster replicas process more data."""
+    sharding: Literal["static", "balanced", "dynamic"] = "static"
+    """With static, each replica has its own shard. With balanced, faster ranks take a larger share of each global
+    batch. With dynamic (for adpsgd), replicas draw batches from a shared order, so faster ones take more batches."""
     on_failure: Literal["deal", "drop"] = "deal"
     """Whether a failed replica's remaining samples in the epoch are redistributed (deal) or skipped (drop)."""
     validation: OpenUnitInterval | None = None

@@ -16,6 +16,7 @@ from hvd_gossip.train import config as configuration, setup
 from hvd_gossip.train.backends import device
 from hvd_gossip.train.backends.mpi import MPIBackend
 from hvd_gossip.train.backends.mpi_asynchronous import AsynchronousMPIBackend
+from hvd_gossip.train.backends.mpi_balanced import BalancedMPIBackend
 from hvd_gossip.train.backends.simulated import SimulatedBackend
 from hvd_gossip.train.backends.simulated_asynchronous import AsynchronousSimulation
 from hvd_gossip.train.options import TrainConfig
@@ -63,7 +64,9 @@ def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
     parts = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: setup.build(config, size)))
     if config.placement == "auto" and parts.has_graph and config.group_size is None:
         ranks = place_replicas(parts, ranks)
-    backend = AsynchronousMPIBackend if parts.algorithm.asynchronous else MPIBackend
+    backend: type[MPIBackend] = AsynchronousMPIBackend if parts.algorithm.asynchronous else MPIBackend
+    if parts.config.data.sharding == "balanced":
+        backend = BalancedMPIBackend
     return Trainer(parts, backend(parts, ranks))
 
 

@@ -146,7 +146,7 @@ def check_samples(task: Task, data: DataConfig, n: int) -> None:
             f"Cannot train {n:,} replicas on the {len(task.train):,} training samples of task {task.name!r}. Use at "
             "most one replica per sample."
         )
-    shard, has_equal_shards = -(-len(task.train) // n), data.sharding == "static" and data.dirichlet is None
+    shard, has_equal_shards = -(-len(task.train) // n), data.sharding != "dynamic" and data.dirichlet is None
     if has_equal_shards and data.batch_size is not None and data.batch_size > shard:
         text = f"--data.batch_size is {data.batch_size:,}, but each of {n:,} replicas has at most {shard:,} samples"
         warnings.warn(f"{text}, so every epoch is a single, smaller batch.", stacklevel=2)
@@ -252,6 +252,7 @@ def options_of(config: TrainConfig) -> Options:
         norms_every=bool(config.norms_every),
         probe_every=bool(config.probe_every),
         dynamic_sharding=config.data.sharding == "dynamic",
+        balanced_sharding=config.data.sharding == "balanced",
         dirichlet=config.data.dirichlet is not None,
         global_progress=config.lr.progress == "global",
         failures=bool(config.failures),

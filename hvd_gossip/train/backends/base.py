@@ -152,9 +152,12 @@ class Backend(ABC):
             self._shards.divide(self.replicas, self._own)
             self._epoch_steps = self._count_steps()
         self._epoch = epoch
-        self._shards.start(epoch, step)
+        self._start_shards(epoch, step)
         if not step:
             self._losses = StepLosses()
+
+    def _start_shards(self, epoch: int, step: int) -> None:
+        self._shards.start(epoch, step)
 
     @property
     def position(self) -> int:

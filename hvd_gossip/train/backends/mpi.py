@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip import torch as hvd
+from hvd_gossip.balance.monitor import REMEDIES
 from hvd_gossip.comm.runtime import job
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
@@ -23,15 +24,27 @@ from hvd_gossip.torch.probing import Loss
 from hvd_gossip.train.backends import device as devices, initial_model
 from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.backends.evaluation import evaluate_ranks, totals
+from hvd_gossip.train.backends.shards import Batch
 from hvd_gossip.train.backends.task_model import overlapping_parts
 from hvd_gossip.train.config import remaining_failures
 from hvd_gossip.train.norms import NormRecorder, tensor_norms
+from hvd_gossip.train.options import DataConfig
 from hvd_gossip.train.recipe import build_optimizer
 from hvd_gossip.train.records.entries import Evaluation
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils import accelerator
 
 __all__ = ["MPIBackend"]
+
+
+def remedies_for(data: DataConfig) -> dict[str, str]:
+    """Return the advice about slow ranks, in terms of the command line."""
+    remedies = dict.fromkeys(("balance", "own pace", "replace", "limit"), REMEDIES["replace"])
+    remedies["vary"] = "Use --algorithm gossip, which absorbs varying step times."
+    if data.sharding == "static" and data.dirichlet is None:
+        remedies["balance"] = "Use --data.sharding balanced, which gives slow ranks smaller batches."
+        remedies["own pace"] = "Use --data.sharding dynamic, which gives slow ranks fewer batches."
+    return remedies
 
 
 class MPIBackend(Backend):
@@ -69,6 +82,7 @@ class MPIBackend(Backend):
         # The trainer itself names the method, and tells of a run that diverges.
         self.optimizer.gossip.names_method = False
         self.optimizer.gossip.warns_of_nan = False
+        self.optimizer.gossip.monitor.remedies = remedies_for(config.data)
         if config.init_from:
             initial_model.install_optimizer_state(self.optimizer, self.model.named_parameters(), state)
             hvd.broadcast_optimizer_state(self.optimizer)
@@ -77,6 +91,7 @@ class MPIBackend(Backend):
         self.norms = NormRecorder(names, self._measure_norms, config.norms_every)
         self.optimizer.gossip.observers.append(self._observe_norms)
         self._loss: Loss | None = None
+        self._weight = 1.0
         self._recorded_losses = 0
         self._number = ranks.recovery.numbers[ranks.rank] if ranks.recovery else ranks.rank
         self._replacements = [job.replacement._asdict()] if job.replacement else []
@@ -161,8 +176,12 @@ class MPIBackend(Backend):
     def _load_batch(self) -> None:
         """Load the next batch, if this replica has one left."""
         self.optimizer.zero_grad()
-        [batch] = self._shards.load()
+        batch = self._next_batch()
         self._loss = None if batch is None else lambda: self._task.loss(self.model(batch[0]), batch[1])
+
+    def _next_batch(self) -> Batch | None:
+        [batch] = self._shards.load()
+        return batch
 
     def probe(self, rate: float) -> Probe:
         """Probe decentralized SGD on the loaded batch."""
@@ -174,7 +193,8 @@ class MPIBackend(Backend):
             os.kill(os.getpid(), signal.SIGKILL)
         if self._loss is not None:
             loss = self._loss()
-            loss.backward()
+            weighted = loss if self._weight == 1 else loss * self._weight
+            weighted.backward()
             self._losses.append(loss.detach())
         self.optimizer.step()
         self._take_over()

@@ -18,7 +18,17 @@ from hvd_gossip.tasks.base import SampleError, skew_labels
 from hvd_gossip.train.interruptions import follow_parent, start_shielded_server
 from hvd_gossip.train.options import DataConfig
 
-__all__ = ["Batches", "DirichletSampler", "DynamicBatchSampler", "ExactSampler", "PaddedSampler", "count_batches"]
+__all__ = [
+    "Batches",
+    "BatchesOrErrors",
+    "DirichletSampler",
+    "DynamicBatchSampler",
+    "ExactSampler",
+    "PaddedSampler",
+    "count_batches",
+    "loader_options",
+    "raise_if_error",
+]
 
 
 class DirichletSampler(Sampler[int]):
@@ -178,6 +188,9 @@ class BatchesOrErrors:
     def __init__(self, samples: Samples) -> None:
         self._samples = samples
 
+    def __len__(self) -> int:
+        return len(self._samples)
+
     def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor] | SampleError:
         try:
             return self._samples.__getitems__(indices)
@@ -190,6 +203,24 @@ def raise_if_error(batch: tuple[Tensor, Tensor] | SampleError) -> tuple[Tensor, 
     if isinstance(batch, SampleError):
         raise batch
     return batch
+
+
+def loader_options(workers: int, seed: int, rank: int) -> dict[str, Any]:
+    """Return the arguments of a replica's `DataLoader`, and start the server that its workers are forked from."""
+    if workers:
+        # Else each worker imports torch by itself, which takes seconds.
+        multiprocessing.set_forkserver_preload(["__main__", "torch"])
+        start_shielded_server()
+    return {
+        "num_workers": workers,
+        "collate_fn": identity,
+        # A forked worker would inherit MPI's connections.
+        "multiprocessing_context": "forkserver" if workers else None,
+        # It seeds the workers, whose random transforms must differ between replicas.
+        "generator": torch.Generator().manual_seed(seed + 4_000_037 * rank),
+        "worker_init_fn": follow_parent,
+        "persistent_workers": workers > 0,
+    }
 
 
 class Batches:
@@ -234,21 +265,10 @@ class Batches:
         if not isinstance(self.sampler, DynamicBatchSampler):
             self._batch_sampler = ResumableBatchSampler(self.sampler, config.batch_size, drop_last=False)
             self._batch_sampler.minimum = task.min_batch_size
-        if config.workers:
-            # Else each worker imports torch by itself, which takes seconds.
-            multiprocessing.set_forkserver_preload(["__main__", "torch"])
-            start_shielded_server()
         self.loader: DataLoader[Any] = DataLoader(
             BatchesOrErrors(samples),  # type: ignore[arg-type]
             batch_sampler=self._batch_sampler,
-            num_workers=config.workers,
-            collate_fn=identity,
-            # A forked worker would inherit MPI's connections.
-            multiprocessing_context="forkserver" if config.workers else None,
-            # It seeds the workers, whose random transforms must differ between replicas.
-            generator=torch.Generator().manual_seed(seed + 4_000_037 * rank),
-            worker_init_fn=follow_parent,
-            persistent_workers=config.workers > 0,
+            **loader_options(config.workers, seed, rank),
         )
 
     def __len__(self) -> int:

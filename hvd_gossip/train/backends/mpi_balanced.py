@@ -1,0 +1,55 @@
+"""One replica on each rank, with batches that follow the speeds of the ranks."""
+
+from __future__ import annotations
+
+import torch
+
+from hvd_gossip.balance.loader import BalancedLoader
+from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.train.backends.mpi import MPIBackend
+from hvd_gossip.train.backends.sampling import BatchesOrErrors, loader_options, raise_if_error
+from hvd_gossip.train.setup import Setup
+
+__all__ = ["BalancedMPIBackend"]
+
+
+class BalancedMPIBackend(MPIBackend):
+    """Trains on the global batches of static shards, divided by speed. The shards remain for BatchNorm's statistics."""
+
+    def __init__(self, setup: Setup, ranks: World) -> None:
+        super().__init__(setup, ranks)
+        config = setup.config
+        batch_size = config.data.batch_size
+        assert batch_size is not None
+        self._loader = BalancedLoader(
+            BatchesOrErrors(self._task.train),
+            batch_size,
+            shuffle=True,
+            seed=config.seed,
+            min_batch_size=self._task.min_batch_size,
+            **loader_options(config.data.workers, config.seed, ranks.rank),
+        )
+        self.steps_per_epoch = self._epoch_steps = len(self._loader)
+
+    def start_epoch(self, epoch: int, step: int = 0) -> None:
+        super().start_epoch(epoch, step)
+        samples = step * self._loader.batch_size * self.group.size
+        self._loader.load_state_dict(self._loader.state_dict() | {"epoch": epoch, "samples": samples})
+        self._batches = iter(self._loader)
+
+    def _start_shards(self, epoch: int, step: int) -> None:
+        self._shards.taken = step
+
+    def _next_batch(self) -> tuple[torch.Tensor, torch.Tensor] | None:
+        inputs, targets = raise_if_error(next(self._batches))
+        self._shards.taken += 1
+        self._weight = self._loader.weight
+        # The last global batch may be too small even for one rank. Repeating it does not change its mean.
+        if (copies := -(-self._task.min_batch_size // len(inputs))) > 1:
+            inputs = torch.cat([inputs] * copies)
+            targets = torch.cat([targets] * copies)
+        return self._shards.augment((inputs, targets), 0)
+
+    def details(self) -> dict[str, object]:
+        """Also return the batch size of each rank at the end of the epoch."""
+        return super().details() | {"shares": self._loader.shares}

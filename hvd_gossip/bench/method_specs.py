@@ -83,10 +83,10 @@ def diloco_kind(
     return gossip_kind(world, spec_string.label("diloco", period=period, **options))
 
 
-def default_kind(world: World, compression: str = "auto") -> Method:
+def default_kind(world: World, compression: str = "auto", balanced: bool = False) -> Method:
     """Return `hvd.DistributedOptimizer` without a named method, which averages gradients."""
     spec_string.check_choice("compression", compression, ["auto", *COMPRESSION_DTYPES])
-    return partial(default, compression=compression)
+    return partial(default, compression=compression, balanced=check_flag("balanced", balanced))
 
 
 def gossip_kind(
@@ -96,6 +96,7 @@ def gossip_kind(
     compression: str = "auto",
     overlap: bool = False,
     fit_to_link: bool = False,
+    balanced: bool = False,
 ) -> Method:
     """Return `hvd.DistributedOptimizer` with these arguments. As in `hvd-gossip train`, "auto" is gossip."""
     spec_string.check_choice("compression", compression, ["auto", *COMPRESSION_DTYPES])
@@ -106,9 +107,13 @@ def gossip_kind(
         compression=COMPRESSION_DTYPES.get(compression, compression),
         overlap=check_flag("overlap", overlap),
         fit_to_link=fit_to_link,
+        balanced=check_flag("balanced", balanced),
     )
     # Arguments that do not fit together should be reported now, and not after other methods have trained for an hour.
-    method(nn.Linear(1, 1), torch.optim.SGD).free()
+    training = method(nn.Linear(1, 1), torch.optim.SGD)
+    training.free()
+    if balanced and training.is_asynchronous:
+        raise ValueError("balanced=true cannot be combined with an asynchronous algorithm. Remove it.")
     return method
 
 

@@ -50,6 +50,7 @@ class Training(NamedTuple):
         finish: complete what goes on in the background.
         is_asynchronous: whether ranks may take different numbers of steps.
         free: end its threads, on all ranks together.
+        is_balanced: whether its batches come from a `BalancedLoader`.
     """
 
     forward: nn.Module
@@ -57,12 +58,17 @@ class Training(NamedTuple):
     finish: Callable[[], None] = lambda: None
     is_asynchronous: bool = False
     free: Callable[[], None] = lambda: None
+    is_balanced: bool = False
 
-    def step(self, loss: Callable[[Tensor, Tensor], Tensor], inputs: Tensor, targets: Tensor) -> None:
+    def step(
+        self, loss: Callable[[Tensor, Tensor], Tensor], inputs: Tensor, targets: Tensor, weight: float = 1
+    ) -> None:
         """Take one step on a batch."""
         if self.optimizer:
             self.optimizer.zero_grad()
-        loss(self.forward(inputs), targets).backward()
+        value = loss(self.forward(inputs), targets)
+        weighted = value if weight == 1 else value * weight
+        weighted.backward()
         if self.optimizer:
             self.optimizer.step()
 
@@ -154,7 +160,9 @@ def default(model: nn.Module, local: MakeOptimizer, **options: Any) -> Training:
     return gossip(model, local, algorithm="auto", **options)
 
 
-def gossip(model: nn.Module, local: MakeOptimizer, overlap: bool = False, **options: Any) -> Training:
+def gossip(
+    model: nn.Module, local: MakeOptimizer, overlap: bool = False, balanced: bool = False, **options: Any
+) -> Training:
     """Train by this package; without an algorithm, by gossip."""
     options.setdefault("algorithm", "gossip")
     with warnings.catch_warnings():
@@ -163,8 +171,9 @@ def gossip(model: nn.Module, local: MakeOptimizer, overlap: bool = False, **opti
         optimizer = hvd.DistributedOptimizer(local(model.parameters()), overlap=model if overlap else None, **options)
     runner = optimizer.gossip
     runner.names_method = False
+    runner.monitor.remedies = {}
     if not runner.requested_algorithm.asynchronous:
-        return Training(model, optimizer, runner.cancel_pending)
+        return Training(model, optimizer, runner.cancel_pending, is_balanced=balanced)
     return Training(model, optimizer, runner.cancel_pending, is_asynchronous=True, free=runner.mixer.free)
 
 

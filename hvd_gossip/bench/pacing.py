@@ -12,8 +12,10 @@ from torch import nn
 from hvd_gossip.graphs.analysis.step_time import FORWARD_PART
 from hvd_gossip.sim.compute_times import ComputeTimes
 
-__all__ = ["Pacer", "paced_times"]
+__all__ = ["FIXED_PART", "Pacer", "paced_times"]
 
+FIXED_PART = 0.1
+"""The part of a step that does not depend on the size of its batch."""
 MIN_SLEEP_PART = 0.05
 """Sleeps below this part of a step are added to the next one, since every wake-up takes a core from the other ranks."""
 
@@ -72,6 +74,10 @@ class Pacer:
         self._unspent = 1.0
         self._missing = self._trained
         self._processor_time = time.thread_time()
+
+    def resize(self, factor: float) -> None:
+        """Adapt the length of this step to a batch of so many times the usual size."""
+        self._length *= FIXED_PART + (1 - FIXED_PART) * factor
 
     def _after_layer(self, share: float, *_: object) -> None:
         # A layer may run twice, or not as a module at all. The model's own hook takes what is left of the pass.

@@ -119,7 +119,6 @@ class Replica:
         self._model = workload.new_model(seed)
         self._pacer = Pacer(self._model, lengths) if lengths else None
         self._sleep = sleep
-        self._batches = workload.batches(seed, world.rank)
         self._optimizers: list[torch.optim.Optimizer] = []
 
         def local(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
@@ -127,6 +126,10 @@ class Replica:
             return self._optimizers[-1]
 
         self.training = method(self._model, local)
+        if self.training.is_balanced:
+            self._batches = workload.balanced_batches(seed, world.rank)
+        else:
+            self._batches = ((inputs, targets, 1.0) for inputs, targets in workload.batches(seed, world.rank))
         # Horovod copies the optimizer, and decent-dp keeps one for each bucket to itself.
         optimizers = [self.training.optimizer] if self.training.optimizer else self._optimizers
         self._rates = [(group, group["lr"]) for optimizer in optimizers for group in optimizer.param_groups]
@@ -134,11 +137,14 @@ class Replica:
 
     def step(self) -> None:
         """Take one step."""
-        if self._sleep:
-            time.sleep(self._sleep)
         if self._pacer:
             self._pacer.begin_step()
-        self.training.step(self._task.loss, *next(self._batches))
+        inputs, targets, weight = next(self._batches)
+        if self._pacer:
+            self._pacer.resize(weight)
+        if self._sleep:
+            time.sleep(self._sleep * weight)
+        self.training.step(self._task.loss, inputs, targets, weight)
 
     def train(self, steps: int, seconds: float, schedule: Callable[[float], float] | None = None) -> Turn:
         """Take so many steps, or train for so many seconds if the method is asynchronous, and evaluate the mean.

@@ -10,12 +10,14 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip import tasks
+from hvd_gossip.balance.loader import BalancedLoader
 from hvd_gossip.bench.methods import MakeOptimizer
 from hvd_gossip.bench.options import BenchConfig
+from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.tasks import Metric, Task
 from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.tasks.text import PERPLEXITY
-from hvd_gossip.train.backends.sampling import DirichletSampler
+from hvd_gossip.train.backends.sampling import DirichletSampler, loader_options
 from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import OptimizerConfig
 from hvd_gossip.utils import spec_string
@@ -112,6 +114,18 @@ class Workload:
             for begin in range(0, len(task.train) // (self._size * batch_size) * batch_size, batch_size):
                 inputs, targets = task.train.__getitems__(shard[begin : begin + batch_size].tolist())
                 yield task.augment(inputs, own) if task.augment else inputs, targets
+
+    def balanced_batches(self, seed: int, rank: int) -> Iterator[tuple[Tensor, Tensor, float]]:
+        """Yield a rank's parts of the global batches with their weights. The first epoch is that of `batches`."""
+        if self._config.dirichlet:
+            raise collective_error("balanced=true cannot be combined with --dirichlet. Remove one of them.")
+        task = self.task
+        own = torch.Generator().manual_seed((seed + 1) * self._size + rank)
+        options = loader_options(0, seed, rank)
+        loader = BalancedLoader(task.train, self._config.batch_size, shuffle=True, seed=seed, drop_last=True, **options)
+        while True:
+            for inputs, targets in loader:
+                yield task.augment(inputs, own) if task.augment else inputs, targets, loader.weight
 
     def _skewed(self, seed: int, rank: int) -> Tensor:
         """Return the samples of a rank's non-IID shard."""

@@ -17,6 +17,7 @@ from model_kinds import KINDS, OPTIMIZERS, Kind
 from results import TUNING_SEED, Results, Row, number
 from torch import nn
 
+from hvd_gossip.balance.shares import divide
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.sim import Simulator
@@ -116,7 +117,20 @@ def schedule(steps: int, step: int, is_constant: bool = False) -> float:
     return (1 + math.cos(math.pi * (step - warmup) / max(1, steps - warmup))) / 2
 
 
-def build_simulator(run: Run, model: nn.Module, replicas: int) -> Simulator:
+def balanced(batch: Sequence[torch.Tensor]) -> list[tuple[torch.Tensor, ...]]:
+    """Divide the samples as `BalancedLoader` would if a quarter of the replicas were three times slower."""
+    replicas, batch_size = batch[0].shape[:2]
+    costs = np.where(np.arange(replicas) < replicas / 4, 3.0, 1.0)
+    shares = divide(replicas * batch_size, costs, np.full(replicas, 1), np.full(replicas, 2 * batch_size))
+    return list(zip(*(tensor.flatten(0, 1).split(shares.tolist()) for tensor in batch), strict=True))
+
+
+def weighted_loss(kind: Kind, model: nn.Module, *batch: torch.Tensor) -> torch.Tensor:
+    """Return the loss times `BalancedLoader.weight`."""
+    return kind.loss(model, *batch) * (len(batch[0]) / kind.batch_size)
+
+
+def build_simulator(run: Run, model: nn.Module, replicas: int, is_balanced: bool = False) -> Simulator:
     """Return the simulator for a run."""
     kind = KINDS[run.kind]
     build = SharingSimulator if kind.max_norm is None else partial(ClippingSimulator, max_norm=kind.max_norm)
@@ -127,7 +141,7 @@ def build_simulator(run: Run, model: nn.Module, replicas: int) -> Simulator:
         model,
         replicas,
         partial(OPTIMIZERS[kind.optimizer], lr=run.rate),
-        kind.loss,
+        partial(weighted_loss, kind) if is_balanced else kind.loss,
         chunk=kind.chunk,
         uneven=kind.has_unused_parameters,
         seed=run.seed,
@@ -135,21 +149,22 @@ def build_simulator(run: Run, model: nn.Module, replicas: int) -> Simulator:
     )
 
 
-def train(run: Run, *, may_merge: bool = True) -> dict[str, object]:
+def train(run: Run, *, may_merge: bool = True, is_balanced: bool = False) -> dict[str, object]:
     """Train the replicas, and return the row of the run.
 
     Args:
         run: the settings.
         may_merge: whether allreduce may be computed as one model on the concatenated batches. That is faster, and
             gives the same result unless the model has BatchNorm.
+        is_balanced: whether the replicas get unequal parts of the same global batches.
     """
     kind = KINDS[run.kind]
     data = data_of(kind)
     torch.manual_seed(run.seed)
     model = kind.model()
     has_batch_norm = any(isinstance(module, nn.BatchNorm2d) for module in model.modules())
-    is_merged = may_merge and run.algorithm == ALLREDUCE and not has_batch_norm
-    simulator = build_simulator(run, model, 1 if is_merged else run.replicas)
+    is_merged = may_merge and run.algorithm == ALLREDUCE and not (has_batch_norm or is_balanced)
+    simulator = build_simulator(run, model, 1 if is_merged else run.replicas, is_balanced)
     factor = partial(schedule, run.steps, is_constant=run.has_constant_rate)
     scheduler = torch.optim.lr_scheduler.LambdaLR(simulator.optimizer, factor)
     # The offset keeps the batches independent of the initial weights.
@@ -160,7 +175,7 @@ def train(run: Run, *, may_merge: bool = True) -> dict[str, object]:
         batch = data.draw(run.replicas, kind.batch_size, generator)
         if is_merged:
             batch = tuple(tensor.flatten(0, 1)[None] for tensor in batch)
-        losses.append(simulator.step(batch).mean().item())
+        losses.append(simulator.step(balanced(batch) if is_balanced else batch).mean().item())
         scheduler.step()
     return {
         "kind": run.kind,

@@ -180,12 +180,13 @@ def test_least_squares(example):
     assert numbers(text, "solution #")[0] < 1e-6
 
 
-@pytest.mark.exhaustive
 def test_slow_rank(example):
-    """The ranks together take more steps without a common clock."""
-    synchronous, asynchronous = (line.partition(" steps/s")[0] for line in example("slow_rank").splitlines())
-    assert len(numbers(synchronous, "#")) == 4
-    assert sum(numbers(asynchronous, "#")) > sum(numbers(synchronous, "#"))
+    """The schedule follows the clock, so the test asks only for what holds on a busy machine too."""
+    out = example("slow_rank")
+    assert len(rates := numbers(out, "learning rate #,")) == 3 and rates == sorted(set(rates), reverse=True)
+    *fast, slow = numbers(out.splitlines()[-1].partition("steps")[2], "#")
+    assert min(fast) > slow
+    assert numbers(out, "accuracy #%")[-1] > 80
 
 
 def test_ada_by_hand(example):

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Create the environment, train 4 replicas on the digits by Horovod's allreduce, by gossip (the command's default) and
-# by D-PSGD on a ring, and compare the three runs. Where Horovod does not work, MPI's allreduce takes its place.
+# Create the environment, and train 4 replicas on the digits by gossip (the command's default) and by D-PSGD on a ring.
+# Then build Horovod, train the baseline with it, and compare the three runs. Where Horovod does not work, MPI's
+# allreduce takes its place.
 #
 #   bash mpi_scripts/quickstart.sh [options of hvd-gossip train, for all three runs]
 #
@@ -12,7 +13,7 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 ranks=${HVD_GOSSIP_RANKS:-4}
 runs=${HVD_GOSSIP_RUNS:-runs/quickstart}
 
-bash "$here/setup.sh"
+bash "$here/setup.sh" --horovod-later
 # shellcheck disable=SC1091
 HVD_GOSSIP_ONE_MACHINE=1 . "$here/env.sh"
 
@@ -23,17 +24,20 @@ job() {
   printf '\n== %s ==\n' "$name: mpirun -n $ranks hvd-gossip train --run $runs/$name $*"
   mpirun -n "$ranks" hvd-gossip train --run="$runs/$name" "$@"
 }
+job default "$@"
+job ring --graph ring "$@"
+
+echo
+bash "$here/setup.sh"
 backend=horovod status=0
 trial=$(timeout --foreground 300 mpirun -n "$ranks" python "$here/try_horovod.py" "$@" 2>&1) || status=$?
-# Status 2 is a mistake in the options, which the first job reports.
+# Status 2 is a mistake in the options, which the job reports.
 if [ "$status" != 0 ] && [ "$status" != 2 ]; then
   backend=mpi
   echo "Horovod does not work here, so the quick start goes on with MPI's allreduce"
   grep -m 1 '^reason: ' <<<"$trial" || echo "reason: mpi_scripts/try_horovod.py ends with status $status"
 fi
 job allreduce --algorithm allreduce --allreduce_backend "$backend" "$@"
-job default "$@"
-job ring --graph ring "$@"
 echo
 hvd-gossip report --plot="$runs/curves.png" -- "$runs/allreduce" "$runs/default" "$runs/ring"
 cat <<END

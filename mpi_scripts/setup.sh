@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Create the environment: PyTorch, MPI, mpi4py, Horovod and this package in editable mode, without root.
 #
-#   bash mpi_scripts/setup.sh             create it, or check that it is complete (safe to run again)
-#   bash mpi_scripts/setup.sh --fresh     remove it first
+#   bash mpi_scripts/setup.sh                    create it, or check that it is complete (safe to run again)
+#   bash mpi_scripts/setup.sh --fresh            remove it first
+#   bash mpi_scripts/setup.sh --horovod-later    leave Horovod and the development tools to the next call
 #
 # Environment variables, all optional:
 #   HVD_GOSSIP_VENV     folder of the environment                      (default: .venv in the checkout)
@@ -115,18 +116,7 @@ fingerprint() {
     [ "$mpi" != system ] || mpicc --version 2>/dev/null | head -n 1; } | cksum | tr ' ' '-'
 }
 
-main() {
-  [ -n "${HOME:-}" ] || export HOME=$root
-  [ "${1:-}" != --fresh ] || { say "removing $venv"; rm -rf "$venv"; }
-  [ -z "${1:-}" ] || [ "$1" = --fresh ] || fail "unknown argument '$1'; the only option is --fresh"
-  case $horovod in auto|0|1) ;; *) fail "HVD_GOSSIP_HOROVOD=$horovod: expected auto, 1 or 0" ;; esac
-  local mpi; mpi=$(choose_mpi)
-  local stamp; stamp=$venv/.complete-$(fingerprint)
-  if [ "$horovod" = 1 ] && [ -e "$venv/.no-horovod" ]; then rm -f "$stamp"; fi
-  if [ -e "$stamp" ] && "$venv/bin/python" -c 'import hvd_gossip' 2>/dev/null; then
-    say "the environment $venv is complete (MPI: $mpi)"; report_horovod; return
-  fi
-  if [ -n "${HVD_GOSSIP_BASE:-}" ]; then add_mpi_to_base; touch "$stamp"; return; fi
+install_torch_and_mpi() {
   local python; python=$(find_python)
   say "Python: $python; environment: $venv; MPI: $mpi; $torch"
   # Report missing tools before a download of several hundred MB.
@@ -143,10 +133,36 @@ main() {
   pip_install "$torch" numpy
   say "installing MPI ($mpi) and mpi4py"
   install_mpi
-  install_horovod
-  say "installing hvd_gossip in editable mode"
-  pip_install --no-build-isolation --editable "${root}[tasks,optimal,dev]"
+}
+
+install_package() {
+  say "installing hvd_gossip[$1] in editable mode"
+  pip_install --no-build-isolation --editable "${root}[$1]"
   "$venv/bin/python" -c 'import sys; from hvd_gossip.comm.runtime import mpi; sys.exit(mpi.library_problem())'
+}
+
+main() {
+  [ -n "${HOME:-}" ] || export HOME=$root
+  [ "${1:-}" != --fresh ] || { say "removing $venv"; rm -rf "$venv"; }
+  case ${1:-} in ""|--fresh|--horovod-later) ;;
+    *) fail "unknown argument '$1'; the options are --fresh and --horovod-later" ;;
+  esac
+  case $horovod in auto|0|1) ;; *) fail "HVD_GOSSIP_HOROVOD=$horovod: expected auto, 1 or 0" ;; esac
+  local mpi; mpi=$(choose_mpi)
+  local stamp; stamp=$venv/.complete-$(fingerprint)
+  if [ "$horovod" = 1 ] && [ -e "$venv/.no-horovod" ]; then rm -f "$stamp"; fi
+  if [ -e "$stamp" ] && "$venv/bin/python" -c 'import hvd_gossip' 2>/dev/null; then
+    say "the environment $venv is complete (MPI: $mpi)"; report_horovod; return
+  fi
+  if [ -n "${HVD_GOSSIP_BASE:-}" ]; then add_mpi_to_base; touch "$stamp"; return; fi
+  if [ "${1:-}" = --horovod-later ]; then
+    install_torch_and_mpi; install_package tasks; touch "$stamp-for-training"; return
+  fi
+  [ -e "$stamp-for-training" ] || install_torch_and_mpi
+  export PATH="$venv/bin:$PATH"
+  install_horovod
+  install_package tasks,optimal,dev
+  rm -f "$stamp-for-training"
   say "the environment contains:"
   "$venv/bin/hvd-gossip" doctor
   touch "$stamp"

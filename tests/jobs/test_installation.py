@@ -85,10 +85,11 @@ def test_the_quick_start_goes_on_without_horovod(tmp_path):
     (tmp_path / "horovod/__init__.py").write_text("raise OSError('undefined symbol')")
     for name in ("quickstart.sh", "try_horovod.py"):
         shutil.copy(ROOT / "mpi_scripts" / name, tmp_path)
-    (tmp_path / "setup.sh").touch()
+    (tmp_path / "setup.sh").write_text('echo "setup [$*]"')
     (tmp_path / "env.sh").write_text("PATH=$PWD:$PATH\n")
     (tmp_path / "hvd-gossip").symlink_to(shutil.which("echo"))
     done = call(tmp_path, "bash", "quickstart.sh", HVD_GOSSIP_RANKS="2")
     assert done.returncode == 0, done.stderr
     assert "goes on with MPI's allreduce\nreason: Horovod cannot be imported (undefined symbol)" in done.stdout
     assert "--algorithm allreduce --allreduce_backend mpi" in done.stdout
+    assert re.search(r"setup \[--horovod-later\].*== default.*setup \[\].*== allreduce", done.stdout, re.DOTALL)

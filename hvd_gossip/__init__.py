@@ -1,4 +1,4 @@
-"""Decentralized (gossip) data-parallel training of PyTorch models on MPI machines.
+"""Data-parallel PyTorch training on MPI machines, with 4-bit mean gradients or gossip.
 
 Importing this package starts no MPI, no Horovod and no CUDA: `hvd_gossip.torch` is what a training script imports,
 `hvd_gossip.graphs` is pure mathematics.

@@ -42,7 +42,7 @@ def make_parser(command: str | None = None) -> Parser:
         prog="hvd-gossip",
         # Finding the version may start git, and --version cannot follow a subcommand.
         version=None if command in SUBCOMMANDS else hvd_gossip.__version__,
-        description="Decentralized (gossip) data-parallel training of PyTorch models on MPI machines.",
+        description="Data-parallel PyTorch training on MPI machines, with 4-bit mean gradients or gossip.",
     )
     subcommands = parser.add_subcommands(required=True, dest="command")
     for name, (build, text) in SUBCOMMANDS.items():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence, Sized
+from collections.abc import Generator, Iterator, Mapping, Sequence, Sized
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -195,7 +195,8 @@ class BalancedLoader:
         self._begin_pass()
         this_pass = self._passes
         parts: deque[Part] = deque()
-        self._indices.batches = self._cut_batches(parts)
+        indices = self._cut_batches(parts)
+        self._indices.batches = indices
         begin = timer.read()
         try:
             for batch in self._loader:
@@ -208,6 +209,8 @@ class BalancedLoader:
                 begin = self._end_batch(part, begin)
         finally:
             training.loader_remedy = None
+            # The open generator refers to this loader, and would keep its persistent workers alive.
+            indices.close()
         self._weight = None
         self._position = 0
         self.epoch += 1
@@ -231,7 +234,7 @@ class BalancedLoader:
             self._connect()
             self._restart_balancing()
 
-    def _cut_batches(self, parts: deque[Part]) -> Iterator[list[int]]:
+    def _cut_batches(self, parts: deque[Part]) -> Generator[list[int], None, None]:
         """Yield the indices of this rank's batches. With workers, this runs ahead of the script."""
         rank = self._ranks.rank
         order = np.arange(len(self.dataset))

@@ -84,6 +84,8 @@ class Balancer:
         if (times / margin).max() < times.min() and (times * margin).min() > times.max():
             return False
         self._floors = np.where(is_near(times, self._floor_times, margin), self._floors, self._lowest)
+        if self._before:
+            self._raise_floors(*self._before, times, error)
         costs = times / self.shares
         typical = median_low(costs.tolist())
         # Noise must not give different shares to equal ranks.
@@ -94,19 +96,17 @@ class Balancer:
         is_idle = (shares > self.shares) & (times * (margin + TOLERANCE) < costs * shares)
         # One more sample for a typical rank is only rounding.
         is_idle &= times * margin < median_low(times.tolist()) * self.shares / (self.shares + 1)
-        if not (is_late | is_idle).any():
+        if not (is_late | is_idle | (self.shares < self._floors)).any():
             return False
-        if self._before:
-            self._raise_floors(*self._before, times, error, is_late)
-            shares = divide(self._total, costs, self._floors, self._highest)
         self._before = self.shares, times
         self.shares = shares
         return True
 
     def _raise_floors(
-        self, old_shares: np.ndarray, old_times: np.ndarray, times: np.ndarray, error: np.ndarray, is_late: np.ndarray
+        self, old_shares: np.ndarray, old_times: np.ndarray, times: np.ndarray, error: np.ndarray
     ) -> None:
         """Give back their samples to late ranks that the last change has not made faster."""
+        is_late = times > (error + TOLERANCE) * median_low(times[self.shares >= old_shares].tolist())
         expected = 1 - self.shares / old_shares
         saving = np.maximum(MIN_SAVING * expected, np.minimum((error - 1) / 4, expected / 3))
         is_stuck = is_late & (expected > 0) & (times > (1 - saving) * old_times)

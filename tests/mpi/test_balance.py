@@ -2,6 +2,7 @@
 
 import logging
 import socket
+import weakref
 from itertools import islice
 from types import SimpleNamespace
 
@@ -197,6 +198,36 @@ def test_the_timer_never_waits_for_a_gpu(monkeypatch):
         timers.timer.read()
         assert end.since(begin) == (2.0, 0.5)
         assert cuda.waits == {}
+
+
+@several_ranks
+@pytest.mark.parametrize("kind", ["contrastive", "sum"])
+def test_the_recipes_of_the_manual_for_other_losses(kind):
+    dataset = samples()[: 8 * hvd.size() if kind == "contrastive" else 3]
+    loader = hvd.BalancedLoader(dataset, 8, shares=[2, *[8] * (hvd.size() - 2), 14])
+    inputs = next(iter(loader))
+    model = network()
+    if kind == "contrastive":
+        losses = [hvd.allgather(model(inputs)).var() * hvd.size(), model(dataset).var()]
+    else:
+        losses = [model(inputs).sum() * (loader.weight > 0), model(dataset).sum() / hvd.size()]
+    own, expected = (torch.autograd.grad(loss, model[0].weight)[0] for loss in losses)
+    torch.testing.assert_close(hvd.allreduce(own), expected)
+
+
+@several_ranks
+def test_a_rank_that_iterates_alone_is_told_the_rule():
+    loader = hvd.BalancedLoader(range(99))
+    with pytest.raises(ValueError, match="All ranks must create a BalancedLoader, iterate over it"):
+        _ = next(iter(loader)) if hvd.rank() == 0 else world.current().allgather(None)
+
+
+def test_a_loader_is_freed_at_once_after_a_break():
+    loader = hvd.BalancedLoader(range(99))
+    next(iter(loader))
+    reference = weakref.ref(loader)
+    del loader
+    assert reference() is None
 
 
 class Stream(IterableDataset):

@@ -17,6 +17,7 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.transport import script_group, torch_group
 from hvd_gossip.comm.transport.batches import BatchBackend
+from hvd_gossip.comm.transport.maxima import GroupMaxima
 from hvd_gossip.comm.transport.subgroups import Subgroups
 from hvd_gossip.comm.transport.torch_group import LAUNCH_ORDER
 from hvd_gossip.ddp import Int4State, int4_hook
@@ -185,6 +186,23 @@ def test_the_costs_of_the_hook(here, cuda, monkeypatch):
         assert (costs.peak - before) / (4 * PARAMETERS) <= most_copies(here.size)
     assert (group.unaligned, group.held_back) == (0, 0)
     assert torch.equal(torch.stack(buffers).cpu(), expected[-1, :, 0])
+
+
+def test_maxima_over_nccl_do_not_wait_for_the_gpu(here, cuda, monkeypatch):
+    def all_reduce(tensor, op, **_):
+        assert tensor.is_cuda and op == dist.ReduceOp.MAX
+        future = torch.futures.Future()
+        future.set_result([tensor.add_(1)])
+        return SimpleNamespace(get_future=lambda: future)
+
+    monkeypatch.setattr(dist, "all_reduce", all_reduce)
+    with pretended_process_group(here, monkeypatch):
+        ranks = GroupMaxima(script_group.ScriptGroup(None, torch.device("cuda", here.rank)))
+        cuda.is_behind = True
+        cuda.waits.clear()
+        maxima = ranks.start(torch.arange(3.0).numpy())
+        assert not maxima.is_done() and cuda.waits == {}
+        assert maxima.wait().tolist() == [1, 2, 3]
 
 
 # Collectives

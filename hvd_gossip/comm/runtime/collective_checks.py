@@ -137,9 +137,9 @@ class CollectiveChecks:
         self._calls, self._purpose = self._calls + 1, purpose
         self._waiting_for.wait(done, needs_all=self.needs_all)
 
-    def barrier(self, purpose: str = "reach a barrier") -> None:
-        """Wait until all ranks are here."""
-        self.attempt(lambda: self._meet("barrier", (), purpose))
+    def barrier(self, purpose: str = "reach a barrier", kind: str = "barrier") -> None:
+        """Wait until all ranks are here. All of them raise an error if one is at a barrier of another kind."""
+        self.attempt(lambda: self._meet(kind, (), purpose))
 
     def allgather(self, value: Any) -> list[Any]:
         """Return the values of all ranks, by rank; any picklable objects."""

@@ -39,12 +39,18 @@ class WorldMaxima:
         self.world = world
         self.rank = world.rank
         self.size = world.size
-        self.allgather: Callable[[Any], list[Any]] = world.allgather
         self._purpose = purpose
         name = world.unique_name(UNSERVED) if world.name and purpose else None
         self._ranks = CollectiveChecks(world.duplicate(), name)
         self._has_failed = False
         weakref.finalize(self, retire, self._ranks.comm).atexit = False
+
+    def allgather(self, value: Any) -> list[Any]:
+        """Return the values of all ranks."""
+        if self._purpose:
+            # The other ranks may be gathering something else.
+            self.world.barrier(self._purpose, kind=self._purpose)
+        return self.world.allgather(value)
 
     def start(self, values: np.ndarray) -> PendingMaxima:
         """Start to replace a vector by its maxima. They never arrive if a rank has died."""
@@ -99,7 +105,7 @@ def maxima_of_job(purpose: str) -> Maxima | None:
     has_group = dist.is_available() and dist.is_initialized()
     if worlds.started() and not (has_group and worlds.current().size == 1):
         # A rank that comes alone gets a stall report here, and none while it duplicates the communicator.
-        worlds.current().barrier(purpose)
+        worlds.current().barrier(purpose, kind="connection")
         return WorldMaxima(worlds.current(), purpose)
     if not has_group:
         return None

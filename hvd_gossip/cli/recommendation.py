@@ -109,7 +109,8 @@ def options_of(run: Run) -> str:
 
     options = {} if run.centralized or run.adapts_groups else {"graph": run.config["graph"]}
     options |= {name: run.config[name] for name, default in METHOD_OPTIONS.items() if run.config[name] != default}
-    options |= {"data.sharding": "dynamic"} if run.config["data"]["sharding"] == "dynamic" else {}
+    if (sharding := run.config["data"]["sharding"]) != "static":
+        options["data.sharding"] = sharding
     return shlex.join(to_arguments(options))
 
 

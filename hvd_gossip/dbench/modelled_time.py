@@ -64,6 +64,8 @@ def on_machine(runs: Sequence[Run], clock: Mapping[str, Any]) -> tuple[list[Run]
             elapsed = [None] * len(run.records)
         if algorithm(config.algorithm).asynchronous:
             notes.append(f"{run.label}: retimed for this machine, but what it learned depends on the original timing")
+        if run.config["data"]["sharding"] == "balanced":
+            notes.append(f"{run.label}: retimed with equal batches, because balanced ones are not modeled")
         gossip = FEW_BITS if config.clock.spans_nodes(run.config["n"]) else AdaptiveGroups.name
         if config.algorithm in {FEW_BITS, AdaptiveGroups.name} - {gossip} and config.compression == "none":
             averages = "few-bit" if gossip == FEW_BITS else "exact"

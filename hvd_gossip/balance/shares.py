@@ -60,8 +60,10 @@ class Balancer:
         self._total = total
         self._lowest = lowest
         self._highest = highest
-        self.shares = divide(total, np.ones(len(lowest)), lowest, highest)
-        self._before: tuple[np.ndarray, np.ndarray] | None = None
+        self._equal = divide(total, np.ones(len(lowest)), lowest, highest)
+        self.shares = self._equal
+        # The share, time and error of each rank before the last change. No share can have shrunk from 1.
+        self._before = np.ones((3, len(lowest)))
         # A rank that has gained nothing from a smaller batch keeps its floor until its time changes.
         self._floors = lowest
         self._floor_times = np.zeros(len(lowest))
@@ -75,7 +77,7 @@ class Balancer:
                 return True
         if medians[-1].all():
             # Whatever happens from now on says nothing about the last change.
-            self._before = None
+            self._before[:] = 1
         return False
 
     def _adapt(self, times: np.ndarray, error: np.ndarray) -> bool:
@@ -84,8 +86,7 @@ class Balancer:
         if (times / margin).max() < times.min() and (times * margin).min() > times.max():
             return False
         self._floors = np.where(is_near(times, self._floor_times, margin), self._floors, self._lowest)
-        if self._before:
-            self._raise_floors(*self._before, times, error)
+        is_in_doubt = self._raise_floors(times, error)
         costs = times / self.shares
         typical = median_low(costs.tolist())
         # Noise must not give different shares to equal ranks.
@@ -98,21 +99,24 @@ class Balancer:
         is_idle &= times * margin < median_low(times.tolist()) * self.shares / (self.shares + 1)
         if not (is_late | is_idle | (self.shares < self._floors)).any():
             return False
-        self._before = self.shares, times
+        # Several small moves can show what one cannot.
+        self._before = np.where(is_in_doubt, self._before, [self.shares, times, error])
         self.shares = shares
         return True
 
-    def _raise_floors(
-        self, old_shares: np.ndarray, old_times: np.ndarray, times: np.ndarray, error: np.ndarray
-    ) -> None:
-        """Give back their samples to late ranks that the last change has not made faster."""
-        is_late = times > (error + TOLERANCE) * median_low(times[self.shares >= old_shares].tolist())
-        expected = 1 - self.shares / old_shares
-        saving = np.maximum(MIN_SAVING * expected, np.minimum((error - 1) / 4, expected / 3))
-        is_stuck = is_late & (expected > 0) & (times > (1 - saving) * old_times)
-        is_stuck &= is_near(times, old_times, error + TOLERANCE)
-        self._floors = np.where(is_stuck, old_shares, self._floors)
+    def _raise_floors(self, times: np.ndarray, error: np.ndarray) -> np.ndarray:
+        """Give back samples that have certainly saved no time. Return which ranks seem to have saved none."""
+        old_shares, old_times, old_error = self._before
+        factor = self.shares / old_shares
+        noise = np.minimum((error - 1) / 4, (1 - factor) / 3)
+        saving = np.maximum(MIN_SAVING * (1 - factor), noise)
+        # A rank that takes much longer than before has changed its speed.
+        has_not_gained = (factor < 1) & (times > (1 - saving) * old_times) & (times < (error + TOLERANCE) * old_times)
+        is_stuck = has_not_gained & (times > factor * old_times * error * old_error)
+        # The floors must not add up to more than the global batch.
+        self._floors = np.where(is_stuck, np.minimum(old_shares.astype(np.int64), self._equal), self._floors)
         self._floor_times = np.where(is_stuck, (old_times + times) / 2, self._floor_times)
+        return has_not_gained & ~is_stuck
 
 
 def is_near(values: np.ndarray, others: np.ndarray | float, factor: np.ndarray) -> np.ndarray:

@@ -15,7 +15,7 @@ from hvd_gossip.comm.transport import torch_group
 from hvd_gossip.comm.transport.subgroups import Subgroups
 from hvd_gossip.compression import few_bits
 from hvd_gossip.mixing.kernels import compiled_mean, updates
-from hvd_gossip.utils import accelerator
+from hvd_gossip.utils import accelerator, timer
 
 _lock = threading.RLock()
 
@@ -89,6 +89,7 @@ class Streams(TorchDispatchMode):
         self.default, self.own, self.host, self.are_others_late = Stream(), threading.local(), {}, False
         self.others = []
         monkeypatch.setattr(accelerator, "cuda", self)
+        monkeypatch.setattr(timer.timer, "__dict__", vars(timer.Timer()))
         monkeypatch.setattr(accelerator, "_own", threading.local())
         monkeypatch.setattr(accelerator, "is_on_device", self.is_on_device)
         monkeypatch.setattr(accelerator, "has_streams", self.is_on_device)
@@ -99,6 +100,9 @@ class Streams(TorchDispatchMode):
             monkeypatch.setattr(kernels, "supports", lambda _: False)
         # So would this shortcut for CPU tensors, and a rank that found a stale NaN would then wait alone.
         monkeypatch.setattr("hvd_gossip.torch.engine.non_finite.first_number", lambda _: 0.0)
+
+    def is_current_stream_capturing(self):
+        return False
 
     def is_on_device(self, tensor):
         return tensor.untyped_storage().data_ptr() not in self.host

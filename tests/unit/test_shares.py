@@ -70,6 +70,19 @@ def test_a_rank_that_gains_nothing_gets_its_samples_back(factor, spread):
     assert changes(history) == 2
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_noise_does_not_stop_a_rank_that_gains_only_half(seed):
+    assert shares_of(lambda step: [2, 1, 1, 1], spread=0.2, fixed=0.5, seed=seed)[150:, 0].max() <= 14
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_shares_keep_their_sum_and_bounds_whatever_the_speeds(seed):
+    random = np.random.default_rng(seed)
+    factors = random.choice([1e-3, 1, 1, 1, 2, 50], (10, 3))
+    history = shares_of(lambda step: factors[step // 50], fixed=random.choice([0, 0.5, 1, 1], 3), steps=500)
+    assert 2 <= history.min() <= history.max() <= 48
+
+
 def test_no_division_finishes_sooner():
     random = np.random.default_rng(0)
     for _ in range(100):

@@ -87,7 +87,7 @@ EVEN, UNEVEN, STRAGGLER = "even", "uneven", "straggler"
 PACING = {EVEN: (0.02, 1), UNEVEN: (0.2, 1), STRAGGLER: (0.2, 3)}
 """The standard deviation of a step as a fraction of its mean, and how many times slower the first host is."""
 FAST_MBIT, SLOW_MBIT = 10, 1
-CONDITIONS = [Condition(mbit, hosts) for mbit in (FAST_MBIT, SLOW_MBIT) for hosts in PACING]
+CONDITIONS = [*(Condition(FAST_MBIT, hosts) for hosts in PACING), Condition(SLOW_MBIT, EVEN)]
 
 Knobs = Mapping[str, Sequence[Any]]
 

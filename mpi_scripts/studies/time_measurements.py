@@ -2,8 +2,8 @@
 
 Complete runs of everything would take days. Methods whose steps are all alike are first timed for a few dozen steps,
 which gives their time for the schedule that the simulator has found. A rival is left out if even its physical limit is
-clearly slower than another rival. Gossip and AD-PSGD adapt during training, so they always run in full. In the main
-conditions without a straggler, our method and the fastest rival run in full with every seed.
+clearly slower than another rival. Gossip, AD-PSGD and balanced batches adapt during training, so they run in full, but
+only in the conditions that they are meant for.
 """
 
 from __future__ import annotations
@@ -23,12 +23,10 @@ from time_design import (
     CONDITIONS,
     DEFAULT,
     DILOCO_INT4,
-    EVEN,
     FAST_MBIT,
     GOSSIP,
     HIGHEST_RUNG,
     SEEDS,
-    SLOW_MBIT,
     STRAGGLER,
     TASKS,
     UNEVEN,
@@ -48,14 +46,16 @@ ALLREDUCES = {ALLREDUCE: "ddp:buckets=2", DDP_FP16: "ddp:fp16=true,buckets=2", H
 BUCKETS = (2, 4, 8)
 """DDP with fp16 tries these on the fast links. On the slow ones, it is far behind with any number."""
 RIVALS = (*ALLREDUCES, "DDP, PowerSGD", "local SGD", DILOCO_INT4)
-OURS = (DEFAULT, GOSSIP, ASYNCHRONOUS)
-MAIN = {
-    Condition(FAST_MBIT, EVEN): DEFAULT,
-    Condition(FAST_MBIT, UNEVEN): GOSSIP,
-    Condition(FAST_MBIT, STRAGGLER): ASYNCHRONOUS,
-    Condition(SLOW_MBIT, EVEN): GOSSIP,
+BALANCED_DEFAULT, BALANCED_GOSSIP = "4-bit mean, balanced", "gossip, balanced"
+BALANCED = {BALANCED_DEFAULT: (DEFAULT, "default:balanced=true"), BALANCED_GOSSIP: (GOSSIP, "gossip:balanced=true")}
+"""Balanced batches keep the learning rate and the schedule of a method with equal ones."""
+VARIANTS = {name: (ALLREDUCE, spec) for name, spec in ALLREDUCES.items()} | BALANCED
+OURS = (DEFAULT, GOSSIP, *BALANCED, ASYNCHRONOUS)
+COMPLETE = {
+    GOSSIP: Condition(FAST_MBIT, UNEVEN),
+    **dict.fromkeys([BALANCED_GOSSIP, BALANCED_DEFAULT, ASYNCHRONOUS], Condition(FAST_MBIT, STRAGGLER)),
 }
-"""The main conditions, each with the method of ours that is meant for it."""
+"""Our methods that run in full, each with its condition."""
 CASES = [(task, condition) for condition in CONDITIONS for task in TASKS]
 FIRST_STEPS = 4
 """DDP rebuilds its buckets during these, and PowerSGD and the 4-bit mean do not compress yet."""
@@ -115,12 +115,7 @@ def fastest(times: dict[str, Time], names: Sequence[str]) -> Time:
 def physical_limit(run: Run) -> Time:
     """Return the time of a synchronous schedule if only the computation and the payload take time."""
     assert run.condition
-    if run.name == GOSSIP:
-        # At best, it hides all exchanges and waits for the slowest host only at the end.
-        step = slowest_seconds(run.steps, run.condition.hosts, run.seed, run.steps)
-    else:
-        step = modeled_step(run, run.condition)
-    return Time(run, [run.steps * step], Source.LIMIT)
+    return Time(run, [run.steps * modeled_step(run, run.condition)], Source.LIMIT)
 
 
 def computation(run: Run, steps: int) -> float:
@@ -172,8 +167,9 @@ class Study(NamedTuple):
 
     def scheduled(self, task: str, name: str, condition: Condition) -> Run:
         """Return a method's run with the first seed. Our schedules grow if the measured seeds miss the target."""
-        run = chosen(self.simulated, task, ALLREDUCE if name in ALLREDUCES else name, condition)
-        run = replace(run, name=name, spec=ALLREDUCES.get(name, run.spec), seed=SEEDS[0], condition=condition)
+        simulated, spec = VARIANTS.get(name, (name, None))
+        run = chosen(self.simulated, task, simulated, condition)
+        run = replace(run, name=name, spec=spec or run.spec, seed=SEEDS[0], condition=condition)
         if name == ASYNCHRONOUS:
             run = replace(run, rung=run.rung + ASYNCHRONOUS_RUNGS[task])
         while name in OURS and self.measured_seeds(run) == run.seeds():
@@ -215,10 +211,8 @@ class Study(NamedTuple):
             run = self.scheduled(task, name, condition)
             if time := self.complete(run):
                 times[name] = time
-            elif name == DEFAULT:
+            elif name == DEFAULT and condition.hosts != STRAGGLER:
                 times[name] = self.projected(run)
-            elif name == GOSSIP and condition.hosts == STRAGGLER:
-                times[name] = physical_limit(run)
         return times
 
     def missing(self) -> Iterator[Run]:
@@ -230,17 +224,12 @@ class Study(NamedTuple):
                 yield from error.runs
 
     def planned(self) -> Iterator[Run]:
-        """Yield the complete runs: first those that no projection can replace, and then pairs, seed by seed."""
-        # More seeds add little with a straggler: it determines the rivals' time, and AD-PSGD's schedule is a time.
-        main = [(task, condition) for task, condition in CASES if condition in MAIN and condition.hosts != STRAGGLER]
-        for task, condition in sorted(CASES, key=lambda case: MAIN.get(case[1], DEFAULT) == DEFAULT):
-            name = ASYNCHRONOUS if condition.hosts == STRAGGLER else GOSSIP
-            if condition in conditions_of(name):
-                yield self.scheduled(task, name, condition)
+        """Yield the complete runs, seed by seed: ours, and the fastest rival on uneven hosts."""
         for seed in SEEDS:
-            for task, condition in main:
-                yield replace(self.scheduled(task, MAIN[condition], condition), seed=seed)
-                yield replace(fastest(self.times(task, condition), RIVALS).run, seed=seed)
+            for name, condition in COMPLETE.items():
+                yield from (replace(self.scheduled(task, name, condition), seed=seed) for task in TASKS)
+            for task in TASKS:
+                yield replace(fastest(self.times(task, COMPLETE[GOSSIP]), RIVALS).run, seed=seed)
 
     def remaining(self) -> Iterator[Run]:
         """Yield the runs that are left. Each result can change the later ones, so take only the first."""

@@ -6,7 +6,6 @@ import csv
 import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
 from layout import Table
@@ -31,11 +30,10 @@ from time_design import (
     targets,
 )
 from time_measurements import (
-    ALLREDUCES,
+    BALANCED_DEFAULT,
+    BALANCED_GOSSIP,
     CASES,
-    DDP_FP16,
-    HOROVOD,
-    MAIN,
+    COMPLETE,
     OURS,
     RIVALS,
     Source,
@@ -49,10 +47,9 @@ from time_measurements import (
 from hvd_gossip.utils import plotting, spec_string
 
 NAMES = (*RIVALS, *OURS)
-COLORS = dict(zip(OURS, plotting.COLORS, strict=False))
+COLORS = dict(zip((DEFAULT, GOSSIP, ASYNCHRONOUS), plotting.COLORS, strict=False))
+COLORS |= {BALANCED_DEFAULT: COLORS[DEFAULT], BALANCED_GOSSIP: COLORS[GOSSIP], "DDP, our hook": COLORS[DEFAULT]}
 HOST_TITLES = {EVEN: "even hosts", UNEVEN: "steps vary by 20 %", STRAGGLER: "one host 3× slower"}
-FP16, OTHER = "Horovod or DDP, fp16", "best other rival"
-HEADLINE_LABELS = {DEFAULT: "one line: 4-bit mean", GOSSIP: "one word: gossip", ASYNCHRONOUS: "our AD-PSGD"}
 MARKS = "≈ projected from the first steps    > not run: the bar is its physical limit"
 
 Bars = dict[str, tuple[float, Source]]
@@ -80,23 +77,22 @@ def least_certain(times: Sequence[Time]) -> Source:
 
 
 def ratio_text(ours: Time | None, rival: Time) -> str:
-    """Return the ratio of the mean times, in bold if every seed of both methods has run in full."""
-    if ours is None:
-        return "–"
-    text = f"{least_certain([ours, rival]).value}{ours.mean / rival.mean:.2f}"
-    has_all_seeds = all(len(time.seconds) == len(time.run.seeds()) for time in (ours, rival))
-    return f"**{text}**" if has_all_seeds else text
+    """Return the ratio of the mean times."""
+    return "–" if ours is None else f"{least_certain([ours, rival]).value}{ours.mean / rival.mean:.2f}"
 
 
 def ratios_table(study: Study) -> Table:
     """Return the ratios of our methods and of two limits to the fastest rival."""
-    table = [["Mbit/s", "hosts", "task", "fastest rival", "seconds", *OURS, "limit", "rivals' limit"]]
+    table = [
+        ["Mbit/s", "hosts", "task", "fastest rival", "seconds", DEFAULT, GOSSIP, ASYNCHRONOUS, "limit", "rivals' limit"]
+    ]
     for task, condition in CASES:
         times = study.times(task, condition)
         rival = fastest(times, RIVALS)
         case = [f"{condition.mbit:g}", condition.hosts, task]
         seconds = f"{rival.source.value}{rival.mean:,.0f}"
-        ratios = [ratio_text(times.get(name), rival) for name in OURS]
+        names = (BALANCED_DEFAULT, BALANCED_GOSSIP) if condition.hosts == STRAGGLER else (DEFAULT, GOSSIP)
+        ratios = [ratio_text(times.get(name), rival) for name in (*names, ASYNCHRONOUS)]
         rivals_limit = min(physical_limit(times[name].run).mean for name in RIVALS)
         limits = [f"{limit / rival.mean:.2f}" for limit in (ideal_seconds(study, task, condition), rivals_limit)]
         table.append([*case, rival.run.name, seconds, *ratios, *limits])
@@ -110,20 +106,17 @@ def metric_text(task: str, metrics: list[float]) -> str:
 
 
 def complete_table(study: Study) -> Table:
-    """Return the complete runs of the main conditions, with the target of their seeds."""
-    table = [["Mbit/s", "hosts", "task", "method", "steps", "seconds by seed", "result", "target"]]
-    for task, condition in CASES:
-        if condition not in MAIN:
-            continue
-        times = study.times(task, condition)
-        for run in (study.scheduled(task, MAIN[condition], condition), fastest(times, RIVALS).run):
+    """Return the complete runs of our methods, with the target of their seeds."""
+    table = [["hosts", "task", "method", "steps", "seconds", "result", "target"]]
+    for task in TASKS:
+        for name, condition in COMPLETE.items():
+            run = study.scheduled(task, name, condition)
             if not (seeds := [seed.seed for seed in study.measured_seeds(run)]):
                 continue
-            case = [f"{condition.mbit:g}", condition.hosts, task]
             seconds = ", ".join(f"{value:.0f}" for value in study.totals(run, "seconds"))
             result = metric_text(task, study.totals(run, "metric"))
             target = metric_text(task, targets(study.simulated, task, seeds))
-            table.append([*case, run.name, f"{run.steps:,}", seconds, result, target])
+            table.append([condition.hosts, task, name, f"{run.steps:,}", seconds, result, target])
     return table
 
 
@@ -138,7 +131,10 @@ def traffic_table(study: Study) -> Table:
         sent = megabytes(task, name)
         return "–" if math.isnan(sent) else f"{sent:.0f} ({sent / megabytes(task, ALLREDUCE):.2f})"
 
-    return [["", *TASKS], *([name, *(cell(task, name) for task in TASKS)] for name in NAMES)]
+    return [
+        ["", *TASKS],
+        *([name, *(cell(task, name) for task in TASKS)] for name in (*RIVALS, DEFAULT, GOSSIP, ASYNCHRONOUS)),
+    ]
 
 
 def tables(folder: Path) -> dict[str, Table]:
@@ -154,7 +150,13 @@ def draw_bars(axis: Any, names: Sequence[str], bars: Bars, suffix: Callable[[str
         alpha = 0.35 if source is Source.LIMIT else 1
         bar = axis.barh(names.index(name), length, height=0.7, color=COLORS.get(name, "0.6"), alpha=alpha)
         weight = "bold" if length == shortest else "normal"
-        axis.bar_label(bar, [f"{source.value}{length:.1f}{suffix(name)}"], padding=2, fontsize=9, fontweight=weight)
+        axis.bar_label(
+            bar,
+            [f"{source.value}{length:.{2 if shortest < 1 else 1}f}{suffix(name)}"],
+            padding=2,
+            fontsize=9,
+            fontweight=weight,
+        )
     for name in set(names) - bars.keys():
         axis.text(0, names.index(name), " not run", va="center", fontsize=8, color="0.5")
     axis.set_yticks(range(len(names)), names)
@@ -165,45 +167,30 @@ def draw_bars(axis: Any, names: Sequence[str], bars: Bars, suffix: Callable[[str
     axis.spines[["top", "right", "bottom"]].set_visible(False)
 
 
-def fine_tuning_bars() -> Bars:
-    """Return the seconds of a step of distilgpt2, as `fine_tuning.py` has measured them."""
-    with (PAGES / "fine_tuning.csv").open() as file:
-        steps = {row["method"]: float(row["step (s)"]) for row in csv.DictReader(file)}
-    steps[FP16] = steps[DDP_FP16]
-    steps[OTHER] = min(seconds for name, seconds in steps.items() if "PowerSGD" in name)
-    return {name: (steps[name], Source.COMPLETE) for name in (FP16, OTHER, DEFAULT, GOSSIP)}
-
-
-def mean_bars(study: Study, condition: Condition) -> Bars:
-    """Return the mean minutes of both tasks. Each task has its own best rivals."""
-    others = [name for name in RIVALS if name not in ALLREDUCES]
-    groups = {FP16: [HOROVOD, DDP_FP16], OTHER: others} | {name: [name] for name in OURS}
-    columns = [study.times(task, condition) for task in TASKS]
-    bars = {}
-    for label, names in groups.items():
-        if all(names[0] in times for times in columns):
-            best = [min((times[name] for name in names), key=lambda time: time.mean) for times in columns]
-            bars[label] = fmean(time.mean for time in best) / 60, least_certain(best)
-    return bars
+def step_bars(name: str, setting: str | None = None) -> Bars:
+    """Return the seconds of a step of each method, from the CSV file of a benchmark."""
+    with (PAGES / f"{name}.csv").open() as file:
+        rows = [row for row in csv.DictReader(file) if row.get("setting") == setting]
+    return {row["method"].removesuffix(" of rank 4"): (float(row["step (s)"]), Source.COMPLETE) for row in rows}
 
 
 def headline_picture(study: Study) -> Any:
-    """Return the picture of the README, which shows where each of our methods wins."""
-    names = [FP16, OTHER, DEFAULT, GOSSIP, ASYNCHRONOUS]
-    figure = plotting.blank_figure(10, 2.7)
-    left, right = figure.subfigures(1, 2, width_ratios=[1, 1.9])
-    left.suptitle("distilgpt2: seconds per step", x=0.98, ha="right", fontsize=10, fontweight="bold")
-    axis = left.subplots()
-    draw_bars(axis, names, fine_tuning_bars())
-    axis.set_yticklabels([HEADLINE_LABELS.get(name, name) for name in names])
-    axis.set_title("1 Gbit/s,\n4 hosts", fontsize=9, loc="left")
-    title = f"Mean of two small models on {HOSTS} hosts: minutes to full accuracy"
-    right.suptitle(title, fontsize=10, fontweight="bold")
-    for axis, condition in zip(right.subplots(1, len(MAIN)), MAIN, strict=True):
-        draw_bars(axis, names, mean_bars(study, condition))
-        axis.set_yticklabels([])
-        axis.set_title(f"{condition.mbit:g} Mbit/s,\n{HOST_TITLES[condition.hosts]}", fontsize=9, loc="left")
-    figure.supxlabel(f"Emulated hosts without GPUs.    {MARKS}", size=9)
+    """Return the picture of the README, which has only measured bars."""
+    times = study.times("speech", COMPLETE[GOSSIP])
+    uneven = {name: (time.mean / 60, time.source) for name, time in times.items() if time.source is Source.COMPLETE}
+    panels = {
+        ("distilgpt2", "4 hosts, 1 Gbit/s", "seconds per step"): step_bars("fine_tuning"),
+        ("Steps vary by 20 %", "small model, 16 hosts, 10 Mbit/s", "minutes to full accuracy"): uneven,
+        ("One host is 3× slower", "small model, 16 hosts, 10 Mbit/s", "seconds per step"): step_bars(
+            "balanced_batches", STRAGGLER
+        ),
+    }
+    figure = plotting.blank_figure(10, 2.6)
+    for part, ((title, hosts, unit), bars) in zip(figure.subfigures(1, len(panels)), panels.items(), strict=True):
+        axis = part.subplots()
+        draw_bars(axis, sorted(bars, key=lambda name: -bars[name][0]), bars)
+        part.suptitle(title, fontsize=11, fontweight="bold")
+        part.supxlabel(f"{unit}\n{hosts}", size=9)
     return figure
 
 
@@ -215,15 +202,15 @@ def setting_text(time: Time) -> str:
 
 def full_picture(study: Study) -> Any:
     """Return the minutes of all methods, in a plot for each task and condition."""
-    figure = plotting.blank_figure(10, 9)
-    axes = figure.subplots(len(CASES) // len(PACING), len(PACING), sharey=True)
-    cases = sorted(CASES, key=lambda case: (-case[1].mbit, case[0]))
+    figure = plotting.blank_figure(11, 6)
+    axes = figure.subplots(len(TASKS), len(CONDITIONS), sharey=True)
+    cases = sorted(CASES, key=lambda case: case[0])
     for axis, (task, condition) in zip(axes.flat, cases, strict=True):
         times = study.times(task, condition)
         settings = {name: setting_text(time) for name, time in times.items()}
         bars = {name: (time.mean / 60, time.source) for name, time in times.items()}
         draw_bars(axis, NAMES, bars, settings.__getitem__)
-        axis.set_title(f"{task}, {condition.mbit:g} Mbit/s, {HOST_TITLES[condition.hosts]}", fontsize=10, loc="left")
+        axis.set_title(f"{task}, {condition.mbit:g} Mbit/s,\n{HOST_TITLES[condition.hosts]}", fontsize=10, loc="left")
     figure.suptitle(f"Minutes to full accuracy on {HOSTS} emulated hosts")
     figure.supxlabel(f"{MARKS}    (tuned rank or period)", size=10)
     return figure

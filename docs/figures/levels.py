@@ -23,6 +23,7 @@ PURPOSES = {
     "asynchronous": "protocol of AD-PSGD",
     "algorithms": "one paper in each file",
     "mean_gradients": "the mean gradient in 4 bits",
+    "balance": "step times and batch sizes",
     "comm": "MPI, Horovod, shared memory",
     "torch": "what a script imports",
     "ddp": "hooks of DDP and FSDP2",

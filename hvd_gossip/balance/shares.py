@@ -19,6 +19,8 @@ SIGNIFICANCE = 4.0
 """A median is taken to be off by up to so many standard errors."""
 TOLERANCE = 0.05
 """Smaller differences between ranks are not worth new shapes."""
+FINE_TOLERANCE = 0.02
+"""A move that was too short is continued down to this difference."""
 MIN_SAVING = 0.1
 """A smaller batch has to save this part of what it would if the time were proportional to the batch."""
 
@@ -83,7 +85,11 @@ class Balancer:
     def _adapt(self, times: np.ndarray, error: np.ndarray) -> bool:
         """Change the shares if some rank is late or idle even if its time is off by the factor `error`."""
         margin = error + TOLERANCE
-        if (times / margin).max() < times.min() and (times * margin).min() > times.max():
+        # Moves tend to be too short, so less evidence is needed to continue one.
+        has_shrunk = self.shares < self._before[0]
+        fine_margin = 1 + np.maximum((error - 1) / 2, FINE_TOLERANCE)
+        least = fine_margin if has_shrunk.any() else margin
+        if (times / least).max() < times.min() and (times * least).min() > times.max():
             return False
         self._floors = np.where(is_near(times, self._floor_times, margin), self._floors, self._lowest)
         is_in_doubt = self._raise_floors(times, error)
@@ -97,7 +103,9 @@ class Balancer:
         is_idle = (shares > self.shares) & (times * (margin + TOLERANCE) < costs * shares)
         # One more sample for a typical rank is only rounding.
         is_idle &= times * margin < median_low(times.tolist()) * self.shares / (self.shares + 1)
-        if not (is_late | is_idle | (self.shares < self._floors)).any():
+        is_still_late = has_shrunk & (shares < self.shares) & (times > fine_margin * goal)
+        was_too_short = 2 * is_still_late.sum() > has_shrunk.sum()
+        if not (was_too_short or (is_late | is_idle | (self.shares < self._floors)).any()):
             return False
         # Several small moves can show what one cannot.
         self._before = np.where(is_in_doubt, self._before, [self.shares, times, error])
@@ -105,7 +113,7 @@ class Balancer:
         return True
 
     def _raise_floors(self, times: np.ndarray, error: np.ndarray) -> np.ndarray:
-        """Give back samples that have certainly saved no time. Return which ranks seem to have saved none."""
+        """Stop the ranks that have certainly saved no time. Return which others seem to have saved none."""
         old_shares, old_times, old_error = self._before
         factor = self.shares / old_shares
         noise = np.minimum((error - 1) / 4, (1 - factor) / 3)
@@ -113,8 +121,9 @@ class Balancer:
         # A rank that takes much longer than before has changed its speed.
         has_not_gained = (factor < 1) & (times > (1 - saving) * old_times) & (times < (error + TOLERANCE) * old_times)
         is_stuck = has_not_gained & (times > factor * old_times * error * old_error)
-        # The floors must not add up to more than the global batch.
-        self._floors = np.where(is_stuck, np.minimum(old_shares.astype(np.int64), self._equal), self._floors)
+        # A rank that has gained from earlier moves only stops shrinking, since noise can hide a small gain.
+        floors = np.where(old_shares < self._equal, self.shares, self._equal)
+        self._floors = np.where(is_stuck, floors, self._floors)
         self._floor_times = np.where(is_stuck, (old_times + times) / 2, self._floor_times)
         return has_not_gained & ~is_stuck
 

@@ -53,6 +53,13 @@ def test_shares_follow_a_host_that_slows_down_and_recovers(size, best):
     assert changes(history) <= 5
 
 
+@pytest.mark.parametrize("size", [2, 16, 128])
+def test_a_move_that_was_too_short_is_continued(size):
+    history = shares_of(lambda step: [2, 1] * (size // 2), spread=0.01)
+    assert (history[30:] == [20, 44] * (size // 2)).all()
+    assert changes(history) == 2
+
+
 def test_a_small_difference_is_found_in_noise():
     history = shares_of(lambda step: [1.3, 1, 1, 1], spread=0.2)
     assert 23 <= history[-1, 0] <= 27
@@ -60,7 +67,9 @@ def test_a_small_difference_is_found_in_noise():
 
 
 def test_shares_follow_a_gradual_change():
-    assert shares_of(lambda step: [1 + min(step, 100) / 50, 1, 1, 1])[130, 0] == 11
+    history = shares_of(lambda step: [1 + min(step, 100) / 50, 1, 1, 1])
+    assert history[130, 0] == 11
+    assert (np.diff(history[:, 0]) <= 0).all()
 
 
 @pytest.mark.parametrize(("factor", "spread"), [(3, 0.02), (3, 0.2), (1.15, 0.02)])

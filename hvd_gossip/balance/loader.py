@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from hvd_gossip.balance.monitor import ADAPTING, training
+from hvd_gossip.balance.monitor import ADAPTING, SHARDED, training
 from hvd_gossip.balance.shares import WINDOWS, Balancer, BatchTimes, divide_rest
 from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.collective_checks import collective_error, merge_errors, run
@@ -21,7 +21,7 @@ from hvd_gossip.utils.option_checks import check_flag, check_integer
 from hvd_gossip.utils.timer import Blocked, Reading, timer
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["BalancedLoader"]
+__all__ = ["BalancedLoader", "shuffled"]
 
 FORMAT = 1
 REPORTED_EVERY = 4
@@ -221,28 +221,32 @@ class BalancedLoader:
         self._is_resumed = False
         self._passes += 1
         timer.follow_thread()
-        if training.obstacle and self._adapts:
-            raise collective_error(f"BalancedLoader cannot measure speeds with {training.obstacle}.")
         if self._ranks.world and self._ranks.world.is_freed:
             raise collective_error("hvd.shutdown() was called after this BalancedLoader was created. Create it again.")
         own = {"the epoch": self.epoch, "the loaded position": self._position, **self._order_settings()}
         with stall.advising(TOGETHER), Blocked():
-            common, counts = zip(*self._ranks.allgather((own, self._count)), strict=True)
+            common, counts, obstacles = zip(*self._ranks.allgather((own, self._count, training.obstacle)), strict=True)
+        for obstacle in obstacles:
+            if message := self._refusal(obstacle):
+                raise collective_error(message)
         check_same(common)
         if len(set(counts)) > 1:
             # The ranks have left the last pass at different batches, so their reports no longer match.
             self._connect()
             self._restart_balancing()
 
+    def _refusal(self, obstacle: str | None) -> str | None:
+        if obstacle is None or self._ranks.size == 1 or (obstacle == SHARDED and self._fixed):
+            return None
+        return f"BalancedLoader cannot be combined with {obstacle}."
+
     def _cut_batches(self, parts: deque[Part]) -> Generator[list[int], None, None]:
         """Yield the indices of this rank's batches. With workers, this runs ahead of the script."""
         rank = self._ranks.rank
-        order = np.arange(len(self.dataset))
-        if self._shuffle:
-            generator = torch.Generator().manual_seed(self._seed + self.epoch)
-            order = torch.randperm(len(order), generator=generator, device="cpu").numpy()
+        length = len(self.dataset)
+        order = shuffled(length, self._seed + self.epoch) if self._shuffle else np.arange(length)
         shares = self._balancer.shares
-        for number, start in zip(count(self._count), range(self._position, len(order), self._total)):
+        for number, start in zip(count(self._count), range(self._position, length, self._total)):
             samples = order[start : start + self._total]
             is_full = len(samples) == self._total
             if self._drop_last and not is_full:
@@ -262,6 +266,8 @@ class BalancedLoader:
 
     def _end_batch(self, part: Part, begin: Reading) -> Reading:
         """Count the batch that the script has finished, and return the beginning of the next one."""
+        if message := self._refusal(training.obstacle):
+            raise ValueError(message)
         self._count += 1
         if self._count == 1 and self._ranks.rank == 0:
             self._warn_of_mistakes()
@@ -322,6 +328,11 @@ class BalancedLoader:
         self._position = state["samples"]
         self._is_resumed = True
         self._passes += 1
+
+
+def shuffled(samples: int, seed: int) -> np.ndarray:
+    """Return the order that torch's DistributedSampler draws."""
+    return torch.randperm(samples, generator=torch.Generator().manual_seed(seed), device="cpu").numpy()
 
 
 def check_options(dataset: Any, options: Mapping[str, Any]) -> None:

@@ -36,9 +36,10 @@ MAX_WAITING_PART = 0.2
 MIN_SECONDS = 3.0
 """A shorter time says more about the machine's scheduler than about the ranks."""
 ADAPTING = "adapting"
-SHARDED = "FSDP, whose ranks wait for each other in every layer. Pass fixed `shares`"
+SHARDED = "FSDP, whose ranks wait for each other in every layer, unless you pass fixed `shares`"
 REMEDIES = {
     "balance": "Use hvd.BalancedLoader, which gives slow ranks smaller batches.",
+    "shards": "Give slow replicas smaller batches, with the fixed `shares` of a BalancedLoader.",
     "own pace": "Let the ranks train for the same time between collectives, not for the same number of batches.",
     "fixed": "Give the slow ranks smaller `shares`, or remove that argument.",
     "limit": "Raise max_batch_size on the fast ranks, if their memory allows it.",
@@ -53,7 +54,7 @@ class Training:
 
     Attributes:
         is_timed: whether there is an optimizer or a hook, which tells the timer when this rank waits.
-        obstacle: what keeps the newest of these from working with balanced batches.
+        obstacle: what keeps the newest of these, or one that has stepped since, from working with balanced batches.
         loader_remedy: while a `BalancedLoader` is iterated, the key of the remedy for slow ranks, or `ADAPTING`.
     """
 
@@ -91,6 +92,7 @@ class StepMonitor:
     def __init__(self, obstacle: str | None = None, is_asynchronous: bool = False) -> None:
         training.is_timed = True
         training.obstacle = obstacle
+        self._obstacle = obstacle
         timer.follow_thread()
         self.remedies: Mapping[str, str] = REMEDIES
         self._is_asynchronous = is_asynchronous
@@ -117,6 +119,7 @@ class StepMonitor:
         """Count a step on the device of a tensor. A comparison is void if a rank has had no data, as after `join`."""
         if timer.events is None and tensor is not None and accelerator.has_streams(tensor):
             timer.events = accelerator.Stopwatch(tensor.device)
+        training.obstacle = self._obstacle or training.obstacle
         self._waits_for_all = waits_for_all
         reading = timer.read()
         self._readings.append(reading if has_data else Reading())
@@ -206,4 +209,6 @@ class StepMonitor:
             return self.remedies.get("own pace")
         if training.loader_remedy is not None:
             return self.remedies.get(training.loader_remedy)
-        return self.remedies.get("replace" if training.obstacle else "balance")
+        if self._obstacle == SHARDED:
+            return self.remedies.get("shards")
+        return self.remedies.get("replace" if self._obstacle else "balance")

@@ -273,9 +273,32 @@ def test_ranks_that_disagree_are_named():
 
 
 @several_ranks
-def test_an_asynchronous_optimizer_is_refused(clock):
-    with pytest.raises(ValueError, match="cannot measure speeds with an asynchronous algorithm"):
-        train(hvd.BalancedLoader(samples(), 8), clock, algorithm="adpsgd", graph="ring")
+@pytest.mark.parametrize("is_fixed", [False, True])
+def test_an_asynchronous_optimizer_is_refused(clock, is_fixed):
+    loader = hvd.BalancedLoader(samples(), 8, shares=[8] * hvd.size() if is_fixed else None)
+    with pytest.raises(ValueError, match="cannot be combined with an asynchronous algorithm"):
+        train(loader, clock, algorithm="adpsgd", graph="ring")
+
+
+@several_ranks
+def test_all_ranks_refuse_what_only_one_of_them_uses():
+    monitor.StepMonitor("a process set" if hvd.rank() == 1 else None)
+    with pytest.raises(ValueError, match="cannot be combined with a process set"):
+        next(iter(hvd.BalancedLoader(range(99), 4)))
+
+
+@several_ranks
+def test_an_older_optimizer_is_refused_only_if_it_steps():
+    model = network()
+    older = hvd.DistributedOptimizer(sgd(model.parameters()), algorithm="adpsgd", graph="ring")
+    hvd.DistributedOptimizer(sgd(network().parameters()))
+    loader = hvd.BalancedLoader(range(99), 4)
+    batches = iter(loader)
+    assert [loader.weight for _ in islice(batches, 2)] == [1, 1]
+    loss_of(model, torch.ones(1, 12)).backward()
+    older.step()
+    with pytest.raises(ValueError, match="cannot be combined with an asynchronous algorithm"):
+        next(batches)
 
 
 def test_a_script_that_forgets_the_weight_is_warned_once(recwarn):

@@ -477,3 +477,23 @@ def test_the_mesh_has_one_replica_per_node_and_checks_its_size(here, initialized
     for size, message in [(here.size + 1, "must divide the number of ranks"), (0, "shard_size")]:
         with pytest.raises(ValueError, match=message):
             hvd.init_device_mesh(size)
+
+
+@pytest.mark.usefixtures("replicated")
+def test_balanced_batches_need_fixed_shares_and_train_the_model_of_one_process(mesh):
+    model, optimizer = distributed(mesh, compression=hvd.Compression.none)
+    dataset = torch.utils.data.TensorDataset(*(rows.flatten(0, 1) for rows in batches(0, 10)))
+    with pytest.raises(ValueError, match=r"FSDP.*fixed `shares`"):
+        next(iter(hvd.BalancedLoader(dataset, 4)))
+    loader = hvd.BalancedLoader(dataset, 4, shares=[2, 3, 5, 6])
+    for x, y in loader:
+        optimizer.zero_grad()
+        (nn.functional.mse_loss(model(x), y) * loader.weight).backward()
+        optimizer.step()
+    expected = network()
+    optimizer = OPTIMIZERS["momentum"](expected.parameters())
+    for x, y in torch.utils.data.DataLoader(dataset, 16):
+        optimizer.zero_grad()
+        nn.functional.mse_loss(expected(x), y).backward()
+        optimizer.step()
+    torch.testing.assert_close(values(model), values(expected))

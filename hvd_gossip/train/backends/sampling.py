@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler
 
+from hvd_gossip.balance.loader import shuffled
 from hvd_gossip.tasks import Samples, Task
 from hvd_gossip.tasks.base import SampleError, skew_labels
 from hvd_gossip.train.interruptions import follow_parent, start_shielded_server
@@ -69,17 +70,14 @@ class DirichletSampler(Sampler[int]):
         return len(self.indices)
 
 
-@lru_cache(maxsize=1)
-def shuffled(samples: int, seed: int) -> np.ndarray:
-    """Return the order that torch's DistributedSampler draws."""
-    return torch.randperm(samples, generator=torch.Generator().manual_seed(seed)).numpy()
+shuffled_once = lru_cache(maxsize=1)(shuffled)
 
 
 class PaddedSampler(DistributedSampler):
     """The shards of torch's DistributedSampler, for which the replicas of a process shuffle the samples only once."""
 
     def __iter__(self) -> Iterator[int]:
-        order = shuffled(len(self.dataset), self.seed + self.epoch)  # type: ignore[arg-type]
+        order = shuffled_once(len(self.dataset), self.seed + self.epoch)  # type: ignore[arg-type]
         return map(int, order.take(np.arange(self.rank, self.total_size, self.num_replicas), mode="wrap"))
 
 

@@ -56,6 +56,8 @@ COMPLETE = {
     **dict.fromkeys([BALANCED_GOSSIP, BALANCED_DEFAULT, ASYNCHRONOUS], Condition(FAST_MBIT, STRAGGLER)),
 }
 """Our methods that run in full, each with its condition."""
+HEADLINE = (DDP_FP16, HOROVOD, DEFAULT, GOSSIP)
+"""The README's picture shows complete runs of these, for speech on uneven hosts."""
 CASES = [(task, condition) for condition in CONDITIONS for task in TASKS]
 FIRST_STEPS = 4
 """DDP rebuilds its buckets during these, and PowerSGD and the 4-bit mean do not compress yet."""
@@ -224,8 +226,10 @@ class Study(NamedTuple):
                 yield from error.runs
 
     def planned(self) -> Iterator[Run]:
-        """Yield the complete runs, seed by seed: ours, and the fastest rival on uneven hosts."""
+        """Yield the complete runs, seed by seed: the README's, ours, and the fastest rival on uneven hosts."""
         for seed in SEEDS:
+            for name in HEADLINE:
+                yield replace(self.tuned_buckets(self.scheduled("speech", name, COMPLETE[GOSSIP])), seed=seed)
             for name, condition in COMPLETE.items():
                 yield from (replace(self.scheduled(task, name, condition), seed=seed) for task in TASKS)
             for task in TASKS:

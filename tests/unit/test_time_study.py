@@ -14,7 +14,7 @@ sys.path.append(str(Path(__file__).parents[2] / "mpi_scripts" / "studies"))
 import time_design as design
 import time_runs
 from results import PAGES, Results
-from time_measurements import DDP_FP16, RIVALS, Source, Study, Timing, computation, physical_limit, read
+from time_measurements import DDP_FP16, HEADLINE, RIVALS, Source, Study, Timing, computation, physical_limit, read
 
 SIMULATED = Results("time_simulated", PAGES)
 EVEN, UNEVEN, STRAGGLER, SLOW, *_ = design.CONDITIONS
@@ -88,7 +88,8 @@ def test_a_rival_is_left_out_only_if_it_cannot_win():
 def test_our_method_and_the_fastest_rival_get_every_seed(study):
     while run := next(study.remaining(), None):
         plant(study, run, 0.01 if run.name == DDP_FP16 else 1.0)
-    times = study.times("speech", UNEVEN)
+    assert {study.times("speech", UNEVEN)[name].source for name in HEADLINE} == {Source.COMPLETE}
+    times = study.times("text", UNEVEN)
     assert [name for name in RIVALS if times[name].source is Source.COMPLETE] == [DDP_FP16]
     assert len(times[design.GOSSIP].seconds) == len(times[DDP_FP16].seconds) == len(design.SEEDS)
     parser = make_parser("bench")

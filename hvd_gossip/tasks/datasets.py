@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -12,7 +12,9 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from hvd_gossip.tasks.base import SampleError
 
-__all__ = ["check_dataset", "fetch"]
+__all__ = ["Augment", "check_dataset", "fetch", "fetch_augmented"]
+
+Augment = Callable[[Tensor, torch.Generator], Tensor]
 
 
 def check_dataset(dataset: Any) -> None:
@@ -61,6 +63,17 @@ def fetch(dataset: Any, indices: list[int]) -> tuple[Tensor, Tensor]:
         as_tensor(inputs, "input") if isinstance(inputs, np.ndarray) else inputs,
         as_tensor(targets, "target") if isinstance(targets, np.ndarray | list) else targets,
     )
+
+
+def fetch_augmented(
+    samples: Any, indices: list[int], augment: Augment | None, generator: torch.Generator
+) -> tuple[Tensor, Tensor]:
+    """Return a training batch. Samples with a method of this name can augment their inputs while they read them."""
+    # A wrapper that forwards unknown attributes to its dataset must not be bypassed.
+    if hasattr(type(samples), "fetch_augmented"):
+        return samples.fetch_augmented(indices, augment, generator)
+    inputs, targets = fetch(samples, indices)
+    return inputs if augment is None else augment(inputs, generator), targets
 
 
 def is_item(value: object) -> bool:

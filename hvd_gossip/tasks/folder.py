@@ -5,10 +5,13 @@ from __future__ import annotations
 import os
 import re
 import warnings
+import zlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 __all__ = [
+    "PathList",
     "check_unused",
     "entries",
     "files_below",
@@ -16,6 +19,7 @@ __all__ = [
     "find_place",
     "is_litter",
     "is_run_folder",
+    "names_below",
     "warn_of",
     "without_results",
 ]
@@ -46,18 +50,53 @@ def entries(folder: Path) -> list[os.DirEntry[str]]:
         return sorted((entry for entry in found if not is_litter(entry.name)), key=lambda entry: entry.name)
 
 
-def files_below(folder: Path, depth: int = 0) -> Iterator[Path]:
+def files_below(folder: Path) -> Iterator[Path]:
     """Yield the files in a folder and in all folders below it; links are followed."""
+    return map(folder.joinpath, names_below(folder))
+
+
+def names_below(folder: Path, prefix: str = "", depth: int = 0) -> Iterator[str]:
+    """Yield the relative paths of `files_below` as strings, which is several times as fast."""
     if depth > MAX_DEPTH:
         raise ValueError(f"{folder} is nested deeper than the limit of {MAX_DEPTH} folders.")
     for entry in entries(folder):
-        path = folder / entry.name
         if not entry.is_dir():
-            yield path
-        elif entry.is_symlink() and folder.resolve().is_relative_to(path.resolve()):
+            yield prefix + entry.name
+            continue
+        path = folder / entry.name
+        if entry.is_symlink() and folder.resolve().is_relative_to(path.resolve()):
             raise ValueError(f"{path} links to one of its parent folders. Move the link out of the data folder.")
-        else:
-            yield from files_below(path, depth + 1)
+        yield from names_below(path, f"{prefix}{entry.name}/", depth + 1)
+
+
+class PathList(Sequence[Path]):
+    """Paths in a folder, in compressed blocks. A million of them take a few MB, and are unpickled in milliseconds.
+
+    Example:
+        >>> str(PathList(Path("data"), ["a/1.png", "b/2.png"])[-1])
+        'data/b/2.png'
+    """
+
+    BLOCK = 64
+
+    def __init__(self, folder: Path, names: Sequence[str]) -> None:
+        self._folder = folder
+        self._length = len(names)
+        blocks = (names[start : start + self.BLOCK] for start in range(0, len(names), self.BLOCK))
+        self._blocks = [zlib.compress(os.fsencode("\0".join(block)), 1) for block in blocks]
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            return [self[position] for position in range(self._length)[index]]
+        block, position = divmod(range(self._length)[index], self.BLOCK)
+        names = zlib.decompress(self._blocks[block]).split(b"\0")
+        return self._folder / os.fsdecode(names[position])
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Sequence) and list(self) == list(other)
 
 
 def is_run_folder(path: Path) -> bool:

@@ -19,6 +19,7 @@ __all__ = ["check_header", "image_suffixes", "read_image"]
 
 FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "TIFF", "GIF", "PPM", "JPEG2000", "AVIF")
 """Pillow goes by the content of a file, and would start Ghostscript for one with PostScript if it were let."""
+ORIENTATION = 0x0112
 
 
 def image_suffixes() -> dict[str, str]:
@@ -75,8 +76,9 @@ def read_image(path: Path) -> Image:
         is_tiff = image.format == "TIFF"
         # Cameras write damaged EXIF beside sound pixels, also in ImageNet.
         with contextlib.suppress(Exception):
-            image = exif_transpose(image) or image
-        return with_8_bits(image, is_tiff).convert("RGB")
+            if image.getexif().get(ORIENTATION, 1) != 1:
+                image = exif_transpose(image) or image
+        return image if image.mode == "RGB" else with_8_bits(image, is_tiff).convert("RGB")
 
 
 def with_8_bits(image: Image, is_tiff: bool) -> Image:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import dataclasses
 import math
 import unicodedata
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -14,9 +16,13 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from hvd_gossip.tasks.base import DataSummary, Recipe, Task, take_rows
-from hvd_gossip.tasks.folder import entries, files_below, find_folder, warn_of
+from hvd_gossip.tasks.datasets import Augment
+from hvd_gossip.tasks.folder import PathList, entries, find_folder, names_below, warn_of
 from hvd_gossip.tasks.image_files import check_header, image_suffixes, read_image
 from hvd_gossip.tasks.images import image_models
+
+if TYPE_CHECKING:
+    from PIL.Image import Image
 
 __all__ = ["DEVIATION", "MEAN", "Photographs", "center_crop", "imagenet", "random_resized_crop_and_flip"]
 
@@ -27,15 +33,18 @@ SHORTER_SIDE = 256
 MEAN, DEVIATION = np.array([0.485, 0.456, 0.406], np.float32), np.array([0.229, 0.224, 0.225], np.float32)
 """Mean and standard deviation of ImageNet's pixels in [0, 1]: red, green and blue."""
 CHECKED_FILES = 2000
-"""Files of a set that are opened at the start; millions on each rank would stall a shared file system."""
+"""Files of a set that are opened at the start; millions would stall a shared file system."""
 MAX_SCALED_SIDE = 2**16
 """Of a strip that would become longer, only the center is scaled; that rounds a little differently."""
+MIN_AREA = 0.08
+MAX_ASPECT = 4 / 3
+CROP_ATTEMPTS = 10
 
 
 def imagenet(folder: str | None = None) -> Task:
     """Load photographs of as many classes as there are folders in `train`; files are read when they are needed.
 
-    Training images are random crops of the central square, scaled to 224 x 224 pixels and flipped at random; test
+    Training images are random crops of the whole photograph, scaled to 224 x 224 pixels and flipped at random; test
     images are the central 224 x 224 pixels.
 
     Args:
@@ -51,10 +60,11 @@ def imagenet(folder: str | None = None) -> Task:
     """
     path = find_folder("imagenet", folder, "train and val, each with one folder per class")
     check_subfolders(path)
-    classes = find_classes(path)
-    train, test = (
-        find_photographs(path / name, classes, side) for name, side in (("train", SHORTER_SIDE), ("val", SIDE))
-    )
+    train_files = list_classes(path / "train")
+    test_files = list_classes(path / "val")
+    classes = [name for name, files in train_files.items() if files.images or name in test_files]
+    train = photographs_of(path / "train", train_files, classes, SHORTER_SIDE)
+    test = photographs_of(path / "val", test_files, classes, SIDE)
     return Task(
         "imagenet",
         train,
@@ -80,7 +90,7 @@ class Photographs:
         side: height and width of the central square that is returned, in pixels.
     """
 
-    paths: list[Path]
+    paths: Sequence[Path]
     labels: Tensor
     side: int
 
@@ -88,53 +98,72 @@ class Photographs:
         return len(self.paths)
 
     def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor]:
-        images = torch.stack([center_crop(self.paths[index], self.side) for index in indices])
+        images = torch.empty(len(indices), 3, self.side, self.side, dtype=torch.float32)
+        for image, index in zip(images, indices, strict=True):
+            image.copy_(center_crop(self.paths[index], self.side))
         return images, take_rows(self.labels, indices)
 
-
-def find_classes(folder: Path) -> list[str]:
-    """Return the names of the folders in `train` that have an image, or a folder in `val` too."""
-    train, test = class_folders(folder / "train"), class_folders(folder / "val")
-    return [name for name, path in train.items() if has_image(path) or name in test]
-
-
-def has_image(folder: Path) -> bool:
-    """Return whether there is an image file in a folder or below it."""
-    suffixes = image_suffixes()
-    return any(path.suffix.lower() in suffixes for path in files_below(folder))
+    def fetch_augmented(
+        self, indices: list[int], augment: Augment | None, generator: torch.Generator
+    ) -> tuple[Tensor, Tensor]:
+        """Return a training batch. The task's own crop is taken from the whole photograph, before it is scaled."""
+        if augment is not random_resized_crop_and_flip:
+            inputs, labels = self.__getitems__(indices)
+            return inputs if augment is None else augment(inputs, generator), labels
+        crops = (random_crop(read_image(self.paths[index]), generator) for index in indices)
+        return as_batch(crops, len(indices), SIDE), take_rows(self.labels, indices)
 
 
-def find_photographs(folder: Path, classes: list[str], side: int) -> Photographs:
-    """Find the image files of each class, in alphabetical order.
+@dataclass(frozen=True)
+class ClassFiles:
+    """The files of a class in alphabetical order, as paths that begin with its folder."""
+
+    images: list[str]
+    others: list[str]
+
+
+def list_classes(folder: Path) -> dict[str, ClassFiles]:
+    """Return the files in each subfolder."""
+    suffixes = tuple(image_suffixes())
+    classes = {}
+    for name, path in class_folders(folder).items():
+        classes[name] = files = ClassFiles([], [])
+        for file in names_below(path, f"{path.name}/"):
+            kind = files.images if file.lower().endswith(suffixes) else files.others
+            kind.append(file)
+    return classes
+
+
+def photographs_of(folder: Path, files: dict[str, ClassFiles], classes: list[str], side: int) -> Photographs:
+    """Label the images of a folder, and warn of what is left out.
 
     Args:
         folder: the folder with one folder for each class.
+        files: its files.
         classes: names of the classes; their positions are the labels.
         side: as in `Photographs`.
 
     Raises:
         ValueError: there are no images, or the folders are not those of the classes.
     """
-    folders, suffixes = class_folders(folder), image_suffixes()
-    empty = [name for name in sorted(folders.keys() - classes) if not has_image(folders[name])]
-    folders = {name: path for name, path in folders.items() if name not in empty}
-    if differing := sorted(folders.keys() ^ set(classes)):
+    empty = [name for name in sorted(files.keys() - classes) if not files[name].images]
+    found = files.keys() - empty
+    if differing := sorted(found ^ set(classes)):
         raise ValueError(
-            f"{folder} has {len(folders)} classes and train has {len(classes)}. Not in both: {differing[:5]}"
+            f"{folder} has {len(found)} classes and train has {len(classes)}. Not in both: {differing[:5]}"
         )
-    files = [(path, label) for label, name in enumerate(classes) for path in files_below(folders[name])]
-    images = [(path, label) for path, label in files if path.suffix.lower() in suffixes]
-    if not images:
+    paths = PathList(folder, [image for name in classes for image in files[name].images])
+    if not paths:
         raise ValueError(f"{folder} contains no images. Expected files such as CLASS/1.jpg or CLASS/2.png.")
-    paths, labels = [path for path, _ in images], [label for _, label in images]
     for path in paths[:CHECKED_FILES]:
         check_header(path)
-    others = [path.relative_to(folder) for path, _ in files if path.suffix.lower() not in suffixes]
+    others = [file for name in classes for file in files[name].others]
     warn_of(folder, "skipping files with an unsupported extension", others)
     warn_of(folder, "skipping files outside the class folders", [e.name for e in entries(folder) if e.is_file()])
     warn_of(folder, "skipping folders without images", empty)
-    warn_of(folder, "classes without images", [classes[i] for i in np.setdiff1d(range(len(classes)), labels)])
-    return Photographs(paths, torch.tensor(labels), side)
+    warn_of(folder, "classes without images", [name for name in classes if not files[name].images])
+    counts = torch.tensor([len(files[name].images) for name in classes])
+    return Photographs(paths, torch.repeat_interleave(counts), side)
 
 
 def class_folders(folder: Path) -> dict[str, Path]:
@@ -177,14 +206,56 @@ def center_crop(path: Path, side: int) -> Tensor:
     else:
         x, y, half = image.width / 2, image.height / 2, min(image.size) * side / SHORTER_SIDE / 2
         square = image.resize((side, side), Image.Resampling.BILINEAR, (x - half, y - half, x + half, y + half))
-    pixels = (np.asarray(square, dtype=np.float32) / 255 - MEAN) / DEVIATION
-    return torch.from_numpy(pixels.transpose(2, 0, 1).copy())
+    return as_batch([square], 1, side)[0]
+
+
+def as_batch(images: Iterable[Image], count: int, side: int) -> Tensor:
+    """Return normalized float32 pixels of shape [count, 3, side, side], stored with their channels last."""
+    batch = np.empty((count, side, 3 * side), np.float32)
+    # NumPy is several times as fast on whole rows as on three channels at a time.
+    mean = np.tile(MEAN, side)
+    deviation = np.tile(DEVIATION, side)
+    for rows, image in zip(batch, images, strict=True):
+        rows[:] = np.asarray(image).reshape(rows.shape)
+        rows /= 255
+        rows -= mean
+        rows /= deviation
+    return torch.from_numpy(batch).view(count, side, side, 3).permute(0, 3, 1, 2)
+
+
+def random_crop(image: Image, generator: torch.Generator) -> Image:
+    """Crop a photograph at random, scale it to 224 x 224 pixels, and flip it with probability 1/2."""
+    from PIL.Image import Resampling, Transpose
+
+    crop = image.resize((SIDE, SIDE), Resampling.BILINEAR, random_box(*image.size, generator))
+    is_flipped = torch.rand((), generator=generator).item() < 0.5
+    return crop.transpose(Transpose.FLIP_LEFT_RIGHT) if is_flipped else crop
+
+
+def random_box(width: int, height: int, generator: torch.Generator) -> tuple[int, int, int, int]:
+    """Draw the left, top, right and bottom edges of a crop, distributed as in torchvision's `RandomResizedCrop`."""
+    for part, shape, across, down in torch.rand(CROP_ATTEMPTS, 4, generator=generator).tolist():
+        area = (MIN_AREA + (1 - MIN_AREA) * part) * width * height
+        aspect = MAX_ASPECT ** (2 * shape - 1)
+        columns = round(math.sqrt(area * aspect))
+        rows = round(math.sqrt(area / aspect))
+        if 0 < columns <= width and 0 < rows <= height:
+            left = int(across * (width - columns + 1))
+            top = int(down * (height - rows + 1))
+            break
+    else:
+        columns = min(width, round(height * MAX_ASPECT))
+        rows = min(height, round(width * MAX_ASPECT))
+        left = (width - columns) // 2
+        top = (height - rows) // 2
+    return left, top, left + columns, top + rows
 
 
 def random_resized_crop_and_flip(inputs: Tensor, generator: torch.Generator) -> Tensor:
     """Crop each image at random, scale it to 224 x 224 pixels, and flip it with probability 1/2.
 
-    A crop has 8 to 100 % of the area of the image, and an aspect ratio of 3:4 to 4:3.
+    A crop has 8 to 100 % of the area of the image, and an aspect ratio of 3:4 to 4:3. This function is for batches that
+    have already been read. The trainer takes the crop in `Photographs.fetch_augmented`, except with recipe version 1.
 
     Args:
         inputs: of shape [batch, channels, height, width].

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.tasks.base import Metric, Recipe, SampleError, Task
-from hvd_gossip.tasks.datasets import check_dataset, fetch
+from hvd_gossip.tasks.datasets import Augment, check_dataset, fetch, fetch_augmented
 from hvd_gossip.tasks.user_module import explained, import_file
 
 __all__ = ["check_file", "load"]
@@ -163,6 +163,12 @@ class UserSamples:
     def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor]:
         with explained(self._title):
             return fetch(self._dataset, indices)
+
+    def fetch_augmented(
+        self, indices: list[int], augment: Augment | None, generator: torch.Generator
+    ) -> tuple[Tensor, Tensor]:
+        with explained(self._title):
+            return fetch_augmented(self._dataset, indices, augment, generator)
 
     def __getitem__(self, index: Any) -> Any:
         return self._dataset[index]

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.tasks.base import Samples, Task, check_one_for_each, take_rows
-from hvd_gossip.tasks.datasets import fetch
+from hvd_gossip.tasks.datasets import Augment, fetch, fetch_augmented
 
 __all__ = ["SelectedSamples", "choose_validation", "hold_out", "take_part"]
 
@@ -32,6 +32,11 @@ class SelectedSamples:
 
     def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor]:
         return fetch(self.samples, take_rows(self.indices, indices).tolist())
+
+    def fetch_augmented(
+        self, indices: list[int], augment: Augment | None, generator: torch.Generator
+    ) -> tuple[Tensor, Tensor]:
+        return fetch_augmented(self.samples, take_rows(self.indices, indices).tolist(), augment, generator)
 
 
 def hold_out(task: Task, part: float, seed: int) -> Task:

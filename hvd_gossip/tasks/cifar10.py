@@ -8,9 +8,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.tasks.base import DataSummary, Recipe, Task, numbered_classes
+from hvd_gossip.tasks.base import DataSummary, Recipe, Task, numbered_classes, take_rows
+from hvd_gossip.tasks.datasets import Augment
 from hvd_gossip.tasks.folder import find_folder, find_place
-from hvd_gossip.tasks.images import image_task, normalize_pair
+from hvd_gossip.tasks.images import ByteImages, image_task, normalized_bytes
 from hvd_gossip.tasks.pickled_arrays import ArrayUnpickler, PickledArray, as_text
 
 __all__ = ["TRAIN_FILES", "cifar10", "random_crop_and_flip", "read_batch"]
@@ -39,8 +40,10 @@ def cifar10(folder: str | None = None) -> Task:
     """
     path = find_folder("cifar10", folder, "data_batch_1 … data_batch_5 and test_batch")
     path = find_place(path, PLACES, "data_batch_?")
-    pixels, labels = zip(*(read_batch(path / name) for name in TRAIN_FILES), strict=True)
-    train, test = normalize_pair((np.concatenate(pixels), np.concatenate(labels)), read_batch(path / TEST_FILE))
+    pixels, labels = read_batches([path / name for name in TRAIN_FILES])
+    values = normalized_bytes(pixels)
+    train = TrainingImages.of(pixels, labels, values)
+    test = ByteImages.of(*read_batches([path / TEST_FILE]), values)
     recipe = Recipe(epochs=160, batch_size=128, lr=0.1, weight_decay=1e-4, warmup_epochs=5.0)
     source = "arXiv:1512.03385"
     summary = DataSummary(numbered_classes(10), (TEST_FILE,))
@@ -58,6 +61,40 @@ def cifar10(folder: str | None = None) -> Task:
     )
 
 
+class TrainingImages(ByteImages):
+    """Images that are cropped before they are converted to floats, which takes half the time."""
+
+    def fetch_augmented(
+        self, indices: list[int], augment: Augment | None, generator: torch.Generator
+    ) -> tuple[Tensor, Tensor]:
+        """Return a training batch. The task's own crop pads with the color that is closest to the mean."""
+        if augment is not random_crop_and_flip or "inputs" in vars(self):
+            inputs, labels = self.__getitems__(indices)
+            return inputs if augment is None else augment(inputs, generator), labels
+        values = torch.from_numpy(self.values)
+        color = values.abs().argmin(dim=1).byte().view(3, 1, 1)
+        # Bytes wrap around, so adding the color restores the pixels and fills in the zeros of the padding.
+        crops = augment(take_rows(self.pixels, indices).sub_(color), generator).add_(color)
+        inputs = torch.empty(len(indices), 32, 32, 3, dtype=torch.float32)
+        for channel in range(3):
+            inputs.numpy()[..., channel] = crops.numpy()[:, channel]
+        steps = (values[:, 255] - values[:, 0]) / 255
+        rows = inputs.view(-1, 32 * 32 * 3)
+        torch.addcmul(values[:, 0].repeat(32 * 32), rows, steps.repeat(32 * 32), out=rows)
+        return inputs.permute(0, 3, 1, 2), take_rows(self.labels, indices)
+
+
+def read_batches(paths: list[Path]) -> tuple[np.ndarray, np.ndarray]:
+    """Read and join batch files, without holding their pixels twice."""
+    pixels = bytearray()
+    labels = []
+    for path in paths:
+        images, classes = read_batch(path)
+        pixels += np.ascontiguousarray(images).data
+        labels.append(classes)
+    return np.frombuffer(pixels, np.uint8).reshape(-1, 3, 32, 32), np.concatenate(labels)
+
+
 def read_batch(path: Path) -> tuple[np.ndarray, np.ndarray]:
     """Read one batch file.
 
@@ -65,7 +102,7 @@ def read_batch(path: Path) -> tuple[np.ndarray, np.ndarray]:
         path: the file, a pickle with the entries `data` and `labels`.
 
     Returns:
-        Float32 pixels in [0, 1] of shape [samples, 3, 32, 32], and int64 labels of shape [samples].
+        The uint8 pixels of shape [samples, 3, 32, 32], and int64 labels of shape [samples].
 
     Raises:
         ValueError: the file is missing, is damaged, or holds something else.
@@ -80,7 +117,7 @@ def read_batch(path: Path) -> tuple[np.ndarray, np.ndarray]:
             raise ValueError(
                 f"found {len(pixels)} images and {len(labels)} labels, but expected one label from 0 to 9 per image"
             )
-        return pixels / np.float32(255), labels.astype(np.int64)
+        return pixels, labels.astype(np.int64)
     except Exception as error:
         raise ValueError(f"{path} is not a batch of CIFAR-10 (Python version): {error}") from error
 
@@ -120,13 +157,13 @@ def random_crop_and_flip(inputs: Tensor, generator: torch.Generator) -> Tensor:
     Returns:
         A new tensor of the same shape.
     """
-    count, _, height, width = inputs.shape
+    count = len(inputs)
     padded = torch.nn.functional.pad(inputs, (PADDING,) * 4)
-    offsets = torch.randint(0, 2 * PADDING + 1, (2, count), generator=generator)
-    rows = (offsets[0][:, None] + torch.arange(height))[:, None, :, None]
-    columns = torch.arange(width).expand(count, width)
-    flipped = torch.rand(count, generator=generator) < 0.5
-    columns = torch.where(flipped[:, None], columns.flip(1), columns) + offsets[1][:, None]
-    samples = torch.arange(count)[:, None, None, None]
-    channels = torch.arange(inputs.shape[1])[None, :, None, None]
-    return padded[samples, channels, rows, columns[:, None, None, :]]
+    tops, lefts = torch.randint(0, 2 * PADDING + 1, (2, count), generator=generator)
+    flipped = torch.nonzero(torch.rand(count, generator=generator) < 0.5).flatten().to(inputs.device)
+    # A view of the crop that begins at each position in memory lets one call copy whole rows of all crops.
+    image_step, *steps = padded.stride()
+    starts = torch.arange(count) * image_step + tops * steps[1] + lefts * steps[2]
+    windows = padded.as_strided((int(starts[-1]) + 1 if count else 0, *inputs.shape[1:]), (1, *steps))
+    crops = windows.index_select(0, starts.to(inputs.device))
+    return crops.index_copy_(0, flipped, crops.index_select(0, flipped).flip(3))

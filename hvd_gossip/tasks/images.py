@@ -4,17 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from hvd_gossip.models import IMAGE_MODELS
-from hvd_gossip.tasks.base import LabeledSamples, Task
+from hvd_gossip.tasks.base import LabeledSamples, Task, take_rows
 
-__all__ = ["Images", "image_models", "image_task", "labels_are_valid", "normalize", "normalize_pair"]
+__all__ = [
+    "ByteImages",
+    "Images",
+    "image_models",
+    "image_task",
+    "labels_are_valid",
+    "normalize",
+    "normalize_pair",
+    "normalized_bytes",
+]
+
+CACHED_IMAGES = 32
+"""Images that are processed at once, so that temporary arrays stay in the processor's cache."""
 
 
 @dataclass(frozen=True)
@@ -25,6 +37,56 @@ class Images(LabeledSamples):
         inputs: normalized float32 pixels of shape [samples, channels, height, width].
         labels: int64 of shape [samples].
     """
+
+
+class ByteImages(Images):
+    """Images that are kept as bytes, in a quarter of the memory, and are normalized batch by batch.
+
+    Attributes:
+        pixels: uint8 of shape [samples, channels, height, width].
+        values: the normalized value of each byte, float32 of shape [channels, 256].
+    """
+
+    pixels: Tensor
+    values: np.ndarray
+
+    @classmethod
+    def of(cls, pixels: np.ndarray, labels: np.ndarray, values: np.ndarray) -> ByteImages:
+        """Create the images. The constructor stays that of `Images`, because `dataclasses.replace` calls it."""
+        images = cls.__new__(cls)
+        vars(images).update(pixels=torch.from_numpy(pixels), labels=torch.from_numpy(labels), values=values)
+        return images
+
+    @cached_property
+    def inputs(self) -> Tensor:
+        """All normalized images. Once a script has asked for them, batches come from them, since it may change them."""
+        return self._normalize(self.pixels.numpy())
+
+    def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor]:
+        if "inputs" in vars(self):
+            return super().__getitems__(indices)
+        return self._normalize(self.pixels.numpy()[indices]), take_rows(self.labels, indices)
+
+    def _normalize(self, pixels: np.ndarray) -> Tensor:
+        inputs = np.empty(pixels.shape, np.float32)
+        for start in range(0, len(pixels), CACHED_IMAGES):
+            rows = slice(start, start + CACHED_IMAGES)
+            for channel, values in enumerate(self.values):
+                inputs[rows, channel] = values.take(pixels[rows, channel], mode="wrap")
+        return torch.from_numpy(inputs)
+
+
+def normalized_bytes(pixels: np.ndarray) -> np.ndarray:
+    """Return the `values` of `ByteImages` that equal the result of `normalize_pair` for training `pixels / 255`."""
+    levels = (np.arange(256, dtype=np.float32) / np.float32(255)).astype(np.float64)
+    values = np.empty((pixels.shape[1], 256), np.float32)
+    for channel in range(len(values)):
+        pieces = torch.from_numpy(pixels)[:, channel].split(CACHED_IMAGES)
+        counts = np.asarray(sum(piece.flatten().bincount(minlength=256) for piece in pieces))
+        centered = levels - levels @ (counts / counts.sum())
+        deviation = np.sqrt(np.average(centered**2, weights=counts))
+        values[channel] = centered / (deviation or 1)
+    return values
 
 
 def image_task(name: str, train: Images, test: Images, classes: int, model: str, source: str, **more: Any) -> Task:
@@ -39,7 +101,7 @@ def image_task(name: str, train: Images, test: Images, classes: int, model: str,
         source: as in `Task`.
         more: other attributes of `Task`.
     """
-    channels, height, width = train.inputs.shape[1:]
+    channels, height, width = train.__getitems__([0])[0].shape[1:]
     models = image_models((channels, height, width), classes, model)
     return Task(name, train, test, models, source, labels=train.labels, **more)
 

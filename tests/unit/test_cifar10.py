@@ -56,7 +56,7 @@ def test_batches_become_normalized_images_in_order(folder: Path, inner: bool) ->
 def test_pickles_of_several_protocols_are_read(tmp_path: Path, protocol: int) -> None:
     (tmp_path / "b").write_bytes(pickle.dumps(batch(3), protocol=protocol))
     pixels, labels = read_batch(tmp_path / "b")
-    np.testing.assert_allclose(pixels.reshape(-1, 3072) * 255, batch(3)[b"data"], atol=1e-4)
+    np.testing.assert_equal(pixels.reshape(-1, 3072), batch(3)[b"data"])
     assert labels.tolist() == batch(3)[b"labels"]
 
 
@@ -68,7 +68,7 @@ def test_a_batch_that_was_saved_again_is_the_same(tmp_path: Path, protocol: int)
     for pixels in (images, colors_last, colors_last.copy(), np.asfortranarray(data), data.astype(">i4"), data * 1.0):
         for numbers in (labels, list(labels), labels.astype(np.uint8)[:, None]):
             (tmp_path / "b").write_bytes(pickle.dumps({"data": pixels, "labels": numbers}, protocol))
-            np.testing.assert_equal(read_batch(tmp_path / "b"), (images / np.float32(255), labels))
+            np.testing.assert_equal(read_batch(tmp_path / "b"), (images, labels))
 
 
 class Malicious:

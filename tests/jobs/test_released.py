@@ -64,6 +64,10 @@ def test_a_script_continues_its_stored_states_with_the_previous_default(run):
         ("2d6ca6c", "default"),
         ("095e0aa", "adamw_delayed"),
         ("9260c89", "int4"),
+        ("675540c", "augmented"),
+        pytest.param("675540c", "default", marks=pytest.mark.exhaustive),
+        pytest.param("675540c", "adamw_delayed", marks=pytest.mark.exhaustive),
+        pytest.param("675540c", "int4", marks=pytest.mark.exhaustive),
         pytest.param("2d6ca6c", "adamw_delayed", marks=pytest.mark.exhaustive),
         pytest.param("095e0aa", "default", marks=pytest.mark.exhaustive),
         pytest.param("9260c89", "default", marks=pytest.mark.exhaustive),
@@ -84,18 +88,20 @@ def test_a_stored_run_of_the_default_goes_on_in_the_middle_of_its_epoch(train, t
     # The 4-bit mean now rounds differently in every step, which changes the class of a few of the 357 test samples.
     if name != "int4":
         entries.append("accuracy")
+    # Other random numbers in the user's augmentation would stay within the usual tolerance.
+    tolerance = 1e-4 if name == "augmented" else 0.01
     for entry in entries:
-        assert resumed[-1][entry] == pytest.approx(expected["resumed_last_record"][entry], abs=0.01), entry
+        assert resumed[-1][entry] == pytest.approx(expected["resumed_last_record"][entry], abs=tolerance), entry
 
 
-@pytest.mark.parametrize("commit", ["095e0aa", "9260c89"])
+@pytest.mark.parametrize("commit", ["095e0aa", "9260c89", "675540c"])
 def test_stored_runs_are_reported(cli, tmp_path, commit):
     folder = shutil.copytree(ROOT / f"tests/released/stored_{commit}", tmp_path / "stored")
     expected = json.loads((folder / "expected.json").read_text())["runs"]
     shown = cli(0, "report", *(folder / name for name in expected)).check().out
     for name, run in expected.items():
-        # The expectations of 9260c89 do not repeat the last stored record.
-        last = records(folder / name)[-1] if commit == "9260c89" else run["last_stored_record"]
+        # Later expectations do not repeat the last stored record.
+        last = run.get("last_stored_record") or records(folder / name)[-1]
         assert f"{100 * last['accuracy']:.2f}" in shown, shown
 
 
@@ -195,15 +201,17 @@ def test_the_hook_continues_4_bit_means_without_a_bound(torchrun):
     assert json.loads(job.out) == pytest.approx(expected, abs=0.002)
 
 
-def test_an_elastic_job_continues_its_stored_commit(cli, python, tmp_path):
-    expected = json.loads((UNBOUNDED / "expected.json").read_text())["elastic"]
-    commits = shutil.copytree(UNBOUNDED / "commits", tmp_path / "commits")
+@pytest.mark.parametrize(("commit", "tolerance"), [("9260c89", 0.01), ("675540c", 1e-4)])
+def test_an_elastic_job_continues_its_stored_commit(cli, python, tmp_path, commit, tolerance):
+    stored = ROOT / f"tests/released/stored_{commit}"
+    expected = json.loads((stored / "expected.json").read_text())["elastic"]
+    commits = shutil.copytree(stored / "commits", tmp_path / "commits")
     for path in (commits, *commits.iterdir()):
         path.chmod(0o700)
     options = ["-np", 2, "--min-np", 2, "--host-discovery-script", "echo localhost:2", "--commit-folder", commits]
-    job = cli(0, "launch", *options, *python, UNBOUNDED / "elastic.py").check()
+    job = cli(0, "launch", *options, *python, stored / "elastic.py").check()
     assert json.loads(job.out)["12"] == pytest.approx(expected["12"], abs=1e-6)
-    assert json.loads(job.out) == pytest.approx(expected, abs=0.01)
+    assert json.loads(job.out) == pytest.approx(expected, abs=tolerance)
 
 
 def test_an_elastic_job_continues_commits_of_format_2(cli, python, tmp_path):
@@ -212,3 +220,27 @@ def test_an_elastic_job_continues_commits_of_format_2(cli, python, tmp_path):
     commits.chmod(0o700)
     job = cli(0, "launch", "--min-np", 2, "--commit-folder", commits, *python, stored / "script.py").check()
     assert job.out.splitlines() == ["2.0 []", "5.0 [5, 6]"]
+
+
+BOUNDED = ROOT / "tests/released/stored_675540c"
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("name", ["script", "few_bits"])
+def test_a_script_continues_its_states_with_an_error_bound(run, name):
+    check_stored_script(run, "675540c", [], 1e-4, name)
+
+
+def test_a_sharded_script_continues_4_bit_means_with_an_error_bound(run):
+    check_sharded_script(run, "675540c", [], 1e-4)
+
+
+def test_the_hook_continues_4_bit_means_with_an_error_bound(torchrun):
+    expected = json.loads((BOUNDED / "expected.json").read_text())["hook"]
+    job = torchrun(2, BOUNDED / "hook.py", BOUNDED / "hook").check()
+    assert json.loads(job.out) == pytest.approx(expected, abs=1e-4)
+
+
+def test_a_balanced_loader_continues_its_stored_epoch(run):
+    expected = json.loads((BOUNDED / "expected.json").read_text())["loader"]
+    assert json.loads(run(4, BOUNDED / "loader.py", BOUNDED / "loader").check().out) == expected

@@ -231,6 +231,17 @@ def test_the_memory_of_a_chunk_is_free_for_the_next_one(cuda, gpu, monkeypatch, 
     assert group.held_back == 0
 
 
+@pytest.mark.ranks(4, reason="the center of a star needs more neighbors than the other ranks")
+def test_chunks_shrink_on_all_ranks_if_one_has_many_neighbors(cuda, gpu, monkeypatch):
+    monkeypatch.setattr("hvd_gossip.comm.transport.messages.MAX_RECEIVED_BYTES", 256)
+    script = Script(gpu, graph="star")
+    script.train(range(1))
+    [group] = cuda.groups
+    start = len(group.batches)
+    script.train(range(1, 2))
+    assert max(nbytes for batch in group.batches[start:] for _, _, nbytes in batch) == 64
+
+
 def test_the_baseline_takes_nccl_as_gossip_does(gpu, monkeypatch):
     monkeypatch.setattr(horovod, "installed", lambda: False)
     assert Script(gpu, algorithm="allreduce").optimizer.gossip.transport == "nccl"

@@ -27,6 +27,9 @@ from hvd_gossip.mixing.kernels.weighted_average import rounded, weighted_average
 
 __all__ = ["CompressedAverage", "CompressedResult", "MessageTransport", "NeighborAverage"]
 
+MAX_RECEIVED_BYTES = 512 << 20
+"""For one chunk from each neighbor. Ada begins with 110 neighbors on 1,008 ranks, whose chunks would fill a GPU."""
+
 
 class MessageTransport(BackendTransport):
     """Exchanges whole vectors with the neighbors; the next chunk travels while the last one is added.
@@ -61,6 +64,11 @@ class MessageTransport(BackendTransport):
     def prepare(self, topology: Topology, row: Row) -> None:
         self._edges = topology
         self._row = row
+        self._chunk_bytes = self._backend.chunk_bytes
+        if not self._backend.is_mpi and topology.n * self._chunk_bytes > MAX_RECEIVED_BYTES:
+            # Both ends of an edge must cut the same chunks, so the largest degree counts, and not that of this rank.
+            share = MAX_RECEIVED_BYTES // max(1, topology.degree)
+            self._chunk_bytes = min(self._chunk_bytes, 1 << (share.bit_length() - 1))
         if self._memory:
             sources = [rank for rank in row.sources.tolist() if rank in self._memory.segments]
             destinations = [rank for rank in row.destinations.tolist() if rank in self._memory.segments]
@@ -91,7 +99,7 @@ class MessageTransport(BackendTransport):
         streams = []
         for buffer in x:
             dtype = sent_dtype(buffer.dtype, self._compression)
-            length = self._backend.chunk_bytes // dtype.itemsize
+            length = self._chunk_bytes // dtype.itemsize
             chunks = split(buffer, length)
             arrivals = self._backend.stream(peers, chunks, dtype, len(chunks) if starts_all else None)
             streams.append((buffer, dtype, length, chunks, arrivals))

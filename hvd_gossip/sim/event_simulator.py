@@ -190,6 +190,7 @@ class EventSimulator:
         self.pace.wait_seconds[rank] += to_seconds(self.queue.now - self._ready.pop(rank))
         if rank in self._batches:
             self._compute_gradients()
+        self.sim.clip_gradients(slice(rank, rank + 1))
         self.momentum.flow(rank)
         x, step = [buffer[rank] for buffer in self.sim.stack.buffers], int(self.steps[rank])
         staleness = int(self.steps.sum()) - self._steps_read[rank]

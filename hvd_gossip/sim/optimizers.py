@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from torch import nn, optim
+from torch import Tensor, nn, optim
 
 from hvd_gossip.algorithms.base import LearningRates
 from hvd_gossip.algorithms.feedback.loop import Block, Feedback
@@ -165,7 +165,7 @@ class LocalOptimizers:
         """Return the state of the one optimizer of all replicas, `[n, …]` each."""
         assert len(self.all) == 1
         state = state_tensors(self.lead, self.parameters[0])
-        return state._replace(buffers=[tensor.view(self.stack.n, -1) for tensor in state.buffers])
+        return state._replace(buffers=list(map(flat_rows, state.buffers)))
 
     def state_dict(self) -> list[dict[str, Any]]:
         """Return the state of every optimizer."""
@@ -189,6 +189,12 @@ class LocalOptimizers:
                 kept.load_state_dict(state["kept_weights"])
             kept.begin(optimizer)
         copy_options(self.all[0], self.lead)
+
+
+def flat_rows(tensor: Tensor) -> Tensor:
+    """Return a view `[rows, values]` in the order of memory, which also exists with channels last."""
+    order = sorted(range(1, tensor.dim()), key=tensor.stride, reverse=True)
+    return tensor.permute(0, *order).view(len(tensor), -1)
 
 
 def block_rows(stack: Stack) -> int:

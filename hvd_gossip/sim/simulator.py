@@ -32,6 +32,7 @@ from hvd_gossip.sim.optimizers import LocalOptimizers, OptimizerFactory
 from hvd_gossip.sim.stack import Stack, recurrent_module
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.logs import get_logger
+from hvd_gossip.utils.option_checks import check_number
 from hvd_gossip.utils.torch_internals import Dropout
 
 __all__ = ["Simulator", "build_mixer"]
@@ -66,6 +67,8 @@ class Simulator(Runner):
             numbers, but works with any `chunk`.
         uneven: whether a replica may have no batch in some steps.
         seed: the seed of the replicas' random number generators.
+        clip_norm: the largest L2 norm of a gradient, or None. An algorithm that averages gradients clips their mean,
+            and all others clip the gradient of each replica.
 
     Attributes:
         stack: the replicas.
@@ -97,7 +100,11 @@ class Simulator(Runner):
         randomness: str = "ranks",
         uneven: bool = False,
         seed: int = 0,
+        clip_norm: float | None = None,
     ) -> None:
+        if clip_norm is not None:
+            check_number("clip_norm", clip_norm, lambda norm: norm > 0, "a positive number or None")
+        self._clip_norm = clip_norm
         spec_string.check_choice("randomness", randomness, RANDOMNESS)
         chunk = choose_chunk(chunk, randomness, model)
         chooses_compression = is_auto(compression)
@@ -188,15 +195,33 @@ class Simulator(Runner):
             if not self._has_stepped:
                 self._begin_training()
             self.begin_step()
+            if not self.algorithm.centralized:
+                self.clip_gradients()
             if self.algorithm.capabilities.uses_gradient:
                 self.transform_gradient(self.gradients.values)
                 self._mark_present()
+            if self.algorithm.centralized:
+                self.clip_gradients()
             if self.feedback:
                 self.feedback.loss = losses.abs().nansum()
             self.optimizers.fills_gradients = bool(self.feedback and self.feedback.is_coupled)
             self.finish_step(partial(self.optimizers.update, self.feedback))
             self.optimizers.follow_averages()
         return losses
+
+    def clip_gradients(self, rows: slice = slice(None)) -> None:
+        """Apply `clip_norm` to the gradients of some replicas, as `clip_grad_norm_` does. `step` calls this."""
+        if self._clip_norm is None:
+            return
+        # A float32 sum over a whole model would be less accurate than that of a rank.
+        tensors = (view[rows].unsqueeze(-1) for view in self.gradients.views)
+        by_tensor = [torch.linalg.vector_norm(tensor, dim=tuple(range(1, tensor.dim()))) for tensor in tensors]
+        norms = torch.linalg.vector_norm(torch.stack(by_tensor), dim=0)
+        factors = (self._clip_norm / (norms + 1e-6)).clamp(max=1)
+        for values in self.gradients.values:
+            values[rows].mul_(factors[:, None])
+        if self.feedback:
+            self.feedback.note_clipping(self.optimizer, norms, self._clip_norm)
 
     def _begin_training(self) -> None:
         """Settle the method, since the script may have set `normalizes_gradients` in the meantime."""

@@ -34,6 +34,7 @@ from hvd_gossip.graphs.seeds import hash64
 from hvd_gossip.mixing.background_means import BackgroundMeans
 from hvd_gossip.mixing.base import Mixer
 from hvd_gossip.mixing.traffic import Traffic
+from hvd_gossip.utils import accelerator
 
 __all__ = ["Block", "Feedback", "Method", "initial_state"]
 
@@ -139,6 +140,7 @@ class Feedback:
         self.loss: Tensor | None = None
         self._uses_gain = bool(algorithm.uses_gain)
         self._share = 0.0
+        self._shrinkage: Tensor | None = None
         self._updates: dict[int, LocalUpdate] = {}
         self._stepping: list[Trained] = []
 
@@ -323,6 +325,7 @@ class Feedback:
             if estimates := statistics.sampler(tuple(measurement.lengths)).estimates(mean):
                 self._use(measurement, estimates)
         self.loss = None
+        self._shrinkage = None
         self.state.step += 1
 
     def _last_due_step(self) -> int:
@@ -339,9 +342,18 @@ class Feedback:
         limit = min(MAX_GAP, 1 + step // STEPS_PER_GAP)
         self.state.due = step + 1 + int(hash64(np.array([step], np.uint64))[0]) % limit
 
+    def note_clipping(self, optimizer: torch.optim.Optimizer, norms: Tensor, limit: float) -> None:
+        """Note that the local replicas' gradients of this step had these norms, and were clipped to a limit."""
+        if optimizer_kinds.is_linear(optimizer):
+            # A gradient that has overflowed is skipped, not clipped.
+            self._shrinkage = torch.where(norms.isfinite() & (norms > limit), limit / norms, 1).mean()
+
     def _measure_clipping(self) -> Callable[[], float]:
-        """Return a function that gives the factor by which this step's gradients were clipped; only scripts clip."""
-        return lambda: 1.0
+        """Return a function that gives the mean factor by which this step's gradients were clipped."""
+        if self._shrinkage is None:
+            return lambda: 1.0
+        shrinkage = accelerator.HostCopy(self._shrinkage)
+        return lambda: float(shrinkage.values())
 
     def _count_step(self) -> None:
         state = self.state

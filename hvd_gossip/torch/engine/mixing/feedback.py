@@ -176,7 +176,8 @@ class RankFeedback(Feedback):
         self._missing.remove()
 
     def _measure_clipping(self) -> Callable[[], float]:
-        if self._norms is None:
+        if self._norms is None or self._shrinkage is not None:
+            self._norms = None
             return super()._measure_clipping()
         norms, detector = accelerator.HostCopy(self._norms), self._detector
         self._norms = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from itertools import chain
+from itertools import chain, groupby
 
 import torch
 from torch import Tensor, nn
@@ -35,6 +35,8 @@ from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["averageable", "averaged", "check_averageable", "consensus_distance", "copy_mean", "merge", "temporary_mean"]
 
+BUCKET_LENGTH = 1 << 21
+"""Values of which the consensus distance is taken at once. Their copies in float64 need about 64 MB."""
 Parts = dict[World, list[Tensor]]
 """Tensors by the ranks over which they are averaged."""
 Constants = dict[str, tuple[Tensor, int]]
@@ -297,14 +299,31 @@ def consensus_distance(model: nn.Module) -> float:
     square = torch.zeros((), dtype=torch.float64, device="cpu")
     shards = list(filter(is_sharded, model.parameters()))
     sharding = find_sharding(ranks, shards) if shards else None
-    for parameter in model.parameters():
-        peers = sharding.peers if sharding and is_sharded(parameter) else ranks
-        dtype = torch.complex128 if parameter.is_complex() else torch.float64
-        value = local(parameter).detach().to("cpu", dtype)
-        difference = subtract(value, allreduce.mean_(peers, value.clone()))
-        # The mean over all ranks below must add up the shards of a replica.
-        square += difference.abs().square().sum() * (ranks.size // peers.size)
+    for bucket in buckets_of(model.parameters()):
+        peers = sharding.peers if sharding and is_sharded(bucket[0]) else ranks
+        dtype = torch.complex128 if bucket[0].is_complex() else torch.float64
+        vectors = [local(parameter).detach().flatten().to(bucket[0].device) for parameter in bucket]
+        joined = torch.cat(vectors) if len(vectors) > 1 else vectors[0]
+        for piece in joined.split(BUCKET_LENGTH):
+            value = piece.to(dtype)
+            difference = subtract(value, allreduce.mean_(peers, value.clone()))
+            # The mean over all ranks below must add up the shards of a replica.
+            square += difference.abs().square().sum().cpu() * (ranks.size // peers.size)
     return float(allreduce.mean_(ranks, square).sqrt())
+
+
+def buckets_of(parameters: Iterable[Tensor]) -> list[list[Tensor]]:
+    """Group consecutive parameters of one kind, because each allreduce makes all ranks wait for each other."""
+    buckets: list[list[Tensor]] = []
+    for _, alike in groupby(parameters, lambda parameter: (parameter.dtype, is_sharded(parameter))):
+        room = -1
+        for parameter in alike:
+            if parameter.numel() > room:
+                buckets.append([])
+                room = BUCKET_LENGTH
+            buckets[-1].append(parameter)
+            room -= parameter.numel()
+    return buckets
 
 
 @torch.no_grad()

@@ -66,8 +66,9 @@ def recalibrate(model: nn.Module, batches: Iterable[Tensor] | None) -> None:
         return
     ranks = world.current()
     count, sums = moments(model, norms, batches)
-    total = sum(ranks.allgather(count))
+    [total] = ranks.allreduce_sum([count], "count its batches")
     ranks.raise_collectively(
         "batches is empty on every rank. Pass at least one batch, or omit the argument." if not total else None
     )
-    assign(norms, total, [allreduce.sum_(ranks, layer_sums) for layer_sums in sums])
+    joined = allreduce.sum_(ranks, torch.cat([layer.to(sums[0].device) for layer in sums], dim=1))
+    assign(norms, total, list(joined.split([layer.shape[1] for layer in sums], dim=1)))

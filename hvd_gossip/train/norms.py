@@ -24,6 +24,9 @@ from hvd_gossip.utils.files import write
 
 __all__ = ["NormRecorder", "Norms", "as_dense", "dispersion", "read", "save", "tensor_norms"]
 
+MAX_COMPRESSED_BYTES = 1 << 20
+"""All ranks would wait for seconds while rank 0 compresses the norms of every step of a large job."""
+
 
 class Norms(NamedTuple):
     """Norms recorded at T steps, of n replicas and k tensors.
@@ -70,6 +73,9 @@ class NormRecorder:
             is_last: whether the epoch ends with it.
         """
         if not is_last and not (self._interval and step % self._interval == 0):
+            return
+        if self._steps[-1:] == [step]:
+            # An asynchronous run that was stopped in its evaluation ends the epoch a second time.
             return
         start = time.perf_counter()
         self._records.append(self._measure())
@@ -124,7 +130,7 @@ def tensor_norms(tensors: Sequence[Tensor | None]) -> Tensor:
     present = [index for index, tensor in enumerate(tensors) if tensor is not None]
     dense = [as_dense(tensor) for tensor in tensors if tensor is not None]
     if present:
-        norms[present] = torch.stack([norm.float().cpu() for norm in torch._foreach_norm(dense)])
+        norms[present] = torch.stack([norm.float() for norm in torch._foreach_norm(dense)]).cpu()
     return norms
 
 
@@ -162,7 +168,14 @@ def save(folder: Path, norms: Norms) -> None:
         for name in ("epochs", "steps"):
             file[name] = getattr(norms, name)
         for name in ("parameters", "gradients", "averaged"):
-            file.create_dataset(name, data=getattr(norms, name), compression="gzip", shuffle=True)
+            values = getattr(norms, name)
+            if values.nbytes <= MAX_COMPRESSED_BYTES:
+                file.create_dataset(name, data=values, compression="gzip", shuffle=True)
+                continue
+            # Steps without values take no space.
+            steps = file.create_dataset(name, values.shape, values.dtype, chunks=values[:1].shape, fillvalue=math.nan)
+            for step in np.flatnonzero(~np.isnan(values).all(axis=(1, 2))):
+                steps[step] = values[step]
     write(folder / f"epoch_{int(norms.epochs[0]):05d}.h5", memory.getvalue())
 
 

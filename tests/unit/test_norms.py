@@ -5,6 +5,7 @@ import numpy as np
 import pytest
 
 from hvd_gossip.metrics.dispersion import gini
+from hvd_gossip.train import norms
 from hvd_gossip.train.norms import Norms, dispersion, read, save
 
 
@@ -61,3 +62,13 @@ def test_a_model_may_have_any_number_of_tensors(tmp_path):
     names = tuple(f"experts.{i}.weight" for i in range(20_000))
     save(tmp_path, made(1, names))
     assert read(tmp_path).names == names
+
+
+def test_the_norms_of_a_large_job_are_read_back_and_empty_steps_take_no_space(tmp_path):
+    values = np.random.default_rng(0).random((5, 1008, 161), np.float32)
+    averaged = values.copy()
+    averaged[:-1] = np.nan
+    saved = norms.Norms(tuple(map(str, range(161))), np.ones(5), np.arange(5), values, values, averaged)
+    norms.save(tmp_path, saved)
+    np.testing.assert_equal(tuple(norms.read(tmp_path)), tuple(saved))
+    assert (tmp_path / "epoch_00001.h5").stat().st_size < 2.3 * values.nbytes

@@ -13,6 +13,7 @@ from typing import BinaryIO
 
 import numpy as np
 
+from hvd_gossip.tasks.cache import cached, file_stamps
 from hvd_gossip.utils.text_files import MAX_LINE, read_lines
 
 __all__ = ["read_archive", "read_rows", "table_files"]
@@ -20,6 +21,8 @@ __all__ = ["read_archive", "read_rows", "table_files"]
 LOCATION = re.compile(r"(?P<file>.+?)(?::(?P<offset>\d+))?(?:\[(?P<ranges>[\d:, ]*)\])?")
 MAX_NAME = 4096
 """Bytes of the name of an utterance."""
+LONG_INDEX = 2**20
+"""In bytes."""
 ROWS_BEYOND = 3
 """Kaldi lets a range end so many rows behind a matrix, because times of segments are rounded."""
 
@@ -56,10 +59,21 @@ def table_files(folder: Path, name: str) -> list[Path]:
     if not index.exists():
         paths = [folder / f"{name}.ark"]
     else:
-        locations = (LOCATION.fullmatch(line.split(maxsplit=1)[-1]) for _, line in read_rows(index))
-        archives = {location["file"] for location in locations if location}
-        paths = [index, *(find_archive(folder, archive) for archive in sorted(archives))]
+        paths = [index, *(find_archive(folder, archive) for archive in archives_of(index))]
     return [path.absolute() for path in paths if os.path.exists(path)]  # noqa: PTH110 (a damaged name may be too long)
+
+
+def archives_of(index: Path) -> list[str]:
+    """Return the archives that an index names. Those of a long index are cached, so that not every rank parses it."""
+
+    def parse() -> list[str]:
+        locations = (LOCATION.fullmatch(line.split(maxsplit=1)[-1]) for _, line in read_rows(index))
+        return sorted({location["file"] for location in locations if location})
+
+    if index.stat().st_size < LONG_INDEX:
+        return parse()
+    stamp = file_stamps(index.parent, [Path(index.name)])
+    return cached(index, stamp, lambda store: {"archives": parse()}).values["archives"]
 
 
 def find_archive(folder: Path, name: str) -> Path:

@@ -17,7 +17,8 @@ from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.tasks import Metric, Task
 from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.tasks.text import PERPLEXITY
-from hvd_gossip.train.backends.sampling import DirichletSampler, loader_options
+from hvd_gossip.train.backends.loading import loader_options
+from hvd_gossip.train.backends.sampling import DirichletSampler
 from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import OptimizerConfig
 from hvd_gossip.utils import spec_string

@@ -53,6 +53,7 @@ def train(arguments: Any) -> None:
     from hvd_gossip.comm.runtime import world
     from hvd_gossip.train import run
 
+    allocator.keep_freed_memory()
     folder = run.train(to_dataclass(TrainConfig, arguments))
     if world.current().rank == 0:
         print_run_folder(folder)

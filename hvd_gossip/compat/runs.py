@@ -20,15 +20,26 @@ __all__ = [
     "current_record",
     "current_state",
     "experiment_layout",
+    "first_recipe",
     "stored_options",
 ]
 
 Values = dict[str, Any]
 
-ADDED_OPTIONS: Values = {"fit_recipe": False}
+ADDED_OPTIONS: Values = {
+    "fit_recipe": False,
+    "recipe_version": 1,
+    "evaluate": "all",
+    "checkpoint_gap": 0.0,
+    "precision": "fp32",
+    "channels_last": False,
+    "compile": False,
+    "optimizer.clip_norm": 0.0,
+}
 """The values that options had in effect before they existed, where that is not today's default."""
 EMPTY_OPTIONS: Values = {"lr.decay": "none", "optimizer.name": "sgd"}
 """What options did that were stored without a value, where that is not what their default does."""
+FIRST_RECIPE_FIELDS = ("epochs", "batch_size", "lr", "weight_decay", "warmup_epochs", "max_lr", "optimizer")
 OLD_TUNING: Final = "metric"
 """What experiments chose learning rates by before they said so."""
 RECORD_ENTRIES = {"rate": "lr"}
@@ -60,6 +71,15 @@ def stored_options(options: Mapping[str, Any], defaults: Mapping[str, Any]) -> V
         values.pop("optimizer.momentum", None)
     empty = {name: EMPTY_OPTIONS.get(name, defaults.get(name)) for name, value in values.items() if value is None}
     return {**defaults, **ADDED_OPTIONS, **values, **empty}
+
+
+def first_recipe(recipe: Mapping[str, Any]) -> Values:
+    """Return the fields that a recipe had in version 1."""
+    values = {name: recipe[name] for name in FIRST_RECIPE_FIELDS}
+    if recipe["max_global_batch"] is not None:
+        # The large tasks got both limits together.
+        values["max_lr"] = None
+    return values
 
 
 def current_record(record: Values) -> Values:

@@ -118,7 +118,7 @@ class Spending:
 def shard_lengths(config: TrainConfig, n: int) -> list[int]:
     """Return the batches of each shard; of the first one only where no skew makes them differ."""
     config, task = resolved(config, n)
-    data = dataclasses.replace(config.data, workers=0)
+    data = config.data
     return [len(Batches(task, data, n, replica, config.seed)) for replica in range(n if data.dirichlet else 1)]
 
 

@@ -69,7 +69,8 @@ def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simul
             if spec.implementation not in trials:
                 trials[spec.implementation] = try_steps(config, task)
             trial, evaluations = trials[spec.implementation], math.ceil(config.epochs / config.evaluate_every)
-            tested = evaluations * len(task.test) * (1 + spec.n * (config.evaluate == "all"))
+            each = 0 if config.evaluate == "averaged" else evaluation.count_replica_samples(config, task)
+            tested = evaluations * (len(task.test) + spec.n * each)
             work = config.epochs * len(task.train) * trial.training + tested * trial.evaluation
             seconds.append(work / (1 if is_simulated else spec.n) + config.epochs * EPOCH_SECONDS + RUN_SECONDS)
             disk += min(config.keep_checkpoints, config.epochs) * spec.n * trial.checkpoint
@@ -93,7 +94,8 @@ def try_steps(config: TrainConfig, task: tasks.Task) -> Trial:
     graph = AUTO if setup.method_of(config).chooses_groups else "ring"
     config = dataclasses.replace(
         config, n=n, data=data, graph=graph, clock=ClockConfig(), compression=compression, group_size=None,
-        failures=None, init_from=None, keep_epochs=False, fit_to_link=False,
+        failures=None, init_from=None, keep_epochs=False, fit_to_link=False, compile=False,
+        precision="auto" if config.precision == "fp16" else config.precision,
     )  # fmt: skip
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)

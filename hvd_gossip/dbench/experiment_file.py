@@ -18,6 +18,7 @@ from hvd_gossip.compat.spellings import Tell, current_option, quiet
 from hvd_gossip.compat.warning import warn_renamed
 from hvd_gossip.dbench.experiment import BUDGETS, Experiment, run_specs
 from hvd_gossip.train import setup
+from hvd_gossip.train.config import RECIPE_RULES
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.utils.files import write
 from hvd_gossip.utils.options import parse_values
@@ -44,8 +45,9 @@ def read(path: Path) -> Experiment:
         raise ValueError(f"The experiment would overwrite {path} with its own copy. Rename it or change `folder`.")
     # The runs that are left must be comparable with those that are done.
     saved = read_copy(folder)
-    if saved and not saved.options["fit_recipe"]:
-        experiment.options.setdefault("fit_recipe", False)
+    for name, default in RECIPE_RULES.items():
+        if saved and saved.options[name] != default:
+            experiment.options.setdefault(name, saved.options[name])
     if saved and saved.learning_rates:
         experiment.tune_by = experiment.tune_by or saved.tune_by
     try:
@@ -150,8 +152,9 @@ def entries(experiment: Experiment) -> dict[str, Any]:
     del values["jobs"], values["extend_rates"]
     for options in (values["options"], *values["implementations"].values()):
         options.pop("keep_checkpoints", None)
-    if values["options"].get("fit_recipe") is None:
-        values["options"]["fit_recipe"] = True
+    for name, default in RECIPE_RULES.items():
+        if values["options"].get(name) is None:
+            values["options"][name] = default
     return values | {"tune_by": experiment.tune_by or "loss"}
 
 
@@ -176,7 +179,8 @@ def read_copy(folder: Path) -> Experiment | None:
     if not (path := copy_path(folder)).exists():
         return None
     saved = load(path, quiet)
-    return dataclasses.replace(saved, options=ADDED_OPTIONS | saved.options, tune_by=saved.tune_by or OLD_TUNING)
+    rules = {name: ADDED_OPTIONS[name] for name in RECIPE_RULES}
+    return dataclasses.replace(saved, options=rules | saved.options, tune_by=saved.tune_by or OLD_TUNING)
 
 
 def check_folder(experiment: Experiment, folder: Path) -> None:

@@ -48,6 +48,8 @@ TASKS: dict[str, Callable[..., Task]] = {
 """The tasks of this package by name; each is loaded from the folder of its data."""
 OPTIMIZERS = {"characters": CHARACTERS_RECIPE.optimizer}
 """The optimizers of their recipes, where these are not sgd; options are checked before any data is loaded."""
+LOADED_ONCE = ("imagenet", "wikitext2")
+"""Tasks that are slow to load and small once they are loaded. One rank loads them, and sends them to the others."""
 FOLDER_OPTIONS = {"acoustic": ("labels", "tier", "test"), "characters": ("test",)}
 """The arguments of `load` that say how to read a folder, for the tasks that take any."""
 

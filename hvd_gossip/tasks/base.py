@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Protocol
+from functools import partial
+from typing import Literal, Protocol
 
 import numpy as np
 import torch
@@ -22,6 +23,7 @@ __all__ = [
     "Task",
     "check_one_for_each",
     "correct",
+    "large_recipe",
     "numbered_classes",
     "skew_labels",
 ]
@@ -88,6 +90,18 @@ class Recipe:
         max_lr: upper limit of the scaled learning rate. Setting it also adapts the recipe to the number of replicas,
             so that no epoch ends with a small batch and a run has at least 40 steps.
         optimizer: the optimizer that `lr` was chosen for, named as in `--optimizer.name`. sgd uses momentum 0.9.
+        max_global_batch: with many replicas, `batch_size` shrinks until all batches together have about this size, but
+            not below a sixteenth of itself. The batches of a short epoch also get similar sizes.
+        clip_norm: the default of `--optimizer.clip_norm`.
+        precision: the default of `--precision`.
+        channels_last: the default of `--channels_last`.
+        compile: the default of `--compile`.
+        evaluate: the default of `--evaluate`.
+        checkpoint_gap: the default of `--checkpoint_gap`, in minutes.
+        workers: the largest useful number of data loader workers. A rank starts as many as it has spare cores for.
+        seed_batches: whether each training batch has a seed of its own, for `Task.augment` and for what the dataset
+            draws from `torch`, `numpy.random` and `random`. `augment` then runs in the workers, and results do not
+            depend on their number. Otherwise, it runs in the training process, with one generator per replica.
     """
 
     epochs: int = 10
@@ -97,6 +111,19 @@ class Recipe:
     warmup_epochs: float = 1.0
     max_lr: float | None = None
     optimizer: str = "sgd"
+    max_global_batch: int | None = None
+    clip_norm: float = 0.0
+    precision: Literal["fp32", "tf32", "bf16", "fp16", "auto"] = "fp32"
+    channels_last: bool = False
+    compile: bool = False
+    evaluate: Literal["all", "sample", "averaged"] = "all"
+    checkpoint_gap: float = 0.0
+    workers: int = 0
+    seed_batches: bool = False
+
+
+large_recipe = partial(Recipe, precision="auto", evaluate="sample", checkpoint_gap=10.0, seed_batches=True)
+"""Creates the recipe of a task that is meant for many GPUs."""
 
 
 @dataclass(frozen=True)

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import numpy as np
 import torch
+from numpy.lib.stride_tricks import sliding_window_view
 from torch import Tensor
 
-from hvd_gossip.tasks.base import DataSummary, Recipe, Task, numbered_classes, take_rows
+from hvd_gossip.tasks.base import DataSummary, Task, large_recipe, numbered_classes, take_rows
 from hvd_gossip.tasks.datasets import Augment
 from hvd_gossip.tasks.folder import find_folder, find_place
 from hvd_gossip.tasks.images import ByteImages, image_task, normalized_bytes
@@ -21,6 +22,18 @@ TEST_FILE = "test_batch"
 PLACES = ("cifar-10-batches-py", ".", "*/cifar-10-batches-py")
 PADDING = 4
 """Pixels by which the padded image is larger on each side before it is cropped."""
+MIRRORED_ROW = np.arange(96).reshape(32, 3)[::-1].flatten()
+RECIPE = large_recipe(
+    epochs=160,
+    batch_size=128,
+    lr=0.1,
+    weight_decay=1e-4,
+    warmup_epochs=5.0,
+    max_lr=0.8,
+    max_global_batch=1536,
+    channels_last=True,
+    workers=2,
+)
 
 
 def cifar10(folder: str | None = None) -> Task:
@@ -44,7 +57,6 @@ def cifar10(folder: str | None = None) -> Task:
     values = normalized_bytes(pixels)
     train = TrainingImages.of(pixels, labels, values)
     test = ByteImages.of(*read_batches([path / TEST_FILE]), values)
-    recipe = Recipe(epochs=160, batch_size=128, lr=0.1, weight_decay=1e-4, warmup_epochs=5.0)
     source = "arXiv:1512.03385"
     summary = DataSummary(numbered_classes(10), (TEST_FILE,))
     return image_task(
@@ -56,13 +68,13 @@ def cifar10(folder: str | None = None) -> Task:
         source,
         target=0.9125,
         augment=random_crop_and_flip,
-        recipe=recipe,
+        recipe=RECIPE,
         summary=summary,
     )
 
 
 class TrainingImages(ByteImages):
-    """Images that are cropped before they are converted to floats, which takes half the time."""
+    """Images that are cropped before they are converted to floats, which moves a quarter of the bytes."""
 
     def fetch_augmented(
         self, indices: list[int], augment: Augment | None, generator: torch.Generator
@@ -71,28 +83,33 @@ class TrainingImages(ByteImages):
         if augment is not random_crop_and_flip or "inputs" in vars(self):
             inputs, labels = self.__getitems__(indices)
             return inputs if augment is None else augment(inputs, generator), labels
-        values = torch.from_numpy(self.values)
-        color = values.abs().argmin(dim=1).byte().view(3, 1, 1)
-        # Bytes wrap around, so adding the color restores the pixels and fills in the zeros of the padding.
-        crops = augment(take_rows(self.pixels, indices).sub_(color), generator).add_(color)
-        inputs = torch.empty(len(indices), 32, 32, 3, dtype=torch.float32)
-        for channel in range(3):
-            inputs.numpy()[..., channel] = crops.numpy()[:, channel]
-        steps = (values[:, 255] - values[:, 0]) / 255
-        rows = inputs.view(-1, 32 * 32 * 3)
-        torch.addcmul(values[:, 0].repeat(32 * 32), rows, steps.repeat(32 * 32), out=rows)
-        return inputs.permute(0, 3, 1, 2), take_rows(self.labels, indices)
+        count = len(indices)
+        tops, lefts, flipped = (moves.numpy() for moves in draw_moves(count, generator))
+        # A row holds all three channels, so every copy below moves 96 consecutive bytes.
+        side = 32 + 2 * PADDING
+        color = abs(self.values).argmin(axis=1).astype(np.uint8)
+        padded = np.empty((count, side, 3 * side), np.uint8)
+        padded[:] = np.tile(color, (side, side))
+        images = self.pixels.numpy().transpose(0, 2, 3, 1)[indices]
+        padded[:, PADDING:-PADDING, 3 * PADDING : -3 * PADDING] = images.reshape(count, 32, 96)
+        crops = sliding_window_view(padded, (1, 32, 96))[np.arange(count), tops, 3 * lefts, 0]
+        crops[flipped] = crops[flipped].take(MIRRORED_ROW, axis=2, mode="wrap")
+        inputs = torch.from_numpy(crops.astype(np.float32))
+        black, white = torch.from_numpy(np.tile(self.values[:, [0, 255]].T.copy(), 32))
+        torch.addcmul(black, inputs, (white - black) / 255, out=inputs)
+        return inputs.view(count, 32, 32, 3).permute(0, 3, 1, 2), take_rows(self.labels, indices)
 
 
 def read_batches(paths: list[Path]) -> tuple[np.ndarray, np.ndarray]:
-    """Read and join batch files, without holding their pixels twice."""
+    """Read and join batch files, without holding their pixels twice. These are stored with their channels last."""
     pixels = bytearray()
     labels = []
     for path in paths:
         images, classes = read_batch(path)
-        pixels += np.ascontiguousarray(images).data
+        for image in images:
+            pixels += np.stack(image, axis=2).data
         labels.append(classes)
-    return np.frombuffer(pixels, np.uint8).reshape(-1, 3, 32, 32), np.concatenate(labels)
+    return np.frombuffer(pixels, np.uint8).reshape(-1, 32, 32, 3).transpose(0, 3, 1, 2), np.concatenate(labels)
 
 
 def read_batch(path: Path) -> tuple[np.ndarray, np.ndarray]:
@@ -147,6 +164,12 @@ def as_images(data: np.ndarray) -> np.ndarray:
     return data.astype(np.uint8, copy=False).reshape(-1, 3, 32, 32)
 
 
+def draw_moves(count: int, generator: torch.Generator) -> tuple[Tensor, Tensor, Tensor]:
+    """Return the top and the left edge of each crop in its padded image, and whether it is flipped."""
+    tops, lefts = torch.randint(0, 2 * PADDING + 1, (2, count), generator=generator)
+    return tops, lefts, torch.rand(count, generator=generator) < 0.5
+
+
 def random_crop_and_flip(inputs: Tensor, generator: torch.Generator) -> Tensor:
     """Pad each image by 4 zeros on all sides, crop it at random to its size, and flip it with probability 1/2.
 
@@ -159,8 +182,8 @@ def random_crop_and_flip(inputs: Tensor, generator: torch.Generator) -> Tensor:
     """
     count = len(inputs)
     padded = torch.nn.functional.pad(inputs, (PADDING,) * 4)
-    tops, lefts = torch.randint(0, 2 * PADDING + 1, (2, count), generator=generator)
-    flipped = torch.nonzero(torch.rand(count, generator=generator) < 0.5).flatten().to(inputs.device)
+    tops, lefts, is_flipped = draw_moves(count, generator)
+    flipped = torch.nonzero(is_flipped).flatten().to(inputs.device)
     # A view of the crop that begins at each position in memory lets one call copy whole rows of all crops.
     image_step, *steps = padded.stride()
     starts = torch.arange(count) * image_step + tops * steps[1] + lefts * steps[2]

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from hvd_gossip.tasks.base import DataSummary, Recipe, Task, take_rows
+from hvd_gossip.tasks.base import DataSummary, Task, large_recipe, take_rows
 from hvd_gossip.tasks.datasets import Augment
 from hvd_gossip.tasks.folder import PathList, entries, find_folder, names_below, warn_of
 from hvd_gossip.tasks.image_files import check_header, image_suffixes, read_image
@@ -39,6 +39,17 @@ MAX_SCALED_SIDE = 2**16
 MIN_AREA = 0.08
 MAX_ASPECT = 4 / 3
 CROP_ATTEMPTS = 10
+RECIPE = large_recipe(
+    epochs=90,
+    batch_size=32,
+    lr=0.0125,
+    weight_decay=1e-4,
+    warmup_epochs=5.0,
+    max_lr=3.2,
+    max_global_batch=16384,
+    channels_last=True,
+    workers=12,
+)
 
 
 def imagenet(folder: str | None = None) -> Task:
@@ -75,7 +86,7 @@ def imagenet(folder: str | None = None) -> Task:
         labels=train.labels,
         augment=random_resized_crop_and_flip,
         plain=dataclasses.replace(train, side=SIDE),
-        recipe=Recipe(epochs=90, batch_size=32, lr=0.0125, weight_decay=1e-4, warmup_epochs=5.0),
+        recipe=RECIPE,
         summary=DataSummary(tuple(classes), ("val",)),
     )
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from hvd_gossip.tasks.base import DataSummary, Recipe, Task, numbered_classes
+from hvd_gossip.tasks.base import DataSummary, Task, large_recipe, numbered_classes
 from hvd_gossip.tasks.cache import cached, file_stamps
 from hvd_gossip.tasks.folder import warn_of
 from hvd_gossip.tasks.kaldi_tables import read_archive, read_rows, table_files
@@ -26,6 +26,9 @@ __all__ = ["has_kaldi_files", "kaldi_speech", "read_utterances"]
 FEATURES, ALIGNMENTS, SPEAKERS = "feats", "ali", "utt2spk"
 MAX_CLASSES = 2**20
 """The largest label sets the size of the model: a wrong one must not fill the memory."""
+RECIPE = large_recipe(
+    epochs=16, batch_size=128, lr=0.02, warmup_epochs=10.0, max_lr=0.32, max_global_batch=8192, clip_norm=5.0, workers=2
+)
 
 
 def has_kaldi_files(folder: Path) -> bool:
@@ -62,7 +65,7 @@ def kaldi_speech(folder: Path, test: Sequence[str] = ()) -> Task:
         classes=entry.values["classes"],
         labels=speakers,
         groups=speakers,
-        recipe=Recipe(epochs=16, batch_size=128, lr=0.02, warmup_epochs=10.0),
+        recipe=RECIPE,
         digest=entry.values["digest"],
         summary=DataSummary(
             numbered_classes(entry.values["classes"]),

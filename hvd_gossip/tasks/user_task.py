@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import math
 import os
 import pickle
 import random
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from numbers import Real
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args, get_type_hints
 
 import numpy as np
 import torch
@@ -48,6 +50,11 @@ def load(name: str, folder: str | None = None) -> Task:
             with explained(title := f"task {name}, {words}"):
                 check_dataset(dataset)
             sets[part] = UserSamples(Origin(path, folder, part), title, dataset)
+    if task.validation is not None:
+        origin = Origin(path, folder, "validation")
+        sets["validation"] = UserSamples(origin, f"task {name}, validation set", task.validation)
+    if task.augment is not None and task.recipe.seed_batches and not can_pickle(task.augment):
+        task = dataclasses.replace(task, augment=UserAugment(Origin(path, folder, "augment"), task.augment))
     return dataclasses.replace(task, loss=partial(explained_loss, name, task.loss), **sets)
 
 
@@ -95,6 +102,25 @@ def check_kinds(task: Task) -> None:
     for name in ("epochs", "batch_size"):
         if not isinstance(value := getattr(task.recipe, name), int | np.integer) or value < 1:
             raise SampleError(f"recipe.{name} must be a positive integer, but got {value!r}.")
+    check_settings(task.recipe)
+
+
+def check_settings(recipe: Recipe) -> None:
+    """Check the defaults of options in a recipe, which the parser of the command line never sees."""
+    hints = get_type_hints(Recipe)
+    choices = {name: get_args(hints[name]) for name in ("precision", "evaluate")}
+    choices |= dict.fromkeys(("channels_last", "compile", "seed_batches"), (True, False))
+    for name, allowed in choices.items():
+        if (value := getattr(recipe, name)) not in allowed:
+            raise SampleError(f"recipe.{name} must be one of {', '.join(map(repr, allowed))}, but got {value!r}.")
+    for name in ("clip_norm", "checkpoint_gap"):
+        if not isinstance(value := getattr(recipe, name), Real) or not 0 <= float(value) < math.inf:
+            raise SampleError(f"recipe.{name} must be a finite number of at least 0, but got {value!r}.")
+    if not isinstance(recipe.workers, int | np.integer) or recipe.workers < 0:
+        raise SampleError(f"recipe.workers must be an integer of at least 0, but got {recipe.workers!r}.")
+    limit = recipe.max_global_batch
+    if limit is not None and (not isinstance(limit, int | np.integer) or limit < 1):
+        raise SampleError(f"recipe.max_global_batch must be a positive integer or None, but got {limit!r}.")
 
 
 def with_plain_values(task: Task) -> Task:
@@ -142,6 +168,24 @@ class Origin:
             with same_random_numbers():
                 import_file(self.path)
 
+    def rebuild(self) -> Any:
+        """Run the task file again, and return this part of its task."""
+        return getattr(call_file(str(self.path), self.path, self.folder), self.part)
+
+
+class UserAugment:
+    """An `augment` that cannot be pickled, such as a lambda. A worker takes it from the task file."""
+
+    def __init__(self, origin: Origin, function: Augment | None = None) -> None:
+        self._origin = origin
+        self._function = origin.rebuild() if function is None else function
+
+    def __call__(self, inputs: Tensor, generator: torch.Generator) -> Tensor:
+        return self._function(inputs, generator)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return UserAugment, (self._origin,)
+
 
 class UserSamples:
     """A dataset of a task file as `Samples`, which can be sent to the processes of a data loader.
@@ -154,7 +198,7 @@ class UserSamples:
 
     def __init__(self, origin: Origin, title: str, dataset: Any) -> None:
         if dataset is None:
-            dataset = getattr(call_file(str(origin.path), origin.path, origin.folder), origin.part)
+            dataset = origin.rebuild()
         self._origin, self._title, self._dataset = origin, title, dataset
 
     def __len__(self) -> int:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import chain
 from pathlib import Path
 
-from hvd_gossip.tasks.base import DataSummary, Recipe, Task
+from hvd_gossip.tasks.base import DataSummary, Task, large_recipe
 from hvd_gossip.tasks.folder import find_folder, find_place, warn_of
 from hvd_gossip.tasks.text import END, Tokens, encode, language_task, split_sequences, vocabulary
 from hvd_gossip.tasks.text_encodings import WINDOWS_NOTE, TextFile, examine
@@ -22,10 +22,16 @@ PIECE_LENGTH = 2**20
 """Characters that are read at once, and the most of a word. Lines will not do: some corpora are a single one."""
 LINE_END = re.compile("[\n\v\f\x1c-\x1e\x85\u2028\u2029]")
 """Those of `str.splitlines`."""
+RECIPE = large_recipe(
+    epochs=40, batch_size=20, lr=0.5, weight_decay=0.0, max_lr=4.0, max_global_batch=960, clip_norm=0.25
+)
 
 
 def wikitext2(folder: str | None = None) -> Task:
     """Load two million words of Wikipedia for training, 33,278 of them different, and 245,569 words for testing.
+
+    The task has no target. Published perplexities come from models that carry their state from one sequence to the
+    next, whereas these sequences are shuffled, so that they can be divided among any number of replicas.
 
     Args:
         folder: the folder with wiki.train.tokens and wiki.test.tokens, which may also end in .raw and be compressed, or
@@ -34,8 +40,8 @@ def wikitext2(folder: str | None = None) -> Task:
     Raises:
         ValueError: the folder or a file is missing, or a file is no text.
 
-    Source: Merity et al., Pointer Sentinel Mixture Models (2016), arXiv:1609.07843, for the data and the target. The
-    model is the medium LSTM of Zaremba et al., Recurrent Neural Network Regularization (2014), arXiv:1409.2329, with
+    Source: Merity et al., Pointer Sentinel Mixture Models (2016), arXiv:1609.07843, for the data. The model is
+    the medium LSTM of Zaremba et al., Recurrent Neural Network Regularization (2014), arXiv:1409.2329, with
     tied embeddings; the learning rate is our own.
     """
     path = find_place(find_folder("wikitext2", folder, FILES), PLACES, "wiki.t*")
@@ -55,8 +61,7 @@ def wikitext2(folder: str | None = None) -> Task:
         source="arXiv:1609.07843; learning rate: our own",
         width=650,
         dropout=0.5,
-        target=100.9,
-        recipe=Recipe(epochs=40, batch_size=20, lr=0.5, weight_decay=0.0),
+        recipe=RECIPE,
         summary=DataSummary(tuple(numbers), (test.path.name,)),
     )
 

@@ -33,6 +33,7 @@ from hvd_gossip.utils.option_checks import check_number
 from hvd_gossip.utils.options import plain
 
 __all__ = [
+    "RECIPE_RULES",
     "RESUMABLE_OPTIONS",
     "as_list",
     "check_values",
@@ -62,9 +63,13 @@ MAX_CONCENTRATION = 1e6
 RESUMABLE_OPTIONS = (
     "run", "device", "elastic", "progress", "overlap", "merge", "checkpoint_every", "norms_every", "probe_every",
     "evaluate_every", "placement", "on_failure", "on_divergence", "data.workers", "data.folder", "fit_recipe",
-    "transport", "evaluate", "keep_checkpoints",
+    "transport", "evaluate", "keep_checkpoints", "checkpoint_gap", "compile", "recipe_version",
 )  # fmt: skip
 """Options that may differ when a run is resumed: they change no step that was taken."""
+RECIPE_RULES: dict[str, Any] = {"fit_recipe": True, "recipe_version": 2}
+"""Options that say how a recipe is applied, with their values in a new run. A run or experiment keeps its own."""
+RECIPE_SETTINGS = ("precision", "channels_last", "compile", "evaluate", "checkpoint_gap")
+"""Options whose default is the recipe's field of the same name."""
 ALWAYS_STORED = ("task", "graph", "algorithm", "epochs", "n", "seed")
 """Options for which no default stands in: a file without them is damaged."""
 
@@ -239,7 +244,8 @@ def resolve(config: TrainConfig, task: Task, n: int) -> TrainConfig:
     resolved = dataclasses.replace(
         config,
         **current_options({"graph": config.graph, "algorithm": config.algorithm}),
-        fit_recipe=given(config.fit_recipe, True),
+        **{name: given(getattr(config, name), default) for name, default in RECIPE_RULES.items()},
+        **{name: given(getattr(config, name), getattr(recipe, name)) for name in RECIPE_SETTINGS},
         model=given(config.model, model),
         n=n,
         epochs=given(config.epochs, recipe.epochs),
@@ -249,6 +255,7 @@ def resolve(config: TrainConfig, task: Task, n: int) -> TrainConfig:
             config.optimizer,
             name=given(config.optimizer.name, recipe.optimizer),
             weight_decay=given(config.optimizer.weight_decay, recipe.weight_decay),
+            clip_norm=given(config.optimizer.clip_norm, recipe.clip_norm),
         ),
         lr=dataclasses.replace(
             config.lr,

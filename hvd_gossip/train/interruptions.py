@@ -8,19 +8,25 @@ import re
 import signal
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from enum import IntEnum
 from multiprocessing import forkserver, resource_tracker
 from types import FrameType
+from typing import TypeVar
 
 from hvd_gossip.membership import link
 from hvd_gossip.membership.messages import DIVERGED_STATUS, STOPPED_STATUS
+from hvd_gossip.tasks.base import SampleError
+from hvd_gossip.train.process_group import ProcessGroup
 
 __all__ = [
     "DIVERGED_STATUS",
     "EXIT_STATUS",
     "Interruptions",
     "Request",
+    "StopCheck",
+    "StoppedError",
     "follow_parent",
     "parse_interval",
     "start_shielded_server",
@@ -31,6 +37,9 @@ SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 """What schedulers send before they end or preempt a job."""
 MAX_STEPS = 64
 """Steps from one comparison of requests to the next; quick steps are compared about once a second."""
+VOTE_SECONDS = 1.0
+
+T = TypeVar("T")
 
 
 class Request(IntEnum):
@@ -132,9 +141,13 @@ class Interruptions:
         """Whether this process has received a signal to stop."""
         return self._signal is not None
 
+    def wants_to_stop(self) -> bool:
+        """Return whether a signal or the launcher has asked this process to stop."""
+        return self.has_signal or link.is_asked_to_leave()
+
     def own(self, is_due: bool = False) -> Request:
         """Return what this process asks for now; a checkpoint where it is due, and once for each interval."""
-        if self._signal or link.is_asked_to_leave():
+        if self.wants_to_stop():
             return Request.STOP
         if self._has_diverged():
             return Request.END_DIVERGED
@@ -163,3 +176,53 @@ class Interruptions:
         # Nothing is known before the second call.
         self._steps = max(1, min(MAX_STEPS, 1000 // slowest)) if slowest else 1
         return Request(request), stage
+
+
+class StoppedError(Exception):
+    """All processes have abandoned their evaluation, because one of them has to stop."""
+
+
+class StopCheck:
+    """Lets all processes leave loops of different lengths together, after a signal or a damaged sample on any of them.
+
+    Args:
+        group: the processes. They vote about once a second, and after their loop until all have ended theirs.
+        wants_to_stop: return whether this process has been asked to stop.
+    """
+
+    def __init__(self, group: ProcessGroup, wants_to_stop: Callable[[], bool] = lambda: False) -> None:
+        self._group = group
+        self._wants_to_stop = wants_to_stop
+
+    def over(self, items: Iterable[T]) -> Iterator[T]:
+        """Yield the items. The body of the loop must not wait for other processes.
+
+        Raises:
+            StoppedError: on all processes, if one wants to stop while any has items left.
+        """
+        last_vote = time.monotonic()
+        for item in items:
+            if self._wants_to_stop() or time.monotonic() - last_vote >= VOTE_SECONDS:
+                self._vote(is_busy=True)
+                last_vote = time.monotonic()
+            yield item
+        while self._vote(is_busy=False):
+            pass
+
+    @contextmanager
+    def sharing_errors(self) -> Iterator[None]:
+        """Raise a `SampleError` on all processes, if it occurs in such a loop or just before it."""
+        try:
+            yield
+        except SampleError as error:
+            self._vote(is_busy=False, error=str(error))
+
+    def _vote(self, is_busy: bool, error: str | None = None) -> bool:
+        """Return whether any process is still in its loop."""
+        own = [is_busy, self._wants_to_stop(), error is not None]
+        busy, stopping, failed = self._group.allreduce_sum(own, "evaluate")
+        if failed:
+            self._group.raise_collectively(error)
+        if busy and stopping:
+            raise StoppedError
+        return busy > 0

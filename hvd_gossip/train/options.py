@@ -28,8 +28,9 @@ class DataConfig:
     validation: OpenUnitInterval | None = None
     """Fraction of the training set to hold out and evaluate on instead of the test set, e.g. 0.1. Use it to tune
     hyperparameters (default: none)."""
-    workers: NonNegativeInt = 0
-    """Number of data loader workers per replica. With 0, data is loaded in the training process."""
+    workers: NonNegativeInt | None = None
+    """Number of data loader workers per rank or simulation. With 0, data is loaded in the training process (default:
+    one for each spare core, up to the number in the task's recipe)."""
     fraction: OpenUnitInterval | None = None
     """Fraction of the training set to use, below 1. The subset is the same for every seed (default: all)."""
     labels: str | None = None
@@ -55,6 +56,9 @@ class OptimizerConfig:
     """Whether sgd uses Nesterov momentum."""
     weight_decay: NonNegativeFloat | None = None
     """Weight decay (default: from the task's recipe)."""
+    clip_norm: NonNegativeFloat | None = None
+    """Largest L2 norm of the gradient; 0 disables clipping. With allreduce, the mean gradient is clipped, and otherwise
+    that of each replica (default: from the task's recipe)."""
 
 
 @dataclass
@@ -167,7 +171,7 @@ class TrainConfig:
     """Whether to allow resuming with a different number of ranks. Training continues from the mean of all replicas in
     the folder RUN-part2, then RUN-part3, and so on."""
     checkpoint_every: str | None = None
-    """Checkpoint interval within an epoch, in steps (500) or minutes (10min) (default: only at the end of each epoch,
+    """Checkpoint interval within an epoch, in steps (500) or minutes (10min) (default: only at the ends of epochs,
     and when SIGTERM or SIGUSR1 stops the run)."""
     merge: bool = False
     """Whether to average all replicas at the end and recompute BatchNorm statistics on the training data. Writes
@@ -197,7 +201,23 @@ class TrainConfig:
     transport: Literal["auto", "mpi", "nccl", "gloo"] = "auto"
     """Communication backend for gossip and for compression int4. auto uses mpi on CPUs, and nccl on GPUs if a trial
     exchange succeeds."""
-    evaluate: Literal["all", "averaged"] = "all"
-    """Whether to evaluate every replica and the averaged model, or only the averaged model, which is faster."""
+    evaluate: Literal["all", "sample", "averaged"] | None = None
+    """The averaged model is evaluated on the whole test set. With all, every replica is too. With sample, the n
+    replicas get the same random 1/n of it, but at least 128 samples. With averaged, they are not evaluated (default:
+    from the task's recipe)."""
     keep_checkpoints: NonNegativeInt = 2
     """Number of recent checkpoints to keep. With 0, one is kept during training and deleted at the end."""
+    checkpoint_gap: NonNegativeFloat | None = None
+    """Skip the checkpoint at the end of an epoch until this many minutes have passed since the last one. Signals and
+    the end of the run always save (default: from the task's recipe)."""
+    precision: Literal["fp32", "tf32", "bf16", "fp16", "auto"] | None = None
+    """Precision of the forward and backward passes. bf16 and fp16 use autocast, and fp16 also loss scaling. On GPUs,
+    all but fp32 enable TF32 and cudnn.benchmark. auto is fp32 on CPUs and 16 bits on GPUs (default: from the task's
+    recipe)."""
+    channels_last: bool | None = None
+    """Whether to store images and 2D convolution kernels with their channels last (default: from the task's recipe)."""
+    compile: bool | None = None
+    """Whether to compile the model with torch.compile for training (default: from the task's recipe)."""
+    recipe_version: Literal[1, 2] | None = None
+    """With 1, cifar10, imagenet, wikitext2 and Kaldi files have the defaults and the augmentation of release 0.4.1
+    (default: 2; a resumed run keeps its version)."""

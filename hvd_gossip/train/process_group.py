@@ -14,10 +14,12 @@ class ProcessGroup(Protocol):
     Attributes:
         rank: this process, from 0.
         size: the number of processes.
+        local_size: the number of processes on this node.
     """
 
     rank: int
     size: int
+    local_size: int
 
     def allgather(self, value: Any) -> list[Any]: ...
     def gather(self, value: Any, root: int = 0) -> list[Any] | None: ...
@@ -25,6 +27,8 @@ class ProcessGroup(Protocol):
     def run_collectively(self, action: Callable[[], Any]) -> Any: ...
     def warn_on_rank_0(self, action: Callable[[], Any]) -> Any: ...
     def maxima_of_last(self, values: Sequence[int]) -> list[int]: ...
+    def allreduce_sum(self, numbers: Sequence[int], purpose: str) -> list[int]: ...
+    def raise_collectively(self, error: str | None) -> None: ...
     def barrier(self) -> None: ...
 
 
@@ -32,6 +36,7 @@ class SingleProcess:
     """A group of one process, without MPI."""
 
     rank, size = 0, 1
+    local_size = 1
 
     def allgather(self, value: Any) -> list[Any]:
         """Return the value, as the only one."""
@@ -54,6 +59,15 @@ class SingleProcess:
     def maxima_of_last(self, values: Sequence[int]) -> list[int]:
         """Return the values at once, where ranks learn those of the last call."""
         return list(values)
+
+    def allreduce_sum(self, numbers: Sequence[int], purpose: str) -> list[int]:
+        """Return the numbers."""
+        return list(numbers)
+
+    def raise_collectively(self, error: str | None) -> None:
+        """Raise a ValueError with this message, if there is one."""
+        if error is not None:
+            raise ValueError(error)
 
     def barrier(self) -> None:
         """Do nothing: there is nobody to wait for."""

@@ -13,11 +13,12 @@ from collections.abc import Callable, Iterable
 
 import torch
 
+from hvd_gossip.compat.runs import first_recipe
 from hvd_gossip.tasks import Recipe, Task
 from hvd_gossip.train.optimizers import create_optimizer
 from hvd_gossip.train.options import LRScheduleConfig, OptimizerConfig, TrainConfig
 
-__all__ = ["build_optimizer", "factor", "fit", "scale", "warn_of_limits"]
+__all__ = ["build_optimizer", "factor", "fit", "recipe_of", "scale", "warn_of_limits"]
 
 SCALING: dict[str, Callable[[int], float]] = {
     "linear": float,
@@ -28,6 +29,11 @@ MIN_STEPS = 40
 """Steps that a fitted recipe takes at least."""
 SMALL_BATCH = 1 / 4
 """Part of the recipe's batch, below which gradients and BatchNorm's statistics are too noisy for its rate."""
+MAX_SHRINKING = 16
+"""The largest factor by which `max_global_batch` reduces a batch."""
+SHORT_EPOCH = 64
+LAST_BATCH = 2 / 3
+"""With `max_global_batch`, the last batch of an epoch of fewer steps has at least this part of the batch size."""
 SAFE_SCALE = 8
 """Factor of the rate, and number of replicas, up to which no recipe is doubted."""
 WARMUP_STEPS = 100
@@ -83,26 +89,41 @@ def build_optimizer(
     return create_optimizer(config, parameters, (schedule.base or 0.0) * scale(schedule, n))
 
 
+def recipe_of(config: TrainConfig, task: Task) -> Recipe:
+    """Return the task's recipe in the version that a run uses."""
+    return Recipe(**first_recipe(vars(task.recipe))) if config.recipe_version == 1 else task.recipe
+
+
 def fit(config: TrainConfig, task: Task, n: int) -> Recipe:
-    """Return the task's recipe for n replicas; one without `max_lr` stays as it is.
+    """Return the task's recipe for n replicas; one without `max_lr` and `max_global_batch` stays as it is.
 
     The scaled rate is at most `max_lr`, the last batch of an epoch is no small one, and there are enough steps.
     """
-    recipe = task.recipe
-    if recipe.max_lr is None or config.fit_recipe is False:
+    recipe = recipe_of(config, task)
+    if not (recipe.max_lr or recipe.max_global_batch) or config.fit_recipe is False:
         return recipe
     shard = math.ceil(len(task.train) / n)
-    batch_size = config.data.batch_size or next(
-        size
-        for size in itertools.count(recipe.batch_size)
-        if size >= shard or not 0 < shard % size < SMALL_BATCH * recipe.batch_size
-    )
+    batch_size = config.data.batch_size or fit_batch_size(recipe, n, shard, task.min_batch_size)
     return dataclasses.replace(
         recipe,
         batch_size=batch_size,
         epochs=max(recipe.epochs, math.ceil(MIN_STEPS / math.ceil(shard / batch_size))),
-        lr=min(recipe.lr, recipe.max_lr / scale(config.lr, n)),
+        lr=min(recipe.lr, (recipe.max_lr or math.inf) / scale(config.lr, n)),
     )
+
+
+def fit_batch_size(recipe: Recipe, n: int, shard: int, minimum: int) -> int:
+    """Return the batch size of n replicas that have `shard` samples each."""
+    wanted = recipe.batch_size
+    if recipe.max_global_batch:
+        # BatchNorm may need two samples.
+        minimum = min(wanted, max(2, minimum))
+        wanted = min(wanted, max(minimum, wanted // MAX_SHRINKING, recipe.max_global_batch // n))
+    if recipe.max_global_batch and wanted < shard < SHORT_EPOCH * wanted:
+        even = (size for size in range(shard, minimum - 1, -1) if not 0 < shard % size < int(LAST_BATCH * size))
+        return min(even, key=lambda size: abs(size - wanted))
+    sizes = itertools.count(wanted)
+    return next(size for size in sizes if size >= shard or not 0 < shard % size < SMALL_BATCH * wanted)
 
 
 def warn_of_limits(given: TrainConfig, config: TrainConfig, task: Task) -> None:

@@ -12,6 +12,8 @@ from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.choice import check_transport
 from hvd_gossip.graphs.analysis import placement
 from hvd_gossip.graphs.registry import AUTO, DENSE
+from hvd_gossip.tasks import LOADED_ONCE, Task
+from hvd_gossip.tasks.folder import find_folder
 from hvd_gossip.train import config as configuration, setup
 from hvd_gossip.train.backends import device
 from hvd_gossip.train.backends.mpi import MPIBackend
@@ -61,13 +63,23 @@ def build_trainer(config: TrainConfig, ranks: World) -> Trainer:
     config = from_first(ranks, partial(setup.keep_algorithm, config, size, spans_nodes=ranks.spans_nodes))
     if config.graph == AUTO:
         config = choose_graph(config, ranks, size)
-    parts = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: setup.build(config, size)))
+    config = from_first(ranks, partial(setup.keep_recipe, config, size))
+    task = share_task(config, ranks, size) if config.task in LOADED_ONCE else None
+    parts = ranks.run_collectively(lambda: ranks.warn_on_rank_0(lambda: setup.build(config, size, task)))
     if config.placement == "auto" and parts.has_graph and config.group_size is None:
         ranks = place_replicas(parts, ranks)
     backend: type[MPIBackend] = AsynchronousMPIBackend if parts.algorithm.asynchronous else MPIBackend
     if parts.config.data.sharding == "balanced":
         backend = BalancedMPIBackend
     return Trainer(parts, backend(parts, ranks))
+
+
+def share_task(config: TrainConfig, ranks: World, size: int) -> Task:
+    """Load the task on rank 0, and return it on all ranks."""
+    from_first(ranks, partial(setup.check, config, size))
+    task = from_first(ranks, partial(setup.load_task, config, size))
+    ranks.run_collectively(lambda: find_folder(config.task, config.data.folder, "the files that rank 0 has there"))
+    return task
 
 
 def choose_graph(config: TrainConfig, ranks: World, size: int) -> TrainConfig:

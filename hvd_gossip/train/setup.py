@@ -41,7 +41,7 @@ class Setup(NamedTuple):
 
     Attributes:
         config: with the task's recipe filled in.
-        task: with its data.
+        task: with its data, and with its recipe in the version of the run.
         algorithm: what is run.
         schedule: round -> graph, of replicas or of groups of them.
     """
@@ -57,8 +57,8 @@ class Setup(NamedTuple):
         return not self.algorithm.centralized and not self.algorithm.chooses_groups
 
 
-def build(config: TrainConfig, n: int) -> Setup:
-    """Build the parts of a run on n replicas.
+def build(config: TrainConfig, n: int, task: Task | None = None) -> Setup:
+    """Build the parts of a run on n replicas, and load its task unless it is given.
 
     Raises:
         ValueError: values that are impossible or contradict each other, or data that is missing.
@@ -67,13 +67,14 @@ def build(config: TrainConfig, n: int) -> Setup:
     config = choose_graph(keep_algorithm(config, n), n)
     # Mistakes are told before data is loaded, and warnings once the length of the run is known.
     check(config, n)
-    task = load_task(config, n)
+    task = task or load_task(config, n)
     check_metric(config.task, task.metric)
     if config.data.dirichlet is not None:
         skew_labels(task)
     task = select_samples(task, config)
     check_samples(task, config.data, n)
     resolved = configuration.resolve(keep_recipe(config, n), task, n)
+    task = dataclasses.replace(task, recipe=recipe.recipe_of(resolved, task))
     recipe.warn_of_limits(config, resolved, task)
     assert resolved.epochs and resolved.data.batch_size
     steps = resolved.epochs * math.ceil(math.ceil(len(task.train) / n) / resolved.data.batch_size)
@@ -122,9 +123,11 @@ def select_samples(task: Task, config: TrainConfig) -> Task:
 def keep_recipe(config: TrainConfig, n: int) -> TrainConfig:
     """Return the configuration with the kind of recipe that its run folder was begun with, if the user names none."""
     path = configuration.run_path(config, n) / run_folder.CONFIG
-    if config.fit_recipe is not None or not path.exists():
+    missing = [name for name in configuration.RECIPE_RULES if getattr(config, name) is None]
+    if not missing:
         return config
-    return dataclasses.replace(config, fit_recipe=run_folder.read_config(path)["fit_recipe"])
+    rules = run_folder.read_config(path) if path.exists() else configuration.RECIPE_RULES
+    return dataclasses.replace(config, **{name: rules[name] for name in missing})
 
 
 def check_samples(task: Task, data: DataConfig, n: int) -> None:

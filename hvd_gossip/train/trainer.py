@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from torch.optim.lr_scheduler import LambdaLR
 
@@ -24,13 +24,22 @@ from hvd_gossip.train.backends import initial_model
 from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.config import parse_failures, warn_of_late_failures
 from hvd_gossip.train.divergence import DivergenceCheck
-from hvd_gossip.train.interruptions import DIVERGED_STATUS, EXIT_STATUS, Interruptions, Request, parse_interval
+from hvd_gossip.train.interruptions import (
+    DIVERGED_STATUS,
+    EXIT_STATUS,
+    Interruptions,
+    Request,
+    StopCheck,
+    StoppedError,
+    parse_interval,
+)
 from hvd_gossip.train.process_group import from_first
 from hvd_gossip.train.records.checkpoint import Checkpoints, Position, Stage, complete_checkpoints, read_files
 from hvd_gossip.train.records.data_record import describe_data, record_data, warn_of_other_origin
 from hvd_gossip.train.records.entries import EpochState, cost_entries, empty_entries, probe_entries
 from hvd_gossip.train.records.log import Recorder, copy_records, read
 from hvd_gossip.train.records.run_folder import CONFIG, read_config, save_about
+from hvd_gossip.train.records.wall_time import TimeHints, time_entries
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils import accelerator
 
@@ -121,6 +130,7 @@ class Trainer:
         self._divergence = DivergenceCheck(parts, backend, lambda step: rate * factor(step))
         self._steps_between, self._seconds_between = parse_interval(config.checkpoint_every)
         self._recorder = Recorder(self.group, config, self.steps, self.task.metric)
+        self._hints = TimeHints(config, backend.loader.workers)
         self._algorithm = parts.algorithm
         self._used_schedule = parts.schedule if parts.has_graph else None
 
@@ -146,22 +156,8 @@ class Trainer:
             )
             with self._interruptions:
                 for epoch in range(state.epoch, self.epochs):
-                    if not state.current.step:
-                        state.current.lr = backend.optimizer.param_groups[0]["lr"]
-                    while request := self._take_steps(epoch):
-                        self._interrupt(epoch, request)
-
-                    record = self._measure(epoch)
-                    recorder.take_over(epoch)
-                    if self._divergence.is_in(record):
-                        self._end_diverged(epoch)
-                    self._divergence.warn_of_test_set(record)
-
-                    # The record is written first: a checkpoint without its record could not be resumed.
-                    recorder.epoch(record, self._used_schedule)
-                    state.epoch, state.current = epoch + 1, EpochState()
-                    self._checkpoints.save(Position(state.epoch), state.state_dict())
-                    if config.on_failure == "replace" and backend.replicas < (config.n or 0):
+                    self._run_epoch(epoch)
+                    if self._needs_replacements:
                         break
             recorder.take_over(state.epoch)
             recorder.close()
@@ -173,6 +169,53 @@ class Trainer:
                 self._checkpoints.remove_all()
             self.group.barrier()
             return self.folder
+
+    @property
+    def _needs_replacements(self) -> bool:
+        return self.config.on_failure == "replace" and self.backend.replicas < (self.config.n or 0)
+
+    def _run_epoch(self, epoch: int) -> None:
+        """Train, evaluate, record and save an epoch, or what is left of it."""
+        current = self.state.current
+        begin = time.perf_counter() - current.seconds
+        if not current.step:
+            current.lr = self.backend.optimizer.param_groups[0]["lr"]
+        while request := self._take_steps(epoch):
+            self._interrupt(epoch, request)
+        costs = self._costs(self.steps)
+        trained = time.perf_counter()
+        try:
+            record = self._measure(epoch) | costs
+        except StoppedError:
+            self._stop(epoch)
+        evaluation = time.perf_counter() - trained
+        self._recorder.take_over(epoch)
+        if self._divergence.is_in(record):
+            self._end_diverged(epoch)
+        self._divergence.warn_of_test_set(record)
+        self._end_epoch(record, begin, evaluation)
+
+    def _end_epoch(self, record: dict[str, Any], begin: float, evaluation: float) -> None:
+        """Write the record with the epoch's times, and a checkpoint if one is due."""
+        state = self.state
+        checkpoints = self._checkpoints
+        state.epoch += 1
+        state.current = EpochState()
+        checkpoints.finish()
+        is_last = state.epoch == self.epochs
+        is_due = is_last or checkpoints.minutes_since_last >= (self.config.checkpoint_gap or 0)
+        saves, stops = self.group.allreduce_sum([is_due, self._interruptions.wants_to_stop()], "end the epoch")
+        if saves or stops or self._needs_replacements:
+            checkpoints.write(Position(state.epoch), state.state_dict())
+        record |= time_entries(self.group, time.perf_counter() - begin, evaluation, checkpoints.reset_seconds())
+        # A checkpoint counts only after its record, without which it could not be resumed.
+        self._recorder.take_over(state.epoch - 1)
+        self._recorder.epoch(record, self._used_schedule)
+        checkpoints.finish()
+        if hint := self._hints.after(record):
+            self._recorder.say(hint)
+        if stops and not is_last:
+            self._stop(state.epoch)
 
     def _is_done_without_checkpoints(self) -> bool:
         """Return whether the run has ended before, and has removed its checkpoints as it was told.
@@ -227,6 +270,7 @@ class Trainer:
         """Note the time and the traffic of the epoch so far."""
         self.state.current.seconds = self._now() - begin
         self.state.current.traffic = self.backend.stepper.traffic.since(before)
+        self.state.current.data_seconds += self.backend.reset_data_seconds()
 
     def _request_after_step(self) -> Request:
         """Return whether all processes shall save a checkpoint now, or end the run."""
@@ -241,8 +285,9 @@ class Trainer:
         """Return the record of an epoch; save its norms, and let the next graph follow from what was measured."""
         backend, current = self.backend, self.state.current
         record: dict[str, Any] = {"epoch": epoch + 1, "step": (epoch + 1) * self.steps, "lr": current.lr}
-        record |= backend.results(epoch, configuration.is_evaluated(epoch + 1, self.config.evaluate_every, self.epochs))
-        record |= probe_entries(current.probes) | self._costs(self.steps)
+        is_evaluated = configuration.is_evaluated(epoch + 1, self.config.evaluate_every, self.epochs)
+        record |= backend.results(epoch, is_evaluated, StopCheck(self.group, self._interruptions.wants_to_stop))
+        record |= probe_entries(current.probes)
         if backend.stepper.feedback:
             # The metric of a task may have one of these names.
             record = record | backend.stepper.feedback.summary() | record
@@ -253,8 +298,8 @@ class Trainer:
 
     def _costs(self, steps: int) -> dict[str, Any]:
         """Return what so many steps of the epoch have cost."""
-        saving, samples = self._checkpoints.reset_seconds(), len(self.task.train) * steps // self.steps
-        return cost_entries(self.group, self.state.current, steps, saving, samples)
+        samples = len(self.task.train) * steps // self.steps
+        return cost_entries(self.group, self.state.current, steps, samples)
 
     def _choose_graph(self, record: dict[str, Any]) -> dict[str, Any]:
         """Let a schedule that follows measurements choose the next graph, alike on all processes; return entries."""
@@ -270,13 +315,21 @@ class Trainer:
         """Save a checkpoint within the epoch, and end the run where a signal asks for it, or where it has diverged."""
         if request is Request.END_DIVERGED:
             self._end_diverged(epoch)
-            return
-        position = Position(epoch, max(self.group.allgather(self.state.current.step)))
-        self._checkpoints.start(position, self.state.state_dict())
-        if request is Request.STOP or not self.backend.has_common_steps:
-            self._checkpoints.finish()
-        if request is not Request.STOP:
-            return
+        elif request is Request.STOP:
+            self._stop(epoch)
+        else:
+            self._checkpoints.start(self._position(epoch), self.state.state_dict())
+            if not self.backend.has_common_steps:
+                self._checkpoints.finish()
+
+    def _position(self, epoch: int) -> Position:
+        return Position(epoch, max(self.group.allgather(self.state.current.step)))
+
+    def _stop(self, epoch: int) -> NoReturn:
+        """Save a checkpoint and exit. If the epoch has no steps left, the resumed run begins with its evaluation."""
+        position = self._position(epoch)
+        self._checkpoints.write(position, self.state.state_dict())
+        self._checkpoints.finish()
         self._recorder.close()
         if self.group.rank == 0 and not link.folder():
             print(
@@ -303,6 +356,7 @@ class Trainer:
         self._checkpoints.finish()
         record = {"epoch": epoch + 1, "step": epoch * self.steps + current.step, "lr": current.lr}
         record |= empty_entries(self.task.metric) | self._costs(max(1, current.step))
+        record |= time_entries(self.group, current.seconds, 0.0, self._checkpoints.reset_seconds())
         if self._recorder.log:
             self._recorder.log.write({**record, "diverged": found._asdict()})
         self._recorder.close()
@@ -321,6 +375,10 @@ class Trainer:
     def _claim_folder(self) -> None:
         self._recorder.claim()
         self._recorder.say(f"training on {self.backend.device_text}")
+        computation = self.backend.computation
+        workers = self.backend.loader.workers
+        if workers or not computation.is_plain or self.config.precision != "fp32":
+            self._recorder.say(f"computing with {computation}; {workers} data loader worker{'s' * (workers != 1)}")
         if feedback := self.backend.stepper.feedback:
             self._recorder.say(describe_method(self._algorithm, self.backend.optimizer, feedback))
         record_data(self.folder, self.task)

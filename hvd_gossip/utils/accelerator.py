@@ -23,6 +23,7 @@ __all__ = [
     "HostCopy",
     "Mark",
     "Stopwatch",
+    "Uploads",
     "beside",
     "current_device",
     "enqueued_beside",
@@ -175,6 +176,26 @@ def to_device(tensor: Tensor, device: torch.device) -> Tensor:
     if device.type == "cuda" and tensor.is_cpu:
         return tensor.pin_memory().to(device, non_blocking=True)
     return tensor.to(device)
+
+
+class Uploads:
+    """Copies batches to a GPU in a stream of their own, so that they travel while it still computes the last step."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._stream = cuda.Stream(device, priority=0) if device.type == "cuda" else None
+
+    def copy(self, value: Any) -> Any:
+        """Return `value.to(device)` for use in the current stream. The host does not wait."""
+        is_plain = isinstance(value, Tensor) and value.is_cpu and value.layout == torch.strided
+        if self._stream is None or not is_plain:
+            return value.to(self._device)
+        with cuda.stream(self._stream):
+            copied = to_device(value, self._device)
+        current = cuda.current_stream(self._device)
+        current.wait_event(self._stream.record_event())
+        copied.record_stream(current)
+        return copied
 
 
 class Stopwatch:

@@ -141,6 +141,18 @@ def test_an_asynchronous_run_uses_every_sample_once_though_it_was_saved_in_betwe
     train(2, *options, "--run", run).check()
 
 
+def test_batches_that_workers_have_taken_from_a_shared_order_survive_a_checkpoint(train, tmp_path):
+    options = [*SMALL, "--algorithm=adpsgd", "--data.sharding=dynamic", "--data.workers=1", "--data.batch_size=32"]
+    options += ["--epochs=1", "--checkpoint_every=20", "--keep_checkpoints=9", "--run", tmp_path]
+    train(1, *options).check()
+    [whole] = records(tmp_path)
+    shutil.rmtree(newest_checkpoint(tmp_path))
+    assert "40 steps of the next one" in train(1, *options).check().out
+    assert records(tmp_path)[0]["loss"] == whole["loss"]
+    state = torch.load(newest_checkpoint(tmp_path) / "rank_00000.pt")
+    assert len(state["replicas"]["losses"]) == 45
+
+
 def test_impossible_intervals_are_refused(commands, tmp_path):
     texts = ["0", "x", "-3", "5h", "0min"]
     job = commands(2, *(["train", f"--checkpoint_every={text}", "--run", tmp_path / "run"] for text in texts))

@@ -141,6 +141,7 @@ class Cuda:
     """
 
     def __init__(self):
+        self.capability = (8, 0)
         self.waits = Counter()
         self.is_behind = False
         self.is_capturing = False
@@ -227,6 +228,8 @@ class Cuda:
             "device_count": lambda: GPUS,
             "current_device": self.current_device,
             "set_device": self.set_device,
+            "get_device_capability": lambda device=None: self.capability,
+            "is_bf16_supported": lambda *_, **__: self.capability >= (8, 0),
             "get_device_name": lambda device: "pretended",
             "get_device_properties": lambda device: SimpleNamespace(uuid=str(self.resolve(device))),
             "Event": lambda enable_timing=False: Event(self, enable_timing),

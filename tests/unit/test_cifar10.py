@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import pickle
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,8 @@ from hypothesis import given, settings, strategies as st
 
 from hvd_gossip.tasks import load
 from hvd_gossip.tasks.cifar10 import TRAIN_FILES, random_crop_and_flip, read_batch
+from hvd_gossip.tasks.datasets import fetch_augmented
+from hvd_gossip.tasks.images import normalize_pair
 
 NAMES = (*TRAIN_FILES, "test_batch")
 
@@ -198,3 +201,23 @@ def test_the_generator_decides() -> None:
     one, same, other = (random_crop_and_flip(inputs, torch.Generator().manual_seed(seed)) for seed in (1, 1, 2))
     assert torch.equal(one, same)
     assert not torch.equal(one, other)
+
+
+def test_images_stay_bytes_until_a_script_asks_for_all_of_them(folder):
+    train = load("cifar10", str(folder)).train
+    inputs, _ = train.__getitems__(list(range(30)))
+    assert len(pickle.dumps(train)) < 1.1 * 30 * 3072
+    floats = (train.pixels.numpy() / np.float32(255), train.labels.numpy())
+    assert torch.equal(inputs, normalize_pair(floats, floats)[0].inputs)
+    train.inputs.zero_()
+    assert not fetch_augmented(train, [0], random_crop_and_flip, torch.Generator())[0].any()
+    assert torch.equal(dataclasses.replace(train, inputs=inputs).__getitems__([2])[0], inputs[2:3])
+
+
+def test_cropping_bytes_equals_cropping_floats(folder):
+    task = load("cifar10", str(folder))
+    found, labels = fetch_augmented(task.train, [3, 1, 20], task.augment, torch.Generator().manual_seed(1))
+    expected = task.augment(task.train.__getitems__([3, 1, 20])[0], torch.Generator().manual_seed(1))
+    assert torch.equal(labels, task.labels[[3, 1, 20]])
+    torch.testing.assert_close(found[expected != 0], expected[expected != 0])
+    assert found[expected == 0].abs().max() <= np.diff(task.train.values).max() / 2

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
+from image_folders import write_cifar, write_photographs
 
 from hvd_gossip import tasks
 from hvd_gossip.cli.main import main
@@ -51,6 +52,8 @@ def test_options_that_a_file_lacks_have_the_values_of_that_time():
     then = yaml.safe_load((RELEASED / "stored_502d5da/dpsgd/config.yaml").read_text())
     then |= {"fit_recipe": False, "fit_to_link": False, "transport": "auto", "evaluate": "all"}
     then["keep_checkpoints"], then["data"]["fraction"], then["clock"]["parameters"] = 2, None, None
+    then |= {"recipe_version": 1, "precision": "fp32", "channels_last": False, "compile": False, "checkpoint_gap": 0}
+    then["optimizer"]["clip_norm"] = 0
     then["data"] |= {"labels": None, "tier": None, "test": None}
     assert run_folder.read_config(RELEASED / "stored_502d5da/dpsgd/config.yaml") == then
     given = {"compression": "bf16", "run": "dpsgd", "device": "cpu", "progress": "none"}
@@ -228,3 +231,22 @@ def test_a_newer_format_is_told_as_such(enter, capsys, words):
     error = capsys.readouterr().err
     assert "format 99 from a newer release" in error and "damaged" not in error
     assert contents("rounded") == before
+
+
+@pytest.mark.parametrize("write", [write_cifar, write_photographs])
+def test_a_run_of_a_large_task_keeps_its_recipe_and_its_crops(enter, write):
+    enter("images_675540c")
+    name = write(".")
+    expected = log.read(Path(f"{name}_run/metrics.jsonl"))[-1]
+
+    def last_record(run, *options):
+        common = ["-n=2", "--task=tiny.py", f"--data.folder={name}", "--graph=ring", "--epochs=3", "--data.workers=0"]
+        main(["simulate", *common, f"--run={run}", *options])
+        return log.read(Path(run, "metrics.jsonl"))[-1]
+
+    for record in (last_record(f"{name}_run"), last_record("repeated", "--recipe_version=1")):
+        for entry in ("lr", "train_loss_replicas", "loss", "loss_replicas"):
+            assert record[entry] == pytest.approx(expected[entry], rel=1e-5)
+    new = last_record("new")
+    assert new.keys() >= expected.keys()
+    assert new["train_loss_replicas"] != pytest.approx(expected["train_loss_replicas"], rel=1e-5)

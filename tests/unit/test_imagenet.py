@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from pathlib import Path
 
 import numpy as np
@@ -10,7 +11,9 @@ import torch
 from PIL import Image
 
 from hvd_gossip.tasks import hold_out, load
-from hvd_gossip.tasks.imagenet import DEVIATION, MEAN, center_crop, random_resized_crop_and_flip as augment
+from hvd_gossip.tasks.datasets import fetch_augmented
+from hvd_gossip.tasks.folder import PathList
+from hvd_gossip.tasks.imagenet import DEVIATION, MEAN, center_crop, random_box, random_resized_crop_and_flip as augment
 
 
 def photograph(path: Path, width: int, height: int, color: tuple[int, int, int]) -> None:
@@ -146,3 +149,32 @@ def test_an_empty_folder_in_one_part_is_no_class(folder: Path, parts: list[str])
     with pytest.warns(UserWarning, match="skipping folders without images.*New folder"):
         task = load("imagenet", str(folder))
     assert (task.labels.tolist(), task.test.labels.tolist()) == ([0, 0, 0, 1, 1, 1], [0, 0, 1, 1])
+
+
+def test_training_crops_reach_the_edges_of_a_wide_photograph(folder):
+    photo = Image.new("RGB", (200, 100), (255, 0, 0))
+    photo.paste((0, 0, 255), (20, 0, 180, 100))
+    for path in folder.glob("train/*/*"):
+        photo.save(path)
+    task = hold_out(load("imagenet", str(folder)), 0.2, 1)
+    crops, _ = fetch_augmented(task.train, [0] * 40, task.augment, torch.Generator().manual_seed(1))
+    assert crops.shape == (40, 3, 224, 224)
+    assert 5 < (crops[:, 0].amax(dim=(1, 2)) > 2).sum() < 35
+    # A user's own augmentation gets the central square.
+    squares, _ = fetch_augmented(task.train, [0], lambda inputs, _: inputs, torch.Generator())
+    assert squares.shape == (1, 3, 256, 256) and squares[:, 0].max() < 0
+
+
+@pytest.mark.parametrize(("width", "height"), [(500, 375), (1, 1), (60_000, 1), (30, 900)])
+def test_a_crop_lies_inside_its_photograph(width, height):
+    generator = torch.Generator().manual_seed(0)
+    for left, top, right, bottom in (random_box(width, height, generator) for _ in range(300)):
+        assert 0 <= left < right <= width and 0 <= top < bottom <= height
+        assert 0.73 < (right - left) / (bottom - top) < 1.36
+
+
+def test_a_list_of_paths_is_small_and_keeps_any_name():
+    names = [f"n{i // 1281:08}/n{i // 1281:08}_{i}.JPEG" for i in range(5000)] + ["ä\n/\udcff.png"]
+    data = pickle.dumps(PathList(Path("train"), names))
+    assert len(data) < 6 * len(names)
+    assert list(pickle.loads(data)) == [Path("train", name) for name in names]

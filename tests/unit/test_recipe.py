@@ -3,6 +3,7 @@
 import dataclasses
 import math
 import re
+from importlib import import_module
 
 import pytest
 
@@ -54,3 +55,31 @@ def test_digits_are_learned_on_a_ring(tmp_path, n):
     """Of 44 replicas each has 33 samples: batches of 32 would leave a single one."""
     main(["simulate", f"-n={n}", "--graph=ring", "--evaluate_every=99", f"--run={tmp_path}"])
     assert log.read(tmp_path / "metrics.jsonl")[-1]["accuracy"] >= 0.9
+
+
+LARGE = {"cifar10": 50_000, "imagenet": 1_281_167, "wikitext2": 59_675, "kaldi": 34_000_000}
+
+
+def large_task(name):
+    return dataclasses.replace(
+        DIGITS, train=range(LARGE[name]), recipe=import_module(f"hvd_gossip.tasks.{name}").RECIPE
+    )
+
+
+@pytest.mark.parametrize("name", LARGE)
+def test_large_recipes_fit_the_scales_of_the_papers(name):
+    task = large_task(name)
+    for n in range(12, 1009, 12):
+        config = resolve(TrainConfig(), task, n)
+        size = config.data.batch_size
+        steps, last = divmod(math.ceil(len(task.train) / n), size)
+        assert n * config.lr.base <= 1.001 * task.recipe.max_lr
+        assert size <= 1.6 * max(8, task.recipe.max_global_batch / n)
+        assert last == 0 or last >= int(size * (2 / 3 if steps < 40 else 1 / 5))
+        recipe.warn_of_limits(TrainConfig(), config, task)
+
+
+def test_the_first_version_of_a_large_recipe_is_not_fitted():
+    new, old = (resolve(TrainConfig(recipe_version=version), large_task("cifar10"), 96) for version in (None, 1))
+    assert (new.data.batch_size, round(96 * new.lr.base, 6), new.channels_last) == (17, 0.8, True)
+    assert (old.data.batch_size, old.lr.base, old.channels_last, old.evaluate) == (128, 0.1, False, "all")

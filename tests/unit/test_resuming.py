@@ -27,7 +27,8 @@ CASES = {
         "lr.base": 0.01, "lr.scaling": "sqrt", "lr.warmup_epochs": 0.5, "lr.decay": "step", "lr.milestones": [0.6],
         "lr.factor": 0.5, "clock.compute_time": "exponential:mean=0.1", "clock.stragglers": "slow:rank=1,factor=2",
         "clock.link": "inter_node:latency=0.01", "clock.ranks_per_node": 2, "clock.parameters": 1e6,
-        "data.fraction": 0.9, "evaluate": "averaged", "keep_checkpoints": 1,
+        "data.fraction": 0.9, "evaluate": "averaged", "keep_checkpoints": 1, "checkpoint_gap": 5, "precision": "bf16",
+        "channels_last": True, "compile": False, "recipe_version": 1, "optimizer.clip_norm": 0.5,
     },
     "deaths": {
         "group_size": 2, "failures": "1@1", "on_failure": "continue", "data.on_failure": "drop",

@@ -1,4 +1,4 @@
-"""Which samples each replica sees: every sample, in an order of seed, epoch and rank, however many workers load."""
+"""Which samples each replica sees: every sample, in an order of seed, epoch and rank."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import torch
 from hypothesis import example, given, settings, strategies as st
 from torch.utils.data import DistributedSampler
 
-from hvd_gossip.tasks import Images, Task
+from hvd_gossip.tasks import Images, Recipe, Task
+from hvd_gossip.train.backends import sampling
 from hvd_gossip.train.backends.sampling import Batches, DirichletSampler
 from hvd_gossip.train.options import DataConfig
 
@@ -28,22 +29,10 @@ def batches(
     seed: int = 1,
     batch_size: int = 4,
     dirichlet: float | None = None,
-    workers: int = 0,
 ) -> Batches:
-    config = DataConfig(batch_size=batch_size, dirichlet=dirichlet, workers=workers)
+    config = DataConfig(batch_size=batch_size, dirichlet=dirichlet)
     images = numbered(count)
     return Batches(Task("numbers", images, images, {}, "", labels=images.labels), config, size, rank, seed)
-
-
-def seen(made: Batches, epoch: int) -> list[list[int]]:
-    """The numbers of the samples, batch by batch; labels are checked to belong to them."""
-    found = []
-    for inputs, labels in made.epoch(epoch):
-        assert inputs.shape[1:] == (1, 1, 1)
-        numbers = inputs.flatten().long()
-        assert torch.equal(labels, numbers % 3)
-        found.append(numbers.tolist())
-    return found
 
 
 @settings(deadline=None, max_examples=50)
@@ -52,7 +41,7 @@ def test_ranks_together_see_every_sample(count: int, size: int, batch_size: int,
     everything: list[int] = []
     for rank in range(size):
         made = batches(count, size, rank, seed, batch_size)
-        found = seen(made, epoch)
+        found = made.indices(epoch)
         assert len(found) == len(made) == math.ceil(math.ceil(count / size) / batch_size)
         assert all(len(batch) == batch_size for batch in found[:-1])
         reference: DistributedSampler = DistributedSampler(numbered(count), size, rank, seed=seed)  # type: ignore[arg-type]
@@ -67,12 +56,12 @@ def test_ranks_together_see_every_sample(count: int, size: int, batch_size: int,
 @pytest.mark.parametrize("dirichlet", [None, 1.0])
 def test_order_follows_from_seed_and_epoch_alone(dirichlet: float | None) -> None:
     one, same = batches(60, 2, 1, dirichlet=dirichlet), batches(60, 2, 1, dirichlet=dirichlet)
-    orders = [seen(one, epoch) for epoch in (0, 1, 2)]
+    orders = [one.indices(epoch) for epoch in (0, 1, 2)]
     # Resuming at epoch 2 goes on as if 0 and 1 had been run through; going back gives the first order again.
-    assert seen(same, 2) == orders[2]
-    assert seen(same, 0) == orders[0]
+    assert same.indices(2) == orders[2]
+    assert same.indices(0) == orders[0]
     assert orders[0] != orders[1] != orders[2] != orders[0]
-    assert seen(batches(60, 2, 1, seed=2, dirichlet=dirichlet), 0) != orders[0]
+    assert batches(60, 2, 1, seed=2, dirichlet=dirichlet).indices(0) != orders[0]
 
 
 def shards(labels: torch.Tensor, concentration: float, size: int, seed: int, epoch: int = 0) -> list[list[int]]:
@@ -110,7 +99,7 @@ def test_a_tiny_concentration_leaves_shards_empty_and_they_can_be_trained_on() -
     empty = found.index([])
     made = batches(30, 8, empty, seed=3, dirichlet=1e-4)
     assert len(made) == 0
-    assert seen(made, 0) == []
+    assert made.indices(0) == []
 
 
 def test_a_large_concentration_gives_even_shards() -> None:
@@ -138,8 +127,13 @@ def test_shards_are_kept_over_epochs_and_change_with_the_seed() -> None:
     assert [sorted(shard) for shard in first] != [sorted(shard) for shard in other]
 
 
-@pytest.mark.parametrize("dirichlet", [None, 0.5])
-def test_worker_processes_change_nothing(dirichlet: float | None) -> None:
-    plain, parallel = (batches(50, 2, 1, dirichlet=dirichlet, workers=workers) for workers in (0, 2))
-    for epoch in (0, 1, 0):
-        assert seen(parallel, epoch) == seen(plain, epoch)
+@pytest.mark.parametrize("count", [9999, 10_000, 10_001])
+def test_shards_of_a_huge_set_are_random_and_complete_without_a_whole_shuffle(monkeypatch, count):
+    monkeypatch.setattr(sampling, "MAX_SHUFFLED", 100)
+    monkeypatch.delattr(sampling, "shuffled_once")
+    task = Task("numbers", range(count), range(1), {}, "", recipe=Recipe(seed_batches=True))
+    shards = [Batches(task, DataConfig(batch_size=count), 3, rank, 1, is_exact=True) for rank in range(3)]
+    first, second = (np.concatenate([shard.indices(epoch)[0] for shard in shards]) for epoch in (0, 1))
+    assert sorted(first) == sorted(second) == list(range(count))
+    correlations = np.corrcoef([first, second, np.roll(first, 1), np.arange(count)])
+    assert abs(correlations - np.eye(4)).max() < 4 / count**0.5

@@ -8,6 +8,8 @@ from hvd_gossip.sim import Stack
 from hvd_gossip.tasks import Metric, Task
 from hvd_gossip.tasks.base import ACCURACY, LabeledSamples
 from hvd_gossip.train.backends.evaluation import chunk_length, stacked_totals, totals
+from hvd_gossip.train.interruptions import StopCheck
+from hvd_gossip.train.process_group import SingleProcess
 
 BY_NUMPY = Metric("hits", lambda outputs, labels: torch.tensor(outputs.numpy().argmax(1) == labels.numpy()))
 
@@ -19,8 +21,8 @@ def test_each_replica_has_its_own_result(n, metric):
     samples, cpu = LabeledSamples(torch.randn(150, 4), torch.randint(3, (150,))), torch.device("cpu")
     task, stack = Task("points", samples, samples, {}, "drawn", metric=metric), Stack(nn.Linear(4, 3), n)
     stack.buffers[0].normal_()
-    with torch.no_grad():
-        found = stacked_totals(stack, task, cpu)
+    batches = zip(samples.inputs.split(128), samples.labels.split(128), strict=True)
+    found = stacked_totals(stack, task, batches, StopCheck(SingleProcess()))
     alone = torch.stack([totals(stack.replica(index), task, cpu) for index in range(n)])
     torch.testing.assert_close(found, alone, rtol=1e-6, atol=0)
 

@@ -12,12 +12,15 @@ from torch import Tensor, nn
 from hvd_gossip.algorithms.feedback.loop import Feedback
 from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.traffic import Traffic
-from hvd_gossip.train.backends.evaluation import means
+from hvd_gossip.train.backends.computation import Computation, choose_precision
+from hvd_gossip.train.backends.device import capability
+from hvd_gossip.train.backends.evaluation import Evaluator, means
+from hvd_gossip.train.backends.loading import BatchReader, Loader, fit_workers, loader_options
 from hvd_gossip.train.backends.shards import Shards
 from hvd_gossip.train.backends.step_losses import StepLosses
 from hvd_gossip.train.backends.task_model import build_model, fit_batches
 from hvd_gossip.train.config import parse_failures
-from hvd_gossip.train.interruptions import Request
+from hvd_gossip.train.interruptions import Request, StopCheck, StoppedError
 from hvd_gossip.train.norms import NormRecorder
 from hvd_gossip.train.process_group import ProcessGroup
 from hvd_gossip.train.records.entries import Evaluation, merged_entries
@@ -48,10 +51,13 @@ class Backend(ABC):
         group: the processes that share the run.
         device: of this process.
         rows: the number of replicas in each process.
+        cores: of this process and its workers.
         take: of a `DynamicBatchSampler`, to train on an order that all replicas share.
 
     Attributes:
         model: a model of the kind that is trained.
+        computation: its precision, memory format and compilation.
+        loader: reads all batches of this process.
         steps_per_epoch: until the last replica has used its shard.
         optimizer: where the learning rate is set.
         stepper: counts steps and traffic.
@@ -74,18 +80,43 @@ class Backend(ABC):
         group: ProcessGroup,
         device: torch.device,
         rows: int,
+        cores: int,
         take: Callable[[int], int] | None = None,
     ) -> None:
         self.group, self._device, self._rows = group, device, rows
         self.model: nn.Module = group.run_collectively(lambda: group.warn_on_rank_0(lambda: build_model(setup, device)))
         self._setup: Setup = group.run_collectively(lambda: fit_batches(setup, self.model, device))
-        self._task, self._shards = self._setup.task, Shards(self._setup, device, self.replicas, self._own, take)
+        self._task = self._setup.task
+        oldest = min(group.allgather(capability(device)))
+        self.computation: Computation = group.run_collectively(lambda: self._build_computation(oldest))
+        self.loader = self._build_loader(cores)
+        self._shards = Shards(self._setup, self.loader, device, self.replicas, self._own, take)
+        self._evaluator = Evaluator(self._setup, self.loader, self._shards, self.computation, device)
         self.steps_per_epoch = self._epoch_steps = self._count_steps()
         self._epoch = 0
         self._losses = StepLosses()
         self._failures = parse_failures(setup.config.failures, setup.config.n or self.replicas)
         self._died: list[dict[str, Any]] = []
         self._replacements: list[dict[str, Any]] = []
+
+    def _build_computation(self, capability: int) -> Computation:
+        precision = choose_precision(self._setup.config.precision or "fp32", capability, self.model, self.is_simulated)
+        return Computation(self._setup, self.model, self._device, precision)
+
+    def _build_loader(self, cores: int) -> Loader:
+        config = self._setup.config
+        recipe = self._task.recipe
+        is_on_gpu = self._device.type == "cuda"
+        workers = config.data.workers
+        if workers is None:
+            busy = 1 if is_on_gpu else torch.get_num_threads()
+            workers = fit_workers(recipe.workers, cores - busy, self.group.local_size)
+        reader = BatchReader(self._task, config.seed if recipe.seed_batches else None, self.computation.channels_last)
+        return Loader(reader, loader_options(workers, config.seed, self.group.rank, is_on_gpu), self._rows)
+
+    def reset_data_seconds(self) -> float:
+        """Return how long training has waited for data since the last call."""
+        return self._shards.reset_seconds()
 
     @abstractmethod
     def load_batches(self) -> bool:
@@ -112,7 +143,7 @@ class Backend(ABC):
         """Return the distance of the replicas from their mean."""
 
     @abstractmethod
-    def _evaluate(self, epoch: int, each: bool = True) -> Evaluation:
+    def _evaluate(self, epoch: int, each: bool, check: StopCheck) -> Evaluation:
         """Evaluate the mean of the replicas on the test set, and each of them if asked."""
 
     @abstractmethod
@@ -181,17 +212,25 @@ class Backend(ABC):
         """Return each replica's mean training loss of the epoch; None for one without data."""
         return [float(losses.mean()) if len(losses) else None for losses in self.losses()]
 
-    def results(self, epoch: int, is_evaluated: bool) -> dict[str, Any]:
+    def results(self, epoch: int, is_evaluated: bool, check: StopCheck) -> dict[str, Any]:
         """Return losses, what replicas and their mean reach, and their distance; all processes call it."""
         losses = [loss for replicas in self.group.allgather(self.mean_losses()) for loss in replicas]
         known = [loss for loss in losses if loss is not None]
-        each = self._setup.config.evaluate == "all"
         return {
             "train_loss": sum(known) / max(1, len(known)),
             "train_loss_replicas": losses,
-            **(self._evaluate(epoch, each).record(self._task.metric) if is_evaluated else {}),
+            **(self._test_results(epoch, check) if is_evaluated else {}),
             "consensus_distance": self._consensus_distance(),
         }
+
+    def _test_results(self, epoch: int, check: StopCheck) -> dict[str, Any]:
+        random_state = torch.get_rng_state()
+        try:
+            return self._evaluate(epoch, self._setup.config.evaluate != "averaged", check).record(self._task.metric)
+        except StoppedError:
+            # A dataset may have drawn random numbers, which the resumed evaluation will draw again.
+            torch.set_rng_state(random_state)
+            raise
 
     def details(self) -> dict[str, Any]:
         """Return further entries of a record: which replicas have died or been replaced since the last call."""
@@ -201,7 +240,8 @@ class Backend(ABC):
 
     def merge(self, epoch: int) -> tuple[nn.Module, dict[str, Any]]:
         """Return one model made of all replicas, and its record; all processes call it."""
-        before, distance = self._evaluate(epoch), self._consensus_distance()
+        before = self._evaluate(epoch, True, StopCheck(self.group))
+        distance = self._consensus_distance()
         model, sums = self._average(epoch)
         return model, merged_entries(self._task.metric, before, distance, *means(self._task, sums.tolist()))
 

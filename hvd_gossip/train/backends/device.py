@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from pathlib import Path
 
 import torch
 
 from hvd_gossip.comm.runtime import launcher
 from hvd_gossip.utils import accelerator
-from hvd_gossip.utils.cores import count_cores, is_bound, usable_cores
+from hvd_gossip.utils.cores import count_cores, is_bound, usable_cores, within_quota
 
-__all__ = ["check_not_shared", "choose", "describe", "share_cores", "use_launched"]
+__all__ = ["capability", "check_not_shared", "choose", "cores_of_rank", "describe", "share_cores", "use_launched"]
 
 GPU_DRIVER = Path("/proc/driver/nvidia/version")
 
@@ -99,3 +100,14 @@ def share_cores(local_size: int) -> None:
     # PyTorch's own choice for one process leaves out hyperthreads, but knows no cgroups.
     if "OMP_NUM_THREADS" not in os.environ and (local_size > 1 or threads < torch.get_num_threads()):
         torch.set_num_threads(threads)
+
+
+def cores_of_rank(affinities: Sequence[set[int]]) -> int:
+    """Return this rank's share of the cores, given those on which each rank of its node may run."""
+    shared = within_quota(len(set().union(*affinities)))
+    return max(1, min(usable_cores(), shared // len(affinities)))
+
+
+def capability(device: torch.device) -> int:
+    """Return the major compute capability of a GPU, and 0 for a CPU."""
+    return torch.cuda.get_device_capability(device)[0] if device.type == "cuda" else 0

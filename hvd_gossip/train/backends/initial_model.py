@@ -19,6 +19,7 @@ from hvd_gossip import tasks
 from hvd_gossip.algorithms.optimizer_state import ReplicaMean, is_averaged
 from hvd_gossip.mixing.dtypes import is_inexact
 from hvd_gossip.sim import Stack
+from hvd_gossip.train.backends.computation import store_channels_last
 from hvd_gossip.train.config import folder_options
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.records import log, run_folder
@@ -95,6 +96,9 @@ def load(model: nn.Module, config: TrainConfig) -> OptimizerState:
     check_epochs_left(config, position.epoch)
     saved = run_folder.read_config(run / run_folder.CONFIG) if (run / run_folder.CONFIG).exists() else {}
     other = build_other(model, saved, config)
+    if saved.get("channels_last") or config.channels_last:
+        # A simulation stores flat buffers, in which the order of the values follows the memory format.
+        other = store_channels_last(copy.deepcopy(other), bool(saved.get("channels_last")))
     means, state = mean_tensors(other, place)
     kept = {name: value.to(own[name].dtype) for name, value in means.items() if fits(value, own.get(name))}
     new = [name for name in own if name not in kept]
@@ -129,15 +133,19 @@ def mean_tensors(model: nn.Module, place: Path) -> tuple[dict[str, Tensor], Opti
     """Return the mean of all replicas in a checkpoint, and that of their optimizers' state."""
     first: dict[str, Tensor] = {}
     means: dict[str, ReplicaMean] = {}
-    optimizers: list[dict[str, Any]] = []
-    for state, states in replicas(model, place):
-        if not first:
-            first = dict(state)
-            means = {name: ReplicaMean(value) for name, value in state.items() if is_inexact(value)}
-        for name, mean in means.items():
-            mean.add(state[name])
-        optimizers += states
-    return first | {name: mean.result() for name, mean in means.items()}, mean_optimizer_state(model, optimizers)
+
+    def add_replicas() -> Iterator[dict[str, Any]]:
+        """Yield the states of the optimizers one by one, since those of a large job do not fit in memory together."""
+        for state, optimizers in replicas(model, place):
+            if not first:
+                first.update(state)
+                means.update({name: ReplicaMean(value) for name, value in state.items() if is_inexact(value)})
+            for name, mean in means.items():
+                mean.add(state[name])
+            yield from optimizers
+
+    optimizer_state = mean_optimizer_state(model, add_replicas())
+    return first | {name: mean.result() for name, mean in means.items()}, optimizer_state
 
 
 def replicas(model: nn.Module, place: Path) -> Iterator[tuple[Mapping[str, Tensor], list[dict[str, Any]]]]:
@@ -154,7 +162,7 @@ def replicas(model: nn.Module, place: Path) -> Iterator[tuple[Mapping[str, Tenso
             yield stack.replica(index).state_dict(), [] if index else stacked["optimizers"]
 
 
-def mean_optimizer_state(model: nn.Module, states: Sequence[Mapping[str, Any]]) -> OptimizerState:
+def mean_optimizer_state(model: nn.Module, states: Iterable[Mapping[str, Any]]) -> OptimizerState:
     """Return the mean state of the optimizers of all replicas, by the rule of `is_averaged`.
 
     Args:
@@ -164,13 +172,15 @@ def mean_optimizer_state(model: nn.Module, states: Sequence[Mapping[str, Any]]) 
     named = list(model.named_parameters())
     result: OptimizerState = {}
     means: dict[tuple[str, str], ReplicaMean] = {}
+    is_other_model = False
     for state in states:
         # The optimizer of a rank holds frozen parameters too, that of the simulator does not.
         has_all = sum(len(group["params"]) for group in state["param_groups"]) == len(named)
         parameters = [(name, value.shape) for name, value in named if has_all or value.requires_grad]
         for index, entries in state["state"].items():
             if index >= len(parameters):
-                return {}
+                is_other_model = True
+                break
             name, shape = parameters[index]
             for key, value in entries.items():
                 for row in rows_of(value, shape):
@@ -181,7 +191,7 @@ def mean_optimizer_state(model: nn.Module, states: Sequence[Mapping[str, Any]]) 
                         means[name, key].add(row)
     for (name, key), mean in means.items():
         result[name][key] = mean.result()
-    return result
+    return {} if is_other_model else result
 
 
 def rows_of(value: Any, shape: torch.Size) -> Sequence[Tensor]:
@@ -204,4 +214,8 @@ def install_optimizer_state(
     for name, parameter in named:
         for key, value in state.get(name, {}).items():
             full = value.expand(parameter.shape) if 0 < value.dim() < parameter.dim() else value
-            optimizer.state[parameter][key] = (full.to(parameter.device) if value.dim() else full).clone()
+            if value.dim() and full.shape == parameter.shape:
+                # Optimizers keep their state in the memory format of its parameter.
+                optimizer.state[parameter][key] = torch.empty_like(parameter, dtype=full.dtype).copy_(full)
+            else:
+                optimizer.state[parameter][key] = (full.to(parameter.device) if value.dim() else full).clone()

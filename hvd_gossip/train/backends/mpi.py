@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -18,15 +19,13 @@ from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.metrics.probe import Probe
 from hvd_gossip.mixing.dtypes import COMPRESSION_DTYPES
 from hvd_gossip.sim.random_streams import seed_of
-from hvd_gossip.torch import batch_norm
 from hvd_gossip.torch.averaging import copy_mean
-from hvd_gossip.torch.probing import Loss
 from hvd_gossip.train.backends import device as devices, initial_model
 from hvd_gossip.train.backends.base import Backend
-from hvd_gossip.train.backends.evaluation import evaluate_ranks, totals
-from hvd_gossip.train.backends.shards import Batch
+from hvd_gossip.train.backends.loading import Batch
 from hvd_gossip.train.backends.task_model import overlapping_parts
 from hvd_gossip.train.config import remaining_failures
+from hvd_gossip.train.interruptions import StopCheck
 from hvd_gossip.train.norms import NormRecorder, tensor_norms
 from hvd_gossip.train.options import DataConfig
 from hvd_gossip.train.recipe import build_optimizer
@@ -45,6 +44,13 @@ def remedies_for(data: DataConfig) -> dict[str, str]:
         remedies["balance"] = "Use --data.sharding balanced, which gives slow ranks smaller batches."
         remedies["own pace"] = "Use --data.sharding dynamic, which gives slow ranks fewer batches."
     return remedies
+
+
+def count_own_cores(ranks: World) -> int:
+    """Return this rank's share of the cores of its node."""
+    places = ranks.attempt(lambda: ranks.allgather((ranks.nodes()[ranks.rank], list(os.sched_getaffinity(0)))))
+    own_node, _ = places[ranks.rank]
+    return devices.cores_of_rank([set(cores) for node, cores in places if node == own_node])
 
 
 class MPIBackend(Backend):
@@ -68,7 +74,8 @@ class MPIBackend(Backend):
         ranks.run_collectively(lambda: devices.check_not_shared(config.device, used.count(used[ranks.rank])))
         self.device_text = devices.describe(device, used.count(used[ranks.rank]))
         devices.share_cores(ranks.local_size)
-        super().__init__(setup, ranks, device, 1, take)
+        super().__init__(setup, ranks, device, 1, count_own_cores(ranks), take)
+        self._scaler = self._new_scaler()
         state = self._share_initial_model()
         self.optimizer = self._distributed_optimizer(setup)
         self.stepper = self.optimizer.gossip
@@ -90,7 +97,7 @@ class MPIBackend(Backend):
         names = [name for name, _ in self.model.named_parameters()]
         self.norms = NormRecorder(names, self._measure_norms, config.norms_every)
         self.optimizer.gossip.observers.append(self._observe_norms)
-        self._loss: Loss | None = None
+        self._batch: Batch | None = None
         self._weight = 1.0
         self._recorded_losses = 0
         self._number = ranks.recovery.numbers[ranks.rank] if ranks.recovery else ranks.rank
@@ -105,6 +112,12 @@ class MPIBackend(Backend):
         hvd.broadcast_parameters(self.model.state_dict())
         # Rank 0 may have died with what it had loaded.
         return state if ranks.size == size else self._share_initial_model()
+
+    def _new_scaler(self) -> torch.amp.GradScaler:
+        scaler = torch.amp.GradScaler(self._device.type, enabled=self.computation.precision == "fp16")
+        # This creates the scale, which a rank without any batch needs for the mean gradient.
+        scaler.scale(torch.zeros((), device=self._device))
+        return scaler
 
     def _seed(self) -> None:
         """Give this replica random numbers of its own, for dropout and for augmentation."""
@@ -140,6 +153,9 @@ class MPIBackend(Backend):
         if recovery is None or self._shards.living == self.group.size:
             return
         gossip = self.optimizer.gossip
+        if gossip.shares_gradients:
+            # The scales must be equal, but only some ranks may have seen an overflow in the interrupted step.
+            self._scaler = self._new_scaler()
         # Replicas that are behind take their missing steps alone; what is dealt begins after them.
         taken = self._shards.taken + max(0, gossip.rejoin_step - gossip.step_count)
         # One loss after the other: other ranks may have been here between two of them.
@@ -176,8 +192,7 @@ class MPIBackend(Backend):
     def _load_batch(self) -> None:
         """Load the next batch, if this replica has one left."""
         self.optimizer.zero_grad()
-        batch = self._next_batch()
-        self._loss = None if batch is None else lambda: self._task.loss(self.model(batch[0]), batch[1])
+        self._batch = self._next_batch()
 
     def _next_batch(self) -> Batch | None:
         [batch] = self._shards.load()
@@ -185,19 +200,48 @@ class MPIBackend(Backend):
 
     def probe(self, rate: float) -> Probe:
         """Probe decentralized SGD on the loaded batch."""
-        return hvd.probe(self.model, self._loss, rate)
+        loss = partial(self.computation.plain_loss, self.model, *self._batch) if self._batch else None
+        return hvd.probe(self.model, loss, rate)
 
     def step(self) -> None:
         """Take one step; without a batch of its own a replica takes part in the average all the same."""
         if self._number in self._failures.get(self.optimizer.gossip.step_count, ()):
             os.kill(os.getpid(), signal.SIGKILL)
-        if self._loss is not None:
-            loss = self._loss()
+        if self._batch is not None:
+            loss = self.computation.loss(self.model, *self._batch)
             weighted = loss if self._weight == 1 else loss * self._weight
-            weighted.backward()
+            self._scaler.scale(weighted).backward()
             self._losses.append(loss.detach())
-        self.optimizer.step()
+        if self._scaler.is_enabled() or self._setup.config.optimizer.clip_norm:
+            self._unscale_clip_and_step()
+        else:
+            self.optimizer.step()
         self._take_over()
+
+    def _unscale_clip_and_step(self) -> None:
+        """Follow Horovod's order of calls, in which the mean gradient is clipped if the algorithm takes one."""
+        optimizer = self.optimizer
+        optimizer.synchronize()
+        parameters = [parameter for parameter in self.model.parameters() if parameter.grad is not None]
+        if not parameters:
+            with optimizer.skip_synchronize():
+                optimizer.step()
+            return
+        self._scaler.unscale_(optimizer)
+        if limit := self._setup.config.optimizer.clip_norm:
+            self._clip(parameters, limit)
+        with optimizer.skip_synchronize():
+            self._scaler.step(optimizer)
+        self._scaler.update()
+
+    def _clip(self, parameters: list[nn.Parameter], limit: float) -> None:
+        gossip = self.optimizer.gossip
+        if not gossip.shares_gradients:
+            # Clipping must not cancel the weight of a balanced batch.
+            limit *= self._weight
+        norm = nn.utils.clip_grad_norm_(parameters, limit)
+        if gossip.feedback and not gossip.shares_gradients:
+            gossip.feedback.note_clipping(self.optimizer, norm, limit)
 
     def details(self) -> dict[str, Any]:
         """Return which ranks have died in this epoch, and which have taken the places of others before it."""
@@ -218,16 +262,15 @@ class MPIBackend(Backend):
         """Return the distance of the replicas from their mean."""
         return hvd.consensus_distance(self.model)
 
-    def _evaluate(self, epoch: int, each: bool = True) -> Evaluation:
+    def _evaluate(self, epoch: int, each: bool, check: StopCheck) -> Evaluation:
         """Evaluate the mean of the replicas on the test set, and each of them if asked."""
-        inputs = next(self._shards.first_inputs(epoch)) if batch_norm.layers(self.model) else None
-        return evaluate_ranks(self.model, self._task, self.group, self._device, inputs, each)
+        return self._evaluator.of_ranks(self.model, self.group, epoch, each, check)
 
     def _average(self, epoch: int) -> tuple[nn.Module, Tensor]:
         """Make this replica the mean of all; return it, and its totals over the test set."""
         hvd.merge(self.model, next(self._shards.all_inputs(epoch)))
         ranks = self.group
-        own = totals(self.model, self._task, self._device, ranks.size, ranks.rank)
+        own = self._evaluator.totals(self.model, ranks.size, ranks.rank)
         return self.model, allreduce.sum_(ranks, own)
 
     def state_dict(self) -> dict[str, Any]:
@@ -239,6 +282,7 @@ class MPIBackend(Backend):
             "random": torch.get_rng_state(),
             "cuda_random": torch.cuda.get_rng_state(self._device) if on_cuda else None,
             "augmentation": self._shards.random_states()[0],
+            "scaler": self._scaler.state_dict(),
             **super().state_dict(),
         }
 
@@ -250,4 +294,7 @@ class MPIBackend(Backend):
         if state_dict["cuda_random"] is not None and self._device.type == "cuda":
             torch.cuda.set_rng_state(state_dict["cuda_random"], self._device)
         self._shards.set_random_states([state_dict["augmentation"]])
+        # With precision auto, a run may move to GPUs that need a scale.
+        if state_dict.get("scaler"):
+            self._scaler.load_state_dict(state_dict["scaler"])
         super().load_state_dict(state_dict)

@@ -70,7 +70,7 @@ class AsynchronousMPIBackend(MPIBackend):
     @property
     def position(self) -> int:
         """The steps taken so far by this replica, or by all on average."""
-        in_epoch = self._taken // self._replicas
+        in_epoch = max(0, self._taken // self._replicas - len(self._shards.prefetched))
         return self._epoch * self.steps_per_epoch + in_epoch if self._is_global else super().position
 
     def load_batches(self) -> bool:
@@ -78,7 +78,7 @@ class AsynchronousMPIBackend(MPIBackend):
         self._load_batch()
         if self._is_global and not self._is_dynamic:
             self._take(self._epoch)
-        has_batch = self._loss is not None
+        has_batch = self._batch is not None
         return self._mixer.any_of_group(has_batch) if isinstance(self._mixer, SuperLearnerMixer) else has_batch
 
     def compare_requests(self, values: Sequence[int]) -> Sequence[int]:
@@ -106,11 +106,13 @@ class AsynchronousMPIBackend(MPIBackend):
 
     def state_dict(self) -> dict[str, Any]:
         """Return model, optimizer, random numbers, and how much of the epoch is taken."""
-        return {**super().state_dict(), "taken": [self._epoch, int(self._counters.values()[self._epoch])]}
+        taken = [self._epoch, int(self._counters.values()[self._epoch])]
+        return {**super().state_dict(), "taken": taken, "prefetched": list(self._shards.prefetched)}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Continue with the replicas that `state_dict` was taken of."""
         super().load_state_dict(state_dict)
+        self._shards.prefetched.extend(state_dict.get("prefetched", ()))
         if self.group.rank == 0:
             self._counters.fetch_and_add(*state_dict["taken"])
         self.group.barrier()

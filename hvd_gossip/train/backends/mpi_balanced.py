@@ -6,11 +6,31 @@ import torch
 
 from hvd_gossip.balance.loader import BalancedLoader
 from hvd_gossip.comm.runtime.world import World
+from hvd_gossip.tasks.base import SampleError
+from hvd_gossip.train.backends.loading import Batch, BatchKey, BatchReader, raise_if_error
 from hvd_gossip.train.backends.mpi import MPIBackend
-from hvd_gossip.train.backends.sampling import BatchesOrErrors, loader_options, raise_if_error
 from hvd_gossip.train.setup import Setup
 
 __all__ = ["BalancedMPIBackend"]
+
+
+class TrainingSet:
+    """A `BatchReader` as the dataset of a `BalancedLoader`, which asks for indices only.
+
+    Attributes:
+        epoch: a tensor, because PyTorch shares its memory with the workers.
+    """
+
+    def __init__(self, reader: BatchReader, length: int) -> None:
+        self._reader = reader
+        self._length = length
+        self.epoch = torch.tensor(0)
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getitems__(self, indices: list[int]) -> Batch | SampleError:
+        return self._reader[BatchKey(indices, int(self.epoch))]
 
 
 class BalancedMPIBackend(MPIBackend):
@@ -21,35 +41,41 @@ class BalancedMPIBackend(MPIBackend):
         config = setup.config
         batch_size = config.data.batch_size
         assert batch_size is not None
-        self._loader = BalancedLoader(
-            BatchesOrErrors(self._task.train),
+        self._samples = TrainingSet(self.loader.reader, len(self._task.train))
+        self._balanced = BalancedLoader(
+            self._samples,
             batch_size,
             shuffle=True,
             seed=config.seed,
             min_batch_size=self._task.min_batch_size,
-            **loader_options(config.data.workers, config.seed, ranks.rank),
+            **self.loader.options,
         )
-        self.steps_per_epoch = self._epoch_steps = len(self._loader)
+        self.steps_per_epoch = self._epoch_steps = len(self._balanced)
 
     def start_epoch(self, epoch: int, step: int = 0) -> None:
         super().start_epoch(epoch, step)
-        samples = step * self._loader.batch_size * self.group.size
-        self._loader.load_state_dict(self._loader.state_dict() | {"epoch": epoch, "samples": samples})
-        self._batches = iter(self._loader)
+        samples = step * self._balanced.batch_size * self.group.size
+        self._balanced.load_state_dict(self._balanced.state_dict() | {"epoch": epoch, "samples": samples})
+        self._samples.epoch.fill_(epoch)
+        self._batches = iter(self._balanced)
 
     def _start_shards(self, epoch: int, step: int) -> None:
         self._shards.taken = step
 
-    def _next_batch(self) -> tuple[torch.Tensor, torch.Tensor] | None:
+    def _next_batch(self) -> Batch | None:
+        with self._shards.waiting():
+            return self._shards.prepare(self._next_share(), 0)
+
+    def _next_share(self) -> Batch:
         inputs, targets = raise_if_error(next(self._batches))
         self._shards.taken += 1
-        self._weight = self._loader.weight
+        self._weight = self._balanced.weight
         # The last global batch may be too small even for one rank. Repeating it does not change its mean.
         if (copies := -(-self._task.min_batch_size // len(inputs))) > 1:
             inputs = torch.cat([inputs] * copies)
             targets = torch.cat([targets] * copies)
-        return self._shards.augment((inputs, targets), 0)
+        return inputs, targets
 
     def details(self) -> dict[str, object]:
         """Also return the batch size of each rank at the end of the epoch."""
-        return super().details() | {"shares": self._loader.shares}
+        return super().details() | {"shares": self._balanced.shares}

@@ -2,34 +2,34 @@
 
 from __future__ import annotations
 
-import multiprocessing
+import math
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from itertools import islice
 from typing import Any
 
 import numpy as np
-import torch
 from torch import Tensor
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler
+from torch.utils.data import BatchSampler, DistributedSampler, Sampler
 
 from hvd_gossip.balance.loader import shuffled
-from hvd_gossip.tasks import Samples, Task
-from hvd_gossip.tasks.base import SampleError, skew_labels
-from hvd_gossip.train.interruptions import follow_parent, start_shielded_server
+from hvd_gossip.graphs.seeds import hash64
+from hvd_gossip.tasks import Task
+from hvd_gossip.tasks.base import skew_labels
 from hvd_gossip.train.options import DataConfig
 
 __all__ = [
     "Batches",
-    "BatchesOrErrors",
     "DirichletSampler",
     "DynamicBatchSampler",
     "ExactSampler",
     "PaddedSampler",
     "count_batches",
-    "loader_options",
-    "raise_if_error",
 ]
+
+FEISTEL_ROUNDS = 6
+MAX_SHUFFLED = 4_000_000
+"""Shuffling the 34 million windows of 2,000 hours of speech would take every rank seconds and 0.3 GB in each epoch."""
 
 
 class DirichletSampler(Sampler[int]):
@@ -51,10 +51,12 @@ class DirichletSampler(Sampler[int]):
     def __init__(self, labels: Tensor, concentration: float, size: int, rank: int, seed: int) -> None:
         generator = np.random.Generator(np.random.PCG64([seed, 0]))
         shard: list[np.ndarray] = []
-        for label in np.unique(labels.numpy()):
-            members = generator.permutation(np.flatnonzero(labels.numpy() == label))
+        order = np.argsort(labels.numpy(), axis=None, kind="stable")
+        _, counts = np.unique(labels.numpy(), return_counts=True)
+        for members in map(generator.permutation, np.split(order, counts.cumsum()[:-1])):
             parts = generator.dirichlet(np.full(size, concentration)).cumsum()[:-1]
-            shard.append(np.split(members, np.round(parts * len(members)).astype(int))[rank])
+            bounds = np.r_[0, np.round(parts * len(members)).astype(int), len(members)]
+            shard.append(members[bounds[rank] : bounds[rank + 1]].copy())
         self.indices = np.concatenate(shard)
         self.seed, self.rank, self.epoch = seed, rank, 0
 
@@ -73,12 +75,43 @@ class DirichletSampler(Sampler[int]):
 shuffled_once = lru_cache(maxsize=1)(shuffled)
 
 
+def permuted(positions: np.ndarray, count: int, seed: int) -> np.ndarray:
+    """Return some entries of a pseudorandom permutation of `range(count)`, without computing the others.
+
+    A Feistel network permutes the cells of a square. It is applied again to those that land beyond `count`.
+
+    Example:
+        >>> sorted(permuted(np.arange(7), 7, seed=1).tolist())
+        [0, 1, 2, 3, 4, 5, 6]
+    """
+    side = np.uint64(math.isqrt(count) + 1)
+    keys = hash64(np.arange(seed * FEISTEL_ROUNDS, (seed + 1) * FEISTEL_ROUNDS, dtype=np.uint64))
+    shifts = hash64(keys[:, None] + np.arange(side, dtype=np.uint64)) % side
+    result = positions.astype(np.uint64)
+    pending = np.arange(len(result))
+    while len(pending):
+        row, column = np.divmod(result[pending], side)
+        for shift in shifts:
+            row, column = column, (row + shift[column]) % side
+        result[pending] = row * side + column
+        pending = pending[result[pending] >= count]
+    return result
+
+
 class PaddedSampler(DistributedSampler):
-    """The shards of torch's DistributedSampler, for which the replicas of a process shuffle the samples only once."""
+    """The shards of torch's DistributedSampler, for which the replicas of a process shuffle the samples only once.
+
+    Attributes:
+        is_lazy: whether to use another order, of which each replica computes only its own part.
+    """
+
+    is_lazy = False
 
     def __iter__(self) -> Iterator[int]:
-        order = shuffled_once(len(self.dataset), self.seed + self.epoch)  # type: ignore[arg-type]
-        return map(int, order.take(np.arange(self.rank, self.total_size, self.num_replicas), mode="wrap"))
+        count = len(self.dataset)  # type: ignore[arg-type]
+        positions = np.arange(self.rank, self.total_size, self.num_replicas) % count
+        seed = self.seed + self.epoch
+        return map(int, permuted(positions, count, seed) if self.is_lazy else shuffled_once(count, seed)[positions])
 
 
 class ExactSampler(PaddedSampler):
@@ -175,58 +208,12 @@ class ResumableBatchSampler(BatchSampler):
         return count_batches(len(self.sampler), self.batch_size, self.minimum)  # type: ignore[arg-type]
 
 
-def identity(batch: Any) -> Any:
-    """Return the batch: it is fetched as a whole, and nothing is left to collate."""
-    return batch
-
-
-class BatchesOrErrors:
-    """Samples that return their error: torch would put the traceback of a worker into its message."""
-
-    def __init__(self, samples: Samples) -> None:
-        self._samples = samples
-
-    def __len__(self) -> int:
-        return len(self._samples)
-
-    def __getitems__(self, indices: list[int]) -> tuple[Tensor, Tensor] | SampleError:
-        try:
-            return self._samples.__getitems__(indices)
-        except SampleError as error:
-            return error
-
-
-def raise_if_error(batch: tuple[Tensor, Tensor] | SampleError) -> tuple[Tensor, Tensor]:
-    """Return a batch of `BatchesOrErrors`, or raise its error."""
-    if isinstance(batch, SampleError):
-        raise batch
-    return batch
-
-
-def loader_options(workers: int, seed: int, rank: int) -> dict[str, Any]:
-    """Return the arguments of a replica's `DataLoader`, and start the server that its workers are forked from."""
-    if workers:
-        # Else each worker imports torch by itself, which takes seconds.
-        multiprocessing.set_forkserver_preload(["__main__", "torch"])
-        start_shielded_server()
-    return {
-        "num_workers": workers,
-        "collate_fn": identity,
-        # A forked worker would inherit MPI's connections.
-        "multiprocessing_context": "forkserver" if workers else None,
-        # It seeds the workers, whose random transforms must differ between replicas.
-        "generator": torch.Generator().manual_seed(seed + 4_000_037 * rank),
-        "worker_init_fn": follow_parent,
-        "persistent_workers": workers > 0,
-    }
-
-
 class Batches:
-    """The batches of one replica, epoch by epoch.
+    """The samples in the batches of one replica, epoch by epoch.
 
     Args:
         task: whose training set it is.
-        config: batch size, skew, workers.
+        config: batch size and skew.
         size: the number of replicas.
         rank: this replica.
         seed: determines shards and order.
@@ -250,7 +237,6 @@ class Batches:
         assert config.batch_size is not None
         self.replicas, self.rank, self.seed = size, rank, seed
         self.batch_size, samples = config.batch_size, task.train
-        self._samples = samples
         self.sampler: DirichletSampler | DistributedSampler | DynamicBatchSampler
         if config.dirichlet is not None:
             self.sampler = DirichletSampler(skew_labels(task), config.dirichlet, size, rank, seed)
@@ -259,33 +245,21 @@ class Batches:
         else:
             kind = ExactSampler if is_exact else PaddedSampler
             self.sampler = kind(samples, num_replicas=size, rank=rank, seed=seed)  # type: ignore[arg-type]
+            self.sampler.is_lazy = task.recipe.seed_batches and len(samples) > MAX_SHUFFLED
         self._batch_sampler: Any = self.sampler
         if not isinstance(self.sampler, DynamicBatchSampler):
             self._batch_sampler = ResumableBatchSampler(self.sampler, config.batch_size, drop_last=False)
             self._batch_sampler.minimum = task.min_batch_size
-        self.loader: DataLoader[Any] = DataLoader(
-            BatchesOrErrors(samples),  # type: ignore[arg-type]
-            batch_sampler=self._batch_sampler,
-            **loader_options(config.workers, seed, rank),
-        )
 
     def __len__(self) -> int:
-        return len(self.loader)
+        return len(self._batch_sampler)
 
     def indices(self, epoch: int) -> list[list[int]]:
         """Return the samples of the batches of one epoch."""
-        self.sampler.set_epoch(epoch)
-        return list(self._batch_sampler)
+        return list(self.epoch(epoch))
 
-    def load(self, batches: list[list[int]]) -> Iterator[tuple[Tensor, Tensor]]:
-        """Return batches with these samples."""
-        return map(raise_if_error, DataLoader(self.loader.dataset, batch_sampler=batches, collate_fn=identity))
-
-    def epoch(self, epoch: int, start: int = 0) -> Iterator[tuple[Tensor, Tensor]]:
+    def epoch(self, epoch: int, start: int = 0) -> Iterator[list[int]]:
         """Return the batches of one epoch, without the first `start`; of a shared order those that are left."""
         self.sampler.set_epoch(epoch)
         self._batch_sampler.start = start
-        if self.loader.num_workers:
-            return map(raise_if_error, self.loader)
-        # Without workers a loader only adds time, as much as it takes to fetch a small batch.
-        return map(self._samples.__getitems__, self._batch_sampler)
+        return iter(self._batch_sampler)

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
-from itertools import chain, cycle, islice
+from itertools import chain, cycle, islice, repeat, zip_longest
 
 import torch
 from torch import Tensor
 
+from hvd_gossip.train.backends.loading import Batch, BatchKey, Loader
 from hvd_gossip.train.backends.sampling import Batches
 from hvd_gossip.train.setup import Setup
 from hvd_gossip.utils import accelerator
 
-__all__ = ["Batch", "Shards"]
-
-Batch = tuple[Tensor, Tensor]
+__all__ = ["Shards"]
 
 CALIBRATION_SAMPLES = 512
 """For BatchNorm's statistics of the averaged model: of all replicas together, as far as there are."""
@@ -26,7 +28,8 @@ class Shards:
 
     Args:
         setup: of the run.
-        device: where the batches go.
+        loader: reads the batches.
+        device: where they go.
         size: the number of all replicas.
         own: those of this process.
         take: of a `DynamicBatchSampler`, to train on an order that all replicas share.
@@ -36,14 +39,27 @@ class Shards:
         batches: of each replica's shard, epoch by epoch.
         lengths: how many batches each replica has in this epoch.
         taken: how many each replica has taken of them, as far as it had one left.
-        generators: the random numbers of each replica's augmentation.
+        generators: the random numbers of each replica's augmentation, unless the recipe seeds each batch.
+        prefetched: the batches that this process has taken from a shared order, but has not used yet.
     """
 
     def __init__(
-        self, setup: Setup, device: torch.device, size: int, own: range, take: Callable[[int], int] | None = None
+        self,
+        setup: Setup,
+        loader: Loader,
+        device: torch.device,
+        size: int,
+        own: range,
+        take: Callable[[int], int] | None = None,
     ) -> None:
         self._task, self._data, self._seed = setup.task, setup.config.data, setup.config.seed
-        self._device, self._take, self._is_exact = device, take, setup.algorithm.asynchronous
+        self._loader = loader
+        self._uploads = accelerator.Uploads(device)
+        self._take = take
+        self._is_exact = setup.algorithm.asynchronous
+        self._augment = None if setup.task.recipe.seed_batches else setup.task.augment
+        self._seconds = 0.0
+        self.prefetched: deque[list[int]] = deque()
         self.taken = 0
         self.divide(size, own)
         self.seed(own)
@@ -75,25 +91,68 @@ class Shards:
     def start(self, epoch: int, step: int) -> None:
         """Start the replicas' passes over their shards, or go on after so many steps of them."""
         self._epoch, self.taken = epoch, step
-        self._streams = {batches.rank: batches.epoch(epoch, step) for batches in self._trained}
+        self._own = list(self._trained)
         # For each living replica, also of other processes: the batches that it has got from dead ones.
         self._dealt: dict[int, list[list[int]]] = {replica: [] for replica in range(self.size)}
+        self._positions = {batches.rank: min(step, len(batches)) for batches in self._own}
+        self._restart_loader()
+
+    def _restart_loader(self) -> None:
+        """Ask for the rest of the epoch, step by step and replica by replica."""
+        with self.waiting():
+            if self._take:
+                order: Iterable[list[int]] = chain(list(self.prefetched), self._take_shared())
+            else:
+                order = filter(None, chain.from_iterable(zip_longest(*map(self._remaining, self._own))))
+            self._stream = self._loader.load(map(BatchKey, order, repeat(self._epoch)))
+
+    def _remaining(self, batches: Batches) -> Iterator[list[int]]:
+        position = self._positions[batches.rank]
+        dealt = self._dealt[batches.rank][max(0, position - len(batches)) :]
+        return chain(batches.epoch(self._epoch, position), dealt)
+
+    def _take_shared(self) -> Iterator[list[int]]:
+        for indices in self._own[0].epoch(self._epoch):
+            self.prefetched.append(indices)
+            yield indices
 
     def load(self) -> list[Batch | None]:
         """Return the next batch of each replica, or None for one that has none left."""
         self.taken += 1
-        return [self.augment(next(stream, None), row) for row, stream in enumerate(self._streams.values())]
+        with self.waiting():
+            return [self.prepare(self._next(batches), row) for row, batches in enumerate(self._own)]
 
-    def augment(self, batch: Batch | None, row: int) -> Batch | None:
-        """Return a batch of a replica as its model sees it in training."""
+    def _next(self, batches: Batches) -> Batch | None:
+        if self._positions[batches.rank] == len(batches) + len(self._dealt[batches.rank]):
+            return None
+        self._positions[batches.rank] += 1
+        batch = next(self._stream, None)
+        if self.prefetched:
+            self.prefetched.popleft()
+        return batch
+
+    def prepare(self, batch: Batch | None, row: int) -> Batch | None:
+        """Return a batch of the loader as the model of a replica sees it in training."""
         if batch is None:
             return None
-        return self._inputs(batch, self.generators[row]), accelerator.to_device(batch[1], self._device)
+        return self._inputs(batch, self.generators[row]), self._uploads.copy(batch[1])
 
     def _inputs(self, batch: Batch, generator: torch.Generator) -> Tensor:
-        augment = self._task.augment
-        inputs = batch[0] if augment is None else augment(batch[0], generator)
-        return accelerator.to_device(inputs, self._device)
+        inputs = batch[0] if self._augment is None else self._augment(batch[0], generator)
+        return self._uploads.copy(inputs)
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Count the time inside as waiting for training data."""
+        begin = time.perf_counter()
+        yield
+        self._seconds += time.perf_counter() - begin
+
+    def reset_seconds(self) -> float:
+        """Return how long training has waited for data since the last call."""
+        seconds = self._seconds
+        self._seconds = 0.0
+        return seconds
 
     @property
     def living(self) -> int:
@@ -110,31 +169,38 @@ class Shards:
         Returns:
             The most batches that one of the others gets.
         """
-        before, lengths = list(self._dealt), dict(zip(self._streams, self.lengths, strict=True))
+        before = list(self._dealt)
         left: list[list[int]] = []
         for replica in (before[index] for index in dead):
-            self._streams.pop(replica, None)
             dealt = self._dealt.pop(replica)
             if self._data.on_failure == "deal":
                 left += (self._build(replica).indices(self._epoch) + dealt)[taken:]
         parts = {replica: left[index :: self.living] for index, replica in enumerate(self._dealt)}
         for replica, part in parts.items():
             self._dealt[replica] += part
-            if replica in self._streams:
-                self._streams[replica] = chain(self._streams[replica], self.batches[0].load(part))
-        self.lengths = [lengths[replica] + len(parts[replica]) for replica in self._streams]
+        self._own = [batches for batches in self._own if batches.rank in self._dealt]
+        self.lengths = [len(batches) + len(self._dealt[batches.rank]) for batches in self._own]
+        self._restart_loader()
         return max(map(len, parts.values()))
 
     def all_inputs(self, epoch: int) -> Iterator[Iterator[Tensor]]:
         """Yield the inputs of a whole epoch, replica by replica."""
         # After a death there are more shards than replicas, until the next epoch begins.
         for batches, generator in zip(self.batches, cycle(self.generators)):
-            yield map(partial(self._inputs, generator=generator), batches.epoch(epoch))
+            loaded = self._loader.load(map(BatchKey, batches.epoch(epoch), repeat(epoch)))
+            yield map(partial(self._inputs, generator=generator), loaded)
 
-    def first_inputs(self, epoch: int) -> Iterator[list[Tensor]]:
-        """Yield the first inputs of an epoch, replica by replica, for BatchNorm's statistics in an evaluation."""
+    def first_keys(self, epoch: int) -> Iterator[BatchKey]:
+        """Yield the first batches of an epoch, replica by replica, for BatchNorm's statistics in an evaluation."""
+        for batches in self.batches:
+            yield from map(BatchKey, batches.epoch(epoch), repeat(epoch, self._count_first(batches)))
+
+    def first_inputs(self, epoch: int, loaded: Iterator[Batch]) -> Iterator[list[Tensor]]:
+        """Yield the inputs of each replica, from batches that begin with those of `first_keys`."""
         for batches in self.batches:
             # Training has a generator of its own, which an evaluation must not advance.
             generator = torch.Generator().manual_seed(self._seed + 3_000_017 * (batches.rank + 1) + epoch)
-            count = -(-CALIBRATION_SAMPLES // (self.size * batches.batch_size))
-            yield [self._inputs(batch, generator) for batch in islice(batches.epoch(epoch), count)]
+            yield [self._inputs(batch, generator) for batch in islice(loaded, self._count_first(batches))]
+
+    def _count_first(self, batches: Batches) -> int:
+        return min(len(batches), -(-CALIBRATION_SAMPLES // (self.size * batches.batch_size)))

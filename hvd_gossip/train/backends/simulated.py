@@ -25,17 +25,19 @@ from hvd_gossip.sim.simulator import build_mixer
 from hvd_gossip.train.backends import device as devices, initial_model
 from hvd_gossip.train.backends.base import Backend
 from hvd_gossip.train.backends.clocks import attach_clock
-from hvd_gossip.train.backends.evaluation import averaged_model, evaluate_stack, totals
-from hvd_gossip.train.backends.shards import Batch
+from hvd_gossip.train.backends.evaluation import averaged_model
+from hvd_gossip.train.backends.loading import Batch
 from hvd_gossip.train.backends.step_losses import StepLosses
 from hvd_gossip.train.backends.task_model import choose_chunk
 from hvd_gossip.train.config import remaining_failures
+from hvd_gossip.train.interruptions import StopCheck
 from hvd_gossip.train.norms import NormRecorder, as_dense
 from hvd_gossip.train.options import ClockConfig
 from hvd_gossip.train.process_group import SingleProcess
 from hvd_gossip.train.recipe import build_optimizer
 from hvd_gossip.train.records.entries import Evaluation
 from hvd_gossip.train.setup import Setup
+from hvd_gossip.utils.cores import usable_cores
 
 __all__ = ["SimulatedBackend", "clock_entries"]
 
@@ -50,9 +52,10 @@ class SimulatedBackend(Backend):
     is_simulated = True
 
     def __init__(self, setup: Setup) -> None:
-        config, task, n = setup.config, setup.task, setup.config.n
+        config = setup.config
+        n = config.n
         assert n is not None
-        super().__init__(setup, SingleProcess(), devices.choose(config.device, 0, 1), n)
+        super().__init__(setup, SingleProcess(), devices.choose(config.device, 0, 1), n, usable_cores())
         self.device_text, self._numbers = devices.describe(self._device, 1), list(range(n))
         is_uneven = min(self._shards.lengths) < self.steps_per_epoch
         state = initial_model.load(self.model, config) if config.init_from else {}
@@ -60,14 +63,15 @@ class SimulatedBackend(Backend):
             self.model,
             n,
             lambda parameters: build_optimizer(config.optimizer, config.lr, n, parameters),
-            lambda model, inputs, targets: task.loss(model(inputs), targets),
+            self.computation.loss,
             graph=setup.schedule,
             algorithm=setup.algorithm,
             compression=COMPRESSION_DTYPES.get(config.compression),
             group_size=None if config.group_size is None else int(config.group_size),
-            chunk=choose_chunk(self.model, setup, self._device),
+            chunk=choose_chunk(self.model, setup, self._device) if self.computation.is_plain else 1,
             uneven=is_uneven or setup.algorithm.asynchronous or bool(self._failures),
             seed=config.seed,
+            clip_norm=config.optimizer.clip_norm or None,
         )
         if config.clock.spans_nodes(n):
             self.sim.span_nodes(config.overlap)
@@ -132,7 +136,10 @@ class SimulatedBackend(Backend):
 
     def probe(self, rate: float) -> Probe:
         """Probe decentralized SGD on the loaded batches."""
-        return probe(self.sim, self._loaded, rate)
+        self.sim.gradients.loss = self.computation.plain_loss
+        result = probe(self.sim, self._loaded, rate)
+        self.sim.gradients.loss = self.computation.loss
+        return result
 
     def step(self) -> None:
         """Take one step of all replicas."""
@@ -164,14 +171,14 @@ class SimulatedBackend(Backend):
         """Return the distance of the replicas from their mean."""
         return self.sim.stack.consensus_distance()
 
-    def _evaluate(self, epoch: int, each: bool = True) -> Evaluation:
+    def _evaluate(self, epoch: int, each: bool, check: StopCheck) -> Evaluation:
         """Evaluate the mean of the replicas on the test set, and each of them if asked."""
-        return evaluate_stack(self.sim.stack, self._task, self._device, self._shards.first_inputs(epoch), each)
+        return self._evaluator.of_stack(self.sim.stack, epoch, each, check)
 
     def _average(self, epoch: int) -> tuple[nn.Module, Tensor]:
         """Return the mean of all replicas, and its totals over the test set."""
         model = averaged_model(self.sim.stack, self._shards.all_inputs(epoch))
-        return model, totals(model, self._task, self._device)
+        return model, self._evaluator.totals(model)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the simulator and the random numbers of the augmentation."""
@@ -229,4 +236,4 @@ def measure_norms(sim: Simulator) -> Tensor:
 def stacked_norms(tensors: list[Tensor]) -> Tensor:
     """Return the L2 norm of each tensor `[n, *shape]` on each replica, float32 `[n, tensors]`."""
     vectors = (as_dense(tensor).flatten(1) for tensor in tensors)
-    return torch.stack([torch.linalg.vector_norm(vector, dim=1).float().cpu() for vector in vectors], dim=1)
+    return torch.stack([torch.linalg.vector_norm(vector, dim=1).float() for vector in vectors], dim=1).cpu()

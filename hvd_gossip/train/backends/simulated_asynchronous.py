@@ -7,10 +7,9 @@ from typing import Any
 
 from torch import Tensor
 
-from hvd_gossip.tasks import Task
 from hvd_gossip.train.backends.clocks import event_simulator
+from hvd_gossip.train.backends.loading import Batch, BatchKey, BatchReader
 from hvd_gossip.train.backends.sampling import Batches, count_batches
-from hvd_gossip.train.backends.shards import Batch
 from hvd_gossip.train.backends.simulated import SimulatedBackend, clock_entries
 from hvd_gossip.train.backends.step_losses import StepLosses
 from hvd_gossip.train.setup import Setup
@@ -24,15 +23,16 @@ class Passes:
 
     Args:
         batches: in an order that follows from the epoch.
-        task: whose training set.
+        reader: reads them in this process, because nobody knows in advance which replica comes next.
 
     Attributes:
         epoch: of the pass.
         position: batches of the pass that were taken.
     """
 
-    def __init__(self, batches: Batches, task: Task) -> None:
-        self._batches, self._samples = batches, task.train
+    def __init__(self, batches: Batches, reader: BatchReader) -> None:
+        self._batches = batches
+        self._reader = reader
         self.epoch = self.position = 0
         self._order = self._batches.indices(self.epoch)
 
@@ -44,7 +44,7 @@ class Passes:
         if not self._order:
             return None
         self.position += 1
-        return self._samples.__getitems__(self._order[self.position - 1])
+        return self._reader.read(BatchKey(self._order[self.position - 1], self.epoch))
 
     def set(self, epoch: int, position: int) -> None:
         """Continue behind so many batches of a pass."""
@@ -71,7 +71,7 @@ class AsynchronousSimulation(SimulatedBackend):
             # An order is drawn as a whole; the sampler asks once more than there are batches.
             numbers = cycle(range(self._count_shared_batches() + 1))
             orders = [Batches(self._task, data, self.replicas, 0, seed, take=lambda epoch: next(numbers))]
-        self._passes = [Passes(order, setup.task) for order in orders]
+        self._passes = [Passes(order, self.loader.reader) for order in orders]
         self._events = event_simulator(self.sim, setup.config, self._take_batch)
         # The scheduler would warn if others take the first steps, and not the replica whose optimizer it knows.
         mark_step_as_called(self.optimizer)
@@ -86,7 +86,8 @@ class AsynchronousSimulation(SimulatedBackend):
 
     def _take_batch(self, replica: int) -> Batch | None:
         """Return the next batch of a replica as the model sees it."""
-        return self._shards.augment(self._passes[replica % len(self._passes)].next(), replica)
+        with self._shards.waiting():
+            return self._shards.prepare(self._passes[replica % len(self._passes)].next(), replica)
 
     def start_epoch(self, epoch: int, step: int = 0) -> None:
         """Let graphs and records belong to an epoch, of which so many steps are done."""

@@ -29,7 +29,11 @@ def build_model(setup: Setup, device: torch.device) -> nn.Module:
     Raises:
         ValueError: model, samples, loss and metric of a task file do not fit each other.
     """
-    return model_of(setup.config, setup.task, device)
+    model = model_of(setup.config, setup.task, device)
+    tables = (module for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag))
+    if setup.config.optimizer.clip_norm and any(table.sparse for table in tables):
+        raise ValueError("PyTorch cannot clip sparse gradients. Use --optimizer.clip_norm 0, or dense embeddings.")
+    return model
 
 
 def model_of(config: TrainConfig, task: Task, device: torch.device) -> nn.Module:

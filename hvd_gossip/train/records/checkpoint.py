@@ -14,7 +14,7 @@ import re
 import shutil
 import time
 from collections.abc import Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from enum import IntEnum
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -195,11 +195,20 @@ class Checkpoints:
         self._writer = ThreadPoolExecutor(1, "checkpoint")
         self._pending: tuple[Position, Future[str], int] | None = None
         self._seconds = 0.0
+        self._last_save = time.monotonic()
 
-    def save(self, position: Position, state: Mapping[str, Any]) -> None:
-        """Save the state on every process; a checkpoint that is complete is left as it is."""
+    @property
+    def minutes_since_last(self) -> float:
+        """The time since the last checkpoint of this job, or since its start."""
+        return (time.monotonic() - self._last_save) / 60
+
+    def write(self, position: Position, state: Mapping[str, Any]) -> None:
+        """Do `start`, and wait until this process has written its file. `finish` reports any error."""
         self.start(position, state, copy=False)
-        self.finish()
+        begin = time.perf_counter()
+        if self._pending:
+            wait([self._pending[1]])
+        self._seconds += time.perf_counter() - begin
 
     def start(self, position: Position, state: Mapping[str, Any], copy: bool = True) -> None:
         """Write a state in the background; the checkpoint counts once `finish` has been called.
@@ -211,7 +220,7 @@ class Checkpoints:
         """
         self.finish()
         begin, place = time.perf_counter(), self.folder / position.folder
-        if not self.group.bcast((place / MANIFEST).exists(), root=0):
+        if not self.group.bcast(self.group.rank == 0 and (place / MANIFEST).exists(), root=0):
             # The number of this process may change while the thread writes.
             path = file_of(place, self.group.rank)
             written = self._writer.submit(self._write, path, copy_state(state) if copy else state)
@@ -251,6 +260,7 @@ class Checkpoints:
         if self.group.size == size:
             self.group.run_collectively(lambda: self._complete(position, digests) if digests else None)
             link.count_commit()
+            self._last_save = time.monotonic()
         # Otherwise ranks have died, and their files are missing: the next checkpoint is that of the others.
         self._seconds += time.perf_counter() - begin
 
@@ -284,10 +294,10 @@ class Checkpoints:
         if not newest:
             return None
         position, place = newest[0]
-        return self.group.run_collectively(lambda: self._read(place, position))
+        manifest = from_first(self.group, lambda: read_manifest(place))
+        return self.group.run_collectively(lambda: self._read(place, position, manifest))
 
-    def _read(self, place: Path, position: Position) -> Saved:
-        manifest = read_manifest(place)
+    def _read(self, place: Path, position: Position, manifest: Mapping[str, Any]) -> Saved:
         self._check(manifest, place, position)
         return Saved(position, read_file(place, self.group.rank % manifest["size"], manifest), manifest["size"])
 

@@ -30,7 +30,8 @@ ENTRIES = frozenset((
     "neighbors_per_step", "seconds", "samples", "checkpoint_seconds", "compute_seconds_per_step",
     "communication_seconds_per_step", "communication_seconds", "norms_seconds_per_step", "dispersion",
     "dispersion_after_averaging", "gini_by_layer", "next_neighbors", "measured", "reason", "failures", "replacements",
-    "modelled_seconds", "asynchrony", "diverged",
+    "modelled_seconds", "asynchrony", "diverged", "wall_seconds", "data_seconds", "evaluation_seconds",
+    "test_samples", "replica_test_samples",
 ))  # fmt: skip
 """Of metrics.jsonl and merged.json, without `loss`, which gives way."""
 MEANS = ("effective_rate", "noise")
@@ -66,18 +67,22 @@ class Evaluation:
         score: the metric of the averaged model.
         losses: of each replica; none where only their mean was evaluated.
         scores: the metric of each replica, likewise.
+        samples: the size of the test set.
+        replica_samples: how many of its samples each replica was evaluated on.
     """
 
     loss: float
     score: float
     losses: list[float]
     scores: list[float]
+    samples: int
+    replica_samples: int
 
     def record(self, metric: Metric) -> dict[str, Any]:
         """Return the entries of a record, named after the metric."""
         name = metric.name
         if not self.scores:
-            return {"metric": name, name: self.score, loss_name(metric): self.loss}
+            return {"metric": name, name: self.score, loss_name(metric): self.loss, "test_samples": self.samples}
         return {
             "metric": name,
             name: self.score,
@@ -86,6 +91,8 @@ class Evaluation:
             f"{name}_replicas": self.scores,
             loss_name(metric): self.loss,
             f"{loss_name(metric)}_replicas": self.losses,
+            "test_samples": self.samples,
+            "replica_test_samples": self.replica_samples,
         }
 
 
@@ -120,6 +127,8 @@ def merged_entries(metric: Metric, before: Evaluation, distance: float, loss: fl
         f"{name}_mean": replicas[f"{name}_mean"],
         f"{name}_worst": replicas[f"{name}_worst"],
         "consensus_distance": distance,
+        "test_samples": before.samples,
+        "replica_test_samples": before.replica_samples,
     }
 
 
@@ -133,6 +142,7 @@ class EpochState:
         seconds: that they took.
         traffic: what this process sent in them.
         probes: records of probes.
+        data_seconds: the part of `seconds` in which this process waited for batches.
     """
 
     lr: float = 0.0
@@ -140,6 +150,7 @@ class EpochState:
     seconds: float = 0.0
     traffic: Traffic = field(default_factory=Traffic)
     probes: list[dict[str, Any]] = field(default_factory=list)
+    data_seconds: float = 0.0
 
 
 def probe_entries(probes: list[dict[str, Any]]) -> dict[str, Any]:
@@ -159,26 +170,25 @@ def probe_entries(probes: list[dict[str, Any]]) -> dict[str, Any]:
     return {**means, "probes": probes}
 
 
-def cost_entries(group: ProcessGroup, current: EpochState, steps: int, saving: float, samples: int) -> dict[str, Any]:
-    """Return what an epoch cost: the most of any process, or the mean of seconds; all processes call it.
+def cost_entries(group: ProcessGroup, current: EpochState, steps: int, samples: int) -> dict[str, Any]:
+    """Return what the steps of an epoch cost: the most of any process, or the mean of seconds; all processes call it.
 
     Args:
         group: the processes.
         current: the epoch.
         steps: its length.
-        saving: seconds that this process has waited for checkpoints.
         samples: of all replicas together.
     """
     sent = current.traffic
-    own = (current.seconds, sent.seconds, sent.bytes, sent.messages, sent.neighbors, saving)
-    times, waits, sizes, messages, neighbors, savings = map(list, zip(*group.allgather(own), strict=True))
+    own = (current.seconds, sent.seconds, sent.bytes, sent.messages, sent.neighbors, current.data_seconds)
+    times, waits, sizes, messages, neighbors, loading = map(list, zip(*group.allgather(own), strict=True))
     return {
         "bytes_per_step": max(sizes) / steps,
         "messages_per_step": max(messages) / steps,
         "neighbors_per_step": max(neighbors) / steps,
         "seconds": max(times),
         "samples": samples,
-        "checkpoint_seconds": max(savings),
+        "data_seconds": max(loading),
         "compute_seconds_per_step": (sum(times) - sum(waits)) / len(times) / steps,
         "communication_seconds_per_step": sum(waits) / len(waits) / steps,
         "communication_seconds": waits,

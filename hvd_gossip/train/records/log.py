@@ -28,6 +28,7 @@ from hvd_gossip.train.process_group import ProcessGroup
 from hvd_gossip.train.records import run_folder
 from hvd_gossip.train.records.entries import loss_name
 from hvd_gossip.train.records.tensorboard import Events
+from hvd_gossip.train.records.wall_time import describe_time
 from hvd_gossip.utils.files import write
 from hvd_gossip.utils.terminal import duration, is_terminal
 from hvd_gossip.utils.text_files import open_text
@@ -112,7 +113,7 @@ class Log:
                 f"{self.path} contains {len(records)} epochs, but the checkpoint is from epoch {done}. "
                 f"{advice(self.path)}"
             )
-        # An interruption leaves one record without its checkpoint. More of them are results that somebody has kept.
+        # An interruption can leave one record without its checkpoint. More of them may be results that somebody needs.
         if len(records) > done + 1:
             copy = next(path for number in count(1) if not (path := folder / f"metrics.{number}.jsonl").exists())
             write_records(copy, records)
@@ -171,7 +172,8 @@ def line(record: dict[str, Any], epochs: int, metric: Metric) -> str:
     name, reached = metric.name, ""
     if name in record:
         value, *others = (metric.text(record[name + end]) for end in ("", "_mean", "_worst") if name + end in record)
-        reached = f"{name}: averaged {value}" + (", replicas {} (worst {})  ".format(*others) if others else "  ")
+        replicas = ", replicas {} (worst {}){}".format(*others, describe_sample(record)) if others else ""
+        reached = f"{name}: averaged {value}{replicas}  "
     staleness = ""
     if pace := record.get("asynchrony"):
         staleness = f"staleness {np.mean(pace['staleness_mean']):.1f} (max {max(pace['staleness_max'])})  "
@@ -186,8 +188,14 @@ def line(record: dict[str, Any], epochs: int, metric: Metric) -> str:
         speed = f", {record['samples'] / seconds:,.0f} samples/s, {100 * share:.0f} % communication"
     return (
         f"epoch {record['epoch']:>{len(str(epochs))}}/{epochs}  train loss {record['train_loss']:.4f}  {reached}"
-        f"consensus distance {record['consensus_distance']:.3g}  {measured}{staleness}{record['seconds']:.1f} s{speed}"
+        f"consensus distance {record['consensus_distance']:.3g}  {measured}{staleness}{describe_time(record)}{speed}"
     )
+
+
+def describe_sample(record: dict[str, Any]) -> str:
+    """Return on how many samples the replicas were evaluated, unless on the whole test set."""
+    count = record.get("replica_test_samples")
+    return "" if count == record.get("test_samples") else f" on {count:,} samples"
 
 
 class Recorder:
@@ -274,4 +282,5 @@ def merged_line(record: dict[str, Any], metric: Metric) -> str:
     name = metric.name
     value, mean, worst = (metric.text(record[name + end]) for end in ("", "_mean", "_worst"))
     loss = loss_name(metric)
-    return f"merged: {name} {value}, {loss} {record[loss]:.4f}; replicas before {mean} (worst {worst})"
+    replicas = f"replicas before {mean} (worst {worst}){describe_sample(record)}"
+    return f"merged: {name} {value}, {loss} {record[loss]:.4f}; {replicas}"

@@ -179,7 +179,8 @@ def choose_part(config: TrainConfig, n: int) -> TrainConfig:
         return config
     saved = read_config(parts[-1] / CONFIG)
     # Another number of ranks must not change the length of the run, as it would that of a fitted recipe.
-    kept: dict[str, Any] = {name: saved.get(name) for name in ("epochs", "fit_recipe") if getattr(config, name) is None}
+    names = ("epochs", *configuration.RECIPE_RULES)
+    kept: dict[str, Any] = {name: saved.get(name) for name in names if getattr(config, name) is None}
     if configuration.method_choice(config).default and saved.get("algorithm") == "dpsgd":
         kept["algorithm"] = "dpsgd"
     config = dataclasses.replace(config, **kept)

@@ -34,6 +34,9 @@ SCALARS = {
     "seconds": "cost/seconds of an epoch",
     "compute_seconds_per_step": "cost/computation, seconds of a step",
     "communication_seconds_per_step": "cost/communication, seconds of a step",
+    "wall_seconds": "cost/wall time, seconds of an epoch",
+    "data_seconds": "cost/waiting for data, seconds of an epoch",
+    "evaluation_seconds": "cost/evaluation, seconds of an epoch",
     "checkpoint_seconds": "cost/checkpoints, seconds of an epoch",
     "norms_seconds_per_step": "cost/norms, seconds of a step",
 }

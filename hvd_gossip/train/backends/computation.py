@@ -1,0 +1,157 @@
+"""How a model computes its loss: the precision, the memory format and compilation."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from hvd_gossip.sim.stack import recurrent_module
+from hvd_gossip.train.backends.loading import in_format
+from hvd_gossip.train.setup import Setup
+
+__all__ = ["AUTOCAST_DTYPES", "Computation", "autocast", "choose_precision", "store_channels_last"]
+
+AUTOCAST_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
+VOLTA = 7
+AMPERE = 8
+"""The first compute capabilities with tensor cores for float16, and for bfloat16 and TF32."""
+
+
+def choose_precision(requested: str, capability: int, model: nn.Module, is_simulated: bool) -> str:
+    """Return the precision of a run.
+
+    Args:
+        requested: the option.
+        capability: the lowest major compute capability of the job's devices; that of a CPU is 0.
+        model: the model.
+        is_simulated: whether the run is a simulation, which has no loss scaling.
+
+    Raises:
+        ValueError: the GPUs or the simulator do not have the precision.
+    """
+    if requested == "bf16" and 0 < capability < AMPERE:
+        raise ValueError(f"--precision bf16 needs GPUs of compute capability 8, but got {capability}. Use auto.")
+    if requested == "fp16" and is_simulated:
+        raise ValueError("--precision fp16 needs loss scaling, which is not simulated. Use bf16, or train on ranks.")
+    if requested != "auto":
+        return requested
+    if not capability:
+        return "fp32"
+    # Autocast runs cuDNN's recurrent layers in float16 even if it is asked for bfloat16, so they need loss scaling.
+    if capability >= AMPERE and not recurrent_module(model):
+        return "bf16"
+    return "fp16" if capability >= VOLTA and not is_simulated else "tf32"
+
+
+def autocast(device: torch.device, precision: str) -> contextlib.AbstractContextManager[Any]:
+    """Return the context of a forward pass."""
+    dtype = AUTOCAST_DTYPES.get(precision)
+    return torch.autocast(device.type, dtype) if dtype else contextlib.nullcontext()
+
+
+def store_channels_last(model: nn.Module, is_enabled: bool = True) -> nn.Module:
+    """Set the memory format of the kernels of 2D convolutions. Unlike `Module.to`, this accepts 3D ones beside them."""
+    memory_format = torch.channels_last if is_enabled else torch.contiguous_format
+    for parameter in model.parameters():
+        if parameter.dim() == 4:
+            parameter.data = torch.empty_like(parameter, memory_format=memory_format).copy_(parameter.data)
+    return model
+
+
+class Computation:
+    """Applies the options of a run to its model.
+
+    Args:
+        setup: of the run.
+        model: is converted in place, so this has to come before its optimizer.
+        device: of the model.
+        precision: the result of `choose_precision`.
+
+    Attributes:
+        channels_last: whether the run asks for this format, and the model has kernels to which it applies.
+        is_plain: whether the model computes as it would without these options, so that `vmap` can batch replicas.
+
+    Raises:
+        ValueError: the model or the machine does not support an option.
+    """
+
+    def __init__(self, setup: Setup, model: nn.Module, device: torch.device, precision: str) -> None:
+        config = setup.config
+        assert config.n and config.data.batch_size
+        self.precision = precision
+        self.channels_last = bool(config.channels_last) and any(p.dim() == 4 for p in model.parameters())
+        self.is_plain = not (self.channels_last or config.compile or precision in AUTOCAST_DTYPES)
+        self._task = setup.task
+        self._model = model
+        self._device = device
+        self._compiled: Callable[..., Any] | None = None
+        has_full_batches = config.data.batch_size * config.n <= len(setup.task.train)
+        # A second compilation for the last batch of an epoch would take longer than it could ever save.
+        self._compiled_size = config.data.batch_size if has_full_batches and config.data.sharding != "balanced" else 0
+        if device.type == "cuda" and precision != "fp32":
+            torch.set_float32_matmul_precision("high")
+            # cuDNN repeats its benchmark for each new batch size.
+            torch.backends.cudnn.benchmark = config.data.sharding != "balanced"
+        if self.channels_last:
+            store_channels_last(model)
+        if self.channels_last or precision in AUTOCAST_DTYPES:
+            self._try_model()
+        if config.compile:
+            with refused("torch.compile fails on this machine", "--compile false"):
+                torch.compile(lambda x: x + 1)(torch.zeros(2, device=device))
+            self._compiled = torch.compile(model.forward)
+
+    def __str__(self) -> str:
+        settings = {self.precision: True, "channels_last": self.channels_last, "torch.compile": self._compiled}
+        return ", ".join(name for name, is_used in settings.items() if is_used)
+
+    def _try_model(self) -> None:
+        """Take a gradient of a copy: not every operator has 16 bits, and `view` needs the usual memory format."""
+        remedies = {"--precision fp32": self.precision in AUTOCAST_DTYPES, "--channels_last false": self.channels_last}
+        remedy = " or ".join(option for option, applies in remedies.items() if applies)
+        with torch.random.fork_rng([self._device] if self._device.type == "cuda" else []):
+            batch = self._task.test.__getitems__([0] * max(2, self._task.min_batch_size))
+            inputs, targets = (part.to(self._device) for part in batch)
+            with refused(f"The model fails with {self} on {self._device.type}", remedy):
+                self.loss(copy.deepcopy(self._model), inputs, targets).backward()
+
+    def loss(self, call: Callable[[Tensor], Any], inputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the loss of a training batch. `call` is the model, or calls it with the tensors of a replica."""
+        if self.channels_last:
+            inputs = in_format(inputs, torch.channels_last)
+        is_compiled = self._compiled and self._compiled_size in (0, len(targets))
+        forward = self._compiled_forward() if is_compiled else contextlib.nullcontext()
+        with autocast(self._device, self.precision), forward:
+            return self._task.loss(call(inputs), targets)
+
+    def plain_loss(self, call: Callable[[Tensor], Any], inputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the loss without autocast and compilation, for probes, which measure small differences."""
+        return self._task.loss(call(inputs), targets)
+
+    @contextlib.contextmanager
+    def _compiled_forward(self) -> Iterator[None]:
+        """Use the compiled code for one pass. Copies of the model, its own hooks and its evaluation stay eager."""
+        attributes = vars(self._model)
+        before = attributes.get("forward")
+        attributes["forward"] = self._compiled
+        try:
+            yield
+        finally:
+            del attributes["forward"]
+            if before is not None:
+                attributes["forward"] = before
+
+
+@contextlib.contextmanager
+def refused(what: str, remedy: str) -> Iterator[None]:
+    """Turn the error of a trial into one line that names the option to change."""
+    try:
+        yield
+    except (RuntimeError, ValueError) as error:
+        reason = " ".join(str(error).strip().split("\n\n")[0].split())[:200]
+        raise ValueError(f"{what} ({reason}). Use {remedy}.") from error

@@ -1,0 +1,185 @@
+"""The input pipeline: one pool of workers per process reads all batches, for training and for evaluation."""
+
+from __future__ import annotations
+
+import contextlib
+import multiprocessing
+import random
+import shutil
+import zlib
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader
+
+from hvd_gossip.tasks import Task
+from hvd_gossip.tasks.base import SampleError
+from hvd_gossip.tasks.datasets import fetch_augmented
+from hvd_gossip.train.backends.batch_buffers import BatchBuffers
+from hvd_gossip.train.interruptions import follow_parent, start_shielded_server
+
+__all__ = ["Batch", "BatchKey", "BatchReader", "Loader", "fit_workers", "in_format", "loader_options", "raise_if_error"]
+
+Batch = tuple[Tensor, Tensor]
+
+MAX_PREFETCHED = 64
+"""Batches of a simulation that are read ahead."""
+SHARED_MEMORY = "/dev/shm"
+WORKER_BYTES = 256 << 20
+"""Shared memory for the batches of a worker. A test batch of ImageNet has 77 MB, and containers may have only 64."""
+
+
+class BatchKey(NamedTuple):
+    """Everything that determines a batch.
+
+    Attributes:
+        indices: of its samples.
+        epoch: of a batch of the training set, or None for the test set.
+    """
+
+    indices: list[int]
+    epoch: int | None = None
+
+
+class BatchReader:
+    """The dataset of the workers, whose items are whole batches.
+
+    Args:
+        task: has the samples.
+        seed: with its key, determines the random numbers of a training batch. With None, batches are not seeded, and
+            the caller augments them.
+        channels_last: the memory format of images.
+    """
+
+    def __init__(self, task: Task, seed: int | None = None, channels_last: bool = False) -> None:
+        # A worker imports a task file when it unpickles the samples, so they have to come before `augment`.
+        self._train = task.train
+        self._test = task.test
+        self._augment = None if seed is None else task.augment
+        self._seed = seed
+        self._format = torch.channels_last if channels_last else torch.contiguous_format
+
+    def read(self, key: BatchKey) -> Batch:
+        """Return a batch."""
+        if key.epoch is None:
+            inputs, targets = self._test.__getitems__(key.indices)
+            return in_format(inputs, self._format) if self._format == torch.channels_last else inputs, targets
+        if self._seed is None:
+            return self._train.__getitems__(key.indices)
+        # The seed does not depend on who reads the batch: a worker, a resumed run, or the heir of a dead rank.
+        with seeded(zlib.crc32(np.array([self._seed, key.epoch, *key.indices], "<i8").data)):
+            inputs, targets = fetch_augmented(self._train, key.indices, self._augment, torch.default_generator)
+        return in_format(inputs, self._format), targets
+
+    def __getitem__(self, key: BatchKey) -> Batch | SampleError:
+        try:
+            return self.read(key)
+        except SampleError as error:
+            # PyTorch would put the traceback of the worker into the message of an error that is raised.
+            return error
+
+
+def in_format(inputs: Any, memory_format: torch.memory_format) -> Any:
+    """Return a batch of images in a memory format, and other inputs as they are."""
+    are_images = isinstance(inputs, Tensor) and inputs.layout == torch.strided and inputs.dim() == 4
+    return inputs.contiguous(memory_format=memory_format) if are_images else inputs
+
+
+@contextlib.contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Seed the global generators that datasets use, and restore them afterwards."""
+    torch_state = torch.get_rng_state()
+    python_state = random.getstate()
+    numpy_generator = np.random.get_bit_generator()
+    torch.default_generator.manual_seed(seed)
+    random.seed(seed)
+    np.random.set_bit_generator(np.random.PCG64(seed))
+    try:
+        yield
+    finally:
+        torch.set_rng_state(torch_state)
+        random.setstate(python_state)
+        np.random.set_bit_generator(numpy_generator)
+
+
+def raise_if_error(batch: Batch | SampleError) -> Batch:
+    """Return an item of a `BatchReader`, or raise it if it is an error."""
+    if isinstance(batch, SampleError):
+        raise batch
+    inputs, targets = batch
+    return inputs, targets
+
+
+class Keys:
+    """The sampler of the `DataLoader`. Each pass gives it new keys."""
+
+    keys: Iterable[BatchKey] = ()
+
+    def __iter__(self) -> Iterator[BatchKey]:
+        return iter(self.keys)
+
+
+class Loader:
+    """Reads batches in the order in which they are asked for, and with workers ahead of their use.
+
+    Args:
+        reader: makes the batches.
+        options: the result of `loader_options`.
+        replicas: the number of batches in a step.
+    """
+
+    def __init__(self, reader: BatchReader, options: dict[str, Any], replicas: int = 1) -> None:
+        self.reader = reader
+        self.options = options
+        self.workers: int = options["num_workers"]
+        self._keys = Keys()
+        if self.workers:
+            dataset: Any = reader
+            ahead = max(2, min(replicas, MAX_PREFETCHED) // self.workers)
+            self._loader = DataLoader(dataset, batch_size=None, sampler=self._keys, prefetch_factor=ahead, **options)
+            # The workers start now, and not within the time of the first epoch.
+            iter(self._loader)
+
+    def load(self, keys: Iterable[BatchKey]) -> Iterator[Batch]:
+        """Return the batches of these keys. The result of the previous call must not be used any more."""
+        if not self.workers:
+            # A DataLoader would only add time, as much as it takes to fetch a small batch.
+            return map(self.reader.read, keys)
+        self._keys.keys = keys
+        return map(raise_if_error, self._loader)
+
+
+def identity(batch: Any) -> Any:
+    """Return the batch: it is fetched as a whole, and nothing is left to collate."""
+    return batch
+
+
+def loader_options(workers: int, seed: int, rank: int, is_for_gpu: bool = False) -> dict[str, Any]:
+    """Return the arguments of a process's `DataLoader`, and start the server that its workers are forked from."""
+    if workers:
+        # Otherwise each worker imports PyTorch by itself, which takes seconds.
+        multiprocessing.set_forkserver_preload(["__main__", __name__])
+        start_shielded_server()
+    return {
+        "num_workers": workers,
+        "collate_fn": BatchBuffers() if workers else identity,
+        # A forked worker would inherit MPI's connections.
+        "multiprocessing_context": "forkserver" if workers else None,
+        # It seeds the workers, whose random transforms must differ between replicas.
+        "generator": torch.Generator().manual_seed(seed + 4_000_037 * rank),
+        "worker_init_fn": follow_parent,
+        "persistent_workers": workers > 0,
+        "pin_memory": is_for_gpu and workers > 0,
+    }
+
+
+def fit_workers(useful: int, spare_cores: int, local_size: int) -> int:
+    """Return how many of the useful workers a rank has cores and shared memory for."""
+    try:
+        room = shutil.disk_usage(SHARED_MEMORY).free // (local_size * WORKER_BYTES)
+    except OSError:
+        return 0
+    return max(0, min(useful, spare_cores, room))

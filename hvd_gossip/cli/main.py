@@ -175,11 +175,12 @@ def exit_without_mpi(message: str) -> NoReturn:
 
 def end_job_with_error(message: str) -> NoReturn:
     """Print in one line what this rank alone has met, and end all ranks with status 2."""
-    from hvd_gossip.comm.runtime import shutdown, world
+    from hvd_gossip.comm.runtime import job, shutdown, world
 
-    rank = f" (on rank {world.current().rank})" if world.started() else ""
+    has_others = world.started() and job.comm().Get_size() > 1
+    rank = f" (on rank {world.current().rank})" if has_others else ""
     print(f"hvd-gossip: error: {message}{rank}", file=sys.stderr, flush=True)
-    if rank:
+    if has_others:
         shutdown.abort(2)
     sys.exit(2)
 

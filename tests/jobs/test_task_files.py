@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from harness import SCRIPTS, check_refusals, records
+from image_folders import TINY, write_photographs
 
 TASK = (SCRIPTS / "points_task.py").read_text()
 
@@ -49,3 +50,13 @@ def test_a_loss_with_weights_of_classes_is_that_of_the_simulator(commands, task,
     commands(2, ["train", *task, "--run", tmp_path / "ranks"]).check()
     commands(1, ["simulate", "-n", 2, *task, "--run", tmp_path / "simulated"]).check()
     assert records(tmp_path / "ranks")[0]["loss"] == pytest.approx(records(tmp_path / "simulated")[0]["loss"], 1e-5)
+
+
+@pytest.mark.parametrize(("n", "workers"), [(1, 0), (2, 1)])
+def test_a_truncated_training_image_is_named_in_one_line(train, tmp_path, n, workers):
+    options = ["--task", TINY, "--data.folder", write_photographs(tmp_path), "--data.workers", workers]
+    path = tmp_path / "imagenet/train/class1/3.png"
+    path.write_bytes(path.read_bytes()[:100])
+    job = train(n, *options, "--run", tmp_path / "run")
+    assert job.status == 2 and "Traceback" not in job.err, job.text
+    assert job.err.count(f"{path} is not a readable image") == 1

@@ -102,14 +102,14 @@ class TrainingImages(ByteImages):
 
 def read_batches(paths: list[Path]) -> tuple[np.ndarray, np.ndarray]:
     """Read and join batch files, without holding their pixels twice. These are stored with their channels last."""
-    pixels = bytearray()
-    labels = []
-    for path in paths:
-        images, classes = read_batch(path)
-        for image in images:
-            pixels += np.stack(image, axis=2).data
-        labels.append(classes)
-    return np.frombuffer(pixels, np.uint8).reshape(-1, 32, 32, 3).transpose(0, 3, 1, 2), np.concatenate(labels)
+    parts, labels = map(list, zip(*map(read_batch, paths), strict=True))
+    end = sum(map(len, parts))
+    pixels = np.empty((end, 32, 32, 3), np.uint8)
+    while parts:
+        start = end - len(parts[-1])
+        np.stack(parts.pop().swapaxes(0, 1), axis=3, out=pixels[start:end])
+        end = start
+    return pixels.transpose(0, 3, 1, 2), np.concatenate(labels)
 
 
 def read_batch(path: Path) -> tuple[np.ndarray, np.ndarray]:

@@ -17,8 +17,9 @@ from hvd_gossip.compat.runs import ADDED_OPTIONS, OLD_TUNING, current_options, e
 from hvd_gossip.compat.spellings import Tell, current_option, quiet
 from hvd_gossip.compat.warning import warn_renamed
 from hvd_gossip.dbench.experiment import BUDGETS, Experiment, run_specs
+from hvd_gossip.dbench.launch import simulation_arguments
 from hvd_gossip.train import setup
-from hvd_gossip.train.config import RECIPE_RULES
+from hvd_gossip.train.config import RECIPE_RULES, check_simulated
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.utils.files import write
 from hvd_gossip.utils.options import parse_values
@@ -121,7 +122,10 @@ def check(experiment: Experiment) -> None:
     check_launch(experiment.launch)
     for spec in run_specs(experiment):
         try:
-            setup.check(spec.config(), spec.n)
+            config = spec.config()
+            setup.check(config, spec.n)
+            if simulation_arguments(shlex.split(experiment.launch)):
+                check_simulated(config)
         except ValueError as error:
             raise ValueError(f"run {spec.name}: {error}") from error
 

@@ -36,6 +36,7 @@ __all__ = [
     "RECIPE_RULES",
     "RESUMABLE_OPTIONS",
     "as_list",
+    "check_simulated",
     "check_values",
     "clock_model",
     "default_run",
@@ -116,6 +117,16 @@ def check_values(config: TrainConfig, n: int) -> None:
     parse_failures(config.failures, n)
     if config.keep_epochs and not config.init_from:
         raise ValueError("--keep_epochs requires --init_from. Specify the run whose epochs should count.")
+
+
+def check_simulated(config: TrainConfig) -> None:
+    """Check that the simulator has the precision of a run.
+
+    Raises:
+        ValueError: it does not.
+    """
+    if config.precision == "fp16":
+        raise ValueError("--precision fp16 needs loss scaling, which is not simulated. Use bf16, or train on ranks.")
 
 
 def with_optimizer(config: TrainConfig) -> TrainConfig:

@@ -212,8 +212,8 @@ class TrainConfig:
     the end of the run always save (default: from the task's recipe)."""
     precision: Literal["fp32", "tf32", "bf16", "fp16", "auto"] | None = None
     """Precision of the forward and backward passes. bf16 and fp16 use autocast, and fp16 also loss scaling. On GPUs,
-    all but fp32 enable TF32 and cudnn.benchmark. auto is fp32 on CPUs and 16 bits on GPUs (default: from the task's
-    recipe)."""
+    all but fp32 enable TF32 and cudnn.benchmark. auto is fp32 on CPUs and suits the kind of GPU otherwise (default:
+    from the task's recipe)."""
     channels_last: bool | None = None
     """Whether to store images and 2D convolution kernels with their channels last (default: from the task's recipe)."""
     compile: bool | None = None

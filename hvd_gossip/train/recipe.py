@@ -148,6 +148,9 @@ def warn_of_limits(given: TrainConfig, config: TrainConfig, task: Task) -> None:
         and (config.lr.warmup_epochs or 0) * steps < WARMUP_STEPS
     ):
         doubts.append(f"the learning rate quickly rises to {rate:.3g} (use --lr.base {limit / scaled:.2g})")
+    has_shrunk = given.data.batch_size is None and 2 * config.data.batch_size <= recipe.batch_size
+    if has_shrunk and recipe.max_lr and rate > 2 * recipe.max_lr:
+        doubts.append(f"batches shrink to {config.data.batch_size} at learning rate {rate:.3g} (set --data.batch_size)")
     if given.epochs is None and config.epochs * steps < MIN_STEPS:
         doubts.append(f"training ends after step {config.epochs * steps} (use --epochs {math.ceil(MIN_STEPS / steps)})")
     if given.data.batch_size is None and shard < (needed := SMALL_BATCH * recipe.batch_size):

@@ -134,6 +134,7 @@ def simulate(config: TrainConfig) -> Path:
         folder = Path(configuration.default_run(config, n))
         config = dataclasses.replace(config, run=str(folder.with_name(SIMULATED + folder.name)))
     parts = setup.build(config, n)
+    configuration.check_simulated(parts.config)
     backend = AsynchronousSimulation if parts.algorithm.asynchronous else SimulatedBackend
     while (path := Trainer(parts, backend(parts)).run()) is None:
         pass

@@ -375,10 +375,7 @@ class Trainer:
     def _claim_folder(self) -> None:
         self._recorder.claim()
         self._recorder.say(f"training on {self.backend.device_text}")
-        computation = self.backend.computation
-        workers = self.backend.loader.workers
-        if workers or not computation.is_plain or self.config.precision != "fp32":
-            self._recorder.say(f"computing with {computation}; {workers} data loader worker{'s' * (workers != 1)}")
+        self._describe_computation()
         if feedback := self.backend.stepper.feedback:
             self._recorder.say(describe_method(self._algorithm, self.backend.optimizer, feedback))
         record_data(self.folder, self.task)
@@ -387,6 +384,15 @@ class Trainer:
             for line in describe_data(self.task.summary, self.config.data.validation is not None):
                 print(f"{self.folder}: {line}", flush=True)
         save_about(self.folder, self.task, self.backend.model, self.config.n or 1, self.backend.is_simulated)
+
+    def _describe_computation(self) -> None:
+        """Print what the options mean on this machine. The logs of an experiment's runs need this line too."""
+        computation = self.backend.computation
+        workers = self.backend.loader.workers
+        is_fitted = self.config.data.workers is None and self.task.recipe.workers
+        if workers or is_fitted or not computation.is_plain or self.config.precision != "fp32":
+            reason = " (fitted to the spare cores)" if is_fitted else ""
+            print(f"{self.folder}: computing with {computation}; data loader workers: {workers}{reason}", flush=True)
 
     def _resume(self) -> None:
         """Load the newest checkpoint; without one, the epochs of the run that this one starts from may count."""

@@ -19,7 +19,17 @@ from harness import SCRIPTS, SMALL, check_refusals, finish, newest_checkpoint, r
 from hvd_gossip.train import norms
 
 EXACT = ("epoch", "step", "lr", "neighbors_per_step")
-EVALUATED = {"metric", "accuracy", "accuracy_mean", "accuracy_worst", "accuracy_replicas", "loss", "loss_replicas"}
+EVALUATED = {
+    "test_samples",
+    "replica_test_samples",
+    "metric",
+    "accuracy",
+    "accuracy_mean",
+    "accuracy_worst",
+    "accuracy_replicas",
+    "loss",
+    "loss_replicas",
+}
 CLOSE = ("train_loss", "train_loss_replicas", "loss", "loss_replicas", "consensus_distance")
 
 

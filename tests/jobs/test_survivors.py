@@ -436,3 +436,15 @@ def test_the_limit_for_stalls_ends_ranks_inside_a_blocking_sum(python):
     job = finish(start(0, "mpirun", "--with-ft", "ulfm", "-n", "2", *python, SCRIPTS / "stuck_sum.py"))
     assert job.status == 1, job.text
     assert "in sum_values" in job.err
+
+
+def test_the_whole_test_set_counts_if_a_rank_dies_in_the_evaluation(survive, tmp_path):
+    """Another rank dies in a later step, after which the loss scales and so the replicas must still be equal."""
+    options = ["--task", SCRIPTS / "dies_in_evaluation.py", "--algorithm=allreduce", "--allreduce_backend=mpi"]
+    survive(
+        "-m", "hvd_gossip", "train", *options, "--on_failure=continue", "--failures=3@15", "--run", tmp_path
+    ).check()
+    found = records(tmp_path)
+    assert [(record["index"], record["consensus_distance"]) for record in found] == [(255.5, 0)] * 3
+    assert [len(record["train_loss_replicas"]) for record in found] == [4, 2, 2]
+    assert found[-1]["train_loss"] < found[0]["train_loss"] / 2

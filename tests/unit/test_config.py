@@ -31,6 +31,13 @@ FILLED = (
     ("lr.base", 0.5, 0.3),
     ("lr.warmup_epochs", 0.0, 2.5),
     ("fit_recipe", False, True),
+    ("recipe_version", 1, 2),
+    ("precision", "bf16", "fp32"),
+    ("channels_last", True, False),
+    ("compile", True, False),
+    ("evaluate", "sample", "all"),
+    ("checkpoint_gap", 5.0, 0.0),
+    ("optimizer.clip_norm", 1.0, 0.0),
 )
 
 

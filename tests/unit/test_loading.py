@@ -132,13 +132,14 @@ def test_workers_fit_the_cores_and_the_shared_memory(monkeypatch):
     monkeypatch.setattr(device, "usable_cores", lambda: 14)
     assert device.cores_of_rank([set(range(14)), set(range(14, 28))]) == 14
     assert device.cores_of_rank([set(range(14))] * 2) == 7
+    assert loading.fit_workers(12, 6, 1) == 0
+    monkeypatch.setattr("sys.argv", ["bin/hvd-gossip"])
     for free, expected in [(1 << 40, [0, 6, 12]), (64 << 20, [0, 0, 0])]:
         monkeypatch.setattr(loading.shutil, "disk_usage", lambda _, free=free: SimpleNamespace(free=free))
         assert [loading.fit_workers(12, spare, 6) for spare in (-1, 6, 40)] == expected
 
 
-@pytest.mark.filterwarnings("ignore:The recipe")
-@pytest.mark.parametrize(("n", "each"), [(2, 300), (20, 128)])
+@pytest.mark.parametrize(("n", "each"), [(2, 300), (6, 128)])
 def test_replicas_are_evaluated_on_a_common_sample_of_all_classes(monkeypatch, capsys, n, each):
     options = [f"--data.folder={write_cifar('.', test=600)}", f"-n={n}", "--epochs=1"]
     [whole] = simulate("whole", *options, "--evaluate=all")
@@ -152,6 +153,8 @@ def test_replicas_are_evaluated_on_a_common_sample_of_all_classes(monkeypatch, c
     assert (record["test_samples"], record["replica_test_samples"], whole["replica_test_samples"]) == (600, each, 600)
     assert record["loss"] == whole["loss"] and len(record["loss_replicas"]) == n
     assert f"on {each} samples" in capsys.readouterr().out
+    main(["report", "sampled"])
+    assert f"evaluated on {each} test samples" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("algorithm", ["adaptive_groups:bits=auto,delay=true", "adpsgd"])

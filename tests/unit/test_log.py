@@ -101,13 +101,15 @@ def test_lines_are_shown_where_nobody_watches(
 
 def test_a_line_tells_an_epoch() -> None:
     values = {"train_loss": 1.23456, "accuracy": 0.98765, "accuracy_mean": 0.5, "accuracy_worst": 0.25}
-    shown = line(record(7, consensus_distance=0.0123456, seconds=2.345, **values), 160, ACCURACY)
+    shown = line(record(7, consensus_distance=0.0123456, wall_seconds=2.345, **values), 160, ACCURACY)
     assert shown.split(maxsplit=2)[:2] == ["epoch", "7/160"]
     for part in ("train loss 1.2346", "averaged 98.7", "replicas 50.00 %", "worst 25.00 %", "0.0123", "2.3 s"):
         assert part in shown
     assert "\n" not in shown
     speed = {"seconds": 2.0, "communication_seconds": [0.5, 1.5], "samples": 24691}
-    assert line(record(7, **speed), 160, ACCURACY).endswith("2.0 s, 12,346 samples/s, 50 % communication")
+    speed |= {"wall_seconds": 3.0, "evaluation_seconds": 1.0, "data_seconds": 0.01, "checkpoint_seconds": 0.0}
+    shown = line(record(7, **speed), 160, ACCURACY)
+    assert shown.endswith("3.0 s (evaluation 1.0 s), 12,346 samples/s, 50 % communication")
 
 
 def test_lines_of_all_epochs_are_aligned() -> None:

@@ -175,6 +175,7 @@ def gather(
     groups, duplicates = drop_duplicates(group_runs(results))
     edges = (edge_note(name, n, scores) for (_, name, n), scores in tuning_scores(runs).items())
     notes = [*missing, *data_differences(results), *duplicates, *find_gaps(groups), *filter(None, edges)]
+    notes += describe_samples(results)
     return ReportData(groups, untuned, notes, None if target is None else runs[0].scaled(target), margin)
 
 
@@ -311,3 +312,13 @@ def chosen_rate(runs: list[Run]) -> Any:
 def learning_rate(run: Run) -> Any:
     """Return the learning rate of one replica."""
     return configuration.flat(run.config).get("lr.base")
+
+
+def describe_samples(runs: Sequence[Run]) -> list[str]:
+    """Return a note if single replicas were evaluated on a part of the test set."""
+    sizes = [(record.get("replica_test_samples"), record.get("test_samples")) for run in runs for record in run.records]
+    counts = sorted({own for own, whole in sizes if isinstance(own, int) and own != whole})
+    if not counts:
+        return []
+    text = " or ".join(f"{count:,}" for count in counts)
+    return [f"single replicas were evaluated on {text} test samples, so do not compare them with the averaged model"]

@@ -32,12 +32,10 @@ def choose_precision(requested: str, capability: int, model: nn.Module, is_simul
         is_simulated: whether the run is a simulation, which has no loss scaling.
 
     Raises:
-        ValueError: the GPUs or the simulator do not have the precision.
+        ValueError: the GPUs do not have the precision.
     """
     if requested == "bf16" and 0 < capability < AMPERE:
         raise ValueError(f"--precision bf16 needs GPUs of compute capability 8, but got {capability}. Use auto.")
-    if requested == "fp16" and is_simulated:
-        raise ValueError("--precision fp16 needs loss scaling, which is not simulated. Use bf16, or train on ranks.")
     if requested != "auto":
         return requested
     if not capability:

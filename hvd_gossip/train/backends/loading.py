@@ -6,8 +6,10 @@ import contextlib
 import multiprocessing
 import random
 import shutil
+import sys
 import zlib
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -21,7 +23,17 @@ from hvd_gossip.tasks.datasets import fetch_augmented
 from hvd_gossip.train.backends.batch_buffers import BatchBuffers
 from hvd_gossip.train.interruptions import follow_parent, start_shielded_server
 
-__all__ = ["Batch", "BatchKey", "BatchReader", "Loader", "fit_workers", "in_format", "loader_options", "raise_if_error"]
+__all__ = [
+    "Batch",
+    "BatchKey",
+    "BatchReader",
+    "Loader",
+    "TrainingSet",
+    "fit_workers",
+    "in_format",
+    "loader_options",
+    "raise_if_error",
+]
 
 Batch = tuple[Tensor, Tensor]
 
@@ -80,6 +92,25 @@ class BatchReader:
         except SampleError as error:
             # PyTorch would put the traceback of the worker into the message of an error that is raised.
             return error
+
+
+class TrainingSet:
+    """A `BatchReader` as the dataset of a `BalancedLoader`, which asks for indices only.
+
+    Attributes:
+        epoch: a tensor, because PyTorch shares its memory with the workers.
+    """
+
+    def __init__(self, reader: BatchReader, length: int) -> None:
+        self._reader = reader
+        self._length = length
+        self.epoch = torch.tensor(0)
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getitems__(self, indices: list[int]) -> Batch | SampleError:
+        return self._reader[BatchKey(indices, int(self.epoch))]
 
 
 def in_format(inputs: Any, memory_format: torch.memory_format) -> Any:
@@ -178,8 +209,17 @@ def loader_options(workers: int, seed: int, rank: int, is_for_gpu: bool = False)
 
 def fit_workers(useful: int, spare_cores: int, local_size: int) -> int:
     """Return how many of the useful workers a rank has cores and shared memory for."""
+    if not is_command():
+        # Workers import the main script again, which would start another run unless the script expects that.
+        return 0
     try:
         room = shutil.disk_usage(SHARED_MEMORY).free // (local_size * WORKER_BYTES)
     except OSError:
         return 0
     return max(0, min(useful, spare_cores, room))
+
+
+def is_command() -> bool:
+    """Return whether the main program is `hvd-gossip` or `python -m hvd_gossip`, and not a script that calls it."""
+    path = Path(sys.argv[0] if sys.argv else "")
+    return path.name == "hvd-gossip" or path.parts[-2:] == ("hvd_gossip", "__main__.py")

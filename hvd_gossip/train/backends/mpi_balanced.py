@@ -6,31 +6,11 @@ import torch
 
 from hvd_gossip.balance.loader import BalancedLoader
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.tasks.base import SampleError
-from hvd_gossip.train.backends.loading import Batch, BatchKey, BatchReader, raise_if_error
+from hvd_gossip.train.backends.loading import Batch, TrainingSet, raise_if_error
 from hvd_gossip.train.backends.mpi import MPIBackend
 from hvd_gossip.train.setup import Setup
 
 __all__ = ["BalancedMPIBackend"]
-
-
-class TrainingSet:
-    """A `BatchReader` as the dataset of a `BalancedLoader`, which asks for indices only.
-
-    Attributes:
-        epoch: a tensor, because PyTorch shares its memory with the workers.
-    """
-
-    def __init__(self, reader: BatchReader, length: int) -> None:
-        self._reader = reader
-        self._length = length
-        self.epoch = torch.tensor(0)
-
-    def __len__(self) -> int:
-        return self._length
-
-    def __getitems__(self, indices: list[int]) -> Batch | SampleError:
-        return self._reader[BatchKey(indices, int(self.epoch))]
 
 
 class BalancedMPIBackend(MPIBackend):

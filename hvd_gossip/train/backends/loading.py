@@ -124,16 +124,18 @@ def seeded(seed: int) -> Iterator[None]:
     """Seed the global generators that datasets use, and restore them afterwards."""
     torch_state = torch.get_rng_state()
     python_state = random.getstate()
-    numpy_generator = np.random.get_bit_generator()
+    # Swapping the generator is faster than copying its state. NumPy's type stubs do not export these functions.
+    numpy_random: Any = np.random
+    numpy_generator = numpy_random.get_bit_generator()
     torch.default_generator.manual_seed(seed)
     random.seed(seed)
-    np.random.set_bit_generator(np.random.PCG64(seed))
+    numpy_random.set_bit_generator(np.random.PCG64(seed))
     try:
         yield
     finally:
         torch.set_rng_state(torch_state)
         random.setstate(python_state)
-        np.random.set_bit_generator(numpy_generator)
+        numpy_random.set_bit_generator(numpy_generator)
 
 
 def raise_if_error(batch: Batch | SampleError) -> Batch:

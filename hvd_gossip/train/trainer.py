@@ -157,7 +157,10 @@ class Trainer:
             with self._interruptions:
                 for epoch in range(state.epoch, self.epochs):
                     self._run_epoch(epoch)
-                    if self._needs_replacements:
+                    if config.on_failure == "replace" and backend.replicas < (config.n or 0):
+                        # The new ranks start from a checkpoint, which the gap or a late death may have prevented.
+                        self._checkpoints.write(Position(state.epoch), state.state_dict())
+                        self._checkpoints.finish()
                         break
             recorder.take_over(state.epoch)
             recorder.close()
@@ -169,10 +172,6 @@ class Trainer:
                 self._checkpoints.remove_all()
             self.group.barrier()
             return self.folder
-
-    @property
-    def _needs_replacements(self) -> bool:
-        return self.config.on_failure == "replace" and self.backend.replicas < (self.config.n or 0)
 
     def _run_epoch(self, epoch: int) -> None:
         """Train, evaluate, record and save an epoch, or what is left of it."""
@@ -205,7 +204,7 @@ class Trainer:
         is_last = state.epoch == self.epochs
         is_due = is_last or checkpoints.minutes_since_last >= (self.config.checkpoint_gap or 0)
         saves, stops = self.group.allreduce_sum([is_due, self._interruptions.wants_to_stop()], "end the epoch")
-        if saves or stops or self._needs_replacements:
+        if saves or stops:
             checkpoints.write(Position(state.epoch), state.state_dict())
         record |= time_entries(self.group, time.perf_counter() - begin, evaluation, checkpoints.reset_seconds())
         # A checkpoint counts only after its record, without which it could not be resumed.

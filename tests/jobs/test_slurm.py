@@ -209,7 +209,9 @@ def test_a_requeued_job_equals_one_that_nobody_interrupts(
     slurm.output(cluster, "scancel", "--batch", "--signal=USR1", number)
     job = finish(number).check()
     assert "the job will resume after restart 1 of at most 10" in job.out
-    assert re.search(r"epochs are already done, and \d+ steps of the next one", job.out)
+    [(epochs, steps)] = re.findall(r"stopped by a signal after (\d+ of \d+ epochs) and (\d+) steps", job.out)
+    within = f", and {steps} steps of the next one" if int(steps) else ""
+    assert f"{epochs} are already done{within}\n" in job.out
     assert_same_run(run, undisturbed)
 
 

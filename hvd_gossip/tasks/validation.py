@@ -12,7 +12,7 @@ from torch import Tensor
 from hvd_gossip.tasks.base import Samples, Task, check_one_for_each, take_rows
 from hvd_gossip.tasks.datasets import Augment, fetch, fetch_augmented
 
-__all__ = ["SelectedSamples", "choose_validation", "hold_out", "take_part"]
+__all__ = ["SelectedSamples", "choose_validation", "fixed_subset", "hold_out", "take_part"]
 
 
 @dataclass(frozen=True)
@@ -81,8 +81,14 @@ def take_part(task: Task, fraction: float) -> Task:
         >>> len(take_part(load("digits"), 0.1).train)
         144
     """
-    order = np.random.Generator(np.random.PCG64(0)).permutation(len(task.train))
-    return trained_on(task, torch.from_numpy(np.sort(order[: max(1, round(fraction * len(order)))])))
+    count = max(1, round(fraction * len(task.train)))
+    return trained_on(task, torch.from_numpy(fixed_subset(len(task.train), count)))
+
+
+def fixed_subset(total: int, count: int) -> np.ndarray:
+    """Return `count` random indices below `total` in ascending order, the same ones in every run."""
+    order = np.random.Generator(np.random.PCG64(0)).permutation(total)
+    return np.sort(order[:count])
 
 
 def trained_on(task: Task, indices: Tensor) -> Task:

@@ -159,8 +159,7 @@ class Trainer:
                     self._run_epoch(epoch)
                     if config.on_failure == "replace" and backend.replicas < (config.n or 0):
                         # The new ranks start from a checkpoint, which the gap or a late death may have prevented.
-                        self._checkpoints.write(Position(state.epoch), state.state_dict())
-                        self._checkpoints.finish()
+                        self._checkpoints.save(Position(state.epoch), state.state_dict())
                         break
             recorder.take_over(state.epoch)
             recorder.close()
@@ -327,8 +326,7 @@ class Trainer:
     def _stop(self, epoch: int) -> NoReturn:
         """Save a checkpoint and exit. If the epoch has no steps left, the resumed run begins with its evaluation."""
         position = self._position(epoch)
-        self._checkpoints.write(position, self.state.state_dict())
-        self._checkpoints.finish()
+        self._checkpoints.save(position, self.state.state_dict())
         self._recorder.close()
         if self.group.rank == 0 and not link.folder():
             print(

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip.sim.stack import recurrent_module
+from hvd_gossip.train.backends.device import kept_random_state
 from hvd_gossip.train.backends.loading import in_format
 from hvd_gossip.train.setup import Setup
 
@@ -112,7 +113,7 @@ class Computation:
         """Take a gradient of a copy: not every operator has 16 bits, and `view` needs the usual memory format."""
         remedies = {"--precision fp32": self.precision in AUTOCAST_DTYPES, "--channels_last false": self.channels_last}
         remedy = " or ".join(option for option, applies in remedies.items() if applies)
-        with torch.random.fork_rng([self._device] if self._device.type == "cuda" else []):
+        with kept_random_state(self._device):
             batch = self._task.test.__getitems__([0] * max(2, self._task.min_batch_size))
             inputs, targets = (part.to(self._device) for part in batch)
             with refused(f"The model fails with {self} on {self._device.type}", remedy):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,7 +13,16 @@ from hvd_gossip.comm.runtime import launcher
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.cores import count_cores, is_bound, usable_cores, within_quota
 
-__all__ = ["capability", "check_not_shared", "choose", "cores_of_rank", "describe", "share_cores", "use_launched"]
+__all__ = [
+    "capability",
+    "check_not_shared",
+    "choose",
+    "cores_of_rank",
+    "describe",
+    "kept_random_state",
+    "share_cores",
+    "use_launched",
+]
 
 GPU_DRIVER = Path("/proc/driver/nvidia/version")
 
@@ -111,3 +121,8 @@ def cores_of_rank(affinities: Sequence[set[int]]) -> int:
 def capability(device: torch.device) -> int:
     """Return the major compute capability of a GPU, and 0 for a CPU."""
     return torch.cuda.get_device_capability(device)[0] if device.type == "cuda" else 0
+
+
+def kept_random_state(device: torch.device) -> contextlib.AbstractContextManager[None]:
+    """Return a context whose random numbers change no step of the run."""
+    return torch.random.fork_rng(devices=[device] if device.type == "cuda" else [])

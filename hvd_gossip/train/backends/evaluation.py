@@ -18,7 +18,7 @@ from hvd_gossip.comm.transport import allreduce
 from hvd_gossip.sim import Stack
 from hvd_gossip.sim.stack import recurrent_module
 from hvd_gossip.tasks import Task
-from hvd_gossip.tasks.validation import SelectedSamples, evaluated_on
+from hvd_gossip.tasks.validation import SelectedSamples, evaluated_on, fixed_subset
 from hvd_gossip.torch import batch_norm
 from hvd_gossip.train.backends.computation import AUTOCAST_DTYPES, Computation, autocast
 from hvd_gossip.train.backends.loading import Batch, BatchKey, Loader
@@ -113,8 +113,7 @@ class Evaluator:
         self._sample = np.arange(count_replica_samples(setup.config, task))
         if len(self._sample) < len(task.test):
             # Test sets are often sorted by class. One sample for all epochs and runs keeps them comparable.
-            order = np.random.Generator(np.random.PCG64(0)).permutation(len(task.test))
-            self._sample = np.sort(order[: len(self._sample)])
+            self._sample = fixed_subset(len(task.test), len(self._sample))
             self._sampled_task = evaluated_on(task, SelectedSamples(task.test, torch.from_numpy(self._sample)))
 
     def of_ranks(self, model: nn.Module, ranks: World, epoch: int, each: bool, check: StopCheck) -> Evaluation:

@@ -16,6 +16,7 @@ from hvd_gossip.tasks import Task, is_user_task
 from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.tasks.user_module import explained
 from hvd_gossip.torch import batch_norm
+from hvd_gossip.train.backends.device import kept_random_state
 from hvd_gossip.train.backends.evaluation import batch_totals, test_batches
 from hvd_gossip.train.options import TrainConfig
 from hvd_gossip.train.setup import Setup
@@ -49,11 +50,6 @@ def model_of(config: TrainConfig, task: Task, device: torch.device) -> nn.Module
     with kept_random_state(device):
         try_model(model.to(device), task, device, title)
     return model
-
-
-def kept_random_state(device: torch.device) -> contextlib.AbstractContextManager[None]:
-    """Return a context whose random numbers change no step of the run."""
-    return torch.random.fork_rng(devices=[device] if device.type == "cuda" else [])
 
 
 @torch.no_grad()

@@ -202,6 +202,11 @@ class Checkpoints:
         """The time since the last checkpoint of this job, or since its start."""
         return (time.monotonic() - self._last_save) / 60
 
+    def save(self, position: Position, state: Mapping[str, Any]) -> None:
+        """Save the state on every process; a checkpoint that is complete is left as it is."""
+        self.write(position, state)
+        self.finish()
+
     def write(self, position: Position, state: Mapping[str, Any]) -> None:
         """Do `start`, and wait until this process has written its file. `finish` reports any error."""
         self.start(position, state, copy=False)

@@ -14,7 +14,7 @@ from hvd_gossip.models.blstm import AcousticBLSTM, blstm, blstm_small
 from hvd_gossip.models.cnn import SmallCNN
 from hvd_gossip.models.densenet import densenet100
 from hvd_gossip.models.gpt import SmallGPT
-from hvd_gossip.models.lstm import LSTMLanguageModel
+from hvd_gossip.models.lstm import LSTMLanguageModel, lstm_small
 from hvd_gossip.models.mlp import mlp
 from hvd_gossip.models.resnet import resnet20
 from hvd_gossip.models.resnet50 import resnet50
@@ -32,7 +32,7 @@ TEXT_MODELS: dict[str, Callable[..., nn.Module]] = {"lstm": LSTMLanguageModel, "
 """Language models by name; each is built from the size of the vocabulary and the width."""
 SPEECH_MODELS: dict[str, Callable[..., nn.Module]] = {"blstm": blstm, "blstm_small": blstm_small, "tdnn": tdnn}
 """Classifiers of speech frames by name; each is built from the number of features and the number of classes."""
-MODELS = {**IMAGE_MODELS, **TEXT_MODELS, **SPEECH_MODELS}
+MODELS = {**IMAGE_MODELS, **TEXT_MODELS, **SPEECH_MODELS, "lstm_small": lstm_small}
 """All models by name."""
 
 __all__ = [
@@ -46,6 +46,7 @@ __all__ = [
     "blstm",
     "blstm_small",
     "densenet100",
+    "lstm_small",
     "resnet20",
     "resnet50",
 ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor, nn
 
-__all__ = ["LSTMLanguageModel"]
+__all__ = ["LSTMLanguageModel", "lstm_small"]
 
 
 class LSTMLanguageModel(nn.Module):
@@ -39,3 +39,19 @@ class LSTMLanguageModel(nn.Module):
         """Return logits of shape [batch, length, vocabulary] for int64 words of shape [batch, length]."""
         hidden, _ = self.lstm(self.dropout(self.embedding(words)))
         return self.decoder(self.dropout(hidden))
+
+
+def lstm_small(words: int) -> nn.Module:
+    """Build an LSTM language model with two layers of width 200 and a dropout of 0.2.
+
+    Args:
+        words: size of the vocabulary.
+
+    Example:
+        >>> sum(p.numel() for p in lstm_small(10_000).parameters())
+        2653200
+
+    Source: the size is that of the small model in Zaremba et al., Recurrent Neural Network Regularization (2014),
+    arXiv:1409.2329.
+    """
+    return LSTMLanguageModel(words, 200, 2, 0.2)

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from hvd_gossip.models import TEXT_MODELS
+from hvd_gossip.models import TEXT_MODELS, lstm_small
 from hvd_gossip.tasks.base import Metric, Task, take_rows
 
 __all__ = [
@@ -151,6 +151,7 @@ def language_task(
         more: other attributes of `Task`.
     """
     models = {key: partial(model, words, width, 2, dropout) for key, model in TEXT_MODELS.items()}
+    models["lstm_small"] = partial(lstm_small, words)
     passages = torch.arange(len(train)) // PASSAGE_LENGTH
     digest = checksum(train, test)
     return Task(name, train, test, models, source, cross_entropy, PERPLEXITY, groups=passages, digest=digest, **more)

@@ -117,8 +117,8 @@ class TrainConfig:
     imagenet and wikitext2 read files from data.folder, as acoustic and characters can too. For a custom task, pass a
     FILE.py that defines task(folder); see docs/tasks.rst."""
     model: str | None = None
-    """The model: cnn, mlp, resnet20, densenet100 or resnet50 for images, lstm, gpt or tdnn for text, blstm, blstm_small
-    or tdnn for speech (default: the task's default model)."""
+    """The model: cnn, mlp, resnet20, densenet100 or resnet50 for images, lstm, lstm_small, gpt or tdnn for text,
+    blstm, blstm_small or tdnn for speech (default: the task's default model)."""
     graph: str = "auto"
     """The communication graph (topology), as NAME:option=value,…; see hvd-gossip graph --help. Random graphs use the
     seed. With auto, gossip chooses its own groups; other algorithms use exponential on a single node, and on

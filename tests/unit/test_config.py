@@ -69,7 +69,7 @@ def test_what_can_be_trained_passes(graph: str, algorithm: str, n: int) -> None:
         ),
         (
             TrainConfig(model="cn"),
-            "unknown model 'cn': expected one of blstm, blstm_small, cnn, densenet100, gpt, lstm, mlp, "
+            "unknown model 'cn': expected one of blstm, blstm_small, cnn, densenet100, gpt, lstm, lstm_small, mlp, "
             "resnet20, resnet50, tdnn; did you mean 'cnn'?",
         ),
         (

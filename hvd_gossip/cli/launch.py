@@ -6,6 +6,7 @@ The batch system tells by its environment variables which one fits. Nothing here
 from __future__ import annotations
 
 import importlib.util
+import math
 import os
 import re
 import shutil
@@ -172,6 +173,9 @@ def srun(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
     # srun does not take over the number of cores that sbatch was given.
     cores = ranks.cores or environment.get("SLURM_CPUS_PER_TASK")
     nodes = {"nodes": len(ranks.hosts), "nodelist": ",".join(ranks.hosts)} if ranks.hosts else {}
+    if ranks.n and ranks.per_node and not nodes:
+        # In a job with more nodes, srun would spread the ranks over all of them.
+        nodes = {"nodes": math.ceil(ranks.n / ranks.per_node)}
     options = {"ntasks": ranks.n, "ntasks-per-node": ranks.per_node, "cpus-per-task": cores, **nodes}
     return ["srun", *interface, *overlap, *flags({**options, "gpus-per-task": ranks.gpus})]
 

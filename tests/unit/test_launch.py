@@ -72,7 +72,7 @@ def _unknown_mpi(monkeypatch):
         (
             SBATCH,
             Ranks(4, 2, 7, 1),
-            "srun --mpi=pmix --ntasks=4 --ntasks-per-node=2 --cpus-per-task=7 --gpus-per-task=1",
+            "srun --mpi=pmix --ntasks=4 --ntasks-per-node=2 --cpus-per-task=7 --nodes=2 --gpus-per-task=1",
         ),
         ({**SBATCH, "SLURM_CPUS_PER_TASK": "3"}, Ranks(4), "srun --mpi=pmix --ntasks=4 --cpus-per-task=3"),
         ({**SBATCH, "SLURM_MPI_TYPE": "pmi2"}, Ranks(4), "srun --ntasks=4"),

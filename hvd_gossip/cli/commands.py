@@ -147,7 +147,8 @@ def dbench(arguments: Any) -> None:
     failed = execute.run(experiment, lambda text: print(text, flush=True))
     folder = Path(experiment.folder).expanduser()
     print(f"experiment folder: {folder}")
-    print(f"report: hvd-gossip report {shlex.quote(str(folder))} --out report")
+    if not experiment.tune_only:
+        print(f"report: hvd-gossip report {shlex.quote(str(folder))} --out report")
     if failed:
         print(f"hvd-gossip: {len(failed)} runs failed. Run the same command again to retry them.", file=sys.stderr)
         sys.exit(1)

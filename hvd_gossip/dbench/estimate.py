@@ -116,7 +116,10 @@ def try_steps(config: TrainConfig, task: tasks.Task) -> Trial:
 
 def visible_differences(experiment: Experiment) -> str:
     """Return a sentence on the smallest difference from the baseline that the report will find with these seeds."""
-    seeds, rows = len(experiment.seeds), len(experiment.scales) * (len(experiment.implementations) - 1)
+    counts = {name: len(experiment.grid(name).seeds) for name in experiment.implementations}
+    seeds = min((count for count in counts.values() if count > 1), default=1)
+    scales = [n for name, n in experiment.groups if counts[name] > 1]
+    rows = len(scales) - len(set(scales))
     if seeds < 2 or not rows:
         return "at least two implementations and two seeds are needed to detect a difference"
     factor = visible_difference(1 / math.sqrt(seeds), seeds - 1, (1 - CONFIDENCE) / rows)
@@ -130,7 +133,7 @@ def visible_differences(experiment: Experiment) -> str:
 def deviation_so_far(experiment: Experiment) -> tuple[float, str] | None:
     """Return the median standard deviation of differences between finished runs of the same seed, and its unit."""
     parent, deviations, unit = Path(experiment.folder).expanduser(), [], ""
-    for n in experiment.scales:
+    for n in {n for _, n in experiment.groups}:
         results = []
         for name in experiment.implementations:
             found = [runs.read(folder) for folder in runs_of(parent, name, n) if runs.is_finished(folder)]

@@ -69,11 +69,13 @@ def run(experiment: Experiment, progress: Progress = print) -> list[RunSpec]:
         seen: set[tuple[Path, bool]] = set()
         while specs := [spec for spec in tuning.current_specs(experiment) if (spec.folder, spec.is_tuning) not in seen]:
             specs = [spec for spec in specs if spec.is_tuning] or specs
-            if len(experiment.learning_rates) > 1:
+            if any(experiment.grid(name).is_tuned for name in experiment.implementations):
                 progress("trying learning rates" if specs[0].is_tuning else "training with the best learning rates")
             seen.update((spec.folder, spec.is_tuning) for spec in specs)
             failed += run_all(experiment, specs, progress)
         for (name, n), found in tuning.searches(experiment).items():
+            if experiment.tune_only and found.scores:
+                progress(tuning.describe(name, n, found))
             if note := tuning.edge_note(name, n, found.scores):
                 progress(note)
         for note in data_notes(folder):
@@ -118,16 +120,18 @@ def dry_run(experiment: Experiment) -> None:
     if not unfinished:
         print("# all runs are finished")
         return
-    if still_open := [key for key, found in tuning.searches(experiment).items() if not found.scores]:
-        further = f"up to {experiment.extend_rates} more learning rates, not counted below, and " * bool(
-            experiment.extend_rates
-        )
-        print(f"# then {further}the best learning rate of each implementation and scale with all seeds")
+    still_open = [key for key, found in tuning.searches(experiment).items() if not found.scores]
+    if still_open and experiment.extend_rates:
+        print(f"# then up to {experiment.extend_rates} more learning rates, not counted below")
+    if still_open and not experiment.tune_only:
+        print("# then the best learning rate of each implementation and scale with all seeds")
         # Any rate takes as long as the best one.
-        specs = run_specs(experiment, dict.fromkeys(still_open, experiment.learning_rates[0]))
-        unfinished += [spec for spec in specs if not spec.is_tuning]
+        rates = {(name, n): experiment.grid(name).learning_rates[0] for name, n in still_open}
+        specs = run_specs(experiment, rates)
+        unfinished += [spec for spec in specs if not spec.is_tuning and (spec.implementation, spec.n) in rates]
     print(f"# {estimate.effort(experiment, unfinished, count_jobs(experiment), is_simulated(experiment))}")
-    print(f"# {estimate.visible_differences(experiment)}")
+    if not experiment.tune_only:
+        print(f"# {estimate.visible_differences(experiment)}")
 
 
 def lock(experiment: Experiment, folder: Path) -> IO[str]:
@@ -152,9 +156,11 @@ def run_all(experiment: Experiment, specs: Sequence[RunSpec], progress: Progress
     finished, failed, start = len(specs) - len(unfinished), [], time.monotonic()
     if finished:
         progress(f"{finished} of {len(specs)} runs are already finished")
-    # A simulated run takes longer with more replicas; runs on ranks are quicker than this estimate.
-    work = {spec.name: spec.n * spec.options.get("epochs", 1) for spec in unfinished}
-    total, done = sum(work.values()), 0
+    # An epoch has the same samples at every scale. Ranks divide them, but a simulation does not.
+    on_ranks = not is_simulated(experiment)
+    work = {spec.name: spec.options.get("epochs", 1) / (spec.n if on_ranks else 1) for spec in unfinished}
+    total = sum(work.values())
+    done = 0.0
     with contextlib.closing(run_at_once(experiment, unfinished)) as ended_runs:
         for index, (spec, status, seconds) in enumerate(ended_runs, start=1):
             result = "done"
@@ -166,7 +172,7 @@ def run_all(experiment: Experiment, specs: Sequence[RunSpec], progress: Progress
             done += work[spec.name]
             remaining = (time.monotonic() - start) / done * (total - done)
             text = f"{finished + index}/{len(specs)}  {spec.name}  {result} in {duration(seconds)}"
-            progress(text + (f", {duration(remaining)} left" if remaining else ""))
+            progress(text + (f", {duration(remaining)} left" if index < len(unfinished) else ""))
     return failed
 
 

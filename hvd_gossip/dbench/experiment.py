@@ -12,9 +12,9 @@ import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from itertools import product
+from itertools import chain
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from jsonargparse import ArgumentError, ArgumentParser
 from jsonargparse.typing import NonNegativeInt, PositiveFloat, PositiveInt
@@ -30,7 +30,9 @@ from hvd_gossip.utils.options import Parser, flatten, option_types, parse_values
 
 __all__ = [
     "BUDGETS",
+    "GRID",
     "Experiment",
+    "Grid",
     "RunSpec",
     "command",
     "run_spec",
@@ -44,10 +46,21 @@ RESERVED_OPTIONS = ("run", "seed", "n", "lr.base", "data.validation", "progress"
 """Options of a run that the experiment sets itself."""
 ENTRIES = {"run": "folder", "seed": "seeds", "n": "scales", "lr.base": "learning_rates"}
 """The entries of an experiment that reserved options come from."""
+GRID = ("scales", "seeds", "learning_rates")
+"""The entries of an experiment that an implementation can override, and that can be extended later."""
 BUDGETS = ("equal_bytes", "equal_steps", "equal_time")
 TRAIN_OPTIONS = option_types(TrainConfig)
 VALIDATION_PART = 0.1
 """Part of the training samples that learning rates are chosen by."""
+
+
+class Grid(NamedTuple):
+    """What one implementation is run with. `is_tuned` says whether its learning rates are tried on validation data."""
+
+    scales: list[int]
+    seeds: list[int]
+    learning_rates: list[float]
+    is_tuned: bool
 
 
 @dataclass
@@ -57,7 +70,8 @@ class Experiment:
     folder: str
     """Folder for the run folders."""
     implementations: dict[str, dict[str, Any]]
-    """The options of hvd-gossip train for each implementation by its name, for example {D_ring: {graph: ring}}."""
+    """The options of hvd-gossip train for each implementation by its name, for example {D_ring: {graph: ring}}.
+    An implementation can also have its own scales, seeds and learning_rates."""
     scales: list[PositiveInt]
     """Numbers of replicas."""
     seeds: list[NonNegativeInt] = field(default_factory=lambda: [1, 2, 3])
@@ -86,6 +100,22 @@ class Experiment:
     """What learning rates are chosen by (default: the loss, but a folder keeps what it was begun with)."""
     extend_rates: NonNegativeInt = 0
     """Further learning rates that are tried at most, one after the other, while the best is the highest or lowest."""
+    tune_only: bool = False
+    """Whether to stop after trying the learning rates on validation samples, for example in runs that are shorter than
+    the real ones. The test set is then never used."""
+
+    def grid(self, name: str) -> Grid:
+        """Return the scales, seeds and learning rates of an implementation."""
+        own = self.implementations[name]
+        scales, seeds, rates = (getattr(self, entry) if own.get(entry) is None else own[entry] for entry in GRID)
+        return Grid(scales, seeds, [float(rate) for rate in rates], self.tune_only or len(rates) > 1)
+
+    @property
+    def groups(self) -> list[tuple[str, int]]:
+        """The pairs of an implementation and a scale, in the order in which they run."""
+        own = {name: self.grid(name).scales for name in self.implementations}
+        scales = dict.fromkeys(chain(self.scales, *own.values()))
+        return [(name, n) for n in scales for name in own if n in own[name]]
 
     @property
     def budgets(self) -> list[str]:
@@ -153,15 +183,15 @@ def run_specs(experiment: Experiment, best: Mapping[tuple[str, int], float] | No
             learning rates.
     """
     specs: list[RunSpec] = []
-    rates = [float(rate) for rate in experiment.learning_rates]
-    for n, name in product(experiment.scales, experiment.implementations):
+    for name, n in experiment.groups:
+        _, seeds, rates, is_tuned = experiment.grid(name)
         chosen = rates[0] if rates else None
-        if len(rates) > 1:
-            specs += [run_spec(experiment, name, n, experiment.seeds[0], rate, is_tuning=True) for rate in rates]
+        if is_tuned:
+            specs += [run_spec(experiment, name, n, seeds[0], rate, is_tuning=True) for rate in rates]
             chosen = (best or {}).get((name, n))
-            if chosen is None:
+            if chosen is None or experiment.tune_only:
                 continue
-        specs += [run_spec(experiment, name, n, seed, chosen) for seed in experiment.seeds]
+        specs += [run_spec(experiment, name, n, seed, chosen) for seed in seeds]
     return with_equal_budget(experiment, specs)
 
 
@@ -178,13 +208,15 @@ def run_spec(
     validates = is_tuning and layout.validates
     suffix = "" if learning_rate is None else f"{layout.lr_prefix}{learning_rate:g}"
     folder = parent / f"{name}-n{n}-s{seed}{suffix}{'-tuning' * validates}"
-    given = flatten(experiment.options, TRAIN_OPTIONS) | flatten(experiment.implementations[name], TRAIN_OPTIONS)
+    own = {option: value for option, value in experiment.implementations[name].items() if option not in GRID}
+    given = flatten(experiment.options, TRAIN_OPTIONS) | flatten(own, TRAIN_OPTIONS)
     options = {option: value for option, value in given.items() if value is not None}
     if reserved := sorted(set(RESERVED_OPTIONS) & set(options)):
         instead = " and ".join(ENTRIES[option] for option in reserved if option in ENTRIES)
         raise ValueError(
             f"the experiment sets {', '.join(reserved)} itself. Remove it from the options of {name}"
             + (f" and set {instead} at the top level of the file" if instead else "")
+            + (" or in the implementation" if instead in GRID else "")
         )
     if options.get("graph") == ADA and any(map(has_old_ada, runs_of(parent, name))) and not is_stored_as_given(folder):
         # With any option, Ada thins out as it did in the runs that an earlier release has left here.

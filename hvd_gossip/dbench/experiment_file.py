@@ -16,8 +16,9 @@ import yaml
 from hvd_gossip.compat.runs import ADDED_OPTIONS, OLD_TUNING, current_options, experiment_layout
 from hvd_gossip.compat.spellings import Tell, current_option, quiet
 from hvd_gossip.compat.warning import warn_renamed
-from hvd_gossip.dbench.experiment import BUDGETS, Experiment, run_specs
+from hvd_gossip.dbench.experiment import BUDGETS, GRID, Experiment, run_specs
 from hvd_gossip.dbench.launch import simulation_arguments
+from hvd_gossip.graphs.registry import AUTO
 from hvd_gossip.train import setup
 from hvd_gossip.train.config import RECIPE_RULES, check_simulated
 from hvd_gossip.train.options import TrainConfig
@@ -28,7 +29,6 @@ from hvd_gossip.utils.yaml_files import read_mapping, values_of
 __all__ = ["Outline", "check_folder", "outline", "read", "save"]
 
 MAX_RUNS = 10_000
-GROWING = ("scales", "seeds", "learning_rates")
 
 
 def read(path: Path) -> Experiment:
@@ -49,7 +49,7 @@ def read(path: Path) -> Experiment:
     for name, default in RECIPE_RULES.items():
         if saved and saved.options[name] != default:
             experiment.options.setdefault(name, saved.options[name])
-    if saved and saved.learning_rates:
+    if saved and any(saved.grid(name).learning_rates for name in saved.implementations):
         experiment.tune_by = experiment.tune_by or saved.tune_by
     try:
         check(experiment)
@@ -72,7 +72,7 @@ def load(path: Path, tell: Tell) -> Experiment:
         if missing := [name for name in ("folder", "implementations", "scales") if name not in given]:
             raise ValueError(f"{', '.join(missing)} is missing")
         given["implementations"] = {
-            str(name): train_options(f"implementations.{name}", options, tell)
+            str(name): implementation(f"implementations.{name}", options, tell)
             for name, options in as_mapping("implementations", named).items()
         }
         return Experiment(**given, options=train_options("options", common, tell))
@@ -85,6 +85,16 @@ def as_mapping(entry: str, values: Any) -> dict[Any, Any]:
     if not isinstance(values, dict | None):
         raise ValueError(f"{entry} must be a mapping of names to values, but got {values}")
     return values or {}
+
+
+def implementation(entry: str, values: Any, tell: Tell) -> dict[str, Any]:
+    """Return the options of an implementation, and its own scales, seeds and learning rates."""
+    values = as_mapping(entry, values)
+    options = train_options(entry, {key: value for key, value in values.items() if key not in GRID}, tell)
+    try:
+        return options | parse_values(Experiment, {key: value for key, value in values.items() if key in GRID})
+    except ValueError as error:
+        raise ValueError(f"{entry}: {error}") from error
 
 
 def train_options(entry: str, values: Any, tell: Tell) -> dict[str, Any]:
@@ -107,27 +117,43 @@ def check(experiment: Experiment) -> None:
     Raises:
         ValueError: an option or a run is impossible; the message names it.
     """
-    for name in ("implementations", "scales", "seeds", "learning_rates"):
-        values = list(getattr(experiment, name))
-        if (not values and name != "learning_rates") or len(set(values)) < len(values):
-            raise ValueError(f"{name} must have at least one entry and no duplicates, but got {values}")
-    for name in experiment.implementations:
+    for entry in ("implementations", *GRID):
+        check_list(entry, list(getattr(experiment, entry)))
+    grids = {name: experiment.grid(name) for name in experiment.implementations}
+    runs = 0
+    for name, grid in grids.items():
         if not name or not all(sign in "_.+-" or unicodedata.category(sign)[0] in "LMN" for sign in name):
             raise ValueError(f"Invalid implementation name {name!r}. Use only letters, digits and any of _ . + -")
-    each = len(experiment.seeds) + len(experiment.learning_rates) * (len(experiment.learning_rates) > 1)
-    if experiment.extend_rates and len(experiment.learning_rates) < 2:
+        for entry in GRID:
+            check_list(f"implementations.{name}.{entry}", getattr(grid, entry))
+        if experiment.tune_only and not grid.learning_rates:
+            raise ValueError(f"tune_only requires learning_rates, but {name} has none.")
+        runs += len(grid.scales) * (len(grid.seeds) + len(grid.learning_rates) * grid.is_tuned)
+    if experiment.extend_rates and all(len(grid.learning_rates) < 2 for grid in grids.values()):
         raise ValueError("extend_rates requires at least two learning_rates, because it continues their ratio.")
-    if (runs := len(experiment.implementations) * len(experiment.scales) * each) > MAX_RUNS:
+    if experiment.tune_only and not experiment_layout(Path(experiment.folder).expanduser()).validates:
+        raise ValueError("tune_only needs a new folder, because this experiment was begun without validation samples.")
+    if runs > MAX_RUNS:
         raise ValueError(f"The experiment has {runs:,} runs, more than the limit of {MAX_RUNS:,}. Split it up.")
     check_launch(experiment.launch)
     for spec in run_specs(experiment):
         try:
             config = spec.config()
-            setup.check(config, spec.n)
             if simulation_arguments(shlex.split(experiment.launch)):
                 check_simulated(config)
+                setup.method_of(config, is_simulated=True)
+            elif config.group_size == "node":
+                # Only the job knows how many nodes its graph has.
+                config = dataclasses.replace(config, group_size="1", graph=AUTO)
+            setup.check(config, spec.n)
         except ValueError as error:
             raise ValueError(f"run {spec.name}: {error}") from error
+
+
+def check_list(entry: str, values: list[Any]) -> None:
+    """Check that a list has no duplicates. Only that of the learning rates may be empty."""
+    if (not values and not entry.endswith("learning_rates")) or len(set(values)) < len(values):
+        raise ValueError(f"{entry} must have at least one entry and no duplicates, but got {values}")
 
 
 def check_launch(launch: str) -> None:
@@ -153,7 +179,7 @@ def copy_path(folder: Path) -> Path:
 def entries(experiment: Experiment) -> dict[str, Any]:
     """Return what the copy holds: all but what changes no result of a run."""
     values = dataclasses.asdict(experiment)
-    del values["jobs"], values["extend_rates"]
+    del values["jobs"], values["extend_rates"], values["tune_only"]
     for options in (values["options"], *values["implementations"].values()):
         options.pop("keep_checkpoints", None)
     for name, default in RECIPE_RULES.items():
@@ -167,7 +193,7 @@ def save(experiment: Experiment, folder: Path) -> None:
     values = entries(experiment)
     if saved := read_copy(folder):
         old = entries(saved)
-        added = {name: list(dict.fromkeys(old[name] + values[name])) for name in GROWING}
+        added = {name: list(dict.fromkeys(old[name] + values[name])) for name in GRID}
         values = old | added | {"implementations": old["implementations"] | values["implementations"]}
         if values == old:
             return
@@ -203,20 +229,20 @@ def check_folder(experiment: Experiment, folder: Path) -> None:
 
 def conflicts(old: dict[str, Any], new: dict[str, Any], folder: Path) -> list[str]:
     """Return in words what keeps the entries of an experiment from going on with the runs of earlier ones."""
-    before, now = old["learning_rates"], new["learning_rates"]
-    may_add_rates = bool(before) and experiment_layout(folder).validates
     has_budget = any(old[name] for name in BUDGETS)
 
     def first_differs(name: str) -> bool:
         return bool(next(iter(old[name])) != next(iter(new[name])))
 
     found = {name: old[name] != new[name] for name in ("launch", *BUDGETS)} | {
-        "tune_by": len(before) > 1 and old["tune_by"] != new["tune_by"],
-        "learning_rates": not set(before) <= set(now) if may_add_rates else set(before) != set(now),
         "the first implementation, which sets the budget": has_budget and first_differs("implementations"),
         "the first scale, which sets the budget": old["equal_steps"] and first_differs("scales"),
-        "the first seed, which is used to tune the learning rate": len(before) > 1 and first_differs("seeds"),
     }
+    shared = tuning_conflicts(old, new, folder)
+    found |= dict.fromkeys(shared, True)
+    for name in sorted(old["implementations"].keys() & new["implementations"].keys()):
+        own = tuning_conflicts(entries_for(old, name), entries_for(new, name), folder)
+        found |= {f"{what} ({name})": True for what in own if what not in shared}
     pairs = {"options": (old["options"], new["options"])} | {
         f"the options of {name}": (options, new["implementations"].get(name, options))
         for name, options in old["implementations"].items()
@@ -225,8 +251,28 @@ def conflicts(old: dict[str, Any], new: dict[str, Any], folder: Path) -> list[st
         f"{what} ({name}: {was.get(name)}, now {given.get(name)})"
         for what, (was, given) in pairs.items()
         for name in {**was, **given}
-        if was.get(name) != given.get(name)
+        if was.get(name) != given.get(name) and name not in GRID
     ]
+
+
+def entries_for(values: dict[str, Any], name: str) -> dict[str, Any]:
+    """Return the entries of an experiment as one of its implementations overrides them."""
+    own = values["implementations"][name]
+    return values | {entry: own[entry] for entry in GRID if own.get(entry) is not None}
+
+
+def tuning_conflicts(old: dict[str, Any], new: dict[str, Any], folder: Path) -> list[str]:
+    """Return the conflicts that concern the choice of the learning rate."""
+    before = set(old["learning_rates"])
+    now = set(new["learning_rates"])
+    may_add_rates = bool(before) and experiment_layout(folder).validates
+    was_tuned = len(before) > 1
+    found = {
+        "tune_by": was_tuned and old["tune_by"] != new["tune_by"],
+        "learning_rates": not before <= now if may_add_rates else before != now,
+        "the first seed, which is used to tune the learning rate": was_tuned and old["seeds"][0] != new["seeds"][0],
+    }
+    return [what for what, differs in found.items() if differs]
 
 
 class Outline(NamedTuple):

@@ -4,14 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
-from itertools import product
 from typing import Any, NamedTuple, TypeVar
 
 from hvd_gossip.dbench.experiment import Experiment, RunSpec, run_spec, run_specs, with_equal_budget
 from hvd_gossip.dbench.runs import is_finished, validation_score
 from hvd_gossip.train.records import log, run_folder
 
-__all__ = ["Search", "best_learning_rates", "best_rate", "current_specs", "edge_note", "local_search", "searches"]
+__all__ = [
+    "Search",
+    "best_learning_rates",
+    "best_rate",
+    "current_specs",
+    "describe",
+    "edge_note",
+    "local_search",
+    "searches",
+]
 
 Setting = TypeVar("Setting")
 
@@ -61,17 +69,17 @@ class Search(NamedTuple):
 
 
 def searches(experiment: Experiment) -> dict[tuple[str, int], Search]:
-    """Return the searches by implementation and scale; none unless there are several rates."""
-    pairs = product(experiment.scales, experiment.implementations) if len(experiment.learning_rates) > 1 else ()
-    return {(name, n): search(experiment, name, n) for n, name in pairs}
+    """Return the searches of the implementations that are tuned, by implementation and scale."""
+    return {(name, n): search(experiment, name, n) for name, n in experiment.groups if experiment.grid(name).is_tuned}
 
 
 def search(experiment: Experiment, name: str, n: int) -> Search:
     """Return the search with the rates of the experiment, and those beyond them that the results so far call for."""
+    grid = experiment.grid(name)
 
     @cache
     def spec_of(rate: float) -> RunSpec:
-        return run_spec(experiment, name, n, experiment.seeds[0], rate, is_tuning=True)
+        return run_spec(experiment, name, n, grid.seeds[0], rate, is_tuning=True)
 
     scores: dict[float, float] = {}
 
@@ -84,11 +92,11 @@ def search(experiment: Experiment, name: str, n: int) -> Search:
 
     def beyond_the_grid(_: float, tried: list[float]) -> list[float]:
         further = rate_beyond(scores)
-        if further is None or len(tried) >= len(experiment.learning_rates) + experiment.extend_rates:
+        if further is None or len(tried) >= len(grid.learning_rates) + experiment.extend_rates:
             return []
         return [further]
 
-    rates, best = local_search(map(float, experiment.learning_rates), loss, beyond_the_grid)
+    rates, best = local_search(grid.learning_rates, loss, beyond_the_grid)
     specs = with_equal_budget(experiment, [spec_of(rate) for rate in rates])
     return Search(specs, {} if best is None else scores)
 
@@ -112,14 +120,23 @@ def rate_beyond(scores: Mapping[float, float]) -> float | None:
         >>> rate_beyond({0.1: 1, 0.2: 2}), rate_beyond({0.1: 2, 0.4: 1}), rate_beyond({0.1: 1, 0.2: 2, 0.4: 1})
         (0.4, 0.025, None)
     """
+    if len(scores) < 2:
+        return None
     best, rates = best_rate(scores), sorted(scores)
     neighbor = {rates[0]: rates[1], rates[-1]: rates[-2]}.get(best)
     return None if neighbor is None else float(f"{best * best / neighbor:.3g}")
 
 
+def describe(name: str, n: int, found: Search) -> str:
+    """Return a line with the best learning rate of a finished search, and the validation loss of each one."""
+    losses = sorted((spec.learning_rate, -score_of(spec, "loss")) for spec in found.specs)
+    listed = ", ".join(f"{loss:.4g} at {rate:g}" for rate, loss in losses)
+    return f"{name} at n = {n}: learning rate {best_rate(found.scores):g} (validation loss {listed})"
+
+
 def edge_note(name: str, n: int, scores: Mapping[float, float]) -> str | None:
     """Return a sentence if the best of several rates is the highest or the lowest."""
-    if len(scores) < 2 or (further := rate_beyond(scores)) is None:
+    if (further := rate_beyond(scores)) is None:
         return None
     best = best_rate(scores)
     return (

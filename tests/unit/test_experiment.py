@@ -417,3 +417,72 @@ def test_a_dry_run_runs_no_task_file_of_an_experiment_that_has_not_begun(tmp_pat
     (task := tmp_path / "own.py").write_text("raise SystemExit")
     execute.dry_run(experiment_file.read(written(tmp_path, options={"task": str(task)})))
     assert f"not estimated: an estimate would execute {task}" in capsys.readouterr().out
+
+
+def test_an_implementation_has_its_own_scales_seeds_and_rates(tmp_path):
+    own = {"graph": "ring", "scales": [8, 4], "seeds": [5], "learning_rates": [0.01]}
+    path = written(tmp_path, implementations=IMPLEMENTATIONS | {"D_ring": own}, seeds=[1], learning_rates=[0.1])
+    specs = run_specs(experiment_file.read(path))
+    names = ["C_complete-n2-s1-lr0.1", "C_complete-n4-s1-lr0.1", "D_ring-n4-s5-lr0.01", "D_ring-n8-s5-lr0.01"]
+    assert [spec.name for spec in specs] == names
+    assert [spec.config().lr.base for spec in specs] == [0.1, 0.1, 0.01, 0.01]
+
+
+def test_only_an_implementation_with_several_rates_is_tuned(tmp_path, capsys):
+    own = {"graph": "ring", "seeds": [5], "learning_rates": [0.1, 0.2]}
+    path = written(tmp_path, implementations=IMPLEMENTATIONS | {"D_ring": own}, scales=[2], seeds=[1])
+    experiment = experiment_file.read(path)
+    execute.dry_run(experiment)
+    assert "# 4 runs take" in capsys.readouterr().out
+    for spec in run_specs(experiment)[1:]:
+        pretend(spec, loss=1 - spec.learning_rate)
+    final = [spec.name for spec in current_specs(experiment) if not spec.is_tuning]
+    assert final == ["C_complete-n2-s1", "D_ring-n2-s5-lr0.2"]
+
+
+@pytest.mark.parametrize(
+    ("own", "message"),
+    [
+        ({"seeds": []}, "implementations.D_ring.seeds must have at least one entry"),
+        ({"scales": [4, 4]}, "implementations.D_ring.scales must have at least one entry and no duplicates"),
+        ({"learning_rates": [-1]}, "implementations.D_ring: learning_rates must be a positive"),
+        ({"lr": {"base": 0.1}}, "set learning_rates at the top level of the file or in the implementation"),
+    ],
+)
+def test_a_bad_list_of_an_implementation_is_named(tmp_path, own, message):
+    with pytest.raises(ValueError, match=message):
+        experiment_file.read(written(tmp_path, implementations={"D_ring": own}))
+
+
+def test_the_lists_of_an_implementation_can_grow_but_its_rate_cannot_change(tmp_path):
+    def begin(**own):
+        experiment = experiment_file.read(written(tmp_path, implementations={"D_ring": own}))
+        execute.lock(experiment, tmp_path / "runs").close()
+
+    begin(seeds=[1], learning_rates=[0.1])
+    begin(seeds=[1, 2], scales=[8], learning_rates=[0.1])
+    for rates in ([0.2], None):
+        with pytest.raises(ValueError, match=r"differs in learning_rates \(D_ring\)"):
+            begin(learning_rates=rates)
+
+
+def test_tune_only_never_uses_the_test_set(tmp_path):
+    named = IMPLEMENTATIONS | {"D_ring": {"graph": "ring", "learning_rates": [0.1]}}
+    values = {"implementations": named, "scales": [2], "tune_only": True}
+    with pytest.raises(ValueError, match="tune_only requires learning_rates, but C_complete has none"):
+        experiment_file.read(written(tmp_path, **values))
+    experiment = experiment_file.read(written(tmp_path, **values, learning_rates=[0.1, 0.2]))
+    for spec in run_specs(experiment):
+        pretend(spec, loss=1 - spec.learning_rate)
+    assert [spec.config().data.validation for spec in current_specs(experiment)] == [0.1] * 3
+    lines = []
+    assert execute.run(experiment, lines.append) == []
+    assert "C_complete at n = 2: learning rate 0.2 (validation loss 0.9 at 0.1, 0.8 at 0.2)" in lines
+
+
+def test_groups_by_node_need_real_ranks(tmp_path):
+    named = {"nodes": {"graph": "ring", "group_size": "node"}}
+    experiment = experiment_file.read(written(tmp_path, implementations=named))
+    assert run_specs(experiment)[0].config().group_size == "node"
+    with pytest.raises(ValueError, match="a simulation has no nodes"):
+        experiment_file.read(written(tmp_path, implementations=named, launch="hvd-gossip simulate -n {n} {options}"))

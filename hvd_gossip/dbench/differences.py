@@ -12,13 +12,14 @@ import numpy as np
 import scipy.special
 import scipy.stats
 
-from hvd_gossip.dbench.statistics import CONFIDENCE, Interval, holm
+from hvd_gossip.dbench.statistics import CONFIDENCE, Interval, holm, mean
 
 __all__ = [
     "POWER",
     "Difference",
     "GroupDifference",
     "MeanTest",
+    "contrast",
     "differences",
     "equivalences",
     "group_differences",
@@ -113,6 +114,37 @@ def differences(pairs: Sequence[tuple[Seeds, Seeds]], confidence: float = CONFID
         )
         for (test, reason), p in zip(tests, corrected, strict=True)
     ]
+
+
+def contrast(groups: Sequence[Seeds], weights: Sequence[float], similar: Sequence[Seeds]) -> Interval:
+    """Return a weighted sum of the means of groups, with Student's confidence interval.
+
+    With at least three common seeds, each of them gives one value of the sum, as in a paired test. Fewer seeds say
+    almost nothing about their own variance, so it is then pooled over similar groups, as in an analysis of variance.
+
+    Args:
+        groups: the final metrics.
+        weights: one for each group.
+        similar: all groups whose variance is assumed to be the same, including `groups`.
+
+    Example:
+        >>> ring, baseline, other = {1: 80.0}, {1: 85.0, 2: 85.2}, {1: 84.0, 2: 84.2}
+        >>> [round(end, 2) for end in contrast([ring, baseline], [1, -1], [ring, baseline, other])]
+        [-5.1, -5.85, -4.35]
+    """
+    common = sorted(set(groups[0]).intersection(*groups))
+    paired = np.array([[group[seed] for group in groups] for seed in common])
+    if len(common) >= 3 and has_spread(paired @ weights, paired):
+        return mean((paired @ weights).tolist())
+    estimate = float(np.dot(weights, [np.mean(list(group.values())) for group in groups]))
+    samples = [np.array(list(group.values())) for group in similar]
+    if not any(has_spread(sample, sample) for sample in samples):
+        return Interval(estimate, math.nan, math.nan)
+    freedom = sum(len(sample) - 1 for sample in samples)
+    variance = sum(len(sample) * sample.var() for sample in samples) / freedom
+    factor = sum(weight**2 / len(group) for weight, group in zip(weights, groups, strict=True))
+    half = float(scipy.special.stdtrit(freedom, (1 + CONFIDENCE) / 2)) * math.sqrt(variance * factor)
+    return Interval(estimate, estimate - half, estimate + half)
 
 
 def equivalences(tests: Sequence[MeanTest], margins: Sequence[float]) -> list[float]:

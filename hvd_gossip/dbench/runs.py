@@ -179,7 +179,7 @@ class Run:
         """The recorded norms of the replicas' tensors, or a sentence that says why there are none."""
         folder = self.folder / "norms"
         if not folder.is_dir():
-            return f"{self.folder}: no norms were recorded, so the dispersion is unknown"
+            return f"{self.folder}: no norms were recorded, so the dispersion of single tensors is unknown"
         try:
             return norms.read(folder)
         except ValueError as error:

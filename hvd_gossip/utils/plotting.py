@@ -163,7 +163,7 @@ def label_axis(axis: Any, ylabel: str, xlabel: str) -> None:
     axis.grid(alpha=0.3)
     axis.xaxis.set_minor_formatter(NullFormatter())
     low, high = axis.get_xlim()
-    if axis.get_xscale() == "log" and high < 50 * low:
+    if axis.get_xscale() == "log" and high < 100 * low:
         # matplotlib labels only powers of ten, of which a short axis may have none.
         axis.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high > 5 * low else (1, 1.5, 2, 3, 4, 5, 7)))
         axis.xaxis.set_major_formatter(FuncFormatter(lambda x, _: f"{x:g}"))

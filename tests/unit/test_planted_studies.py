@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import scipy.stats
 
-from hvd_gossip.dbench.differences import POWER, Seeds, differences, visible_difference, welch
+from hvd_gossip.dbench.differences import POWER, Seeds, contrast, differences, visible_difference, welch
 
 pytestmark = pytest.mark.slow
 
@@ -90,3 +90,14 @@ def test_runs_without_any_spread_show_nothing() -> None:
     (difference,) = differences([(equal, other)])
     assert difference.test.interval.estimate == 10 and math.isnan(difference.test.interval.low)
     assert difference.p == 1 and not difference.significant and math.isnan(difference.visible)
+
+
+@pytest.mark.parametrize("seeds", [(1, 2, 2, 2), (2, 2, 2, 2), (3, 3, 3, 3)])
+def test_the_interval_of_a_contrast_covers_its_true_value(seeds):
+    random = np.random.default_rng(seeds)
+    covered = []
+    for _ in range(STUDIES):
+        groups = [dict(enumerate(random.normal(mean**2, SPREAD, count))) for mean, count in enumerate(seeds)]
+        found = contrast(groups[:3], [-1, 0.5, 0.5], groups)
+        covered.append(found.low <= 2.5 <= found.high)
+    assert abs(np.mean(covered) - 0.95) <= error_of(0.95)

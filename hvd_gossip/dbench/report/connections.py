@@ -21,12 +21,26 @@ from hvd_gossip.graphs.analysis.consensus import consensus_rate
 from hvd_gossip.utils.plotting import MARKERS, draw_curve, grid, label_axis, legend, style, whole_ticks
 from hvd_gossip.utils.tables import Rows
 
-__all__ = ["QUANTITIES", "correlations", "gini", "neighbors", "plot", "plot_epochs", "spectral_gap"]
+__all__ = [
+    "GINI",
+    "NEIGHBORS",
+    "QUANTITIES",
+    "correlations",
+    "distinct",
+    "draw_points",
+    "gini",
+    "neighbors",
+    "plot",
+    "plot_epochs",
+    "spectral_gap",
+]
 
 MAX_GAP_REPLICAS = 2048
 """The spectral gap of larger graphs takes too long and is left out."""
 RESAMPLES = 1000
 """Resamples for the interval of each epoch."""
+NEIGHBORS = "neighbors per step"
+GINI = "Gini coefficient of norms"
 ONCE = "Allreduce and the complete graph train identically, so only one of them is included in tau."
 
 
@@ -90,9 +104,9 @@ def gini(run: Run) -> float:
 
 
 QUANTITIES: dict[str, tuple[Callable[[Run], float], str]] = {
-    "neighbors per step": (neighbors, "linear"),
+    NEIGHBORS: (neighbors, "log"),
     "spectral gap": (spectral_gap, "log"),
-    "Gini coefficient of norms": (gini, "linear"),
+    GINI: (gini, "linear"),
 }
 """By name, the quantities that the metric is plotted against, and the scales of their axes."""
 

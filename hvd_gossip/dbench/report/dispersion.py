@@ -63,6 +63,10 @@ def tensor_dispersion(run: Run, measure: str, is_averaged: bool = False) -> np.n
 
 def mean_dispersion(run: Run, measure: str, is_averaged: bool = False) -> np.ndarray:
     """Return the mean of `tensor_dispersion` over all tensors, of shape [epochs]; NaN for epochs without norms."""
+    if run.norms is None:
+        # The records have this mean too, so that runs can be shared without their large files.
+        name = "dispersion_after_averaging" if is_averaged else "dispersion"
+        return np.array([(record.get(name) or {}).get(measure) for record in run.records], dtype=float)
     epochs = recorded_epochs(run)
     values = np.full(max(len(run.records), *epochs, 0), np.nan)
     values[epochs - 1] = tensor_dispersion(run, measure, is_averaged).mean(axis=1) if len(epochs) else 0

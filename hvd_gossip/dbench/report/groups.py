@@ -54,6 +54,15 @@ class Group:
         """The number of runs that are not finished."""
         return sum(not run.finished for run in self.runs)
 
+    @property
+    def has_results(self) -> bool:
+        """Whether all runs have reached their end with a finite metric."""
+        return not self.unfinished and all(map(math.isfinite, self.final_metrics()))
+
+    def mean(self, value: Callable[[Run], float]) -> float:
+        """Return the mean of a value over the seeds."""
+        return float(np.mean([value(run) for run in self.runs]))
+
     def curves(self, value: Callable[[Run], np.ndarray]) -> np.ndarray:
         """Return a value of each run and epoch, of shape [seeds, epochs]; NaN where a run has not come so far.
 
@@ -272,7 +281,7 @@ def split_tuning(runs: list[Run]) -> tuple[list[Run], list[Run]]:
     if not results:
         raise ValueError(
             f"Found {len(runs)} runs that tune the learning rate, but no final runs yet. Resume the experiment "
-            "before you create the report."
+            "without tune_only before you create the report."
         )
     return results, [run for run in runs if id(run) in tuning]
 

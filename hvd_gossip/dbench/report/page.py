@@ -11,6 +11,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from hvd_gossip import __version__
 from hvd_gossip.dbench.report import (
+    claims,
     connections,
     curves,
     dispersion,
@@ -28,7 +29,7 @@ from hvd_gossip.utils.tables import Rows, html_table, write_csv
 
 __all__ = ["PAGE", "write"]
 
-FIRST_PLOTS = (scaling.plot_metric, scaling.plot_time)
+FIRST_PLOTS = (scaling.plot_metric, scaling.plot_time, claims.plot)
 """Those that stand with the answer."""
 PLOTS = (
     *FIRST_PLOTS,
@@ -105,6 +106,7 @@ def render(data: ReportData, panels: list[Panel], images: dict[str, bytes]) -> s
         title=f"{data.first_run.config['task']}: {', '.join(f'{n:,}' for n in data.scales)} replicas",
         facts=facts(data),
         answer=time_to_target.sentences(data),
+        claims=claims.answers(data),
         ranking=summary.ranking(data),
         first=len(FIRST_PLOTS),
         missing=data.missing,

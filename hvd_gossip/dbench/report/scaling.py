@@ -8,45 +8,54 @@ from typing import Any
 import numpy as np
 
 from hvd_gossip.dbench.compare import format_seconds
-from hvd_gossip.dbench.report.groups import ReportData
+from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.report.panel import Panel
 from hvd_gossip.dbench.report.time_to_target import Arrival, arrivals, target_at
 from hvd_gossip.utils.plotting import MARKERS, blank_figure, draw_curve, label_axis, legend, style
 from hvd_gossip.utils.tables import Rows
 
-__all__ = ["plot_metric", "plot_time"]
+__all__ = ["draw_metric", "plot_metric", "plot_time"]
 
 
 def plot_metric(data: ReportData) -> Panel:
-    """Plot the final metric against the number of replicas, with intervals."""
+    """Plot the final metric against the number of replicas."""
     figure = blank_figure(9.5, 4.4)
-    axis, title = figure.subplots(), data.first_run.metric_title
-    names = {group.implementation: group.number for group in data.groups}
-    rows: Rows = []
-    for place, (name, number) in enumerate(names.items()):
-        groups = [group for group in data.groups if group.implementation == name]
-        found = [group.final_interval() for group in groups]
-        mean, low, high = np.array(found).T
-        # Side by side, so that no interval hides another.
-        x = np.array([data.scales.index(group.n) for group in groups]) + 0.3 * ((place + 0.5) / len(names) - 0.5)
-        draw_curve(axis, number, name, x, mean, markersize=6)
-        axis.vlines(x, low, high, color=style(number)["color"], linewidth=1.2)
-        rows += [
-            {"implementation": name, "n": group.n, "seeds": len(group.runs), title: mean, "low": low, "high": high}
-            for group, (mean, low, high) in zip(groups, found, strict=True)
-        ]
-    label_axis(axis, title, "replicas")
-    axis.set_xticks(range(len(data.scales)), [f"{n:,}" for n in data.scales])
-    axis.set_xlim(-0.3, len(data.scales) - 0.7)
+    draw_metric(figure.subplots(), data.groups)
     legend(figure)
+    rows: Rows = []
+    for group in data.groups:
+        mean, low, high = group.final_interval()
+        row = {"implementation": group.implementation, "n": group.n, "seeds": len(group.runs)}
+        rows.append(row | {data.first_run.metric_title: mean, "low": low, "high": high})
     caption = (
-        f"Final test {data.first_run.metric} of the averaged model: the mean over seeds with its 95 % interval, "
-        "if there are enough seeds. "
-        "Intervals can overlap even if runs with the same seed differ clearly. See the differences from the baseline."
+        f"Final test {data.first_run.metric} of the averaged model: the mean over seeds, with a bar from the worst "
+        "seed to the best. Bars can overlap even if runs with the same seed differ clearly; see the differences from "
+        "the baseline. The tables give 95 % intervals instead."
     )
     return Panel(
         "scaling", f"{data.first_run.metric.capitalize()} against the number of replicas", caption, figure, rows
     )
+
+
+def draw_metric(axis: Any, groups: list[Group]) -> None:
+    """Draw a line for each implementation. Bars show the range of the seeds, since a few may give no interval."""
+    for name, number in {group.implementation: group.number for group in groups}.items():
+        own = [group for group in groups if group.implementation == name]
+        x = [group.n for group in own]
+        results = [group.final_metrics() for group in own]
+        low = [np.min(values) for values in results]
+        high = [np.max(values) for values in results]
+        draw_curve(axis, number, name, x, [np.mean(values) for values in results], markersize=6)
+        color = style(number)["color"]
+        axis.vlines(x, low, high, color=color, linewidth=1.2)
+        # The caps tell overlapping bars apart.
+        axis.scatter(x + x, low + high, color=color, marker="_", s=120, linewidths=1.2)
+    scales = sorted({group.n for group in groups})
+    axis.set_xlim(scales[0] / 1.3, scales[-1] * 1.3)
+    axis.set_xscale("log")
+    label_axis(axis, groups[0].runs[0].metric_title, "replicas")
+    axis.set_xticks(scales, [f"{n:,}" for n in scales])
+    axis.set_xticks([], minor=True)
 
 
 def plot_time(data: ReportData) -> Panel:

@@ -13,7 +13,7 @@ from hvd_gossip.dbench.runs import experiment_name
 from hvd_gossip.dbench.statistics import CONFIDENCE, Interval
 from hvd_gossip.utils.tables import Rows
 
-__all__ = ["explanation", "numbers", "table"]
+__all__ = ["explanation", "numbers", "table", "usual_margin"]
 
 POINTS, PART = 0.5, 0.01
 """A difference that does not matter by default: of a metric in percent, and as a part of the baseline's other one."""
@@ -51,7 +51,7 @@ def numbers(data: ReportData) -> Rows:
 
 def comparisons(data: ReportData) -> list[Comparison]:
     """Return each implementation beside the baseline, but for those with one seed, or unfinished or diverged runs."""
-    complete = [group for group in data.groups if is_complete(group)]
+    complete = [group for group in data.groups if len(group.runs) > 1 and group.has_results]
     references = {group.n: group for group in complete if group.implementation == data.baseline}
     compared = [(g, references[n]) for n in data.scales for g in complete if g.n == n and references.get(n, g) is not g]
     pairs = [(group.metrics_by_seed(), reference.metrics_by_seed()) for group, reference in compared]
@@ -61,11 +61,6 @@ def comparisons(data: ReportData) -> list[Comparison]:
         Comparison(*groups, difference, welch(*pair).interval, margin, p < 1 - CONFIDENCE)
         for groups, difference, pair, margin, p in zip(compared, found, pairs, margins, chances, strict=True)
     ]
-
-
-def is_complete(group: Group) -> bool:
-    """Return whether a group has several runs, all of which have reached their end with a finite metric."""
-    return len(group.runs) > 1 and not group.unfinished and all(map(math.isfinite, group.final_metrics()))
 
 
 def usual_margin(reference: Group) -> float:

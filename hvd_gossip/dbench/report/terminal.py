@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hvd_gossip.dbench.report import significance, summary, time_to_target
+from hvd_gossip.dbench.report import claims, significance, summary, time_to_target
 from hvd_gossip.dbench.report.groups import ReportData
 from hvd_gossip.utils.tables import print_table, terminal_table
 from hvd_gossip.utils.terminal import printable
@@ -13,9 +13,13 @@ COLUMNS = ("implementation", "n", "held equal", "time / baseline", "difference",
 
 
 def print_answer(data: ReportData) -> None:
-    """Print the sentences and the ranking that the page begins with, and the differences from the baseline."""
+    """Print the sentences and the ranking that the page begins with, the differences, and the paper's claims."""
     print(*map(printable, time_to_target.sentences(data)), sep="\n")
     if len(data.runs) > 1:
         print_table(terminal_table(summary.ranking(data)))
     if rows := [{name: row[name] for name in COLUMNS} for row in significance.table(data)]:
         print_table(terminal_table(rows, f"averaged model, compared with {data.baseline}"))
+    if found := claims.answers(data):
+        print(f"{claims.TITLE}, arXiv:2509.12213 (± is a 95 % interval):")
+    for claim in found:
+        print(printable(f"- {claim}"))

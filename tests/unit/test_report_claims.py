@@ -1,0 +1,84 @@
+"""The report's answers to the claims of DBench's paper, on runs with planted results."""
+
+import math
+
+import numpy as np
+import pytest
+from run_folders import change_records, write_run
+
+from hvd_gossip.cli.main import main
+from hvd_gossip.dbench.report import claims, connections, groups, page, scaling
+
+NEIGHBORS = {"ring": 2, "torus": 4, "ada": 8, "allreduce": 16}
+
+
+def plant(folder, results, n=17, seeds=2, noise=0.01, metric="accuracy", **config):
+    """Write runs whose seeds lie around the results. The dispersion halves when the neighbors double."""
+    for name, result in results.items():
+        method = {"algorithm": name} if name == "allreduce" else {"graph": name}
+        for seed in range(seeds):
+            value = result + noise * (2 * seed - seeds + 1)
+            value = value / 100 if metric == "accuracy" else 200 - value
+            run = folder / f"{name}-{n}-{seed}-{'-'.join(config)}"
+            write_run(run, [value], None, metric, n=n, seed=seed, **method, **config)
+            k = NEIGHBORS[name]
+            sent = 2 if name == "allreduce" else k
+            change_records(run, neighbors_per_step=[k], bytes_per_step=[sent], dispersion=[{"gini": 0.1 / k}])
+
+
+def answers(folder):
+    return claims.answers(groups.load([folder]))
+
+
+@pytest.mark.parametrize(("metric", "sign"), [("accuracy", 1), ("perplexity", -1)])
+def test_planted_effects_are_found(tmp_path, metric, sign):
+    plant(tmp_path, dict.fromkeys(NEIGHBORS, 90), n=10, metric=metric)
+    plant(tmp_path, {"ring": 80, "torus": 82, "ada": 84, "allreduce": 86}, metric=metric)
+    found = answers(tmp_path)
+    assert [claim.verdict for claim in found] == ["reproduced"] * 3 + ["not reproduced"]
+    assert [sign * claim.effect.estimate for claim in found] == pytest.approx([-8, 2, -2, -2])
+    assert "6 of 6 pairs" in found[1].evidence
+    assert "sends 4.0 times the bytes" in found[3].evidence
+    assert "the best other graph, dpsgd, torus," in found[3].evidence
+
+
+def test_opposite_effects_get_opposite_verdicts(tmp_path):
+    plant(tmp_path, dict.fromkeys(NEIGHBORS, 70), n=10)
+    plant(tmp_path, {"ring": 86, "torus": 84, "ada": 82, "allreduce": 82.2})
+    assert [claim.verdict for claim in answers(tmp_path)] == ["not reproduced"] * 3 + ["reproduced"]
+
+
+@pytest.mark.parametrize("seeds", [{"seeds": 1}, {"noise": 0}, {"noise": 5}])
+def test_nothing_follows_from_an_unknown_or_large_spread(tmp_path, seeds):
+    plant(tmp_path, {"ring": 80, "torus": 82, "ada": 84, "allreduce": 86}, **seeds)
+    assert [claim.verdict for claim in answers(tmp_path)] == ["inconclusive"] * 3
+
+
+def test_one_outlier_makes_no_trend(tmp_path):
+    plant(tmp_path, {"ring": 10, "torus": 86, "ada": 85, "allreduce": 84})
+    assert answers(tmp_path)[0].verdict == "partly reproduced"
+
+
+@pytest.mark.parametrize("other", [{"algorithm": "delayed"}, {"model": "mlp"}, {"epochs": 2}])
+def test_other_algorithms_models_and_unfinished_runs_are_no_evidence(tmp_path, other):
+    plant(tmp_path, {"ring": 80, "allreduce": 86})
+    plant(tmp_path, {"torus": 82}, **other)
+    assert answers(tmp_path) == []
+
+
+def test_the_terminal_and_the_page_show_the_claims(tmp_path, capsys):
+    plant(tmp_path, {"ada": 84, "allreduce": 86}, noise=0.1)
+    main(["report", str(tmp_path)])
+    assert "- Ada matches centralized training: not reproduced. With 17 replicas" in capsys.readouterr().out
+    data = groups.load([tmp_path])
+    assert "differs by -2.00 ± 0.61 points." in page.render(data, [claims.plot(data)], {})
+    assert connections.plot(data).figure.axes[0].get_xscale() == "log"
+
+
+def test_the_noisiest_point_has_a_bar_at_its_true_scale(tmp_path):
+    plant(tmp_path, {"ring": 50, "torus": 55}, noise=30)
+    data = groups.load([tmp_path])
+    assert math.isnan(data.groups[0].final_interval().low)
+    (axis,) = scaling.plot_metric(data).figure.axes
+    np.testing.assert_allclose(axis.collections[0].get_segments(), [[[17, 20], [17, 80]]])
+    assert [list(line.get_xdata()) for line in axis.lines] == [[17], [17]]

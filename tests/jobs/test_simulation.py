@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 import yaml
-from harness import SCRIPTS, SMALL, check_refusals, finish, newest_checkpoint, records
+from harness import ROOT, SCRIPTS, SMALL, check_refusals, finish, newest_checkpoint, records
 
 from hvd_gossip.train import norms
 
@@ -216,3 +216,16 @@ def test_an_experiment_of_simulations_is_run_interrupted_and_compared(cli, exper
     # The last line is the command of the report.
     table = cli(0, "report", shlex.split(again.out.splitlines()[-1].removeprefix("report: hvd-gossip report "))[0])
     assert table.status == 0 and table.out.count("ada:k0=4") == 3
+
+
+def test_a_short_copy_of_the_five_minute_experiment_answers_all_claims(cli, tmp_path):
+    values = yaml.safe_load((ROOT / "mpi_scripts/papers/five_minutes.yaml").read_text())
+    values |= {"folder": str(tmp_path / "runs"), "scales": [12, 24], "seeds": [1]}
+    values["options"]["epochs"] = 2
+    values["options"]["data"]["fraction"] = 0.25
+    (tmp_path / "short.yaml").write_text(yaml.safe_dump(values, sort_keys=False))
+    cli(0, "dbench", tmp_path / "short.yaml").check()
+    shown = cli(0, "report", tmp_path / "runs").check().out
+    # One seed decides nothing.
+    assert shown.count(": inconclusive. ") == 4
+    assert "on average over 4 graphs" in shown

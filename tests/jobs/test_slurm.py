@@ -13,7 +13,9 @@ from pathlib import Path
 
 import pytest
 import slurm
+import yaml
 from harness import ROOT, SCRIPTS, Job, assert_same_run, records
+from image_folders import write_cifar
 
 LIMIT = 300
 """Seconds after which a job counts as hanging; four ranks import PyTorch at the same time."""
@@ -270,3 +272,18 @@ def test_an_elastic_script_goes_on_from_its_commit_without_a_node_that_dies(node
     assert "with 2 ranks on localhost:1, node3:1" in finish(number).check().out
     counts = [json.loads(line)["step"] for line in steps.read_text().splitlines()]
     assert len(counts) - counts[-1] <= 3
+
+
+@pytest.mark.exhaustive
+def test_an_experiment_of_the_paper_runs_in_a_larger_batch_job(submit, finish, tmp_path):
+    """A smaller scale fills whole nodes, instead of being spread over all of the job's."""
+    values = yaml.safe_load((ROOT / "mpi_scripts/papers/dbench_resnet20.yaml").read_text())
+    values |= {"folder": str(tmp_path / "runs"), "scales": [2], "seeds": [1]}
+    values["implementations"] = {"D_ring": values["implementations"]["D_ring"] | {"group_size": "node"}}
+    values["options"] |= {"epochs": 1, "data": {"folder": write_cifar(tmp_path)}}
+    values["launch"] = values["launch"].replace("--ranks_per_node 6", "--ranks_per_node 2")
+    (tmp_path / "short.yaml").write_text(yaml.safe_dump(values))
+    finish(submit("--nodes=3", "--ntasks-per-node=2", "--wrap", f"hvd-gossip dbench {tmp_path}/short.yaml")).check()
+    run = tmp_path / "runs/D_ring-n2-s1"
+    assert len(records(run)[0]["accuracy_replicas"]) == 2
+    assert int(yaml.safe_load((run / "config.yaml").read_text())["group_size"]) == 2

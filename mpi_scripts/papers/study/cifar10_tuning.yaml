@@ -1,0 +1,20 @@
+# Short runs on validation data that choose the batch size and the learning rates of cifar10.yaml.
+# Learning rates are per replica, so their peak is 96 times as high.
+folder: runs/cifar10_tuning
+implementations:
+  allreduce: {algorithm: allreduce, learning_rates: [0.002, 0.004, 0.008]}
+  allreduce_batch_16: {algorithm: allreduce, data: {batch_size: 16}, learning_rates: [0.004]}
+scales: [96]
+seeds: [0]
+tune_only: true
+options:
+  task: cifar10
+  epochs: 3
+  data: {folder: data/cifar10, batch_size: 8, workers: 0}
+  lr: {warmup_epochs: 1}
+  optimizer: {weight_decay: 0.0005}
+  compile: true
+  evaluate: averaged
+  evaluate_every: 3
+  keep_checkpoints: 0
+launch: "hvd-gossip simulate -n {n} {options}"

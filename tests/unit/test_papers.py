@@ -1,0 +1,35 @@
+"""The papers' experiment files can be run."""
+
+from pathlib import Path
+
+import pytest
+
+from hvd_gossip.cli.main import main
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[2]
+PAPERS = ROOT / "mpi_scripts/papers"
+FULL_SIZE = {
+    "dbench_resnet20": (75, 96),
+    "dbench_densenet100": (75, 96),
+    "dbench_lstm": (72, 96),
+    "dbench_resnet50": (93, 1008),
+    "spectral_gap_speech": (72, 128),
+    "spectral_gap_imagenet": (72, 128),
+}
+"""The number of runs and the largest scale."""
+
+
+def dry_run(path, capsys):
+    main(["dbench", str(path), "--dry_run"])
+    return [line.split() for line in capsys.readouterr().out.splitlines() if not line.startswith("#")]
+
+
+@pytest.mark.parametrize("name", sorted({path.stem for path in PAPERS.glob("*.yaml")} - {"five_minutes"}))
+def test_a_full_experiment_passes_a_dry_run_without_its_data(name, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    commands = dry_run(PAPERS / f"{name}.yaml", capsys)
+    scales = [int(words[words.index("-n") + 1]) for words in commands]
+    assert (len(commands), max(scales)) == FULL_SIZE[name]
+    assert not list(tmp_path.iterdir())

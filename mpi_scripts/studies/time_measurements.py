@@ -57,7 +57,7 @@ COMPLETE = {
 }
 """Our methods that run in full, each with its condition."""
 HEADLINE = (DDP_FP16, HOROVOD, DEFAULT, GOSSIP)
-"""The README's picture shows complete runs of these, for speech on uneven hosts."""
+"""These have complete runs for speech on uneven hosts."""
 CASES = [(task, condition) for condition in CONDITIONS for task in TASKS]
 FIRST_STEPS = 4
 """DDP rebuilds its buckets during these, and PowerSGD and the 4-bit mean do not compress yet."""
@@ -226,7 +226,7 @@ class Study(NamedTuple):
                 yield from error.runs
 
     def planned(self) -> Iterator[Run]:
-        """Yield the complete runs, seed by seed: the README's, ours, and the fastest rival on uneven hosts."""
+        """Yield the complete runs, seed by seed: the main rivals, ours, and the fastest rival on uneven hosts."""
         for seed in SEEDS:
             for name in HEADLINE:
                 yield replace(self.tuned_buckets(self.scheduled("speech", name, COMPLETE[GOSSIP])), seed=seed)

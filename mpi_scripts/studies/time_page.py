@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import csv
 import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 from layout import Table
-from results import PAGES
 from time_design import (
     ALLREDUCE,
     ASYNCHRONOUS,
@@ -48,7 +46,7 @@ from hvd_gossip.utils import plotting, spec_string
 
 NAMES = (*RIVALS, *OURS)
 COLORS = dict(zip((DEFAULT, GOSSIP, ASYNCHRONOUS), plotting.COLORS, strict=False))
-COLORS |= {BALANCED_DEFAULT: COLORS[DEFAULT], BALANCED_GOSSIP: COLORS[GOSSIP], "DDP, our hook": COLORS[DEFAULT]}
+COLORS |= {BALANCED_DEFAULT: COLORS[DEFAULT], BALANCED_GOSSIP: COLORS[GOSSIP]}
 HOST_TITLES = {EVEN: "even hosts", UNEVEN: "steps vary by 20 %", STRAGGLER: "one host 3× slower"}
 MARKS = "≈ projected from the first steps    > not run: the bar is its physical limit"
 
@@ -143,7 +141,7 @@ def tables(folder: Path) -> dict[str, Table]:
     return {"ratios": ratios_table(study), "complete runs": complete_table(study), "traffic": traffic_table(study)}
 
 
-def draw_bars(axis: Any, names: Sequence[str], bars: Bars, suffix: Callable[[str], str] = lambda _: "") -> None:
+def draw_bars(axis: Any, names: Sequence[str], bars: Bars, suffix: Callable[[str], str]) -> None:
     """Draw a labeled bar for each method. The label of the shortest is bold, and a limit is pale."""
     shortest = min(length for length, source in bars.values() if source is not Source.LIMIT)
     for name, (length, source) in bars.items():
@@ -165,33 +163,6 @@ def draw_bars(axis: Any, names: Sequence[str], bars: Bars, suffix: Callable[[str
     axis.tick_params(left=False)
     axis.margins(x=0.5)
     axis.spines[["top", "right", "bottom"]].set_visible(False)
-
-
-def step_bars(name: str, setting: str | None = None) -> Bars:
-    """Return the seconds of a step of each method, from the CSV file of a benchmark."""
-    with (PAGES / f"{name}.csv").open() as file:
-        rows = [row for row in csv.DictReader(file) if row.get("setting") == setting]
-    return {row["method"].removesuffix(" of rank 4"): (float(row["step (s)"]), Source.COMPLETE) for row in rows}
-
-
-def headline_picture(study: Study) -> Any:
-    """Return the picture of the README, which has only measured bars."""
-    times = study.times("speech", COMPLETE[GOSSIP])
-    uneven = {name: (time.mean / 60, time.source) for name, time in times.items() if time.source is Source.COMPLETE}
-    panels = {
-        ("distilgpt2", "4 hosts, 1 Gbit/s", "seconds per step"): step_bars("fine_tuning"),
-        ("Steps vary by 20 %", "small model, 16 hosts, 10 Mbit/s", "minutes to full accuracy"): uneven,
-        ("One host is 3× slower", "small model, 16 hosts, 10 Mbit/s", "seconds per step"): step_bars(
-            "balanced_batches", STRAGGLER
-        ),
-    }
-    figure = plotting.blank_figure(10, 2.6)
-    for part, ((title, hosts, unit), bars) in zip(figure.subfigures(1, len(panels)), panels.items(), strict=True):
-        axis = part.subplots()
-        draw_bars(axis, sorted(bars, key=lambda name: -bars[name][0]), bars)
-        part.suptitle(title, fontsize=11, fontweight="bold")
-        part.supxlabel(f"{unit}\n{hosts}", size=9)
-    return figure
 
 
 def setting_text(time: Time) -> str:
@@ -218,5 +189,4 @@ def full_picture(study: Study) -> Any:
 
 def pictures(folder: Path) -> dict[str, Any]:
     """Return the pictures by the names of their files."""
-    study = read(folder)
-    return {"time.png": full_picture(study), "headline.png": headline_picture(study)}
+    return {"time.png": full_picture(read(folder))}

@@ -241,7 +241,7 @@ def test_the_commands_of_the_readme_run_and_learn(cli, tmp_path, monkeypatch, ta
         # Most of the time would go into evaluating every replica after every epoch, which changes no step.
         cli(int(n or 0), *words, *["--evaluate_every=99", *task] * (words[0] in ("train", "simulate"))).check()
     accuracies = [records(run)[-1]["accuracy"] for run in (tmp_path / "runs").iterdir()]
-    assert len(accuracies) == 4
+    assert len(accuracies) == 3
     if task:
         losses = [[record["train_loss"] for record in records(run)] for run in (tmp_path / "runs").iterdir()]
         assert all(last < first for first, last in losses)

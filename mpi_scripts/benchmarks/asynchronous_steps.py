@@ -4,8 +4,8 @@
     mpirun -n 4 python mpi_scripts/benchmarks/asynchronous_steps.py [--turns 8] [--steps 10] [--slow 10]
 
 Methods take turns of some steps each, so that other load on the machine affects all of them alike. Rank 0 prints for
-each method the median time of a step of the ranks 1, 2, …, and the median ratio to a step without communication in the
-same turn. With --slow, rank 0 sleeps so that its steps take so many times as long as one without communication.
+each method the median time of a step of the ranks 1, 2, …, and its ratio to that of a step without communication.
+With --slow, rank 0 sleeps so that its steps take so many times as long as one without communication.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ def main() -> None:
     if hvd.rank() == 0:
         alone = times["no communication"]
         for name, values in times.items():
-            ratio = median(value / base for value, base in zip(values, alone, strict=True))
+            ratio = median(values) / median(alone)
             print(f"{name:28}{1e3 * median(values):8.1f} ms {ratio:6.2f}")
 
 

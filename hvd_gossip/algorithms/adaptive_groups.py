@@ -10,7 +10,8 @@ With a delay, the next gradient is computed while the average is in progress: `x
 replicas are then at least one local step apart, so averages block again while that causes too much excess loss.
 
 With few bits, the group always holds all replicas, and the excess loss chooses the number of bits instead. Gossip
-does this between nodes; see `hvd_gossip.algorithms.feedback.anchor`.
+does this between nodes. The averages are then quantized with error feedback; see
+`hvd_gossip.algorithms.feedback.anchor`.
 
 Keeps one copy of the model between steps, or two with second moments on a GPU. In a group of g ranks, each rank sends
 `2 (g - 1)/g` of the model per step, and 4.5 bits of each second moment as an allreduce would.

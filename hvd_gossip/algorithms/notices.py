@@ -54,7 +54,7 @@ def describe_mean(optimizer: torch.optim.Optimizer, compression: object, is_roun
         text = f"averaging gradients in 4 bits {where}"
         # Many libraries have their own class for Muon.
         if "muon" in type(optimizer).__name__.lower():
-            text += '; Muon amplifies rounding errors, so compression="bf16" can give a slightly lower loss'
+            text += '; Muon amplifies quantization errors, so compression="bf16" can give a slightly lower loss'
         return text
     if is_auto(compression) and not spans_nodes:
         return 'averaging gradients exactly, since all ranks are on one node; compression="int4" forces 4 bits'

@@ -14,12 +14,12 @@ __all__ = ["int4_hook", "register_fsdp_hook"]
 
 
 def int4_hook(state: Int4State, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
-    """Average a bucket of gradients, in 4 bits between nodes.
+    """Average a bucket of gradients, quantized to 4 bits with error feedback between nodes.
 
     Register it with `model.register_comm_hook(Int4State(), int4_hook)`, on all ranks.
 
     Args:
-        state: has the process group, and keeps what the ranks have learned about the gradients.
+        state: has the process group, and keeps the quantization scales and the residuals.
         bucket: the gradients that DistributedDataParallel passes.
 
     Returns:

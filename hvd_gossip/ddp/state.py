@@ -51,7 +51,7 @@ class VectorMean:
     """Takes the mean of one bucket in each step.
 
     Attributes:
-        age: the number of means in 4 bits so far, or None until a finite mean has shown the sizes.
+        age: the number of means in 4 bits so far, or None until a finite mean has shown the scales.
         is_loaded: whether its state comes from a checkpoint.
     """
 
@@ -190,7 +190,7 @@ class Int4State:
     # Checkpoints
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the sizes and the rounding errors of this rank's share of the gradients."""
+        """Return the quantization scales and the residuals of this rank's share of the gradients."""
         if self._loaded is not None or self._connection is None:
             return dict(self._loaded or {})
         group, network = self._connection
@@ -203,8 +203,8 @@ class Int4State:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a state in the next backward pass. Once training has begun, all ranks must call this.
 
-        Resuming is exact if each rank loads its own state. Otherwise the ranks lose only their rounding errors, or
-        learn the sizes anew.
+        Resuming is exact if each rank loads its own state. Otherwise the ranks lose only their residuals, or
+        learn the scales anew.
 
         Raises:
             TypeError: If `state` is not a dictionary.
@@ -221,7 +221,7 @@ class Int4State:
         self._has_told = False
 
     def _load(self, state: Mapping[str, Any], group: ScriptGroup, network: Network) -> None:
-        """Take a state, on all ranks together. Ranks with different sizes would decode different means."""
+        """Take a state, on all ranks together. Ranks with different scales would decode different means."""
         buckets = state.get("buckets", []) if list(state.get("share", ())) == network.share else []
         outline = repr([(bucket["members"], bucket["length"], bucket["age"]) for bucket in buckets])
         reports = group.allgather((bool(state), outline, network.share[0], checksums_of_sizes(buckets)))
@@ -241,7 +241,7 @@ class Int4State:
 
     def _tell_of_misfit(self, what: str) -> None:
         if dist.get_rank() == 0 and not self._has_told:
-            logger.info(f"the loaded state of the 4-bit hook does not fit {what}, so the sizes are learned anew")
+            logger.info(f"the loaded state of the 4-bit hook does not fit {what}, so the scales are learned anew")
         self._has_told = True
 
     def __getstate__(self) -> dict[str, Any]:

@@ -62,7 +62,7 @@ class Int4Compressor(Compressor):
 class Compression:
     """The precision in which values are sent: unchanged (`none`), or rounded to 16 bits (`fp16`, `bf16`).
 
-    `DistributedOptimizer` also takes `int4`, which averages the gradients in 4 bits between all ranks.
+    `DistributedOptimizer` also takes `int4`, which quantizes the gradients with error feedback between all ranks.
 
     Example:
         >>> tensor, ctx = Compression.fp16.compress(torch.ones(2))

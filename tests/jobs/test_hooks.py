@@ -17,5 +17,5 @@ def test_the_hooks_train_as_ddp_does(torchrun, checks):
         assert "exactly within each of 2 nodes, and in 4 bits between them" in job.err
         assert "exactly, since all ranks are on one node" in job.err
     else:
-        assert "does not fit all ranks, so the sizes are learned anew" in job.err
+        assert "does not fit all ranks, so the scales are learned anew" in job.err
         assert job.err.count("does not fit this model's buckets") == 2

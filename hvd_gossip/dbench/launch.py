@@ -19,6 +19,7 @@ from multiprocessing import forkserver
 from pathlib import Path
 
 from hvd_gossip.train.backends import device
+from hvd_gossip.utils.signals import handling
 
 __all__ = ["LaunchedCommand", "Simulation", "exit_on_signals", "prepare_simulations", "simulation_arguments"]
 
@@ -73,13 +74,8 @@ def exit_on_signals() -> Iterator[None]:
         for number in (signal.SIGTERM, signal.SIGHUP)
         if in_main_thread and signal.getsignal(number) == signal.SIG_DFL
     ]
-    for number in numbers:
-        signal.signal(number, leave)
-    try:
+    with handling(numbers, leave):
         yield
-    finally:
-        for number in numbers:
-            signal.signal(number, signal.SIG_DFL)
 
 
 def simulation_arguments(command: Sequence[str]) -> list[str] | None:

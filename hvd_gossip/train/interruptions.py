@@ -9,7 +9,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from enum import IntEnum
 from multiprocessing import forkserver, resource_tracker
 from types import FrameType
@@ -19,6 +19,7 @@ from hvd_gossip.membership import link
 from hvd_gossip.membership.messages import DIVERGED_STATUS, STOPPED_STATUS
 from hvd_gossip.tasks.base import SampleError
 from hvd_gossip.train.process_group import ProcessGroup
+from hvd_gossip.utils.signals import handling
 
 __all__ = [
     "DIVERGED_STATUS",
@@ -121,17 +122,15 @@ class Interruptions:
         self._signal: signal.Signals | None = None
         self._last_save = self._last_call = time.monotonic()
         self._calls, self._steps = 0, 1
-        self._handlers: dict[signal.Signals, Callable[..., object] | int | None] = {}
+        self._handlers = ExitStack()
 
     def __enter__(self) -> Interruptions:
-        for number in SIGNALS:
-            self._handlers[number] = signal.signal(number, self._note)
+        self._handlers.enter_context(handling(SIGNALS, self._note))
         signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
         return self
 
     def __exit__(self, *exception: object) -> None:
-        for number, handler in self._handlers.items():
-            signal.signal(number, handler)
+        self._handlers.close()
 
     def _note(self, number: int, frame: FrameType | None) -> None:
         self._signal = signal.Signals(number)

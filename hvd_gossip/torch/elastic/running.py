@@ -18,6 +18,7 @@ from hvd_gossip.torch.elastic.handlers import average_replicas
 from hvd_gossip.torch.elastic.keeper import Keeper, Script
 from hvd_gossip.torch.elastic.places import find_place
 from hvd_gossip.torch.elastic.state import HostsUpdatedInterrupt, State, count_deaths
+from hvd_gossip.utils.signals import handling
 
 __all__ = ["run"]
 
@@ -133,11 +134,5 @@ def noting_preemption(state: State) -> Iterator[None]:
 
     is_possible = link.folder() is not None and threading.current_thread() is threading.main_thread()
     numbers = [number for number in PREEMPTION_SIGNALS if is_possible and signal.getsignal(number) == signal.SIG_DFL]
-    for number in numbers:
-        signal.signal(number, note)
-    try:
+    with handling(numbers, note):
         yield
-    finally:
-        for number in numbers:
-            if signal.getsignal(number) is note:
-                signal.signal(number, signal.SIG_DFL)

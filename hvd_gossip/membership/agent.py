@@ -13,7 +13,6 @@ import fcntl
 import json
 import os
 import selectors
-import shutil
 import signal
 import socket
 import subprocess
@@ -26,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from hvd_gossip.membership import link
-from hvd_gossip.membership.commits import list_commits, rating
+from hvd_gossip.membership.commits import list_commits, rating, remove_folder
 from hvd_gossip.membership.messages import Report
 from hvd_gossip.membership.preloader import peer_of
 from hvd_gossip.utils.private_files import is_private
@@ -211,7 +210,7 @@ def remove_abandoned(base: Path) -> None:
         # An agent creates its socket only once it has the lock.
         with suppress(OSError):
             if (folder / link.SOCKET).exists() and (descriptor := lock(folder)) is not None:
-                shutil.rmtree(folder, ignore_errors=True)
+                remove_folder(folder)
                 os.close(descriptor)
 
 
@@ -233,7 +232,7 @@ def own_folder(folder: Path) -> Iterator[None]:
     try:
         yield
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        remove_folder(folder)
 
 
 def main() -> None:

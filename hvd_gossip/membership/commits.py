@@ -2,12 +2,17 @@
 
 Each rank writes its own file under a temporary name, so a file with the name of a commit is complete. Ranks begin a
 commit only once all of them have completed the one before, and keep that one until they begin the next.
+
+A commit that has moved from memory to disk leaves a symbolic link, so it is listed and read like any other.
 """
 
 from __future__ import annotations
 
+import errno
+import os
 import re
 import shutil
+import tempfile
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -19,16 +24,25 @@ __all__ = [
     "forget_unused",
     "links_of",
     "list_commits",
+    "move_to_disk",
     "newest_of_each_state",
     "parts_of",
     "rating",
     "remove",
     "remove_earlier",
+    "remove_folder",
     "thin_out",
+    "write_whole",
 ]
 
 SHARED = "shared"
 LINKS = "tensors-of-"
+DISK = "disk"
+"""The link to a folder on disk, which is created when it is first needed."""
+DISK_PARENT = "/var/tmp"
+"""Without TMPDIR. Many systems keep /tmp in memory."""
+DISK_PREFIX = "hvd_gossip-calls-"
+MIN_FREE_BYTES = 1 << 30
 NAME = re.compile(r"commit-(\d+)-(\d+)-(\d+)-(\d+)")
 
 
@@ -93,13 +107,52 @@ def links_of(path: Path) -> Path:
 
 def parts_of(path: Path) -> list[Path]:
     """Return the files that make up a commit. Joined in this order, they are a commit too."""
-    return [*sorted(links_of(path).glob("*")), path]
+    return [path] if path.is_symlink() else [*sorted(links_of(path).glob("*")), path]
+
+
+def write_whole(path: Path, target: Path) -> None:
+    """Write a commit with its shared tensors into one file."""
+    target.touch(mode=0o600)
+    with target.open("wb") as file:
+        for part in parts_of(path):
+            with part.open("rb") as source:
+                shutil.copyfileobj(source, file, 1 << 24)
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def move_to_disk(path: Path) -> None:
+    """Free the memory of a commit. Only one rank of a host may call this.
+
+    Raises:
+        OSError: the disk cannot be written, or would be nearly full.
+    """
+    disk = path.with_name(DISK)
+    if not disk.is_symlink():
+        parent = Path(os.environ.get("TMPDIR") or DISK_PARENT).absolute()
+        disk.symlink_to(tempfile.mkdtemp(prefix=DISK_PREFIX, dir=parent))
+    if shutil.disk_usage(disk).free - sum(part.stat().st_size for part in parts_of(path)) < MIN_FREE_BYTES:
+        raise OSError(errno.ENOSPC, "Less than 1 GB would stay free", str(disk.resolve()))
+    write_whole(path, disk / path.name)
+    link = path.with_name("moving")
+    link.unlink(missing_ok=True)
+    link.symlink_to(Path(DISK, path.name))
+    link.replace(path)
+    shutil.rmtree(links_of(path), ignore_errors=True)
+    forget_unused(path.parent)
+
+
+def remove_folder(folder: Path) -> None:
+    """Remove a host's commits, in memory and on disk."""
+    shutil.rmtree((folder / DISK).resolve(), ignore_errors=True)
+    shutil.rmtree(folder, ignore_errors=True)
 
 
 def remove(paths: Sequence[Path]) -> None:
     """Remove files of one folder, with their tensors. Other ranks may do the same meanwhile."""
     for path in paths:
         path.unlink(missing_ok=True)
+        (path.with_name(DISK) / path.name).unlink(missing_ok=True)
         shutil.rmtree(links_of(path), ignore_errors=True)
     if paths:
         forget_unused(paths[0].parent)

@@ -15,7 +15,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
-from hvd_gossip.membership.commits import LINKS, NAME, Commit, list_commits, newest_of_each_state
+from hvd_gossip.membership.commits import (
+    DISK,
+    DISK_PARENT,
+    DISK_PREFIX,
+    LINKS,
+    NAME,
+    Commit,
+    list_commits,
+    newest_of_each_state,
+)
 from hvd_gossip.membership.messages import Report
 
 __all__ = ["Connection"]
@@ -116,7 +125,8 @@ class Connection:
             if any(old[:3] >= commit[:3] for old in older):
                 continue
             with tempfile.NamedTemporaryFile(dir=folder, prefix="partial-") as file:
-                tensors = f"if test -e {LINKS}{commit.name}/00000000; then cat {LINKS}{commit.name}/*; fi"
+                has_tensors = f"test ! -L {commit.name} && test -e {LINKS}{commit.name}/00000000"
+                tensors = f"if {has_tensors}; then cat {LINKS}{commit.name}/*; fi"
                 # A rank renames a file before it overwrites it.
                 self._run(f"{tensors} && cat {commit.name} && test -e {commit.name}", seconds, stdout=file)
                 with suppress(FileExistsError):
@@ -126,9 +136,29 @@ class Connection:
 
     def push(self, folder: Path, seconds: float) -> None:
         """Copy the newest commits in a folder to the host. It raises what `fetch` raises."""
-        for commit in newest_of_each_state(list_commits(folder)):
+        newest = newest_of_each_state(list_commits(folder))
+        # The host's memory may have room only for the interrupted call and the one before it.
+        on_disk = newest[:-2] if newest[:-2] and self._prepare_disk(seconds) else []
+        for commit in newest:
             path = folder / commit.name
-            # The end of the input may also be that of a broken connection.
-            text = f'umask 077 && cat >partial && test "$(wc -c <partial)" -eq {path.stat().st_size}'
+            place = DISK if commit in on_disk else "."
+            steps = [
+                "umask 077",
+                f"cat >{place}/partial",
+                # The end of the input may also be that of a broken connection.
+                f'test "$(wc -c <{place}/partial)" -eq {path.stat().st_size}',
+                f"mv {place}/partial {place}/{commit.name}",
+            ]
+            if place == DISK:
+                steps.append(f"ln -sf {DISK}/{commit.name} {commit.name}")
             with path.open("rb") as file:
-                self._run(f"{text} && mv partial {commit.name}", seconds, stdin=file)
+                self._run(" && ".join(steps), seconds, stdin=file)
+
+    def _prepare_disk(self, seconds: float) -> bool:
+        """Create the host's folder on disk, and return whether that was possible."""
+        create = f'made=$(mktemp -d "${{TMPDIR:-{DISK_PARENT}}}/{DISK_PREFIX}XXXXXXXX") && ln -s "$made" {DISK}'
+        try:
+            self._run(f"if test ! -d {DISK}; then {create}; fi", seconds)
+        except subprocess.CalledProcessError:
+            return False
+        return True

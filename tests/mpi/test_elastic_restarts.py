@@ -2,6 +2,7 @@
 
 import os
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,12 +12,12 @@ from mean_scripts import pretend_nodes
 from torch import nn
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.membership import link
+from hvd_gossip.membership import commits, link
 from hvd_gossip.membership.commits import list_commits
 from hvd_gossip.torch.elastic import TorchState, keeper, running, shared_tensors
 from hvd_gossip.torch.elastic.snapshots import Snapshots, read_commit
 
-pytestmark = pytest.mark.filterwarnings("ignore:The commits of the early calls")
+pytestmark = pytest.mark.filterwarnings("ignore:The commits of the early calls", "ignore:The commit of an earlier")
 
 
 class Job:
@@ -63,6 +64,8 @@ class Job:
 def job(here, monkeypatch, tmp_path):
     hvd.init()
     monkeypatch.setattr(shared_tensors, "MIN_BYTES", 32)
+    monkeypatch.setattr(commits, "MIN_FREE_BYTES", 0)
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
     yield Job(Path(here.bcast(str(tmp_path))), monkeypatch)
     hvd.barrier()
     hvd.shutdown()
@@ -187,26 +190,71 @@ def test_a_script_that_leaves_out_the_interrupted_call_stops(job):
     job.check_stop(script, "interrupted in train_epoch() with _fold=1")
 
 
-@pytest.mark.parametrize("budget", [0, 1 << 20])
-def test_a_call_in_each_epoch_needs_bounded_memory(job, budget, monkeypatch):
+def save_each_epoch(job, epochs):
+    state = new_state()
+    results = []
+    for _ in range(epochs):
+        train_epoch(state, job)
+        results.append(state.model.state_dict()["2.bias"].item())
+    return results
+
+
+@pytest.mark.parametrize(("budget", "epochs"), [(0, 6), (1 << 24, 20)])
+def test_a_call_in_each_epoch_gets_its_own_model_from_memory_or_disk(job, budget, epochs, monkeypatch):
     monkeypatch.setattr(keeper, "OLD_CALLS_BYTES", budget)
+    script = partial(save_each_epoch, job, epochs)
+    expected = script()
+    job.start(script, steps=2 * epochs - 1)
+    assert job.start(script) == pytest.approx(expected)
+    hvd.barrier()
+    moved = [] if budget else list(range(epochs - 2))
+    assert [file.state for file in list_commits(job.folder / commits.DISK)] == moved
+    for file in list_commits(job.folder):
+        path = job.folder / file.name
+        assert (path.is_symlink() and not commits.links_of(path).exists()) == (file.state in moved)
 
-    def script(saves=budget):
-        state = new_state()
-        results = []
-        for _ in range(6):
-            results.append(train_epoch(state, job))
-            if saves:
-                results.append(state.model.state_dict()["2.bias"].clone())
-        return results, flat(state.model)
 
+@pytest.mark.parametrize("limit", [(keeper, "KEPT_BYTES", 0), (commits, "MIN_FREE_BYTES", 1 << 60)])
+def test_a_dropped_commit_is_reported_at_once_and_the_job_still_finishes(job, limit, monkeypatch):
+    monkeypatch.setattr(keeper, "OLD_CALLS_BYTES", 0)
+    monkeypatch.setattr(*limit)
+    messages = []
+    monkeypatch.setattr(keeper, "warn_user", messages.append)
+    script = partial(save_each_epoch, job, 6)
     expected = script()
     job.start(script, steps=9)
-    hvd.barrier()
-    assert [file.state for file in list_commits(job.folder) if file.state < 4] == ([0, 1, 2, 3] if budget else [3])
-    if not budget:
-        job.check_stop(lambda: script(saves=True), "with _=0, which is no longer kept")
-    torch.testing.assert_close(job.start(script), expected)
+    assert ["is dropped, because" in text for text in messages] == [True] * (hvd.rank() == 0)
+    assert job.start(script) == pytest.approx([expected[3]] * 3 + expected[3:])
+    assert hvd.rank() or "are no longer kept" in messages[1]
+
+
+def test_arguments_tell_calls_apart_where_the_loop_does_not(job):
+    results = {}
+
+    @hvd.elastic.run
+    def train(state, target):
+        return train_until(state, job, 2, target)[1]
+
+    def fit(target):
+        results[target] = train(new_state(), target)
+
+    def script():
+        for target in sorted({1.0, -1.0} - results.keys()):
+            fit(target)
+        return dict(results)
+
+    expected = script()
+    results.clear()
+    job.start(script, steps=3)
+    assert job.start(script) == pytest.approx(expected)
+
+
+def test_a_tensor_that_a_dead_rank_has_half_written_is_completed(tmp_path):
+    tensor = torch.arange(64.0)
+    shared_tensors.store([tensor], tmp_path / "dead")
+    os.truncate(next((tmp_path / "dead").iterdir()), tensor.nbytes // 2)
+    (stored,) = shared_tensors.store([tensor], tmp_path / "alive")
+    assert torch.equal(stored.view(torch.float32), tensor)
 
 
 @pytest.mark.parametrize("has_own_states", [True, False])
@@ -227,15 +275,11 @@ def test_folds_that_reset_one_model_never_score_that_of_another(job, has_own_sta
 
     expected = script()
     job.start(script, steps=11)
-    if has_own_states:
-        assert job.start(script) == pytest.approx(expected)
-    else:
-        job.check_stop(script, "fold=0, _=2, which is no longer kept")
+    assert job.start(script) == pytest.approx(expected)
 
 
-@pytest.mark.parametrize("goes_on", [True, False])
-def test_a_plateau_of_stand_ins_does_not_pass_for_early_stopping(job, goes_on, monkeypatch):
-    monkeypatch.setattr(keeper, "OLD_CALLS_BYTES", 0)
+def test_a_script_that_ends_at_a_dropped_call_has_not_finished(job, monkeypatch):
+    monkeypatch.setattr(keeper, "KEPT_BYTES", 0)
     facts = {}
     monkeypatch.setattr(link, "note", facts.update)
 
@@ -247,20 +291,15 @@ def test_a_plateau_of_stand_ins_does_not_pass_for_early_stopping(job, goes_on, m
             scores.append(state.model(torch.ones(4)).item())
             if len(set(scores)) < len(scores):
                 break
-        if goes_on:
-            train_epoch(state, job)
 
     job.start(script)
     facts.clear()
-    if goes_on:
-        job.check_stop(script, "has left its loop after train_epoch() with _=1")
-    else:
-        job.start(script)
-        assert facts["is_training"] and "has_resumed" not in facts
+    job.start(script)
+    assert facts["is_training"] and "has_resumed" not in facts
 
 
 def test_a_loop_that_the_state_counts_may_always_save(job, monkeypatch):
-    monkeypatch.setattr(keeper, "OLD_CALLS_BYTES", 0)
+    monkeypatch.setattr(keeper, "KEPT_BYTES", 0)
     files = {}
 
     def script():
@@ -276,7 +315,7 @@ def test_a_loop_that_the_state_counts_may_always_save(job, monkeypatch):
 
 
 def test_a_counter_that_is_committed_between_the_calls_does_not_run_ahead(job, monkeypatch):
-    monkeypatch.setattr(keeper, "OLD_CALLS_BYTES", 0)
+    monkeypatch.setattr(keeper, "KEPT_BYTES", 0)
 
     def script():
         plain = new_state()

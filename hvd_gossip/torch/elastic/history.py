@@ -14,10 +14,10 @@ from hvd_gossip.torch.collective_ops.objects import Arrival
 from hvd_gossip.torch.elastic.places import Place
 from hvd_gossip.utils import accelerator
 
-__all__ = ["CURE", "Call", "History", "MismatchError", "dump_result", "load_result"]
+__all__ = ["CURE", "MAX_OLD_CALLS", "Call", "History", "MismatchError", "dump_result", "load_result"]
 
 MAX_RESULT_BYTES = 1 << 16
-MAX_OLD_CALLS = 16
+MAX_OLD_CALLS = 1000
 CURE = "Move the code between the calls into the training function, and keep its scores and copies in the state."
 
 
@@ -54,13 +54,11 @@ class History:
     Attributes:
         calls: all of them, by number.
         pending: those of earlier attempts that this process has neither repeated nor skipped.
-        misled_at: the last call, if it has received the state of another iteration.
     """
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
         self.pending: list[Call] = []
-        self.misled_at: Place | None = None
         self._continued: Call | None = None
 
     def records(self) -> list[dict[str, Any]]:
@@ -88,10 +86,6 @@ class History:
         unplaced = [other for other in self.pending if other.place is None]
         if call is None and unplaced and is_new_state:
             call = unplaced[0]
-        if self.misled_at and (not self.pending or call is not self.pending[0]):
-            raise MismatchError(
-                f"The restarted script has left its loop after {self.misled_at}, whose model is no longer kept. {CURE}"
-            )
         if call:
             call.place = place
             call.has_returned &= call is not self._continued
@@ -155,7 +149,7 @@ class History:
         return sum(other.model == call.model for other in self.calls) == 1
 
     def outdated(self, budget: int) -> set[int]:
-        """Return the calls whose commits are given up: all but the last of each loop, and those that fit a budget."""
+        """Return the oldest calls, whose commits do not fit a budget. The last call of each loop does not count."""
         loops = set()
         older = []
         for call in reversed(self.calls):

@@ -8,23 +8,21 @@ import os
 import random
 import shutil
 import sys
-import traceback
 import weakref
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
 
 from hvd_gossip.comm.runtime import job, shutdown, world
 from hvd_gossip.membership import commits, link
 from hvd_gossip.membership.commits import Commit
 from hvd_gossip.membership.messages import MISTAKE_STATUS, STOPPED_STATUS
 from hvd_gossip.torch.elastic.handlers import average_replicas
-from hvd_gossip.torch.elastic.history import CURE, Call, History, MismatchError, dump_result, load_result
+from hvd_gossip.torch.elastic.history import CURE, MAX_OLD_CALLS, Call, History, MismatchError, dump_result, load_result
 from hvd_gossip.torch.elastic.places import Place
 from hvd_gossip.torch.elastic.snapshots import Snapshots, copy_to_folder, read_commit
 from hvd_gossip.torch.elastic.state import State, count_deaths
@@ -34,7 +32,9 @@ from hvd_gossip.utils.user_warning import warn_user
 __all__ = ["Keeper", "Script"]
 
 OLD_CALLS_BYTES = 256 << 20
-"""For the commits of a loop's earlier calls, but at most an eighth of /dev/shm."""
+"""Memory for the commits of a loop's earlier calls, but at most an eighth of /dev/shm. Older ones move to disk."""
+KEPT_BYTES = 32 << 30
+"""The same for memory and disk together."""
 
 
 class Script:
@@ -43,29 +43,13 @@ class Script:
     Attributes:
         history: the calls.
         models: the `Call.model` of each model, or of a state without one.
-        guards: for each such number, what removes the hooks of a `StandInGuard`.
+        has_dropped: whether the commit of an earlier call has been given up.
     """
 
     def __init__(self) -> None:
         self.history = History()
         self.models: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
-        self.guards: dict[int, ExitStack] = {}
-
-
-class StandInGuard:
-    """A hook that stops a script before it takes the model of a later call for that of an earlier one."""
-
-    def __init__(self, call: Call) -> None:
-        self._place = call.place
-
-    def __call__(self, *_: object) -> None:
-        # A new state takes a snapshot, which the next call replaces.
-        if all(frame.f_globals.get("__name__") != State.__module__ for frame, _ in traceback.walk_stack(None)):
-            self.__reduce__()
-
-    def __reduce__(self) -> NoReturn:
-        shutdown.log_reason(f"The restarted script uses the model of {self._place}, which is no longer kept. {CURE}")
-        sys.exit(MISTAKE_STATUS)
+        self.has_dropped = False
 
 
 class Keeper:
@@ -127,10 +111,8 @@ class Keeper:
         model = next(iter(modules_in(self._state._named_values()).values()), self._state)
         is_new_state = self._tracking.source is None
         self._call, self._is_repeated = self._history.enter(place, self._script.models.get(model), is_new_state)
-        self._history.misled_at = None
         self._had_returned = self._call.has_returned
         self._script.models[model] = self._call.model
-        self._script.guards.pop(self._call.model, ExitStack()).close()
         name = f"{self._call.number}-{link.attempt()}-{self._rank}"
         self._tracking.snapshots.keep_in(self._folder, name, shares=world.current().local_size > 1)
         self._tracking.publish = self._publish
@@ -228,11 +210,35 @@ class Keeper:
             link.note(has_resumed=True)
 
     def _prune(self) -> None:
-        """Leave one file of each earlier call that has returned, and none of those that are outdated."""
-        budget = min(OLD_CALLS_BYTES, shutil.disk_usage(self._folder).total // 8)
+        """Leave one file of each earlier call that has returned, as far as the limits allow."""
         returned = {call.number for call in self._history.calls[: self._call.number] if call.has_returned}
+        dropped = returned & self._history.outdated(KEPT_BYTES)
+        if dropped:
+            self._warn_of_drop(f"at most {MAX_OLD_CALLS:,} calls and {KEPT_BYTES >> 30} GB are kept")
         for folder in [self._folder, *copy_folders()]:
-            commits.thin_out(folder, returned, self._history.outdated(budget))
+            commits.thin_out(folder, returned, dropped)
+        if world.current().local_rank == 0:
+            budget = min(OLD_CALLS_BYTES, shutil.disk_usage(self._folder).total // 8)
+            self._move_to_disk(returned & self._history.outdated(budget))
+
+    def _move_to_disk(self, numbers: set[int]) -> None:
+        for file in commits.list_commits(self._folder):
+            path = self._folder / file.name
+            if file.state not in numbers or path.is_symlink():
+                continue
+            try:
+                commits.move_to_disk(path)
+            except OSError as error:
+                commits.remove([path])
+                self._warn_of_drop(f"it cannot be written to TMPDIR ({error})")
+
+    def _warn_of_drop(self, reason: str) -> None:
+        if world.current().rank == 0 and not self._script.has_dropped:
+            warn_user(
+                f"The commit of an earlier call is dropped, because {reason}. After a restart, the code that follows "
+                f"that call would see a later model. {CURE}"
+            )
+        self._script.has_dropped = True
 
     # The call
 
@@ -269,7 +275,6 @@ class Keeper:
         """Commit the state for good, since the script may fail after this call."""
         if self._had_returned:
             self._tracking.snapshots.remove_spare()
-            self._guard_stand_in()
             return
         nbytes = sum(path.stat().st_size for path in commits.parts_of(self._path))
         data = dump_result(result, self._live_objects())
@@ -279,19 +284,6 @@ class Keeper:
         self._tracking.vote()
         self._tracking.snapshots.remove_spare()
         link.note(is_training=False)
-
-    def _guard_stand_in(self) -> None:
-        place = self._history.calls[self._tracking.source or 0].place
-        # If only the state counts the calls, the script knows which model it has.
-        if place and self._call.place and place.loops != self._call.place.loops:
-            self._history.misled_at = self._call.place
-            guard = StandInGuard(self._call)
-            hooks = self._script.guards[self._call.model] = ExitStack()
-            for module in modules_in(self._state._named_values()).values():
-                hooks.enter_context(nn.Module.register_state_dict_pre_hook(module, guard))
-                if place.outer != self._call.place.outer:
-                    # This may be the model of another fold.
-                    hooks.enter_context(nn.Module.register_forward_pre_hook(module, guard))
 
     def leave(self) -> None:
         """End this process, so that the launcher can start the job on other hosts."""

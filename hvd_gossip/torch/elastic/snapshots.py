@@ -14,7 +14,6 @@ import errno
 import io
 import os
 import pickle
-import shutil
 import struct
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -24,7 +23,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hvd_gossip.membership.commits import Commit, links_of, list_commits, parts_of, remove
+from hvd_gossip.membership.commits import Commit, links_of, list_commits, parts_of, remove, write_whole
 from hvd_gossip.torch.collective_ops.objects import Arrival, dump
 from hvd_gossip.torch.elastic import shared_tensors
 from hvd_gossip.utils import accelerator
@@ -275,13 +274,7 @@ class Snapshots:
 def copy_to_folder(path: Path, commit: Commit, folder: Path) -> None:
     """Keep a commit in a folder, in place of the earlier ones of its state."""
     partial = folder / f"partial-{commit.state}"
-    partial.touch(mode=0o600)
-    with partial.open("wb") as file:
-        for part in parts_of(path):
-            with part.open("rb") as source:
-                shutil.copyfileobj(source, file, 1 << 24)
-        file.flush()
-        os.fsync(file.fileno())
+    write_whole(path, partial)
     partial.rename(folder / commit.name)
     for old in list_commits(folder):
         if old.state == commit.state and old != commit:

@@ -105,10 +105,12 @@ PATHS = {
     "adpsgd": {"graph": "ring", "algorithm": "adpsgd:staleness=2"},
     "default": {"width": 10_000},
 }
+PATHS_IN_CI = ("delayed", "slices", "adpsgd", "default")
 
 
-@pytest.mark.sampled(9, shift=1)
-@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize(
+    "path", [path if path in PATHS_IN_CI else pytest.param(path, marks=pytest.mark.exhaustive) for path in PATHS]
+)
 def test_another_rank_dies_at_each_stage_of_a_recovery(python, path):
     """The last two ranks are left, and reach the mean of their numbers. Pairs build nothing anew."""
     stages, tolerance = ("notice,adopt,agree,confirm,shrink,resume", 0.45) if path == "adpsgd" else (STAGES, 1e-3)

@@ -30,7 +30,7 @@ from hvd_gossip.mean_gradients.tentative import TentativeMean, copy_gradients
 from hvd_gossip.utils.profiling import profile_range
 from hvd_gossip.utils.timer import Blocked
 
-__all__ = ["Action", "Agreement", "Call", "Flags", "Intent", "Step", "Tally", "decide", "may_leave"]
+__all__ = ["Action", "Agreement", "Call", "Clipping", "Flags", "Intent", "Step", "Tally", "decide", "may_leave"]
 
 
 class Intent(Enum):
@@ -50,6 +50,13 @@ class Call(NamedTuple):
     scale: float | None = None
 
 
+class Clipping(NamedTuple):
+    """After how many backward passes a rank has last clipped, and whether it has clipped the mean."""
+
+    passes: int
+    is_mean: bool
+
+
 class Step(NamedTuple):
     """What a rank brings to a step.
 
@@ -59,6 +66,7 @@ class Step(NamedTuple):
         has_scaler: whether a `GradScaler` has called the step.
         overflow: whether that has found an overflow.
         unscale: divides the gradients by the loss scale, if that has not been done.
+        clipping: what it has clipped without calling `synchronize`.
     """
 
     replica: int | None = None
@@ -66,6 +74,7 @@ class Step(NamedTuple):
     has_scaler: bool = False
     overflow: bool = False
     unscale: Callable[[], object] = lambda: None
+    clipping: Clipping | None = None
 
 
 class Flags(NamedTuple):
@@ -108,6 +117,7 @@ class Tally(NamedTuple):
     scales_differ: bool = False
     replicas_differ: bool = False
     options_differ: bool = False
+    clipping_differs: bool = False
     kinds: Sequence[bool] = ()
     checksum: int = 0
 
@@ -159,6 +169,7 @@ class Agreement:
 
     Attributes:
         has_edited_apart: whether ranks have ever made different edits to a mean that their scripts had not asked for.
+        uneven_clipping: that of each rank, in the first step in which only some of them have clipped the mean.
     """
 
     def __init__(self, world: World, parameters: Mapping[int, Tensor], network: RankNetwork, factor: int) -> None:
@@ -168,6 +179,7 @@ class Agreement:
         self._ranks = CollectiveChecks(world.duplicate(), world.name and world.unique_name("steps"))
         self.reducer = Reducer(world, parameters, network)
         self.has_edited_apart = False
+        self.uneven_clipping: list[Clipping | None] = []
         self._traffic = network.traffic
         self._holds_mean = False
         self._has_asked = False
@@ -232,6 +244,8 @@ class Agreement:
                 step.unscale()
                 call = call._replace(scale=1.0)
             tally = self._meet(call, step)
+        if tally.clipping_differs and not self.uneven_clipping:
+            self.uneven_clipping = self._ranks.allgather(step.clipping)
         step.unscale()
         if tally.anyone.overflow:
             self.reducer.drop_errors()
@@ -277,6 +291,7 @@ class Agreement:
             "scales_differ": None if call.scale is None else digest(call.scale),
             "replicas_differ": step.replica,
             "options_differ": step.options,
+            "clipping_differs": step.clipping.is_mean if step.clipping else None,
         }
         self._has_discarded = False
         vote = Vote(self._ranks, flags._asdict(), numbers, kinds)

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from hvd_gossip.algorithms.feedback.local_update import whole_of
-from hvd_gossip.comm.runtime.stall import advising
+from hvd_gossip.comm.runtime import job, stall
 from hvd_gossip.mean_gradients.agreement import Call, Intent
 from hvd_gossip.torch.engine.backward_passes import Stage
 from hvd_gossip.torch.engine.runner import OptimizerRunner
@@ -77,19 +77,25 @@ def can_wait() -> bool:
 
 
 def average(runner: OptimizerRunner, call: Call) -> None:
-    advice = (
-        f" {call.name} averages the gradients first, so it waits for all ranks. Call it on every rank, or call "
-        "optimizer.synchronize() on every rank before it."
-    )
-    with advising(advice):
+    advice = f" {call.name} averages the gradients first, so it waits for all ranks. "
+    if runner.backward_passes.allowed > 1 and call.intent is not Intent.SYNCHRONIZE:
+        advice += "If ranks may run different numbers of passes, or not all of them call it, call "
+    else:
+        advice += "Call it on every rank, or call "
+    advice += "optimizer.synchronize() on every rank before it."
+    with stall.advising(advice):
         runner.synchronize(call)
 
 
 def average_if_complete(runner: OptimizerRunner, call: Call) -> None:
     passes = runner.backward_passes
+    if passes.allowed > 1:
+        effect = ", which is a local operation" if passes.are_incomplete else ""
+        rank = job.comm().Get_rank()
+        stall.monitor.fact = f" Rank {rank} clipped or took a norm {passes.progress}{effect}."
     if passes.are_incomplete:
         if call.intent is Intent.CLIP:
-            passes.warnings.note_local_clipping(passes.count)
+            passes.note_local_clipping()
     elif call.intent is Intent.CLIP or passes.stage is Stage.OWN:
         average(runner, call)
     if call.intent is Intent.READ and passes.allowed > 1:
@@ -124,7 +130,7 @@ def note_clipping(parameters: Sequence[Tensor], limit: object) -> None:
         elif passes.stage is Stage.READ:
             passes.note_mean(Intent.CLIP)
         elif passes.are_incomplete:
-            passes.warnings.note_local_clipping(passes.count)
+            passes.note_local_clipping()
 
 
 @disable_dynamo

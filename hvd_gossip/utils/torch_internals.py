@@ -38,6 +38,7 @@ __all__ = [
     "CheckpointLoad",
     "Dropout",
     "TorchDispatchMode",
+    "backward_id",
     "backward_loss",
     "blocking_call",
     "call_after_backward",
@@ -203,9 +204,14 @@ def outside_transforms() -> AbstractContextManager[Any]:
 BACKWARD = Tensor.backward.__code__
 
 
+def backward_id() -> int:
+    """Return a number that grows with each backward pass, including nested ones, or -1 outside of a pass."""
+    return torch._C._current_graph_task_id()
+
+
 def is_in_backward() -> bool:
     """Return whether the autograd engine is running a backward pass in this thread."""
-    return torch._C._current_graph_task_id() >= 0
+    return backward_id() >= 0
 
 
 def main_frame() -> FrameType | None:

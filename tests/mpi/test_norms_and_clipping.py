@@ -205,6 +205,38 @@ def test_a_short_last_group_needs_synchronize(function):
         accumulate(script, before_step=function, passes=2, steps=[7])
 
 
+@several_ranks
+@pytest.mark.parametrize("function", [clip, clip_with_norm, clip_by_hand])
+def test_ranks_with_different_numbers_of_passes_are_named_at_once(function):
+    script = Script(backward_passes_per_step=PASSES)
+    passes = PASSES - (hvd.rank() == 1)
+    text = r"rank 1 ran 2 and clipped the local gradient; ranks? 0.* ran 3 and clipped the mean. Call .*synchronize"
+    with pytest.warns(UserWarning, match=text):
+        accumulate(script, before_step=function, passes=passes, steps=[0])
+    accumulate(script, before_step=function, passes=passes, steps=[1])
+
+
+@pytest.mark.parametrize("declared", [1, PASSES])
+def test_a_backward_pass_that_raises_does_not_disturb_the_count(declared):
+    def fail(gradient):
+        raise MemoryError
+
+    script, alone = Script(backward_passes_per_step=declared), Script(is_alone=True)
+    for step in STEPS:
+        first, *_, last = script.model.parameters()
+        early = first.sum()
+        early.register_hook(fail)
+        script.optimizer.zero_grad()
+        with pytest.raises(MemoryError):
+            (0 * (early + last.sum())).backward()
+        assert last.grad is not None
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(script.optimizer, "zero_grad", script.model.zero_grad)
+            accumulate(script, before_step=clip, passes=declared, steps=[step])
+    accumulate(alone, before_step=clip, passes=declared)
+    assert_trained_alike(script, alone, None)
+
+
 EDITS = {
     "in place": lambda parameter: parameter.grad.clamp_(-0.01, 0.01),
     "data": lambda parameter: parameter.grad.data.clamp_(-0.01, 0.01),

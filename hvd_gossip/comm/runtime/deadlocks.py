@@ -38,6 +38,7 @@ class Statement(NamedTuple):
         has_joined: whether it takes part in the operations of others meanwhile.
         releases: how many optimizers it has freed with each set of ranks. Their operations then leave `begun`.
         advice: as in `stall.Monitor`.
+        fact: likewise.
     """
 
     world: int
@@ -48,6 +49,7 @@ class Statement(NamedTuple):
     has_joined: bool = False
     releases: Mapping[str, int] = {}
     advice: str = ""
+    fact: str = ""
 
     @property
     def awaited(self) -> tuple[str, int]:
@@ -165,7 +167,7 @@ def explain(statements: Mapping[int, Statement], rank: int, missing: int) -> str
     """Return a line about a wait that cannot end."""
     first = statements[rank]
     second = statements[missing]
-    advice = first.advice or second.advice or SKIPPING
+    advice = first.fact + second.fact + (first.advice or second.advice or SKIPPING)
     if second.operation is None:
         return (
             f"Rank {missing} has exited, but rank {rank} is waiting for rank {missing} {shorten(first.where)}; the job "

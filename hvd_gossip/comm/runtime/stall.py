@@ -79,6 +79,7 @@ class Monitor:
         withdraw: takes back what `inspect` has said about an operation of a reporter.
         reporters: those that have a name.
         advice: sentences that end a report about the current wait, if it is in a call that a user may not expect.
+        fact: a sentence for all reports, about something that this rank may have done differently from the others.
     """
 
     def __init__(self) -> None:
@@ -87,6 +88,7 @@ class Monitor:
         self.withdraw: Callable[[StallReporter], None] = lambda reporter: None
         self.reporters: list[StallReporter] = []
         self.advice = ""
+        self.fact = ""
 
 
 monitor = Monitor()
@@ -267,7 +269,7 @@ def report(waited: float, missing: str) -> None:
         f"rank {job.comm().Get_rank()} has waited {waited:.0f} s for {missing}. Check that all ranks take the same "
         "number of steps and train the same parameters, and that none has exited without calling hvd.join()."
     )
-    text += monitor.advice or SKIPPING
+    text += monitor.fact + (monitor.advice or SKIPPING)
     if waited <= STALL_SHUTDOWN_TIME_SECONDS:
         logger.warning(text, extra=with_prefix(""))
         return

@@ -70,9 +70,8 @@ class StallInspector:
             name = f"{operation.reporter.name} {operation.name}"
             begun = self._begun()
             if name in begun and MPI.UNDEFINED not in (numbers or ()):
-                self._state(
-                    Statement(self._world, begun, name, numbers, where, has_joined, advice=stall.monitor.advice)
-                )
+                statement = Statement(self._world, begun, name, numbers, where, has_joined)
+                self._state(statement._replace(advice=stall.monitor.advice, fact=stall.monitor.fact))
         self._look()
 
     def withdraw(self, reporter: StallReporter) -> None:

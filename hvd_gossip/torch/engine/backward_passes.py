@@ -16,11 +16,12 @@ from torch.utils.hooks import RemovableHandle
 
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.allreduce import Fallback, MeanGradients
+from hvd_gossip.comm.runtime import stall
 from hvd_gossip.comm.runtime.stall import SKIPPING
-from hvd_gossip.mean_gradients.agreement import Intent
+from hvd_gossip.mean_gradients.agreement import Clipping, Intent
 from hvd_gossip.torch.engine.gradient_warnings import GradientWarnings
 from hvd_gossip.utils import accelerator
-from hvd_gossip.utils.torch_internals import call_after_backward, disable_dynamo, is_in_backward
+from hvd_gossip.utils.torch_internals import backward_id, call_after_backward, disable_dynamo, is_in_backward
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["BackwardPasses", "NextPass", "Stage"]
@@ -69,6 +70,7 @@ class BackwardPasses:
         skipped: the most earlier gradients that no step has followed.
         count: the number of all passes so far.
         has_seen_step: whether the gradients of the last step came from a backward pass, and not from the script.
+        clipping: the last one for the next step, unless `synchronize` has come before it.
         is_captured: whether a pass is part of a CUDA graph. Its replays count as gradients from the script.
     """
 
@@ -84,7 +86,9 @@ class BackwardPasses:
         self._is_in_step = False
         self.has_seen_step = False
         self.is_captured = False
+        self.clipping: Clipping | None = None
         self.count = 0
+        self._backward_id = -1
         self.is_unused = False
         self.skipped = 0
         self._counts: Counter[int] = Counter()
@@ -150,10 +154,17 @@ class BackwardPasses:
             if torch.compiler.is_compiling() or not is_in_backward():
                 self._counts[key] += 1
                 return
+        # A pass that raises never ends. It is not counted, and the next one has to ask for its own end.
+        if not torch.compiler.is_compiling() and (is_first or backward_id() > self._backward_id):
+            self._backward_id = backward_id()
             call_after_backward(self._end_pass)
         self._in_this_pass[key] = parameter
 
     def _end_pass(self) -> None:
+        if self._backward_id < 0:
+            # Each reentrant checkpoint has asked for the end of the same pass.
+            return
+        self._backward_id = -1
         parameters = list(self._in_this_pass.values())
         self._counts.update(self._in_this_pass.keys())
         self._in_this_pass.clear()
@@ -195,12 +206,23 @@ class BackwardPasses:
             return False
         return self._passes > 0 or self.is_captured or not self.has_seen_step
 
+    @property
+    def progress(self) -> str:
+        """How many passes the script has run, for a message."""
+        return f"after {self._passes} of {self.allowed} backward passes"
+
+    def note_local_clipping(self) -> None:
+        """Note that the script clips its own gradients, because its passes are incomplete."""
+        self.clipping = Clipping(self._passes, is_mean=False)
+        self.warnings.note_local_clipping(self.count)
+
     def note_mean(self, intent: Intent) -> None:
         """Note that the gradients have been averaged before the step."""
         if intent is Intent.READ:
             self._forget_counts()
             self.stage = Stage.READ
         elif intent is Intent.CLIP:
+            self.clipping = Clipping(self._passes, is_mean=True)
             self.reset(Stage.FINAL)
             self.warnings.note_use_of_mean()
         else:
@@ -236,6 +258,7 @@ class BackwardPasses:
                 f"call loss.backward(inputs=list_of_its_parameters).{SKIPPING}"
             )
         self.reset()
+        self.clipping = None
         if self.stage is Stage.READ:
             self.stage = Stage.OWN
             self.warnings.note_use_of_mean()
@@ -247,6 +270,7 @@ class BackwardPasses:
         self._counts.clear()
         self._in_this_pass.clear()
         self._finished = 0
+        stall.monitor.fact = ""
         self.warnings.watch(())
         self.stage = stage or self.stage
         if self._is_superseded:
@@ -283,14 +307,16 @@ class BackwardPasses:
         if self.warnings.has_clipped_by_hand():
             if self.stage is Stage.READ:
                 self.warnings.expects_mean = True
+                self.clipping = Clipping(self._passes, is_mean=True)
             elif self.stage is Stage.OWN:
-                self.warnings.note_local_clipping(self.count)
+                self.note_local_clipping()
         try:
             yield
         finally:
             self._is_in_step = was_in_step
             self.has_seen_step = self.is_unused
             self.is_unused = False
+            self.clipping = None
             self.reset(Stage.OWN)
         if self.clips_mean:
             self.warnings.end_step()

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from torch import Tensor
 
+from hvd_gossip.comm.runtime.stall import rank_list
+from hvd_gossip.mean_gradients.agreement import Clipping
 from hvd_gossip.utils.torch_internals import version_of
 from hvd_gossip.utils.user_warning import warn_user
 
@@ -26,6 +28,7 @@ USED_AS_OWN = (
     f"script uses them as if they were its own, as in clipping per sample. {ON_PURPOSE} If you do want the mean, call "
     "optimizer.synchronize() first."
 )
+UNEVEN = "The ranks have run different numbers of backward passes, so they clipped different gradients"
 SHORT_GROUP = (
     "A step had fewer backward passes than backward_passes_per_step, so this rank has clipped its own gradients. "
     "To clip their mean, call optimizer.synchronize() before clipping."
@@ -55,6 +58,19 @@ class GradientWarnings:
         if message not in self._given:
             self._given.add(message)
             warn_user(message)
+
+    def warn_of_uneven_clipping(self, by_rank: Sequence[Clipping | None]) -> None:
+        """Name the ranks that have clipped the mean and those that have not, with their numbers of passes."""
+        if UNEVEN in self._given:
+            return
+        # A short group has the same cure.
+        self._given |= {UNEVEN, SHORT_GROUP}
+        parts = []
+        for kind in sorted(set(filter(None, by_rank))):
+            ranks = [rank for rank, own in enumerate(by_rank) if own == kind]
+            what = "the mean" if kind.is_mean else "the local gradient"
+            parts.append(f"{'ranks' if ranks[1:] else 'rank'} {rank_list(ranks)} ran {kind.passes} and clipped {what}")
+        warn_user(f"{UNEVEN}: {'; '.join(parts)}. Call optimizer.synchronize() on every rank before clipping.")
 
     def watch(self, parameters: Iterable[Tensor]) -> None:
         """Remember the gradients of these parameters, and of no others."""

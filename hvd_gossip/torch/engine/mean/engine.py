@@ -148,6 +148,8 @@ class MeanEngine(Engine, ReleasedAttributes):
         agreement.reducer.edited = []
         if edited and not self._passes.are_incomplete:
             self._passes.warnings.warn(EDITED)
+        if agreement.uneven_clipping:
+            self._passes.warnings.warn_of_uneven_clipping(agreement.uneven_clipping)
         if agreement.has_edited_apart:
             self._passes.warnings.warn(USED_AS_OWN)
 
@@ -216,6 +218,7 @@ class MeanEngine(Engine, ReleasedAttributes):
             has_scaler=has_scaler,
             overflow=has_scaler and bool(optimizer.found_inf),
             unscale=partial(unscale, optimizer),
+            clipping=self._passes.clipping,
         )
         scale = optimizer.grad_scale if has_scaler else None
         tally = agreement.step(step, 1.0 if scale is None else float(scale))

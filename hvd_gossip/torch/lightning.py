@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
@@ -18,6 +19,8 @@ try:
     from lightning.pytorch.plugins import TorchCheckpointIO
     from lightning.pytorch.strategies import ParallelStrategy
     from lightning.pytorch.utilities import rank_zero_only
+    from torchmetrics import Metric
+    from torchmetrics.metric import jit_distributed_available
 except ImportError as error:
     raise ImportError("hvd_gossip.torch.lightning needs Lightning 2: pip install lightning") from error
 
@@ -42,14 +45,58 @@ REDUCTIONS = {
 }
 
 
+class MetricSync:
+    """Lets torchmetrics gather its states over MPI. With torch.distributed, Lightning would wait before each batch.
+
+    Attributes:
+        may_be_uneven: whether the ranks may have different numbers of training batches.
+        is_paused: whether a metric is computed locally, because other ranks may have run out of batches.
+    """
+
+    def __init__(self) -> None:
+        self.may_be_uneven = False
+        self.is_paused = False
+
+    def __call__(self) -> bool:
+        return hvd.is_initialized() and hvd.size() > 1 and not self.is_paused
+
+    def connect(self, module: LightningModule) -> None:
+        """Synchronize the metrics of a module from now on, unless the script has chosen its own way."""
+        for metric in module.modules():
+            if not isinstance(metric, Metric) or metric.process_group is not None:
+                continue
+            is_default = metric.dist_sync_fn is None and metric.distributed_available_fn is jit_distributed_available
+            if is_default or metric.dist_sync_fn is gather_state:
+                metric.dist_sync_fn = gather_state
+                metric.distributed_available_fn = self
+                if self.may_be_uneven:
+                    # The end of the epoch would otherwise get the last local value.
+                    metric.compute_with_cache = False
+        self.is_paused = False
+
+
+def gather_state(state: Tensor, group: Any = None) -> list[Tensor]:
+    """Return a metric's state from all ranks, whose shapes may differ. This rank's keeps its autograd graph."""
+    states = hvd.allgather_object(state.detach())
+    states[hvd.rank()] = state
+    return states
+
+
 class GossipCallback(Callback):
     """What the strategy has to do before the user's callbacks; Lightning calls its own hooks after them."""
 
     def __init__(self) -> None:
         self._has_to_join = False
+        self._metrics = MetricSync()
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._has_to_join = True
+        lengths = set(hvd.allgather_object(trainer.num_training_batches))
+        self._metrics.may_be_uneven = len(lengths) > 1 or math.inf in lengths
+        self._metrics.connect(pl_module)
+
+    def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
+        self._metrics.is_paused = self._metrics.may_be_uneven
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
@@ -61,6 +108,7 @@ class GossipCallback(Callback):
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._join(trainer)
+        self._metrics.connect(pl_module)
 
     def _join(self, trainer: Trainer) -> None:
         """Take part in the steps of ranks whose data last longer, once in each epoch."""
@@ -76,8 +124,15 @@ class GossipCallback(Callback):
         # Exchanges must reach the trained weights, before a callback swaps others in.
         cancel_exchanges()
         merge_moving_averages(trainer)
+        self._metrics.connect(pl_module)
 
     on_test_start = on_predict_start = on_validation_start
+
+    def on_validation_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        # The module may have created its metrics when the epoch began.
+        self._metrics.connect(pl_module)
+
+    on_test_epoch_end = on_validation_epoch_end
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         merge_moving_averages(trainer)

@@ -235,6 +235,55 @@ def test_streams_may_have_different_lengths(here, algorithm):
     assert model.weight.item() == pytest.approx(-0.02 * total / here.size)
 
 
+@pytest.mark.parametrize("extra", [0, 2])
+def test_torchmetrics_combines_all_ranks_also_with_uneven_batches(here, extra):
+    import lightning.pytorch as pl
+    from torchmetrics import CatMetric, SumMetric
+
+    from hvd_gossip.torch.lightning import GossipStrategy
+
+    running = []
+
+    class Counter(pl.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = torch.nn.Linear(1, 1)
+            self.total = SumMetric()
+
+        def training_step(self, batch, index):
+            self.total.update(batch)
+            running.append(self.total.compute().item())
+            self.log("total", self.total, on_step=False, on_epoch=True)
+            return self.layer(batch).sum()
+
+        def on_validation_epoch_start(self):
+            self.seen = CatMetric()
+
+        def validation_step(self, batch, index):
+            self.seen.update(batch)
+
+        def on_validation_epoch_end(self):
+            self.gathered = self.seen.compute().tolist()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=0.1)
+
+    trainer = pl.Trainer(
+        strategy=GossipStrategy(), max_epochs=2, logger=False, enable_progress_bar=False, enable_checkpointing=False,
+        use_distributed_sampler=False,
+    )  # fmt: skip
+    model = Counter()
+    loader = torch.utils.data.DataLoader(torch.full((3 + extra * here.rank,), 1.0 + here.rank))
+    trainer.fit(model, loader, loader)
+    everything = [1.0] * 3 + [2.0] * (3 + extra)
+    assert model.gathered == everything
+    assert trainer.callback_metrics["total"] == sum(everything)
+    assert running[0] == (1 + here.rank if extra else 3)
+
+
+# The tests below start torch.distributed, with which Lightning needs even batches.
+
+
 def sharded_module(shards, seed):
     import lightning
 

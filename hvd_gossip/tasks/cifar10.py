@@ -29,8 +29,8 @@ RECIPE = large_recipe(
     lr=0.1,
     weight_decay=1e-4,
     warmup_epochs=5.0,
-    max_lr=0.8,
-    max_global_batch=1536,
+    max_lr=0.4,
+    max_global_batch=768,
     channels_last=True,
     workers=2,
 )

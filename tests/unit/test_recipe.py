@@ -81,12 +81,12 @@ def test_large_recipes_fit_the_scales_of_the_papers(name):
 
 def test_the_first_version_of_a_large_recipe_is_not_fitted():
     new, old = (resolve(TrainConfig(recipe_version=version), large_task("cifar10"), 96) for version in (None, 1))
-    assert (new.data.batch_size, round(96 * new.lr.base, 6), new.channels_last) == (17, 0.8, True)
+    assert (new.data.batch_size, round(96 * new.lr.base, 6), new.channels_last) == (9, 0.4, True)
     assert (old.data.batch_size, old.lr.base, old.channels_last, old.evaluate) == (128, 0.1, False, "all")
 
 
 def test_a_rate_that_was_chosen_for_the_full_batch_is_doubted():
     given = TrainConfig(lr=LRScheduleConfig(base=0.1))
     task = large_task("cifar10")
-    with pytest.warns(UserWarning, match="batches shrink to 17 at learning rate 9.6"):
+    with pytest.warns(UserWarning, match="batches shrink to 9 at learning rate 9.6"):
         recipe.warn_of_limits(given, resolve(given, task, 96), task)

@@ -4,6 +4,8 @@ folder: runs/cifar10_tuning
 implementations:
   allreduce: {algorithm: allreduce, learning_rates: [0.002, 0.004, 0.008]}
   allreduce_batch_16: {algorithm: allreduce, data: {batch_size: 16}, learning_rates: [0.004]}
+  ring: {graph: ring, learning_rates: [0.004, 0.002]}
+  delay_by_one: {algorithm: "delayed:average=global", learning_rates: [0.001]}
 scales: [96]
 seeds: [0]
 tune_only: true

@@ -1,0 +1,22 @@
+# ResNet-20 on all of CIFAR-10; see docs/studies/papers.rst. A run takes about two hours of one core.
+# cifar10_tuning.yaml has chosen the batch size and the learning rates, which are both per replica.
+# Ada's schedule and the equation of delay-by-one are our reading of the papers.
+folder: runs/cifar10
+implementations:
+  allreduce: {algorithm: allreduce, seeds: [1, 2], scales: [96]}
+  gossip: {algorithm: "adaptive_groups:bits=auto,delay=true", seeds: [1, 2]}    # as it runs between nodes
+  4-bit_mean: {algorithm: allreduce, compression: int4}
+scales: [96]
+seeds: [1]
+learning_rates: [0.004]
+options:
+  task: cifar10
+  epochs: 20
+  data: {folder: data/cifar10, batch_size: 9, workers: 0}    # with 8, an epoch would end with a batch of 1
+  lr: {warmup_epochs: 3}
+  optimizer: {weight_decay: 0.0005}
+  compile: true
+  evaluate: averaged
+  evaluate_every: 2
+  keep_checkpoints: 0
+launch: "hvd-gossip simulate -n {n} {options}"

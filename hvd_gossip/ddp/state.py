@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -12,7 +11,6 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 from torch.nn import Module
-from torch.nn.parallel import DistributedDataParallel
 
 from hvd_gossip.balance.monitor import REMEDIES, StepMonitor, StepTimes
 from hvd_gossip.comm.transport.batches import BatchBackend
@@ -26,7 +24,13 @@ from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.timer import timer
-from hvd_gossip.utils.torch_internals import call_after_backward, is_in_backward, local_tensor, sparse_entries
+from hvd_gossip.utils.torch_internals import (
+    call_after_backward,
+    find_data_parallel,
+    is_in_backward,
+    local_tensor,
+    sparse_entries,
+)
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["Int4State"]
@@ -270,11 +274,8 @@ def describe(compression: str, nodes: int) -> str:
 def is_replicated(parameter: object, group: dist.ProcessGroup | None) -> bool:
     """Return whether a DistributedDataParallel keeps replicas of a parameter on all ranks of a group."""
     ranks = set(dist.get_process_group_ranks(group or dist.group.WORLD))
-    # Neither a bucket nor a parameter refers to its model. This search is slow, but it runs at most once.
-    for model in gc.get_objects():
-        if issubclass(type(model), DistributedDataParallel) and any(p is parameter for p in model.parameters()):
-            return ranks <= set(dist.get_process_group_ranks(model.process_group))
-    return False
+    model = find_data_parallel(parameter)
+    return model is not None and ranks <= set(dist.get_process_group_ranks(model.process_group))
 
 
 def checksums_of(parameters: Sequence[Any]) -> tuple[int, ...]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import dis
 import functools
+import gc
 import importlib
 import inspect
 import json
@@ -55,6 +56,8 @@ __all__ = [
     "disable_dynamo",
     "end_batch",
     "event_file_writer",
+    "find_data_parallel",
+    "has_averaged",
     "has_step_hooks",
     "has_unscaled",
     "is_called_by_checkpoint",
@@ -250,6 +253,24 @@ def call_after_backward(callback: Callable[[], None]) -> None:
         handle = following[0].register_prehook(resume)
 
     torch.autograd.Variable._execution_engine.queue_callback(end)
+
+
+# DistributedDataParallel
+
+
+def find_data_parallel(parameter: object) -> Any:
+    """Return the DistributedDataParallel that holds a parameter, or None. This searches all objects, so it is slow."""
+    # A parameter does not refer to its model.
+    kind = torch.nn.parallel.DistributedDataParallel
+    models = (model for model in gc.get_objects() if issubclass(type(model), kind))
+    return next((model for model in models if any(p is parameter for p in model.parameters())), None)
+
+
+def has_averaged(model: Any) -> bool:
+    """Return whether a DistributedDataParallel has averaged the gradients of its last pass."""
+    hooks = [getattr(hook, "__name__", "") for hook, _ in getattr(model, "_comm_hooks", ())]
+    has_run = getattr(model, "_lazy_init_ran", False)
+    return has_run and getattr(model, "require_forward_param_sync", False) and "noop_hook" not in hooks
 
 
 # Optimizers and schedulers

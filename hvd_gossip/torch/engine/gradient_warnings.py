@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+import torch.distributed as dist
 from torch import Tensor
 
 from hvd_gossip.comm.runtime.stall import rank_list
 from hvd_gossip.mean_gradients.agreement import Clipping
-from hvd_gossip.utils.torch_internals import version_of
+from hvd_gossip.utils.torch_internals import find_data_parallel, has_averaged, version_of
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["EDITED", "USED_AS_OWN", "GradientWarnings"]
@@ -27,6 +28,11 @@ USED_AS_OWN = (
     "PyTorch's functions for norms and clipping have replaced the gradients by their mean over all ranks, but the "
     f"script uses them as if they were its own, as in clipping per sample. {ON_PURPOSE} If you do want the mean, call "
     "optimizer.synchronize() first."
+)
+TWICE = (
+    "DistributedDataParallel and DistributedOptimizer both average these parameters, so every step waits for all ranks "
+    "and communicates twice. Remove one of them, or run all passes under model.no_sync(). With transformers, use "
+    "GossipTrainer."
 )
 UNEVEN = "The ranks have run different numbers of backward passes, so they clipped different gradients"
 SHORT_GROUP = (
@@ -71,6 +77,13 @@ class GradientWarnings:
             what = "the mean" if kind.is_mean else "the local gradient"
             parts.append(f"{'ranks' if ranks[1:] else 'rank'} {rank_list(ranks)} ran {kind.passes} and clipped {what}")
         warn_user(f"{UNEVEN}: {'; '.join(parts)}. Call optimizer.synchronize() on every rank before clipping.")
+
+    def warn_of_data_parallel(self, parameters: Sequence[Tensor], size: int) -> None:
+        """Warn if DistributedDataParallel has averaged over so many ranks. Over fewer, it may be meant to."""
+        if size > 1 and parameters and dist.is_available() and dist.is_initialized():
+            model = find_data_parallel(parameters[0])
+            if model is not None and has_averaged(model) and model.process_group.size() >= size:
+                self.warn(TWICE)
 
     def watch(self, parameters: Iterable[Tensor]) -> None:
         """Remember the gradients of these parameters, and of no others."""

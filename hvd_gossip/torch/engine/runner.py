@@ -167,6 +167,8 @@ class OptimizerRunner:
         if self.awaits_first_step:
             self.step_count = self.engine.compare_loaded()
             self.awaits_first_step = False
+            if self._world.rank == 0:
+                self.backward_passes.warnings.warn_of_data_parallel(self.parameters.tensors, self._world.size)
         self.engine.rebind()
 
     def _check_cuda_graphs(self) -> None:

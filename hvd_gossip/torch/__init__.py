@@ -123,6 +123,7 @@ from hvd_gossip.torch.neighbor_ops.topology import (
 from hvd_gossip.torch.optimizer import DistributedOptimizer
 from hvd_gossip.torch.optimizer_state import broadcast_optimizer_state
 from hvd_gossip.torch.probing import Probe, probe
+from hvd_gossip.torch.process_group import init_process_group
 from hvd_gossip.torch.replacements import refuse_name
 from hvd_gossip.torch.sharded.mesh import init_device_mesh
 from hvd_gossip.torch.sharded.states import ReplicaState
@@ -206,6 +207,7 @@ __all__ = [
     "in_neighbor_ranks",
     "init",
     "init_device_mesh",
+    "init_process_group",
     "is_homogeneous",
     "is_initialized",
     "join",

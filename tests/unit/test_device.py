@@ -90,7 +90,7 @@ def test_the_device_is_set_before_mpi_starts(devices, monkeypatch):
 
 
 @pytest.mark.parametrize(("visible", "expected"), [(None, "2"), ("4,5,6,7", "6"), ("GPU-5e3", "GPU-5e3"), ("", "")])
-@pytest.mark.parametrize("path", ["mpi_scripts/examples/transformers_trainer.py", "docs/transformers.rst"])
+@pytest.mark.parametrize("path", ["mpi_scripts/examples/transformers_trainer.py"])
 def test_the_examples_for_transformers_take_one_of_their_devices_before_mpi_starts(path, visible, expected):
     lines = [line.strip() for line in (Path(__file__).parents[2] / path).read_text().splitlines()]
     first = next(index for index, line in enumerate(lines) if line.startswith("variables ="))

@@ -8,28 +8,51 @@ import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import torch
 import torch.distributed as dist
 
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport.torch_group import keep_launch_order
 
-__all__ = ["connecting_on_demand", "start_default_group"]
+__all__ = ["BACKENDS", "choose_device", "connecting_on_demand", "start_default_group"]
 
 SIOCGIFADDR = 0x8915
 """Linux's request for the address of a network interface."""
 LAZY_GLOO = "TORCH_GLOO_LAZY_INIT"
+BACKENDS = {"cpu": "gloo", "cuda": "cpu:gloo,cuda:nccl"}
 
 
-def start_default_group(world: World, backend: str) -> None:
-    """Start torch.distributed on all ranks, unless it is running.
+def choose_device(world: World, device_type: str | None) -> str:
+    """Return the type of device that all ranks use, and make this rank's GPU the current one.
+
+    Raises:
+        ValueError: on every rank, when it is unknown, is not available, or differs between ranks.
+    """
+    chosen = device_type or ("cuda" if torch.cuda.is_available() else "cpu")
+
+    def check() -> None:
+        if chosen not in tuple(BACKENDS):
+            raise ValueError(f"device_type must be 'cpu' or 'cuda', but got {chosen!r}.")
+        if chosen == "cuda" and not torch.cuda.is_available():
+            raise ValueError("device_type is 'cuda', but PyTorch sees no CUDA device.")
+
+    world.run_collectively(check)
+    world.check_same("device_type", chosen)
+    if chosen == "cuda":
+        torch.cuda.set_device(world.local_rank % torch.cuda.device_count())
+    return chosen
+
+
+def start_default_group(world: World, backend: str) -> tuple[str, int] | None:
+    """Start torch.distributed on all ranks and return the address of its store, unless it is running.
 
     Raises:
         ValueError: on every rank, when the nodes have no address at which they can reach each other.
     """
     world.check_same("whether torch.distributed is initialized", dist.is_initialized())
     if dist.is_initialized():
-        return
+        return None
     keep_launch_order()
     is_one_node = world.local_size == world.size
     host = "127.0.0.1" if is_one_node else world.run_collectively(own_address)
@@ -49,6 +72,7 @@ def start_default_group(world: World, backend: str) -> None:
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
     store = store or dist.TCPStore(host, port, is_master=False)
     dist.init_process_group(backend, store=store, rank=world.rank, world_size=world.size)
+    return host, port
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.collective_checks import collective_error, digest
 from hvd_gossip.comm.runtime.group_size import ranks_of_node
 from hvd_gossip.comm.runtime.world import World
-from hvd_gossip.comm.transport.default_group import connecting_on_demand, start_default_group
+from hvd_gossip.comm.transport.default_group import BACKENDS, choose_device, connecting_on_demand, start_default_group
 from hvd_gossip.utils.option_checks import check_integer
 from hvd_gossip.utils.torch_internals import is_fsdp1_parameter, local_tensor
 
@@ -60,24 +60,18 @@ def init_device_mesh(shard_size: int | None = None, device_type: str | None = No
         ValueError: On every rank, if `shard_size` does not divide the number of ranks.
     """
     ranks = world.current()
-    device_type = device_type or ("cuda" if torch.cuda.is_available() else "cpu")
+    device_type = choose_device(ranks, device_type)
 
     def check() -> None:
-        if device_type not in ("cpu", "cuda"):
-            raise ValueError(f"device_type must be 'cpu' or 'cuda', but got {device_type!r}.")
-        if device_type == "cuda" and not torch.cuda.is_available():
-            raise ValueError("device_type is 'cuda', but PyTorch sees no CUDA device.")
         if shard_size is not None and ranks.size % check_integer("shard_size", shard_size):
             raise ValueError(f"shard_size must divide the number of ranks, {ranks.size}, but got {shard_size}.")
 
     ranks.run_collectively(check)
-    ranks.check_all_same({"shard_size": shard_size, "device_type": device_type})
+    ranks.check_same("shard_size", shard_size)
     size = shard_size or ranks_of_node(ranks, "shard_size")
-    if device_type == "cuda":
-        torch.cuda.set_device(ranks.local_rank % torch.cuda.device_count())
     shape = (ranks.size // size, size)
     with connecting_on_demand():
-        start_default_group(ranks, "cpu:gloo,cuda:nccl" if device_type == "cuda" else "gloo")
+        start_default_group(ranks, BACKENDS[device_type])
         return torch.distributed.init_device_mesh(device_type, shape, mesh_dim_names=("replicate", "shard"))
 
 

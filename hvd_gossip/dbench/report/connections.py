@@ -59,7 +59,10 @@ def distinct(groups: list[Group]) -> list[Group]:
 
 def neighbors(run: Run) -> float:
     """Return the neighbors that a replica receives from in a step, the mean over all steps; n - 1 for an allreduce."""
-    return float(run.config["n"] - 1) if run.centralized else float(np.nanmean(run.values("neighbors_per_step")))
+    if run.centralized:
+        return float(run.config["n"] - 1)
+    values = run.values("neighbors_per_step")
+    return float(np.nanmean(values)) if np.isfinite(values).any() else math.nan
 
 
 def spectral_gap(run: Run) -> float:

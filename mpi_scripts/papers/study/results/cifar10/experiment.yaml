@@ -1,0 +1,41 @@
+folder: runs/cifar10
+implementations:
+  allreduce:
+    algorithm: allreduce
+    seeds:
+    - 1
+    - 2
+    scales:
+    - 96
+  gossip:
+    algorithm: adaptive_groups:bits=auto,delay=true
+    seeds:
+    - 1
+    - 2
+  4-bit_mean:
+    algorithm: allreduce
+    compression: int4
+scales:
+- 96
+seeds:
+- 1
+learning_rates:
+- 0.004
+options:
+  task: cifar10
+  epochs: 20
+  data.folder: data/cifar10
+  data.batch_size: 9
+  data.workers: 0
+  lr.warmup_epochs: 3.0
+  optimizer.weight_decay: 0.0005
+  compile: true
+  evaluate: averaged
+  evaluate_every: 2
+  fit_recipe: true
+  recipe_version: 2
+equal_bytes: false
+equal_steps: false
+launch: hvd-gossip simulate -n {n} {options}
+equal_time: false
+tune_by: loss

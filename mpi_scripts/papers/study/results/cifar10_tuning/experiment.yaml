@@ -1,0 +1,45 @@
+folder: runs/cifar10_tuning
+implementations:
+  allreduce:
+    algorithm: allreduce
+    learning_rates:
+    - 0.002
+    - 0.004
+    - 0.008
+  allreduce_batch_16:
+    algorithm: allreduce
+    data.batch_size: 16
+    learning_rates:
+    - 0.004
+  ring:
+    graph: ring
+    learning_rates:
+    - 0.004
+    - 0.002
+  delay_by_one:
+    algorithm: delayed:average=global
+    learning_rates:
+    - 0.001
+scales:
+- 96
+seeds:
+- 0
+learning_rates: []
+options:
+  fit_recipe: true
+  recipe_version: 2
+  task: cifar10
+  epochs: 3
+  data.folder: data/cifar10
+  data.batch_size: 8
+  data.workers: 0
+  lr.warmup_epochs: 1.0
+  optimizer.weight_decay: 0.0005
+  compile: true
+  evaluate: averaged
+  evaluate_every: 3
+equal_bytes: false
+equal_steps: false
+launch: hvd-gossip simulate -n {n} {options}
+equal_time: false
+tune_by: loss

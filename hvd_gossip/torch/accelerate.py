@@ -16,7 +16,7 @@ from torch import Tensor
 from hvd_gossip.torch.engine.runner import OptimizerRunner
 from hvd_gossip.utils.torch_internals import patching
 
-__all__ = ["synchronize_before_clipping"]
+__all__ = ["runner_of", "synchronize_before_clipping"]
 
 
 def synchronize_before_clipping(runner: OptimizerRunner) -> None:
@@ -42,7 +42,9 @@ def synchronizing(clip: Callable[..., Any]) -> Callable[..., Any]:
         clipped = {id(p) for p in parameters if p.requires_grad}
         for prepared in self._optimizers if self.sync_gradients else ():
             runner = runner_of(prepared)
-            if runner and any(id(p) in clipped for group in prepared.param_groups for p in group["params"]):
+            if not runner or not runner.shares_gradients:
+                continue
+            if any(id(p) in clipped for group in prepared.param_groups for p in group["params"]):
                 runner.synchronize_once()
         return clip(self, parameters, *arguments, **options)
 
@@ -50,8 +52,8 @@ def synchronizing(clip: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def runner_of(optimizer: Any) -> OptimizerRunner | None:
-    """Return the runner behind the wrappers of an optimizer, if it averages gradients."""
+    """Return the runner behind the wrappers of an optimizer, if it is a distributed one."""
     while optimizer is not None and not hasattr(optimizer, "gossip"):
         optimizer = getattr(optimizer, "optimizer", None)
     runner = getattr(optimizer, "gossip", None)
-    return runner if isinstance(runner, OptimizerRunner) and runner.shares_gradients else None
+    return runner if isinstance(runner, OptimizerRunner) else None

@@ -13,6 +13,7 @@ except ImportError as error:
 
 import hvd_gossip.torch as hvd
 from hvd_gossip.comm.runtime.collective_checks import collective_error
+from hvd_gossip.torch.accelerate import runner_of
 
 __all__ = ["GossipTrainer"]
 
@@ -57,10 +58,7 @@ class GossipTrainer(Trainer):
     def create_optimizer(self, *arguments: Any, **options: Any) -> Any:
         optimizer = super().create_optimizer(*arguments, **options)
         # In a second call of `train`, accelerate has wrapped it.
-        inner = optimizer
-        while not isinstance(inner, hvd.GossipOptimizer) and hasattr(inner, "optimizer"):
-            inner = inner.optimizer
-        if not isinstance(inner, hvd.GossipOptimizer):
+        if runner_of(optimizer) is None:
             self.optimizer: Any = hvd.DistributedOptimizer(optimizer, self.model.named_parameters(), **self._gossip)
         return self.optimizer
 

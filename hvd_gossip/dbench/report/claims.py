@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import combinations
+from itertools import combinations, compress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,7 +22,7 @@ from hvd_gossip.dbench.report import connections, scaling
 from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.report.panel import Panel, draw_band
 from hvd_gossip.dbench.report.significance import usual_margin
-from hvd_gossip.dbench.runs import Run
+from hvd_gossip.dbench.runs import Run, score
 from hvd_gossip.dbench.statistics import Interval
 from hvd_gossip.train import config as configuration
 from hvd_gossip.train.adaptive_graph import ADA
@@ -127,8 +127,9 @@ def dispersion_claim(data: ReportData, groups: list[Group]) -> Claim | None:
 def trend_claim(data: ReportData, groups: list[Group], statement: str, quantity: str, direction: int) -> Claim | None:
     """Fit a line to the final metric over the logarithm of a quantity. With direction 1, more should be better."""
     value, _ = connections.QUANTITIES[quantity]
-    groups = [group for group in groups if group.mean(value) > 0]
-    x = np.log2([group.mean(value) for group in groups])
+    means = np.array([group.mean(value) for group in groups])
+    groups = list(compress(groups, means > 0))
+    x = np.log2(means[means > 0])
     if len(groups) < MIN_POINTS or np.allclose(x, x[0]):
         return None
     centered = x - x.mean()
@@ -179,7 +180,7 @@ def is_ada(group: Group) -> bool:
 
 def quality(group: Group) -> float:
     """Return the mean final metric, with the sign that makes higher values better."""
-    return group.mean(Run.final_metric) * (1 if group.runs[0].higher_is_better else -1)
+    return score(group.mean(Run.final_metric), group.runs[0].higher_is_better)
 
 
 def mean_difference(data: ReportData, pairs: list[tuple[Group, Group]]) -> Interval:

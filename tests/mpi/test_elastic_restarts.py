@@ -193,10 +193,11 @@ def test_a_script_that_leaves_out_the_interrupted_call_stops(job):
 def save_each_epoch(job, epochs):
     state = new_state()
     results = []
+    saved = []
     for _ in range(epochs):
-        train_epoch(state, job)
-        results.append(state.model.state_dict()["2.bias"].item())
-    return results
+        results.append(train_epoch(state, job))
+        saved.append(state.model.state_dict()["2.bias"].clone())
+    return results, saved, flat(state.model)
 
 
 @pytest.mark.parametrize(("budget", "epochs"), [(0, 6), (1 << 24, 20)])
@@ -205,7 +206,7 @@ def test_a_call_in_each_epoch_gets_its_own_model_from_memory_or_disk(job, budget
     script = partial(save_each_epoch, job, epochs)
     expected = script()
     job.start(script, steps=2 * epochs - 1)
-    assert job.start(script) == pytest.approx(expected)
+    torch.testing.assert_close(job.start(script), expected)
     hvd.barrier()
     moved = [] if budget else list(range(epochs - 2))
     assert [file.state for file in list_commits(job.folder / commits.DISK)] == moved
@@ -221,10 +222,10 @@ def test_a_dropped_commit_is_reported_at_once_and_the_job_still_finishes(job, li
     messages = []
     monkeypatch.setattr(keeper, "warn_user", messages.append)
     script = partial(save_each_epoch, job, 6)
-    expected = script()
+    results, saved, model = script()
     job.start(script, steps=9)
     assert ["is dropped, because" in text for text in messages] == [True] * (hvd.rank() == 0)
-    assert job.start(script) == pytest.approx([expected[3]] * 3 + expected[3:])
+    torch.testing.assert_close(job.start(script), (results, [saved[3]] * 3 + saved[3:], model))
     assert hvd.rank() or "are no longer kept" in messages[1]
 
 

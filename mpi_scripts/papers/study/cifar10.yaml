@@ -1,6 +1,5 @@
 # ResNet-20 on all of CIFAR-10; see docs/studies/papers.rst. A run takes about two hours of one core.
 # cifar10_tuning.yaml has chosen the batch size and the learning rates, which are both per replica.
-# Ada's schedule and the equation of delay-by-one are our reading of the papers.
 folder: runs/cifar10
 implementations:
   allreduce: {algorithm: allreduce, seeds: [1, 2], scales: [96]}

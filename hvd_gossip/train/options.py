@@ -67,8 +67,9 @@ class LRScheduleConfig:
 
     base: PositiveFloat | None = None
     """Learning rate for a single replica (default: from the task's recipe, which assumes the recipe's optimizer)."""
-    scaling: Literal["linear", "sqrt", "none"] = "linear"
-    """How to scale the learning rate for n replicas: by n, by the square root of n, or not at all."""
+    scaling: Literal["linear", "sqrt", "none", "neighbors"] = "linear"
+    """How to scale the learning rate for n replicas: by n, by the square root of n, not at all, or by one more than
+    the current number of neighbors. Without a graph, all replicas count as neighbors."""
     warmup_epochs: NonNegativeFloat | None = None
     """Epochs of linear warmup from the base to the scaled learning rate (default: from the task's recipe)."""
     decay: Literal["cosine", "step", "none"] = "cosine"

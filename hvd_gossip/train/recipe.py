@@ -24,6 +24,7 @@ SCALING: dict[str, Callable[[int], float]] = {
     "linear": float,
     "sqrt": math.sqrt,
     "none": lambda n: 1.0,
+    "neighbors": float,
 }
 MIN_STEPS = 40
 """Steps that a fitted recipe takes at least."""
@@ -50,7 +51,12 @@ def scale(config: LRScheduleConfig, n: int) -> float:
 
 
 def factor(
-    config: LRScheduleConfig, n: int, steps_per_epoch: int, steps: int, count: Callable[[], int] | None = None
+    config: LRScheduleConfig,
+    n: int,
+    steps_per_epoch: int,
+    steps: int,
+    count: Callable[[], int] | None = None,
+    averaged: Callable[[int], int] | None = None,
 ) -> Callable[[int], float]:
     """Return the function of the step that gives the rate over the scaled rate, for torch's LambdaLR.
 
@@ -63,13 +69,16 @@ def factor(
         steps_per_epoch: of n replicas.
         steps: of the whole run.
         count: return the number of replicas that are left, which counts if `on_failure` is "rescale".
+        averaged: return the number of replicas in a neighborhood in some step, if there is a graph.
     """
     warmup = round(min((config.warmup_epochs or 0.0) * steps_per_epoch, steps))
     scaled = scale(config, n)
 
     def at(step: int) -> float:
-        if count and config.on_failure == "rescale":
-            left = count()
+        left = count() if count and config.on_failure == "rescale" else n
+        if averaged and config.scaling == "neighbors":
+            left = min(left, averaged(step))
+        if left != n:
             return scale(config, left) / scaled * factor(config, left, steps_per_epoch, steps)(step)
         if step < warmup:
             return 1 / scaled + (1 - 1 / scaled) * step / warmup

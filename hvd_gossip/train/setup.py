@@ -56,6 +56,12 @@ class Setup(NamedTuple):
         """Whether the algorithm averages on the graph of the configuration."""
         return not self.algorithm.centralized and not self.algorithm.chooses_groups
 
+    def neighborhood_size(self, step: int, steps_per_epoch: int) -> int:
+        """Return the largest number of replicas that one average includes in a step, counting whole groups."""
+        assert self.config.n is not None
+        graph = self.schedule(self.algorithm.round_of(step), step // steps_per_epoch)
+        return (graph.degree + 1) * self.config.n // graph.n
+
 
 def build(config: TrainConfig, n: int, task: Task | None = None) -> Setup:
     """Build the parts of a run on n replicas, and load its task unless it is given.

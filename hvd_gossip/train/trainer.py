@@ -7,6 +7,7 @@ import time
 import warnings
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, NoReturn
@@ -124,7 +125,8 @@ class Trainer:
         steps, count = self.steps * self.epochs, lambda: backend.replicas
         if self.group.rank == 0:
             warn_of_late_failures(parse_failures(config.failures, config.n), steps)
-        factor = recipe.factor(config.lr, config.n, self.steps, steps, count)
+        averaged = partial(parts.neighborhood_size, steps_per_epoch=self.steps) if parts.has_graph else None
+        factor = recipe.factor(config.lr, config.n, self.steps, steps, count, averaged)
         self.state = TrainState(backend, LambdaLR(backend.optimizer, factor), parts.schedule)
         rate = float(self.state.lr_scheduler.base_lrs[0])
         self._divergence = DivergenceCheck(parts, backend, lambda step: rate * factor(step))
@@ -307,6 +309,8 @@ class Trainer:
         if schedule.measure in MEASURES:
             measured = self.group.bcast(record.get("dispersion", {}).get(schedule.measure))
         decision = schedule.decide(record["epoch"], measured)
+        if self.config.lr.scaling == "neighbors":
+            self.state.advance(self.backend.position)
         return {"next_neighbors": decision.k, "measured": measured, "reason": decision.reason}
 
     def _interrupt(self, epoch: int, request: Request) -> None:

@@ -10,8 +10,10 @@ import torch
 from hypothesis import given, settings, strategies as st
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR
 
+from hvd_gossip.cli.main import main
 from hvd_gossip.train.options import LRScheduleConfig
 from hvd_gossip.train.recipe import factor, scale
+from hvd_gossip.train.records import log
 
 STEPS_PER_EPOCH, EPOCHS = 20, 10
 STEPS = STEPS_PER_EPOCH * EPOCHS
@@ -117,3 +119,20 @@ def test_a_warm_up_longer_than_the_run_rises_to_its_end() -> None:
     assert values[0] == 0.25
     assert values[-1] == 1
     assert all(math.isclose(b - a, 0.75 / STEPS) for a, b in itertools.pairwise(values))
+
+
+@pytest.mark.parametrize(
+    ("method", "sizes"),
+    [
+        ("--graph ada:k0=6,gamma=2", [7, 5, 3]),
+        ("--graph ring --group_size 2", [6] * 3),
+        ("--algorithm allreduce", [8] * 3),
+        ("--graph ada_feedback:k0=2,target=1e-12", None),
+    ],
+)
+def test_the_rate_follows_the_neighbors(tmp_path, method, sizes):
+    rate = "--lr.base 0.01 --lr.scaling neighbors --lr.decay none --lr.warmup_epochs 0"
+    main(f"simulate -n 8 --task digits --epochs 3 --run {tmp_path} {rate} {method}".split())
+    records = log.read(tmp_path / "metrics.jsonl")
+    sizes = sizes or [3, *(min(8, record["next_neighbors"] + 1) for record in records[:2])]
+    assert [record["lr"] for record in records] == pytest.approx([0.01 * size for size in sizes])

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import math
+import zlib
 from collections import deque
-from collections.abc import Generator, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence, Sized
+from contextlib import suppress
+from functools import cache, partial
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -12,21 +15,30 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from hvd_gossip.balance.monitor import ADAPTING, SHARDED, training
-from hvd_gossip.balance.shares import WINDOWS, Balancer, BatchTimes, divide_rest
-from hvd_gossip.comm.runtime import stall
+from hvd_gossip.balance.mistakes import Mistakes
+from hvd_gossip.balance.monitor import OBSTACLES, Obstacle, Remedy, training
+from hvd_gossip.balance.order import GlobalSampler, Pass
+from hvd_gossip.balance.pace import Pace, TimedIndices, timed_collate
+from hvd_gossip.balance.shares import Balancer, divide_rest
 from hvd_gossip.comm.runtime.collective_checks import collective_error, merge_errors, run
-from hvd_gossip.comm.transport.maxima import PendingMaxima, maxima_of_job
+from hvd_gossip.comm.transport.maxima import maxima_of_job
 from hvd_gossip.utils.option_checks import check_flag, check_integer
-from hvd_gossip.utils.timer import Blocked, Reading, timer
-from hvd_gossip.utils.user_warning import warn_user
+from hvd_gossip.utils.timer import timer
 
-__all__ = ["BalancedLoader", "shuffled"]
+__all__ = ["LOADER_OPTIONS", "BalancedLoader"]
 
-FORMAT = 1
-REPORTED_EVERY = 4
-"""After so many batches, each rank reads the last reports and sends a new one."""
-TOGETHER = " All ranks must create a BalancedLoader, iterate over it and leave its loop together."
+TOGETHER = " All ranks must create a BalancedLoader, iterate over it and leave its loop together, even for one batch."
+LOADER_OPTIONS = (
+    "collate_fn",
+    "multiprocessing_context",
+    "num_workers",
+    "persistent_workers",
+    "pin_memory",
+    "prefetch_factor",
+    "timeout",
+    "worker_init_fn",
+)
+"""The attributes of a `DataLoader` that say how it loads. Frameworks read them."""
 
 
 class Part(NamedTuple):
@@ -51,26 +63,51 @@ class Indices:
         return self.batches
 
 
+class ShareSampler:
+    """The `batch_sampler` of a `BalancedLoader`. In another loader, its shares do not adapt."""
+
+    def __init__(self, loader: BalancedLoader) -> None:
+        self._loader = loader
+        self.sampler = loader.sampler
+        self.set_epoch = loader.set_epoch
+        self.batch_size = loader.batch_size
+        self.drop_last = loader.drop_last
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __iter__(self) -> Iterator[list[int]]:
+        current, order = self._loader._begin_pass()
+        parts: deque[Part] = deque()
+        for indices in self._loader._cut_batches(order, parts):
+            self.sampler.count_batch(current, parts.popleft().end)
+            yield indices
+        self.sampler.end_pass(current)
+
+
 class BalancedLoader:
     """A data loader that gives faster ranks a larger share of each global batch.
 
-    It replaces both `DataLoader` and `DistributedSampler`. Multiply the mean loss of each batch by `weight`. The mean
-    gradient is then that of the global batch, however this was divided. All ranks create the loader and iterate over it
-    together, after `hvd.init()` or `init_process_group()`.
+    It replaces both `DataLoader` and `DistributedSampler`. Multiply each batch's loss by `weight_of(len(labels))`. If
+    the loss is a mean over samples, the mean gradient is then that of the global batch, however this was divided. All
+    ranks create the loader and iterate over it together, after `hvd.init()` or `init_process_group()`.
 
     Args:
         dataset: A map-style dataset, which is the same on all ranks.
         batch_size: The mean number of samples per rank.
         shuffle: Whether each epoch has its own random order, which is that of `DistributedSampler`.
-        seed: The seed of that order.
+        seed: The seed of that order. If it is 0 and there is a `generator`, rank 0's generator gives its initial seed.
         drop_last: Whether to leave out an incomplete last global batch.
         min_batch_size: The smallest share (default: 2, which BatchNorm needs, or `batch_size` if that is 1).
         max_batch_size: The largest share of this rank (default: 1.5 times `batch_size`). It may differ between ranks.
         shares: A fixed batch size for each rank, which makes runs reproducible. Their mean must be `batch_size`.
+        multiple_of: A number that divides all shares, such as 2 for mixup or 8 for tensor cores.
+        sampler: A sampler of the whole dataset, such as `WeightedRandomSampler`. It is seeded anew in each epoch.
+        manual_weighting: Whether the script weights its loss without `weight_of`, which turns off that warning.
         **options: Passed to `DataLoader`, such as `num_workers`, `collate_fn` and `pin_memory`.
 
     Attributes:
-        epoch: The current epoch. It advances when a pass ends.
+        sampler: Yields the indices of all ranks, and has `set_epoch`.
 
     Raises:
         ValueError: On every rank, if an argument is invalid or differs between ranks.
@@ -78,10 +115,12 @@ class BalancedLoader:
     Example:
         >>> import hvd_gossip.torch as hvd
         >>> hvd.init()
-        >>> loader = hvd.BalancedLoader(range(5), batch_size=3)
-        >>> [(batch.tolist(), loader.weight) for batch in loader]
-        [([0, 1, 2], 1.0), ([3, 4], 1.0)]
+        >>> loader = hvd.BalancedLoader(range(6), batch_size=4)
+        >>> [(batch.tolist(), loader.weight_of(len(batch))) for batch in loader]
+        [([0, 1, 2, 3], 1.0), ([4, 5], 0.5)]
     """
+
+    collate_fn: Callable[[Any], Any]
 
     def __init__(
         self,
@@ -94,225 +133,265 @@ class BalancedLoader:
         min_batch_size: int | None = None,
         max_batch_size: int | None = None,
         shares: Sequence[int] | None = None,
+        multiple_of: int = 1,
+        sampler: Any = None,
+        manual_weighting: bool = False,
         **options: Any,
     ) -> None:
         self.dataset = dataset
-        self.epoch = 0
         self._indices = Indices()
-        self._position = 0
-        self._is_resumed = False
-        self._passes = 0
         self._weight: float | None = None
-        self._has_read_weight = False
         self._connect()
 
-        def check() -> tuple[dict[str, Any], int, int]:
+        def check() -> tuple[dict[str, Any], int, int, int]:
             check_options(dataset, options)
+            self._manual_weighting = check_flag("manual_weighting", manual_weighting)
             self.batch_size = check_integer("batch_size", batch_size)
+            self.drop_last = check_flag("drop_last", drop_last)
+            self.sampler = GlobalSampler(dataset, shuffle, seed, sampler, options.get("generator"))
             self._total = self.batch_size * self._ranks.size
-            self._shuffle = check_flag("shuffle", shuffle)
-            self._seed = check_integer("seed", seed, 0)
-            self._drop_last = check_flag("drop_last", drop_last)
+            self._unit = check_integer("multiple_of", multiple_of)
             self._fixed = None if shares is None else check_shares(shares, self._ranks.size, self._total)
             highest = self._check_bounds(min_batch_size, max_batch_size)
-            self._loader = DataLoader(dataset, batch_sampler=self._indices, **options)
-            common = self._order_settings() | {"batch_size": self.batch_size, "drop_last": self._drop_last}
-            common |= {"shares": self._fixed, "min_batch_size": self._minimum}
-            return common, highest, self._loader.num_workers * (self._loader.prefetch_factor or 0)
+            self._create_loader(options)
+            common = {
+                "len(dataset)": len(dataset),
+                "len(sampler)": None if sampler is None else len(sampler),
+                "shuffle": shuffle,
+                "seed": seed,
+                "batch_size": self.batch_size,
+                "drop_last": self.drop_last,
+                "shares": self._fixed,
+                "multiple_of": self._unit,
+                "min_batch_size": self._minimum,
+            }
+            return common, self.sampler.seed, highest, self._loader.num_workers * (self._loader.prefetch_factor or 0)
 
-        results, errors = zip(*self._ranks.allgather(run(check)[:2]), strict=True)
-        if message := merge_errors(errors):
-            raise collective_error(f"BalancedLoader: {message}")
-        common, highest, prefetched = zip(*results, strict=True)
+        common, seeds, highest, prefetched = zip(*self._on_all_ranks(check), strict=True)
         check_same(common)
         if sum(highest) < self._total:
             raise collective_error(
                 f"BalancedLoader: max_batch_size adds up to {sum(highest)}, but a global batch has {self._total} "
                 "samples. Raise it on some ranks, or reduce batch_size."
             )
+        self.sampler.seed = seeds[0]
         self._highest = np.array(highest)
-        self._prefetched: int = max(prefetched)
-        self._restart_balancing()
+        lowest = np.array(self._fixed or [self._minimum] * self._ranks.size)
+        balancer = Balancer(self._total // self._unit, lowest // self._unit, self._highest // self._unit)
+        self._pace = Pace(self._ranks, balancer, self._unit, self._loader.num_workers, max(prefetched))
+        self._mistakes = Mistakes(self._ranks.rank, manual_weighting, self._adapts)
 
     def _connect(self) -> None:
-        with stall.advising(TOGETHER):
-            ranks = maxima_of_job("take part in a BalancedLoader")
+        ranks = maxima_of_job("take part in a BalancedLoader", TOGETHER)
         if ranks is None:
             raise ValueError("Call hvd.init() or torch.distributed.init_process_group() before BalancedLoader.")
         if ranks.world and ranks.world.may_lose_ranks:
-            raise collective_error("BalancedLoader cannot be combined with `on_failure`. Use elastic restarts instead.")
+            raise collective_error(OBSTACLES[Obstacle.FAULT_TOLERANCE])
         self._ranks = ranks
+
+    def _on_all_ranks(self, action: Callable[[], Any]) -> Sequence[Any]:
+        """Return the result of each rank. An error on any rank is raised on all."""
+        results, errors = zip(*self._ranks.allgather(run(action)[:2]), strict=True)
+        if message := merge_errors(errors):
+            raise collective_error(f"BalancedLoader: {message}")
+        return results
 
     def _check_bounds(self, lowest: int | None, highest: int | None) -> int:
         """Set the smallest share, and return the largest one of this rank."""
+        for size in [self.batch_size, *(self._fixed or [])]:
+            if size % self._unit:
+                raise ValueError(f"multiple_of is {self._unit}, which does not divide the batch size of {size}.")
         smallest = min(self._fixed or [self.batch_size])
         self._minimum = min(2, smallest) if lowest is None else check_integer("min_batch_size", lowest)
         if self._minimum > smallest:
             raise ValueError(f"min_batch_size is {lowest}, but must not exceed the batch size of {smallest}.")
+        self._minimum += -self._minimum % self._unit
         needed = self._fixed[self._ranks.rank] if self._fixed else self._minimum
         if highest is None:
-            return needed if self._fixed else self.batch_size * 3 // 2
-        return min(self._total, check_integer("max_batch_size", highest, needed))
+            highest = needed if self._fixed else self.batch_size * 3 // 2
+        largest = min(self._total, check_integer("max_batch_size", highest, needed))
+        return largest - largest % self._unit
 
-    def _restart_balancing(self) -> None:
-        lowest = np.array(self._fixed or [self._minimum] * self._ranks.size)
-        self._balancer = Balancer(self._total, lowest, self._highest)
-        self._times = BatchTimes()
-        self._laps: deque[tuple[Reading, Reading]] = deque(maxlen=WINDOWS[-1])
-        self._reports: PendingMaxima | None = None
-        self._count = 0
-        # The number of the first batch that gets the balancer's shares.
-        self._changed_at = 0
+    def _create_loader(self, options: Mapping[str, Any]) -> None:
+        self._loader = DataLoader(self.dataset, batch_sampler=self._indices, **options)
+        for name in (*LOADER_OPTIONS, "generator"):
+            setattr(self, name, getattr(self._loader, name))
 
-    def _order_settings(self) -> dict[str, Any]:
-        return {"len(dataset)": len(self.dataset), "shuffle": self._shuffle, "seed": self._seed}
+    def weight_of(self, length: int) -> float:
+        """Return the factor for the mean loss of a batch with this many samples, which is `length / batch_size`.
+
+        All samples thus count equally, and a short last batch gives a smaller gradient.
+        """
+        if isinstance(length, Sized) and getattr(length, "ndim", 1) > 0:
+            raise TypeError(f"weight_of expects a number such as len(labels), but got {type(length).__name__}.")
+        self._note_weight(length, False)
+        return length / self.batch_size
 
     @property
     def weight(self) -> float:
-        """The factor for the mean loss of the batch that was just yielded: its size over the mean size of all ranks."""
+        """The size of the batch that was fetched last over the mean size of all ranks, or 0 if it is only padding.
+
+        This differs from `weight_of` only in a short last batch. Read it before anything fetches the next batch.
+        """
         if self._weight is None:
-            raise RuntimeError("loader.weight belongs to a batch. Read it inside the loop over the loader.")
-        self._has_read_weight = True
+            raise RuntimeError("loader.weight belongs to a batch. Read it inside the loop, or use loader.weight_of.")
+        self._note_weight(None, True)
         return self._weight
+
+    def _note_weight(self, length: int | None, is_of_last_fetch: bool) -> None:
+        if torch.compiler.is_compiling():
+            # A graph that read our counters would be compiled again in each step.
+            self._mistakes.note_weight(is_ahead=False)
+            return
+        current = self.sampler.last_pass
+        self._mistakes.note_weight(is_ahead=is_of_last_fetch and current is not None and current.batches > 1)
+        # A script that keeps the weights itself may read them long before it trains.
+        if not self._manual_weighting:
+            self._pace.note_weight(length)
+        if current:
+            current.is_weighted = True
 
     @property
     def shares(self) -> list[int]:
         """The batch size of each rank. Batches that have been prefetched may still have an earlier one."""
-        return self._balancer.shares.tolist()
+        return self._pace.shares.tolist()
+
+    @property
+    def batch_sampler(self) -> ShareSampler:
+        """Yields the indices of this rank's batches."""
+        return ShareSampler(self)
+
+    @property
+    def epoch(self) -> int:
+        """The current epoch. It advances when a pass ends, or with the next pass if the script has stopped earlier."""
+        return self.sampler.epoch
+
+    @epoch.setter
+    def epoch(self, epoch: int) -> None:
+        self.set_epoch(epoch)
 
     def set_epoch(self, epoch: int) -> None:
         """Set the epoch of the next pass. If a state from within that epoch has just been loaded, it continues."""
-        if check_integer("epoch", epoch, 0) != self.epoch or not self._is_resumed:
-            self._position = 0
-        self.epoch = int(epoch)
+        self.sampler.set_epoch(epoch)
 
     def __len__(self) -> int:
         """Return the number of batches in a whole epoch, which is the same on all ranks."""
-        full, rest = divmod(len(self.dataset), self._total)
-        return full + (rest > 0 and not self._drop_last)
+        full, rest = divmod(len(self.sampler), self._total)
+        return full + (rest > 0 and not self.drop_last)
 
     def __iter__(self) -> Iterator[Any]:
-        self._begin_pass()
-        this_pass = self._passes
+        current, order = self._begin_pass()
         parts: deque[Part] = deque()
-        indices = self._cut_batches(parts)
-        self._indices.batches = indices
-        begin = timer.read()
+        indices = self._cut_batches(order, parts)
         try:
-            for batch in self._loader:
+            for batch in self._load(indices):
                 part = parts.popleft()
                 self._weight = part.weight
-                self._position = part.end
+                self.sampler.count_batch(current, part.end)
                 yield batch
-                if this_pass != self._passes:
+                if current is not self.sampler.last_pass:
                     raise RuntimeError("A BalancedLoader has one pass at a time, and a newer one has begun.")
-                begin = self._end_batch(part, begin)
+                self._end_batch(current, part)
         finally:
+            current.is_open = False
             training.loader_remedy = None
             # The open generator refers to this loader, and would keep its persistent workers alive.
             indices.close()
+        if current.batches:
+            self._mistakes.check_loop(current, self._pace.count)
         self._weight = None
-        self._position = 0
-        self.epoch += 1
+        self.sampler.end_pass(current)
 
-    def _begin_pass(self) -> None:
-        if not self._is_resumed:
-            self._position = 0
-        self._is_resumed = False
-        self._passes += 1
-        timer.follow_thread()
+    def _load(self, indices: Iterator[list[int]]) -> Iterator[Any]:
+        has_workers = self._loader.num_workers > 0
+        self._indices.batches = map(TimedIndices, indices) if has_workers else indices
+        self._loader.collate_fn = partial(timed_collate, self.collate_fn) if has_workers else self.collate_fn
+        batches = iter(self._loader)
+        with suppress(StopIteration):
+            while True:
+                yield self._pace.fetch(batches)
+
+    def _begin_pass(self) -> tuple[Pass, np.ndarray]:
+        """Agree on the epoch with all ranks, and return the new pass with the order of its samples."""
+        if not training.is_timed:
+            timer.follow_thread()
         if self._ranks.world and self._ranks.world.is_freed:
             raise collective_error("hvd.shutdown() was called after this BalancedLoader was created. Create it again.")
-        own = {"the epoch": self.epoch, "the loaded position": self._position, **self._order_settings()}
-        with stall.advising(TOGETHER), Blocked():
-            common, counts, obstacles = zip(*self._ranks.allgather((own, self._count, training.obstacle)), strict=True)
+        sampler = self.sampler
+        reports = self._ranks.allgather((sampler.plans(), self._pace.count, training.obstacle))
+        plans, counts, obstacles = zip(*reports, strict=True)
         for obstacle in obstacles:
             if message := self._refusal(obstacle):
                 raise collective_error(message)
-        check_same(common)
-        if len(set(counts)) > 1:
-            # The ranks have left the last pass at different batches, so their reports no longer match.
-            self._connect()
-            self._restart_balancing()
+        # Only some ranks may have done more than look at the last pass.
+        next_plans, current_plans = zip(*plans, strict=True)
+        agreed = next_plans if next_plans.count(next_plans[0]) == len(plans) else current_plans
+        check_same(agreed)
+        current = sampler.begin_pass(agreed[0])
+        order = self._draw_order()
+        self._weight = None
+        self._mistakes.check_order(sampler, self.dataset)
+        self._pace.begin_pass(max(counts), self._adapts)
+        return current, order
 
-    def _refusal(self, obstacle: str | None) -> str | None:
-        if obstacle is None or self._ranks.size == 1 or (obstacle == SHARDED and self._fixed):
+    def _draw_order(self) -> np.ndarray:
+        if self.sampler.source is None:
+            return self.sampler.indices()
+        indices = cache(self.sampler.indices)
+        checksums = self._on_all_ranks(lambda: zlib.crc32(indices().tobytes()))
+        for rank, checksum in enumerate(checksums):
+            if checksum != checksums[0]:
+                raise collective_error(
+                    f"BalancedLoader: the samplers of ranks 0 and {rank} yield different indices. Give all ranks the "
+                    "same sampler of the whole dataset, with the same weights and seed."
+                )
+        return indices()
+
+    def _refusal(self, obstacle: Obstacle | None) -> str | None:
+        if obstacle is None or self._ranks.size == 1 or (obstacle is Obstacle.SHARDS and self._fixed):
             return None
-        return f"BalancedLoader cannot be combined with {obstacle}."
+        return OBSTACLES[obstacle]
 
-    def _cut_batches(self, parts: deque[Part]) -> Generator[list[int], None, None]:
+    def _cut_batches(self, order: np.ndarray, parts: deque[Part]) -> Generator[list[int], None, None]:
         """Yield the indices of this rank's batches. With workers, this runs ahead of the script."""
         rank = self._ranks.rank
-        length = len(self.dataset)
-        order = shuffled(length, self._seed + self.epoch) if self._shuffle else np.arange(length)
-        shares = self._balancer.shares
-        for number, start in zip(count(self._count), range(self._position, length, self._total)):
+        shares = self._pace.shares
+        for number, start in zip(count(self._pace.count), range(self.sampler.position, len(order), self._total)):
             samples = order[start : start + self._total]
             is_full = len(samples) == self._total
-            if self._drop_last and not is_full:
+            if self.drop_last and not is_full:
                 return
-            if number >= self._changed_at:
-                shares = self._balancer.shares
-            counts = shares if is_full else divide_rest(len(samples), shares, self._minimum, self._highest)
+            if number >= self._pace.changed_at:
+                shares = self._pace.shares
+            counts = shares if is_full else self._divide_rest(len(samples), shares)
             own = samples[counts[:rank].sum() :][: counts[rank]]
             weight = len(own) * self._ranks.size / len(samples)
             parts.append(Part(weight, shares if is_full else None, start + len(samples)))
-            # A rank without samples still has to take the step, so it repeats some with a weight of 0.
-            yield (own if len(own) else order[: self._minimum]).tolist()
+            if not len(own):
+                # Every rank has to take the step. Each pads with other samples, as with DistributedSampler.
+                first = self._minimum * np.count_nonzero(counts[:rank] == 0)
+                own = order.take(range(first, first + self._minimum), mode="wrap")
+            yield own.tolist()
+
+    def _divide_rest(self, total: int, shares: np.ndarray) -> np.ndarray:
+        unit = math.gcd(total, self._unit)
+        return unit * divide_rest(total // unit, shares, self._minimum // unit, self._highest // unit)
 
     @property
     def _adapts(self) -> bool:
         return self._ranks.size > 1 and self._fixed is None
 
-    def _end_batch(self, part: Part, begin: Reading) -> Reading:
-        """Count the batch that the script has finished, and return the beginning of the next one."""
+    def _end_batch(self, current: Pass, part: Part) -> None:
         if message := self._refusal(training.obstacle):
             raise ValueError(message)
-        self._count += 1
-        if self._count == 1 and self._ranks.rank == 0:
-            self._warn_of_mistakes()
-        end = timer.read()
-        if part.shares is self._balancer.shares:
-            self._laps.append((begin, end))
-        if self._adapts and self._count % REPORTED_EVERY == 0:
-            with stall.advising(TOGETHER), Blocked():
-                self._exchange_reports()
-        training.loader_remedy = self._remedy()
-        return end
-
-    def _exchange_reports(self) -> None:
-        if self._reports and self._balancer.update(self._reports.wait().reshape(self._ranks.size, -1)):
-            # No rank's workers have been given this batch yet.
-            self._changed_at = self._count + self._prefetched
-            self._times.seconds.clear()
-            self._laps.clear()
-        while self._laps and not math.isnan(self._laps[0][1].computation):
-            begin, end = self._laps.popleft()
-            self._times.add(max(1e-9, end.computation - begin.computation))
-        table = np.zeros((self._ranks.size, 1 + len(WINDOWS)), np.float32)
-        table[self._ranks.rank] = self._times.report()
-        self._reports = self._ranks.start(table.ravel())
-
-    def _remedy(self) -> str:
-        if self._fixed:
-            return "fixed"
-        if self._count < self._changed_at + 2 * WINDOWS[1]:
-            return ADAPTING
-        shares = self._balancer.shares
-        return "limit" if (shares == self._highest)[shares == shares.max()].all() else "replace"
-
-    def _warn_of_mistakes(self) -> None:
-        if not self._has_read_weight:
-            warn_user(
-                "loader.weight was not read before the next batch was fetched. Multiply the loss of each batch by it, "
-                "or the samples of slow ranks count for more than the others."
-            )
-        if self._adapts and not training.is_timed:
-            warn_user("BalancedLoader cannot tell computation from waiting without DistributedOptimizer or int4_hook.")
+        self._pace.end_batch(part.shares, self._adapts)
+        self._mistakes.check_loop(current, self._pace.count)
+        training.shares = self._pace.shares
+        training.loader_remedy = Remedy.CHANGE_SHARES if self._fixed else self._pace.remedy(self._highest)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position after the batch that was last yielded. It is the same on all ranks."""
-        return {"format": FORMAT, "epoch": self.epoch, "samples": self._position, "order": self._order_settings()}
+        return self.sampler.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Let the next pass continue from a state, with any number of ranks. All ranks must call this.
@@ -320,19 +399,7 @@ class BalancedLoader:
         Raises:
             ValueError: If it is not the state of a loader, or was saved within an epoch that had another order.
         """
-        if not isinstance(state, Mapping) or state.get("format") != FORMAT or state.keys() != self.state_dict().keys():
-            raise ValueError(f"Expected the result of BalancedLoader.state_dict() in format {FORMAT}.")
-        if check_integer("samples", state["samples"], 0) and state["order"] != self._order_settings():
-            raise ValueError(f"The state was saved with {state['order']}, but the loader has {self._order_settings()}.")
-        self.epoch = check_integer("epoch", state["epoch"], 0)
-        self._position = state["samples"]
-        self._is_resumed = True
-        self._passes += 1
-
-
-def shuffled(samples: int, seed: int) -> np.ndarray:
-    """Return the order that torch's DistributedSampler draws."""
-    return torch.randperm(samples, generator=torch.Generator().manual_seed(seed), device="cpu").numpy()
+        self.sampler.load_state_dict(state)
 
 
 def check_options(dataset: Any, options: Mapping[str, Any]) -> None:
@@ -341,8 +408,8 @@ def check_options(dataset: Any, options: Mapping[str, Any]) -> None:
         raise ValueError(f"expected a map-style dataset with a length, but got {type(dataset).__name__}.")
     if not len(dataset):
         raise ValueError("the dataset is empty.")
-    if options.get("sampler") is not None or "batch_sampler" in options:
-        raise ValueError("it divides the samples itself. Remove the sampler, and use `shuffle` and `seed`.")
+    if "batch_sampler" in options:
+        raise ValueError("it forms the batches itself. Replace `batch_sampler` with `sampler` and `batch_size`.")
     if not options.get("in_order", True):
         raise ValueError("all ranks need their batches in the same order. Remove in_order=False.")
 

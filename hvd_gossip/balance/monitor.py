@@ -6,10 +6,12 @@ and the rest is waiting. No rank ever waits for a comparison, so ranks may take 
 
 from __future__ import annotations
 
+import math
 import socket
 from collections import deque
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from enum import Enum, auto
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -21,8 +23,10 @@ from hvd_gossip.comm.transport.maxima import Maxima, PendingMaxima
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.timer import Reading, timer
+from hvd_gossip.utils.torch_internals import call_before_clipping
+from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["ADAPTING", "REMEDIES", "SHARDED", "StepMonitor", "StepTimes", "training"]
+__all__ = ["OBSTACLES", "REMEDIES", "SLOW_FACTOR", "Obstacle", "Remedy", "StepMonitor", "StepTimes", "training"]
 
 logger = get_logger(__name__)
 
@@ -35,16 +39,65 @@ SLOW_FACTOR = 1.3
 MAX_WAITING_PART = 0.2
 MIN_SECONDS = 3.0
 """A shorter time says more about the machine's scheduler than about the ranks."""
-ADAPTING = "adapting"
-SHARDED = "FSDP, whose ranks wait for each other in every layer, unless you pass fixed `shares`"
+BURST = 4
+"""Workers that cannot keep up deliver their batches in bursts. Means of this many steps show that."""
+UNEQUAL_SHARES = 1.5
+"""From this ratio of shares on, clipping to the same norm is reported."""
+CLIPPING_EVIDENCE = 4
+"""That takes this many comparisons in a row, since prefetched batches may still have equal sizes."""
+CLIPPING = (
+    "With gossip, each rank clips its own gradient, which cancels the weight of its batch. Clip to "
+    "max_norm * loader.weight_of(len(labels)) ** 0.5 instead."
+)
+
+
+class Obstacle(Enum):
+    """What keeps an optimizer or a hook from working with balanced batches."""
+
+    SHARDS = auto()
+    ASYNCHRONOUS = auto()
+    PROCESS_SET = auto()
+    SUBGROUP = auto()
+    FAULT_TOLERANCE = auto()
+
+
+OBSTACLES = {
+    Obstacle.SHARDS: (
+        "BalancedLoader cannot be combined with FSDP, whose ranks wait for each other in every layer, unless you pass "
+        "fixed `shares`."
+    ),
+    Obstacle.ASYNCHRONOUS: (
+        "BalancedLoader cannot be combined with an asynchronous algorithm, whose ranks do not step together. Use the "
+        "default or gossip."
+    ),
+    Obstacle.PROCESS_SET: "BalancedLoader cannot be combined with an optimizer for a process set. Use a DataLoader.",
+    Obstacle.SUBGROUP: "BalancedLoader cannot be combined with a hook for only some ranks. Use a DataLoader.",
+    Obstacle.FAULT_TOLERANCE: "BalancedLoader cannot be combined with `on_failure`. Use elastic restarts instead.",
+}
+
+
+class Remedy(Enum):
+    """What helps if ranks wait for each other. A loader gives `WAIT` while it adapts, and `NONE` if that worked."""
+
+    BALANCE = auto()
+    FIX_SHARES = auto()
+    OWN_PACE = auto()
+    CHANGE_SHARES = auto()
+    RAISE_LIMIT = auto()
+    REPLACE_HOSTS = auto()
+    GOSSIP = auto()
+    WAIT = auto()
+    NONE = auto()
+
+
 REMEDIES = {
-    "balance": "Use hvd.BalancedLoader, which gives slow ranks smaller batches.",
-    "shards": "Give slow replicas smaller batches, with the fixed `shares` of a BalancedLoader.",
-    "own pace": "Let the ranks train for the same time between collectives, not for the same number of batches.",
-    "fixed": "Give the slow ranks smaller `shares`, or remove that argument.",
-    "limit": "Raise max_batch_size on the fast ranks, if their memory allows it.",
-    "replace": "Smaller batches cannot help here, so replace the slow hosts or leave them out.",
-    "vary": 'Use algorithm="gossip", which absorbs varying step times.',
+    Remedy.BALANCE: "Use hvd.BalancedLoader, which gives slow ranks smaller batches.",
+    Remedy.FIX_SHARES: "Give slow replicas smaller batches, with the fixed `shares` of a BalancedLoader.",
+    Remedy.OWN_PACE: "Let the ranks train for the same time between collectives, not for the same number of batches.",
+    Remedy.CHANGE_SHARES: "Give the slow ranks smaller `shares`, or remove that argument.",
+    Remedy.RAISE_LIMIT: "Raise max_batch_size on the fast ranks, if their memory allows it.",
+    Remedy.REPLACE_HOSTS: "Smaller batches cannot help here, so replace the slow hosts or leave them out.",
+    Remedy.GOSSIP: 'Use algorithm="gossip", which absorbs varying step times.',
 }
 
 
@@ -53,17 +106,39 @@ class Training:
     """What the optimizers, hooks and loaders of this process know of each other.
 
     Attributes:
-        is_timed: whether there is an optimizer or a hook, which tells the timer when this rank waits.
-        obstacle: what keeps the newest of these, or one that has stepped since, from working with balanced batches.
-        loader_remedy: while a `BalancedLoader` is iterated, the key of the remedy for slow ranks, or `ADAPTING`.
+        is_timed: Whether there is an optimizer or a hook, which tells the timer when this rank waits.
+        obstacle: That of the newest of these, or of one that has stepped since.
+        steps: The number of steps that all of them have taken.
+        last_step: The time of the last step.
+        computing_part: The part of a step that is not its exchange.
+        max_norm: The limit to which this step's gradient was clipped, or 0 if that is not known.
+        loader_remedy: The remedy for slow ranks, while a `BalancedLoader` is iterated.
+        shares: The shares of that loader.
+        last_order: What identifies the order of the last pass, and the number of steps before it.
     """
 
     is_timed: bool = False
-    obstacle: str | None = None
-    loader_remedy: str | None = None
+    obstacle: Obstacle | None = None
+    steps: int = 0
+    last_step: Reading = field(default_factory=Reading)
+    computing_part: float = 1.0
+    max_norm: float = 0.0
+    loader_remedy: Remedy | None = None
+    shares: np.ndarray | None = None
+    last_order: tuple[object, int] = (None, 0)
 
 
 training = Training()
+
+
+def note_max_norm(parameters: object, max_norm: object) -> None:
+    if isinstance(max_norm, int | float) and math.isfinite(max_norm):
+        training.max_norm = max_norm
+
+
+def typical(seconds: np.ndarray) -> float:
+    """Return the time of a step with regular bursts, but without single pauses such as an evaluation on rank 0."""
+    return float(max(np.median(seconds), seconds.reshape(-1, BURST).mean(axis=1).min()))
 
 
 class StepTimes(NamedTuple):
@@ -89,13 +164,15 @@ class StepMonitor:
         remedies: what the hint advises in each case. Without an entry, there is no hint.
     """
 
-    def __init__(self, obstacle: str | None = None, is_asynchronous: bool = False) -> None:
+    def __init__(self, obstacle: Obstacle | None = None) -> None:
         training.is_timed = True
         training.obstacle = obstacle
+        training.last_order = (None, 0)
+        training.shares = None
         self._obstacle = obstacle
         timer.follow_thread()
-        self.remedies: Mapping[str, str] = REMEDIES
-        self._is_asynchronous = is_asynchronous
+        self.remedies: Mapping[Remedy, str] = REMEDIES
+        self._equally_clipped = 0
         self._waits_for_all = True
         self._open: deque[PendingMaxima] = deque()
         self._readings: list[Reading] = []
@@ -113,7 +190,7 @@ class StepMonitor:
         self._slow = set()
         self._unsent = np.zeros(3)
         self._evidence = np.zeros(4)
-        self._cause: str | None = None
+        self._cause: Remedy | None = None
 
     def end_step(self, tensor: Tensor | None, has_data: bool = True, waits_for_all: bool = True) -> None:
         """Count a step on the device of a tensor. A comparison is void if a rank has had no data, as after `join`."""
@@ -121,7 +198,11 @@ class StepMonitor:
             timer.events = accelerator.Stopwatch(tensor.device)
         training.obstacle = self._obstacle or training.obstacle
         self._waits_for_all = waits_for_all
+        if not waits_for_all and training.loader_remedy:
+            call_before_clipping(note_max_norm)
         reading = timer.read()
+        training.last_step = reading
+        training.steps += 1
         self._readings.append(reading if has_data else Reading())
         self._steps_since_asked += 1
         if self._steps_since_asked == 0:
@@ -131,6 +212,7 @@ class StepMonitor:
         if len(self._readings) > STEPS + LAG:
             self._send(np.array([end.since(begin) for begin, end in pairwise(self._readings[: STEPS + 1])]))
             del self._readings[:STEPS]
+        training.max_norm = 0.0
 
     def step_times(self) -> StepTimes | None:
         """Return the times since the last call, or None without a new step or before the first comparison."""
@@ -154,29 +236,41 @@ class StepMonitor:
         if self._ranks.world and len(self._open) >= MAX_OPEN:
             return
         table = np.zeros((self._ranks.size, 4))
-        table[self._ranks.rank] = [np.median(computation), *self._unsent]
+        table[self._ranks.rank] = [typical(computation), *self._unsent]
         self._unsent[:] = 0
-        message = np.concatenate([[is_void], computation, -blocked, table.ravel()], dtype=np.float32)
+        header = [is_void, training.max_norm, -training.max_norm]
+        message = np.concatenate([header, computation, -blocked, table.ravel()], dtype=np.float32)
         self._open.append(self._ranks.start(message))
 
     def _receive(self) -> None:
         while self._open and self._open[0].is_done():
-            is_void, longest, negated, table = np.split(self._open.popleft().wait(), [1, 1 + STEPS, 1 + 2 * STEPS])
-            if not is_void[0]:
-                self._compare(float(np.median(longest)), -float(negated.mean()), table.reshape(-1, 4))
+            header, longest, negated, table = np.split(self._open.popleft().wait(), [3, 3 + STEPS, 3 + 2 * STEPS])
+            is_void, largest_norm, negated_norm = header
+            if not is_void:
+                self._check_clipping(largest_norm == -negated_norm > 0)
+                self._compare(typical(longest), -float(negated.mean()), table.reshape(-1, 4))
+
+    def _check_clipping(self, has_same_limit: bool) -> None:
+        shares = training.shares
+        if self._waits_for_all or self._ranks.rank or shares is None or self._equally_clipped == CLIPPING_EVIDENCE:
+            return
+        cancels_weight = has_same_limit and shares.max() >= UNEQUAL_SHARES * shares.min()
+        self._equally_clipped = self._equally_clipped + 1 if cancels_weight else 0
+        if self._equally_clipped == CLIPPING_EVIDENCE:
+            warn_user(CLIPPING)
 
     def _compare(self, longest: float, exchange: float, table: np.ndarray) -> None:
-        # Medians ignore single pauses, such as an evaluation on rank 0.
-        medians = table[:, 0]
-        fast = np.sort(medians)[(len(medians) - 1) // 4]
-        slow = set(np.flatnonzero(medians > SLOW_FACTOR * fast).tolist())
+        times = table[:, 0]
+        fast = np.sort(times)[(len(times) - 1) // 4]
+        slow = set(np.flatnonzero(times > SLOW_FACTOR * fast).tolist())
         still_slow = slow & self._slow
         self._slow = slow
         self._exchange = exchange
+        training.computing_part = longest / (longest + exchange) if longest else 1.0
         cause = None
-        if longest - medians.mean() > MAX_WAITING_PART * (longest + exchange):
-            cause = "slow" if still_slow else "vary"
-        if cause != self._cause or training.loader_remedy == ADAPTING:
+        if longest - times.mean() > MAX_WAITING_PART * (longest + exchange):
+            cause = Remedy.BALANCE if still_slow else Remedy.GOSSIP
+        if cause != self._cause or training.loader_remedy is Remedy.WAIT:
             self._evidence[:] = 0
         self._cause = cause
         computation, blocked, steps = table[:, 1:].mean(axis=0)
@@ -185,7 +279,7 @@ class StepMonitor:
         # It takes two comparisons to tell slow ranks from varying steps.
         is_certain = seconds > MIN_SECONDS and (still_slow or self._evidence[3] > steps)
         if cause and is_certain and self._evidence[1] > MAX_WAITING_PART * seconds and self._ranks.rank == 0:
-            self._tell(sorted(still_slow), float(medians.max() / max(fast, 1e-9)))
+            self._tell(sorted(still_slow), float(times.max() / max(fast, 1e-9)))
 
     def _tell(self, slow: list[int], factor: float) -> None:
         if not (remedy := self._remedy(bool(slow))):
@@ -204,11 +298,11 @@ class StepMonitor:
 
     def _remedy(self, has_slow_ranks: bool) -> str | None:
         if not has_slow_ranks:
-            return self.remedies.get("vary") if self._waits_for_all else None
-        if self._is_asynchronous:
-            return self.remedies.get("own pace")
+            return self.remedies.get(Remedy.GOSSIP) if self._waits_for_all else None
+        if self._obstacle is Obstacle.ASYNCHRONOUS:
+            return self.remedies.get(Remedy.OWN_PACE)
         if training.loader_remedy is not None:
             return self.remedies.get(training.loader_remedy)
-        if self._obstacle == SHARDED:
-            return self.remedies.get("shards")
-        return self.remedies.get("replace" if self._obstacle else "balance")
+        if self._obstacle is Obstacle.SHARDS:
+            return self.remedies.get(Remedy.FIX_SHARES)
+        return self.remedies.get(Remedy.REPLACE_HOSTS if self._obstacle else Remedy.BALANCE)

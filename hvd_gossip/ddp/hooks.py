@@ -7,7 +7,7 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from hvd_gossip.balance.monitor import SHARDED, training
+from hvd_gossip.balance.monitor import Obstacle, training
 from hvd_gossip.ddp.state import Int4State
 
 __all__ = ["int4_hook", "register_fsdp_hook"]
@@ -59,7 +59,7 @@ def register_fsdp_hook(model: torch.nn.Module, state: Int4State) -> None:
             "The model's mesh must not contain the ranks of other replicas, and the state's process group must contain "
             'only those. Use fully_shard(..., mesh=mesh["shard"]) and Int4State(mesh.get_group("replicate")).'
         )
-    training.obstacle = SHARDED
+    training.obstacle = Obstacle.SHARDS
     for unit in units:
         unit.set_all_reduce_hook(partial(average_shard, state, unit))
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.futures import Future
 from torch.nn import Module
 
-from hvd_gossip.balance.monitor import REMEDIES, StepMonitor, StepTimes
+from hvd_gossip.balance.monitor import REMEDIES, Obstacle, Remedy, StepMonitor, StepTimes
 from hvd_gossip.comm.transport.batches import BatchBackend
 from hvd_gossip.comm.transport.maxima import GroupMaxima
 from hvd_gossip.comm.transport.script_group import ScriptGroup
@@ -23,9 +23,11 @@ from hvd_gossip.mixing.traffic import Traffic
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.checksums import checksum
 from hvd_gossip.utils.logs import get_logger
-from hvd_gossip.utils.timer import timer
+from hvd_gossip.utils.timer import Blocked, timer
 from hvd_gossip.utils.torch_internals import (
+    broadcast_buffers_early,
     call_after_backward,
+    disable_dynamo,
     find_data_parallel,
     is_in_backward,
     local_tensor,
@@ -41,8 +43,8 @@ FORMAT = 1
 COMPRESSIONS: dict[str, Compression] = {"auto": "auto", "int4": INT4}
 HINTS = {"str": " Did you mean `compression=`?", "DeviceMesh": " Use its method get_group()."}
 HOOK_REMEDIES = REMEDIES | {
-    "balance": "Use hvd_gossip.ddp.BalancedLoader, which gives slow ranks smaller batches.",
-    "vary": 'Use hvd.DistributedOptimizer with algorithm="gossip", which absorbs varying step times.',
+    Remedy.BALANCE: "Use hvd_gossip.ddp.BalancedLoader, which gives slow ranks smaller batches.",
+    Remedy.GOSSIP: 'Use hvd.DistributedOptimizer with algorithm="gossip", which absorbs varying step times.',
 }
 PIECE_LENGTH = 12 << 20
 """Longer buckets, such as DDP's first one, are averaged in pieces to bound the memory. This is part of the format."""
@@ -103,7 +105,7 @@ class Int4State:
         self.compression = compression
         self._traffic = Traffic()
         has_all_ranks = process_group is None or process_group.size() == dist.get_world_size()
-        self._monitor = StepMonitor(None if has_all_ranks else "a hook for only some ranks. Use a DataLoader")
+        self._monitor = StepMonitor(None if has_all_ranks else Obstacle.SUBGROUP)
         self._monitor.remedies = HOOK_REMEDIES
         self._connection: tuple[ScriptGroup, Network] | None = None
         self._means: dict[Members, VectorMean] = {}
@@ -148,6 +150,9 @@ class Int4State:
         # A rank that has joined calls the hook without a backward pass.
         has_data = is_in_backward()
         if has_data:
+            # On a CPU, the backward pass runs in the thread that trains.
+            if not accelerator.has_streams(gradients):
+                timer.follow_thread()
             timer.set_blocked(True)
             # DistributedDataParallel waits in a callback that it adds after this one, so ours has to queue again.
             call_after_backward(partial(call_after_backward, unblock))
@@ -165,6 +170,9 @@ class Int4State:
                 "model. Pass the group that DistributedDataParallel uses, or start all replicas from the same weights."
             )
         self._monitor.connect(GroupMaxima(group))
+        for model in find_data_parallel(parameters[0]):
+            if any(True for _ in model.buffers()):
+                model.register_forward_pre_hook(wait_for_buffers)
         backend = BatchBackend(group)
         # Gloo cannot send from a GPU.
         backend.needs_staging = group.blocks_host
@@ -259,6 +267,13 @@ class Int4State:
             warn_user("A pickled Int4State has lost its process group. Set `state.process_group` before you use it.")
 
 
+@disable_dynamo
+def wait_for_buffers(model: Module, inputs: object) -> None:
+    """Time DDP's broadcast of buffers, where fast ranks wait for those that are still loading their batch."""
+    with Blocked():
+        broadcast_buffers_early(model)
+
+
 def unblock() -> None:
     timer.set_blocked(False)
 
@@ -274,8 +289,8 @@ def describe(compression: str, nodes: int) -> str:
 def is_replicated(parameter: object, group: dist.ProcessGroup | None) -> bool:
     """Return whether a DistributedDataParallel keeps replicas of a parameter on all ranks of a group."""
     ranks = set(dist.get_process_group_ranks(group or dist.group.WORLD))
-    model = find_data_parallel(parameter)
-    return model is not None and ranks <= set(dist.get_process_group_ranks(model.process_group))
+    models = find_data_parallel(parameter)
+    return any(ranks <= set(dist.get_process_group_ranks(model.process_group)) for model in models)
 
 
 def checksums_of(parameters: Sequence[Any]) -> tuple[int, ...]:

@@ -65,7 +65,7 @@ class Timer:
     def set_blocked(self, is_blocked: bool) -> bool:
         """Say how the time from now on counts, and return how it has counted so far. Other threads are ignored."""
         was_blocked = self._is_blocked
-        if is_blocked != was_blocked and self._is_training_thread():
+        if is_blocked != was_blocked and self.is_training_thread():
             self._end_interval(None)
             self._is_blocked = is_blocked
         return was_blocked
@@ -75,7 +75,8 @@ class Timer:
         with Blocked(False):
             return function(*arguments)
 
-    def _is_training_thread(self) -> bool:
+    def is_training_thread(self) -> bool:
+        """Return whether the caller may read the timer."""
         # On a GPU, autograd runs the backward pass in a thread of its own.
         return threading.get_ident() == self._thread or bool(self.events and self.events.is_in_backward())
 

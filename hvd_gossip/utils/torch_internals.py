@@ -42,6 +42,7 @@ __all__ = [
     "backward_id",
     "backward_loss",
     "blocking_call",
+    "broadcast_buffers_early",
     "call_after_backward",
     "call_before_clipping",
     "call_before_state_dict",
@@ -258,12 +259,22 @@ def call_after_backward(callback: Callable[[], None]) -> None:
 # DistributedDataParallel
 
 
-def find_data_parallel(parameter: object) -> Any:
-    """Return the DistributedDataParallel that holds a parameter, or None. This searches all objects, so it is slow."""
+def find_data_parallel(parameter: object) -> list[Any]:
+    """Return each DistributedDataParallel that holds a parameter. This searches all objects, so it is slow."""
     # A parameter does not refer to its model.
     kind = torch.nn.parallel.DistributedDataParallel
     models = (model for model in gc.get_objects() if issubclass(type(model), kind))
-    return next((model for model in models if any(p is parameter for p in model.parameters())), None)
+    return [model for model in models if any(p is parameter for p in model.parameters())]
+
+
+def broadcast_buffers_early(model: Any) -> None:
+    """Run the broadcast with which a DistributedDataParallel is about to begin its forward pass."""
+    with suppress(AttributeError):
+        # Ranks that have joined expect the collectives in DDP's own order.
+        if not model._join_config.enable and model._check_sync_bufs_pre_fwd():
+            model._sync_buffers()
+            # The forward pass sets this again when it ends.
+            model.require_forward_param_sync = False
 
 
 def has_averaged(model: Any) -> bool:

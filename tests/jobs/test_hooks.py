@@ -4,7 +4,7 @@ import pytest
 from harness import SCRIPTS
 
 CHECKS = [
-    ("simulator", "nodes", "bytes", "options", "dtypes", "unused", "join", "overflow", "balanced"),
+    ("simulator", "nodes", "bytes", "options", "dtypes", "unused", "join", "overflow", "balanced", "buffers", "thread"),
     ("resuming", "stored", "groups", "hsdp", "sam", "mistakes"),
 ]
 

@@ -3,18 +3,23 @@
 import logging
 import socket
 import weakref
-from itertools import islice
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
+from itertools import chain, islice
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
+from code_blocks import examples
 from mean_scripts import loss_of, network, pretend_nodes, sgd
 from pretended_cuda import pretended_cuda
 from torch.nn.utils import parameters_to_vector
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, WeightedRandomSampler
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.balance import monitor
+from hvd_gossip.balance import monitor, pace
+from hvd_gossip.balance.monitor import Obstacle, Remedy
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.utils import timer as timers
 
@@ -26,7 +31,9 @@ several_ranks = pytest.mark.ranks(2, 4, reason="one rank has nobody to wait for"
 def clock(monkeypatch):
     clock = SimpleNamespace(seconds=0.0)
     monkeypatch.setattr(timers, "time", SimpleNamespace(perf_counter=lambda: clock.seconds))
+    monkeypatch.setattr(pace, "time", timers.time)
     monkeypatch.setattr(timers.timer, "__dict__", vars(timers.Timer()))
+    timers.timer.follow_thread()
     monkeypatch.setattr(monitor.training, "__dict__", vars(monitor.Training(is_timed=True)))
     return clock
 
@@ -106,12 +113,13 @@ def test_fixed_shares_stay(clock):
     assert loader.shares == shares
 
 
-def test_a_pass_after_a_break_starts_over_and_a_loaded_one_continues(clock):
+def test_an_epoch_that_is_set_again_starts_over_and_a_loaded_one_continues(clock):
     dataset = range(999)
     loader = hvd.BalancedLoader(dataset, 8, shuffle=True)
     loader.set_epoch(3)
     expected = expected_batches(dataset, 3)
     assert global_batches(loader, clock, 5) == expected[:5]
+    loader.sampler.set_epoch(3)
     assert global_batches(loader, clock, 14) == expected[:14]
     # This is format 1.
     order = {"len(dataset)": 999, "shuffle": True, "seed": 0}
@@ -131,7 +139,7 @@ def test_a_pass_after_a_break_starts_over_and_a_loaded_one_continues(clock):
 def test_ranks_that_break_one_batch_apart_meet_in_the_next_pass(clock):
     loader = hvd.BalancedLoader(range(999), 8, shuffle=True)
     assert all(loader.weight for _ in islice(loader, 4 + hvd.rank() % 2))
-    assert global_batches(loader, clock) == expected_batches(range(999), 0)
+    assert global_batches(loader, clock) == expected_batches(range(999), 1)
 
 
 def test_an_elastic_state_returns_to_its_commit(clock):
@@ -245,7 +253,12 @@ class Stream(IterableDataset):
         ({"dataset": []}, "is empty"),
         ({"batch_size": None}, "batch_size = None"),
         ({"shuffle": "no"}, "shuffle = 'no'"),
-        ({"sampler": [0]}, "Remove the sampler"),
+        ({"sampler": DistributedSampler(range(9), 2, 0)}, "Remove the sampler"),
+        ({"sampler": [0], "shuffle": True}, "cannot be combined with shuffle"),
+        ({"sampler": iter([0])}, "a sampler with a length"),
+        ({"batch_sampler": [[0]]}, "forms the batches itself"),
+        ({"generator": 3}, "must be a torch.Generator"),
+        ({"multiple_of": 3}, "does not divide the batch size of 4"),
         ({"in_order": False}, "Remove in_order"),
         ({"num_workers": -1}, "num_workers"),
         ({"workers": 1}, "unexpected keyword argument 'workers'"),
@@ -282,8 +295,8 @@ def test_an_asynchronous_optimizer_is_refused(clock, is_fixed):
 
 @several_ranks
 def test_all_ranks_refuse_what_only_one_of_them_uses():
-    monitor.StepMonitor("a process set" if hvd.rank() == 1 else None)
-    with pytest.raises(ValueError, match="cannot be combined with a process set"):
+    monitor.StepMonitor(Obstacle.PROCESS_SET if hvd.rank() == 1 else None)
+    with pytest.raises(ValueError, match="cannot be combined with an optimizer for a process set"):
         next(iter(hvd.BalancedLoader(range(99), 4)))
 
 
@@ -325,10 +338,10 @@ def take_steps(clock, seconds, batches=None, **options):
 @pytest.mark.parametrize(
     ("options", "remedy"),
     [
-        ({}, "balance"),
-        ({"algorithm": "gossip"}, "balance"),
-        ({"algorithm": "allreduce", "allreduce_backend": "mpi"}, "balance"),
-        ({"algorithm": "adpsgd", "graph": "ring"}, "own pace"),
+        ({}, Remedy.BALANCE),
+        ({"algorithm": "gossip"}, Remedy.BALANCE),
+        ({"algorithm": "allreduce", "allreduce_backend": "mpi"}, Remedy.BALANCE),
+        ({"algorithm": "adpsgd", "graph": "ring"}, Remedy.OWN_PACE),
     ],
     ids=str,
 )
@@ -355,13 +368,15 @@ def test_a_pause_is_no_straggler(clock, hints):
 @pytest.mark.parametrize("algorithm", ["auto", "gossip"])
 def test_varying_steps_suggest_gossip_unless_it_runs(clock, hints, algorithm):
     take_steps(clock, lambda step: 0.5 if step % hvd.size() == hvd.rank() else 0.1, algorithm=algorithm)
-    assert [line.endswith(monitor.REMEDIES["vary"]) for line in hints] == [True] * (
+    assert [line.endswith(monitor.REMEDIES[Remedy.GOSSIP]) for line in hints] == [True] * (
         hvd.rank() == 0 and algorithm == "auto"
     )
 
 
 @several_ranks
-@pytest.mark.parametrize(("highest", "power", "remedy"), [(12, 1, None), (8, 1, "limit"), (12, 0, "replace")])
+@pytest.mark.parametrize(
+    ("highest", "power", "remedy"), [(12, 1, None), (8, 1, Remedy.RAISE_LIMIT), (12, 0, Remedy.REPLACE_HOSTS)]
+)
 def test_with_a_balanced_loader_the_hint_says_what_is_left(clock, hints, highest, power, remedy):
     loader = hvd.BalancedLoader(range(110 * 8 * hvd.size()), 8, max_batch_size=highest)
     take_steps(clock, lambda batch: 0.1 * slowness() * (len(batch) / 8) ** power, loader)
@@ -385,3 +400,214 @@ def test_waits_in_the_collectives_of_a_script_are_no_computation(clock, monkeypa
     hvd.allreduce(torch.ones(1))
     computation, blocked = timers.timer.read().since(begin)
     assert computation == 0 < blocked
+
+
+@pytest.mark.parametrize("steps", [1, 3, 5])
+def test_a_loop_that_stops_at_the_length_or_earlier_gets_new_orders(clock, steps):
+    dataset = range(5 * 8 * hvd.size())
+    loader = hvd.BalancedLoader(dataset, 8, shuffle=True)
+    for epoch in range(3):
+        assert global_batches(loader, clock, steps) == expected_batches(dataset, epoch)[:steps]
+
+
+@pytest.mark.parametrize(("done", "looks"), [(0, 1), (3, 1), (3, 2)])
+def test_looking_at_a_batch_keeps_the_position(clock, done, looks):
+    loader = hvd.BalancedLoader(range(199), 8, shuffle=True)
+    state = loader.state_dict() | {"epoch": 2, "samples": done * 8 * hvd.size()}
+    loader.load_state_dict(state)
+    list(islice(loader, looks))
+    assert loader.state_dict() == state
+    if hvd.rank() == 1:
+        assert loader.weight == 1
+    assert global_batches(loader, clock) == expected_batches(range(199), 2)[done:]
+
+
+def test_a_new_loader_in_each_epoch_is_warned_unless_it_sets_the_epoch(recwarn):
+    dataset = range(99)
+    for epoch in (None, None, 0, 1):
+        loader = hvd.BalancedLoader(dataset, 8, shuffle=True, manual_weighting=True)
+        if epoch is not None:
+            loader.set_epoch(epoch)
+        monitor.training.steps += len(list(loader))
+    assert ["repeats the order" in str(warning.message) for warning in recwarn] == [True] * (hvd.rank() == 0)
+
+
+def test_the_generator_of_rank_0_seeds_the_order_and_a_state_keeps_its_own(clock):
+    loader = hvd.BalancedLoader(range(99), 8, True, generator=torch.Generator().manual_seed(7 + hvd.rank()))
+    assert global_batches(loader, clock) == expected_batches(range(99), 7)
+    # Release 0.4.1 ignored the generator.
+    order = {"len(dataset)": 99, "shuffle": True, "seed": 0}
+    loader.load_state_dict({"format": 1, "epoch": 0, "samples": 8 * hvd.size(), "order": order})
+    assert global_batches(loader, clock) == expected_batches(range(99), 0)[1:]
+
+
+class OwnSampler:
+    def __init__(self, weights, length):
+        self.inner = WeightedRandomSampler(weights, length)
+
+    def __len__(self):
+        return len(self.inner)
+
+    def __iter__(self):
+        return iter(self.inner)
+
+
+@pytest.mark.parametrize("kind", [WeightedRandomSampler, OwnSampler])
+def test_a_sampler_is_divided_whatever_the_random_state_of_the_ranks(clock, kind):
+    weights = torch.arange(50.0) % 3
+    before = torch.manual_seed(hvd.rank()).get_state()
+    loader = hvd.BalancedLoader(range(50), 8, sampler=kind(weights, 70), generator=torch.Generator().manual_seed(0))
+    for epoch in range(2):
+        expected = WeightedRandomSampler(weights, 70, generator=torch.Generator().manual_seed(epoch))
+        batches = global_batches(loader, clock)
+        assert list(chain(*batches)) == list(expected)
+        assert len(batches) == len(loader)
+    assert torch.equal(torch.get_rng_state(), before)
+
+
+@several_ranks
+@pytest.mark.parametrize(("odd", "message"), [([1, 0], "ranks 0 and 1 yield different"), ([[0], [1]], "2 integers")])
+def test_samplers_that_disagree_are_refused(odd, message):
+    with pytest.raises(ValueError, match=message):
+        next(iter(hvd.BalancedLoader(range(9), sampler=odd if hvd.rank() == 1 else [0, 1])))
+
+
+@several_ranks
+def test_shares_are_multiples(clock):
+    loader = hvd.BalancedLoader(range(30 * 16 * hvd.size() + 12), 16, multiple_of=4, max_batch_size=27)
+    for batch in loader:
+        assert len(batch) % 4 == 0
+        clock.seconds += slowness() * loader.weight_of(len(batch))
+    assert loader.shares == {2: [24, 8], 4: [20, 20, 20, 4]}[hvd.size()]
+
+
+def test_another_loader_can_use_the_batch_sampler():
+    dataset = range(3 * 8 * hvd.size())
+    loader = hvd.BalancedLoader(dataset, 8, shuffle=True)
+    other = DataLoader(dataset, batch_sampler=loader.batch_sampler, collate_fn=loader.collate_fn)
+    for epoch in range(2):
+        assert [hvd.allgather(batch).tolist() for batch in other] == expected_batches(dataset, epoch)
+
+
+def ahead(batches):
+    queue = deque()
+    for batch in batches:
+        queue.append(batch)
+        if len(queue) > 10:
+            yield queue.popleft()
+    yield from queue
+
+
+def in_bursts(batches):
+    while burst := list(islice(batches, 3)):
+        yield from burst
+
+
+def in_thread(batches):
+    """Fetch ahead in a thread, at moments that do not depend on the scheduler."""
+    with ThreadPoolExecutor(1) as pool:
+        yield from ahead(iter(lambda: pool.submit(next, batches, None).result(), None))
+
+
+@several_ranks
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("prefetch", [ahead, in_bursts, in_thread])
+def test_a_prefetcher_trains_the_model_of_one_process(clock, prefetch):
+    dataset = samples()[: 28 * 8 * hvd.size() + 3 * hvd.size()]
+    loader = hvd.BalancedLoader(dataset, 8, shuffle=True)
+    model = network()
+    optimizer = hvd.DistributedOptimizer(sgd(model.parameters()))
+    for inputs in prefetch(chain(loader, loader)):
+        optimizer.zero_grad()
+        (loss_of(model, inputs) * loader.weight_of(len(inputs))).backward()
+        clock.seconds += slowness() * len(inputs)
+        optimizer.step()
+    assert loader.shares == {2: [12, 4], 4: [10, 10, 9, 3]}[hvd.size()]
+    single = network()
+    optimizer = sgd(single.parameters())
+    for inputs in chain(plain_loader(dataset, 0), plain_loader(dataset, 1)):
+        optimizer.zero_grad()
+        (loss_of(single, inputs) * len(inputs) / 8 / hvd.size()).backward()
+        optimizer.step()
+    torch.testing.assert_close(model.state_dict(), single.state_dict())
+
+
+def test_the_weight_of_the_last_fetch_warns_behind_a_prefetcher(recwarn):
+    loader = hvd.BalancedLoader(range(999), 8)
+    assert [loader.weight for _ in islice(ahead(loader), 2)] == [1, 1]
+    assert ["fetches ahead" in str(warning.message) for warning in recwarn] == [True] * (hvd.rank() == 0)
+
+
+def test_weight_of_does_not_compile_again_in_each_step():
+    loader = hvd.BalancedLoader(torch.ones(6 * 8 * hvd.size()), 8)
+    graphs = []
+
+    @torch.compile(backend=lambda graph, _: graphs.append(graph) or graph, fullgraph=True, dynamic=True)
+    def loss(batch):
+        return batch.mean() * loader.weight_of(len(batch))
+
+    assert list(map(loss, loader)) == [1] * 6
+    assert len(graphs) == 1
+
+
+@several_ranks
+def test_slow_workers_get_a_smaller_share_and_no_wrong_hint(clock, hints):
+    def read(rows):
+        # This is the worker's copy of the clock.
+        clock.seconds += len(rows) * (6 if slowness() > 1 else 1)
+        return rows
+
+    loader = hvd.BalancedLoader(range(120 * 8 * hvd.size()), 8, num_workers=2, collate_fn=read)
+    take_steps(clock, len, loader)
+    assert loader.shares == {2: [12, 4], 4: [10, 10, 9, 3]}[hvd.size()]
+    assert hints == []
+
+
+@several_ranks
+def test_a_disk_that_workers_share_does_not_keep_the_shares_swinging(clock):
+    def read(rows):
+        queued = 2 if len(rows) > 6 else 1
+        clock.seconds += 2 * len(rows) * queued * (slowness() > 1)
+        return rows
+
+    loader = hvd.BalancedLoader(range(160 * 8 * hvd.size()), 8, num_workers=2, collate_fn=read)
+    history = []
+    for batch in loader:
+        clock.seconds += 8 * loader.weight_of(len(batch))
+        history.append(loader.shares[-1])
+    assert not np.diff(history[70:]).any()
+    assert history[-1] <= 6
+
+
+@several_ranks
+def test_bursts_of_a_plain_loader_get_the_hint(clock, hints):
+    take_steps(clock, lambda step: 1.0 if hvd.rank() == 1 and step % 4 == 0 else 0.1)
+    assert [line.endswith(monitor.REMEDIES[Remedy.BALANCE]) for line in hints] == [True] * (hvd.rank() == 0)
+
+
+@several_ranks
+@pytest.mark.parametrize(
+    ("algorithm", "power", "warns"), [("gossip", 0, True), ("gossip", 0.5, False), ("auto", 0, False)]
+)
+def test_clipping_that_cancels_the_weight_is_warned(recwarn, algorithm, power, warns):
+    loader = hvd.BalancedLoader(samples(), 8, drop_last=True, shares=[2, *[8] * (hvd.size() - 2), 14])
+    model = network()
+    optimizer = hvd.DistributedOptimizer(sgd(model.parameters()), algorithm=algorithm)
+    for inputs in chain(loader, loader, loader):
+        weight = loader.weight_of(len(inputs))
+        optimizer.zero_grad()
+        (loss_of(model, inputs) * weight).backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1 * weight**power)
+        optimizer.step()
+    assert [str(warning.message) for warning in recwarn] == [monitor.CLIPPING] * (warns and hvd.rank() == 0)
+
+
+@several_ranks
+def test_the_recipe_for_a_mean_over_tokens():
+    variables = {"torch": torch, "hvd": hvd}
+    exec(examples("stragglers.rst")[1], variables)
+    logits = samples()[: 8 * hvd.size()]
+    labels = torch.where(logits[:, 0] > 0, 3, -100)
+    [rows] = hvd.BalancedLoader(range(len(labels)), 8, shares=[2, *[8] * (hvd.size() - 2), 14], manual_weighting=True)
+    loss = hvd.allreduce(variables["token_loss"](logits[rows], labels[rows]))
+    torch.testing.assert_close(loss, torch.nn.functional.cross_entropy(logits, labels))

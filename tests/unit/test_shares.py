@@ -5,7 +5,7 @@ from itertools import product
 import numpy as np
 import pytest
 
-from hvd_gossip.balance.loader import REPORTED_EVERY
+from hvd_gossip.balance.pace import REPORTED_EVERY
 from hvd_gossip.balance.shares import Balancer, BatchTimes, divide, divide_rest
 
 

@@ -52,6 +52,7 @@ __all__ = [
     "Messages",
     "TorchGroup",
     "as_bytes",
+    "connect_gloo",
     "has_launch_order",
     "is_only_group",
     "keep_launch_order",
@@ -155,13 +156,18 @@ def create(backend: str, store: Any, world: World, device: torch.device) -> Any:
     timeout = watchdog_timeout()
     if backend == "nccl":
         return connect_nccl(store, world.rank, world.size, device, timeout)
-    group = dist.ProcessGroup(store, world.rank, world.size)
-    if world.local_size < world.size or "GLOO_SOCKET_IFNAME" in os.environ:
-        carrier = dist.ProcessGroupGloo(store, world.rank, world.size, timeout)
+    return connect_gloo(store, world.rank, world.size, device, timeout, world.local_size < world.size)
+
+
+def connect_gloo(store: Any, rank: int, size: int, device: torch.device, timeout: timedelta, spans_nodes: bool) -> Any:
+    """Return a process group of Gloo that torch.distributed does not know of."""
+    group = dist.ProcessGroup(store, rank, size)
+    if spans_nodes or "GLOO_SOCKET_IFNAME" in os.environ:
+        carrier = dist.ProcessGroupGloo(store, rank, size, timeout)
     else:
         # Gloo would listen at the address of this host's name, where other machines reach it.
-        carrier = create_gloo_on_loopback(store, world.rank, world.size, timeout)
-    register_backend(group, backend, device, carrier)
+        carrier = create_gloo_on_loopback(store, rank, size, timeout)
+    register_backend(group, "gloo", device, carrier)
     return group
 
 

@@ -81,8 +81,8 @@ class GradientWarnings:
     def warn_of_data_parallel(self, parameters: Sequence[Tensor], size: int) -> None:
         """Warn if DistributedDataParallel has averaged over so many ranks. Over fewer, it may be meant to."""
         if size > 1 and parameters and dist.is_available() and dist.is_initialized():
-            model = find_data_parallel(parameters[0])
-            if model is not None and has_averaged(model) and model.process_group.size() >= size:
+            models = find_data_parallel(parameters[0])
+            if any(has_averaged(model) and model.process_group.size() >= size for model in models):
                 self.warn(TWICE)
 
     def watch(self, parameters: Iterable[Tensor]) -> None:

@@ -14,7 +14,7 @@ from hvd_gossip.algorithms.allreduce import MeanGradients
 from hvd_gossip.algorithms.notices import warn_of_short_steps
 from hvd_gossip.algorithms.runner import needs_feedback_loop
 from hvd_gossip.algorithms.solo import Solo
-from hvd_gossip.balance.monitor import StepMonitor
+from hvd_gossip.balance.monitor import Obstacle, StepMonitor
 from hvd_gossip.comm.collectives.joined_steps import announce_step, forget_undone_steps, register_steps
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import Resources, World
@@ -110,16 +110,16 @@ class OptimizerRunner:
         self._running = method
         self.awaits_first_step = self.engine.needs_all_ranks
         watch_blocking_calls(self._joining_ranks)
-        self.monitor = StepMonitor(self._obstacle_to_balancing(), method.asynchronous)
+        self.monitor = StepMonitor(self._obstacle_to_balancing())
         self._connect_monitor()
         self._is_idle = False
 
-    def _obstacle_to_balancing(self) -> str | None:
+    def _obstacle_to_balancing(self) -> Obstacle | None:
         if self.requested_algorithm.asynchronous:
-            return "an asynchronous algorithm, whose ranks do not step together. Use the default or gossip"
+            return Obstacle.ASYNCHRONOUS
         if self._world.size < world.current().size:
-            return "an optimizer for a process set. Use a DataLoader"
-        return "`on_failure`" if self._world.may_lose_ranks else None
+            return Obstacle.PROCESS_SET
+        return Obstacle.FAULT_TOLERANCE if self._world.may_lose_ranks else None
 
     def _connect_monitor(self) -> None:
         with self.resources.collect():
@@ -134,6 +134,7 @@ class OptimizerRunner:
 
     def step(self, update: Update, closure: Closure | None = None) -> Any:
         """Take one step, and return the result of the closure. `update` is the step of the wrapped optimizer."""
+        timer.follow_thread()
         with self.backward_passes.step():
             if self._awaits_engine:
                 self.begin_step()

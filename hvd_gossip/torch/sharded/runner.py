@@ -16,7 +16,7 @@ from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.feedback import statistics
 from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.measurements import Measurements
-from hvd_gossip.balance.monitor import SHARDED
+from hvd_gossip.balance.monitor import Obstacle
 from hvd_gossip.comm.runtime import world
 from hvd_gossip.comm.runtime.world import Resources, World
 from hvd_gossip.mean_gradients.agreement import Agreement, Call, Intent
@@ -207,8 +207,8 @@ class ShardedRunner(OptimizerRunner):
     def _joining_ranks(self) -> World:
         return world.current()
 
-    def _obstacle_to_balancing(self) -> str:
-        return SHARDED
+    def _obstacle_to_balancing(self) -> Obstacle:
+        return Obstacle.SHARDS
 
     def _engine_class_for(self, method: Algorithm) -> type[Engine]:
         return ENGINES[super()._engine_class_for(method)]

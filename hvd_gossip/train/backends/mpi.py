@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from hvd_gossip import torch as hvd
-from hvd_gossip.balance.monitor import REMEDIES
+from hvd_gossip.balance.monitor import REMEDIES, Remedy
 from hvd_gossip.comm.runtime import job
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce
@@ -36,13 +36,14 @@ from hvd_gossip.utils import accelerator
 __all__ = ["MPIBackend"]
 
 
-def remedies_for(data: DataConfig) -> dict[str, str]:
+def remedies_for(data: DataConfig) -> dict[Remedy, str]:
     """Return the advice about slow ranks, in terms of the command line."""
-    remedies = dict.fromkeys(("balance", "own pace", "replace", "limit"), REMEDIES["replace"])
-    remedies["vary"] = "Use --algorithm gossip, which absorbs varying step times."
+    for_slow_ranks = (Remedy.BALANCE, Remedy.OWN_PACE, Remedy.REPLACE_HOSTS, Remedy.RAISE_LIMIT)
+    remedies = dict.fromkeys(for_slow_ranks, REMEDIES[Remedy.REPLACE_HOSTS])
+    remedies[Remedy.GOSSIP] = "Use --algorithm gossip, which absorbs varying step times."
     if data.sharding == "static" and data.dirichlet is None:
-        remedies["balance"] = "Use --data.sharding balanced, which gives slow ranks smaller batches."
-        remedies["own pace"] = "Use --data.sharding dynamic, which gives slow ranks fewer batches."
+        remedies[Remedy.BALANCE] = "Use --data.sharding balanced, which gives slow ranks smaller batches."
+        remedies[Remedy.OWN_PACE] = "Use --data.sharding dynamic, which gives slow ranks fewer batches."
     return remedies
 
 

@@ -12,7 +12,7 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import BatchSampler, DistributedSampler, Sampler
 
-from hvd_gossip.balance.loader import shuffled
+from hvd_gossip.balance.order import shuffled
 from hvd_gossip.graphs.seeds import hash64
 from hvd_gossip.tasks import Task
 from hvd_gossip.tasks.base import skew_labels

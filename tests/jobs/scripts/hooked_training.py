@@ -6,6 +6,7 @@ import os
 import pickle
 import sys
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -373,6 +374,54 @@ def check_balanced():
         assert state.step_times().exchange == pytest.approx(100)
     assert loader.shares == [10, 3, 10, 9]
     torch.testing.assert_close(result, train(network(), samples.split(8 * size)), rtol=0, atol=1e-6)
+
+
+def check_buffers():
+    """Fast ranks wait in DDP's broadcast for a rank that loads slowly."""
+    on_nodes("one")
+    clock = SimpleNamespace(seconds=0.0, broadcasts=0)
+
+    class Waiting(DistributedDataParallel):
+        def _sync_buffers(self):
+            latest = torch.tensor(clock.seconds)
+            dist.all_reduce(latest, dist.ReduceOp.MAX)
+            clock.seconds = latest.item()
+            clock.broadcasts += 1
+            super()._sync_buffers()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(timer, "time", SimpleNamespace(perf_counter=lambda: clock.seconds))
+        model = Waiting(torch.nn.BatchNorm1d(2))
+        model.register_comm_hook(Int4State(), int4_hook)
+        loader = BalancedLoader(torch.randn(20 * 8 * size, 2), 8)
+        for inputs in loader:
+            clock.seconds += len(inputs) * (3 if rank == 1 else 1)
+            (model(inputs).mean() * loader.weight_of(len(inputs))).backward()
+    assert loader.shares == [10, 3, 10, 9]
+    assert clock.broadcasts == len(loader)
+    model = DistributedDataParallel(torch.nn.BatchNorm1d(2))
+    model.register_comm_hook(Int4State(), int4_hook)
+    with model.join():
+        for _ in range(3 + rank):
+            model(inputs).mean().backward()
+
+
+def check_thread():
+    """A thread fetches while the script uses the default group, and a rank that iterates alone is told the rule."""
+    loader = BalancedLoader(range(20 * 8 * size), 8, manual_weighting=True)
+    with ThreadPoolExecutor(1) as pool:
+        fetching = pool.submit(lambda: sum(batch.sum() for _ in range(2) for batch in loader))
+        for _ in range(20):
+            dist.barrier()
+    total = fetching.result()
+    dist.all_reduce(total)
+    assert total == 2 * sum(loader.dataset)
+    loader = BalancedLoader(range(99))
+    if rank:
+        dist.all_gather_object([None] * size, None)
+        return
+    with pytest.raises(ValueError, match=r"but rank 1 is not. All ranks must create a BalancedLoader"):
+        next(iter(loader))
 
 
 warnings.simplefilter("error", RuntimeWarning)

@@ -1,0 +1,109 @@
+"""Warnings about uses of a `BalancedLoader` that would silently give a worse model."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from typing import Any
+
+from hvd_gossip.balance.monitor import training
+from hvd_gossip.balance.order import GlobalSampler, Pass
+from hvd_gossip.utils.user_warning import warn_user
+
+__all__ = ["Mistakes", "divides_by_all_tokens"]
+
+PATIENCE = 64
+"""Without a step to wait for, the script is checked after this many batches."""
+UNWEIGHTED = (
+    "loader.weight was not read, and loader.weight_of was not called. Multiply each batch's mean loss by "
+    "loader.weight_of(len(labels)), or the samples of slow ranks count for more than the others. If you weight the "
+    "loss in another way, pass manual_weighting=True."
+)
+PREFETCHED = (
+    "loader.weight belongs to the batch that was fetched last, but this script fetches ahead. Use "
+    "loader.weight_of(len(labels)) instead."
+)
+UNTIMED = "BalancedLoader cannot tell computation from waiting without DistributedOptimizer or int4_hook."
+REPEATED = (
+    "This BalancedLoader repeats the order of the previous one. Keep one loader for all epochs, or call "
+    "loader.set_epoch(epoch)."
+)
+SCHEDULER = (
+    "A scheduler from accelerator.prepare steps once per process, but len(loader) of a BalancedLoader already counts "
+    "the steps of one process, so the schedule would end early. Create the Accelerator with "
+    "step_scheduler_with_optimizer=False, and call scheduler.step() only if accelerator.sync_gradients."
+)
+TRAINER = (
+    "This Trainer divides its loss by the tokens of all ranks, so the loader's weight counts twice. Use "
+    "hvd_gossip.torch.transformers.BalancedTrainer, and do not weight the loss."
+)
+
+
+class Mistakes:
+    """Watches how a script uses one loader. Only rank 0 warns, and only once of each mistake."""
+
+    def __init__(self, rank: int, manual_weighting: bool, adapts: bool) -> None:
+        self._warns = rank == 0
+        self._manual_weighting = manual_weighting
+        self._adapts = adapts
+        self._is_weighted = False
+        self._has_checked = False
+        self._has_begun = False
+
+    def note_weight(self, is_ahead: bool) -> None:
+        """Note that the script has asked for a weight, which may be that of a later batch than its first."""
+        if self._warns and is_ahead and not self._is_weighted:
+            warn_user(PREFETCHED)
+        self._is_weighted = True
+
+    def check_order(self, sampler: GlobalSampler, dataset: object) -> None:
+        """Warn if a new loader begins with the order that the same optimizer has just been trained on."""
+        order = (id(dataset), len(sampler), sampler.seed, sampler.epoch)
+        last_order, first_step = training.last_order
+        training.last_order = (order, training.steps)
+        is_repeated = order == last_order and training.steps > first_step
+        is_random = sampler.shuffle or hasattr(sampler.source, "generator")
+        if self._warns and is_repeated and is_random and not (self._has_begun or sampler.is_epoch_chosen):
+            warn_user(REPEATED)
+        self._has_begun = True
+
+    def check_loop(self, current: Pass, batches: int) -> None:
+        """Check the script once it has trained on a batch. Until then, it may only be prefetching."""
+        has_trained = current.has_stepped if training.is_timed else batches >= PATIENCE
+        if self._has_checked or not self._warns or (current.is_open and not has_trained):
+            return
+        self._has_checked = True
+        if self._adapts and not training.is_timed:
+            warn_user(UNTIMED)
+        if any(map(steps_for_each_process, instances_of("accelerate.scheduler", "AcceleratedScheduler"))):
+            warn_user(SCHEDULER)
+        if self._manual_weighting:
+            return
+        if any(map(divides_by_all_tokens, instances_of("transformers.trainer", "Trainer"))):
+            if self._is_weighted:
+                warn_user(TRAINER)
+        elif not self._is_weighted:
+            warn_user(UNWEIGHTED)
+
+
+def instances_of(module: str, name: str) -> list[Any]:
+    """Return the live objects of a class, if the script has imported it. Frameworks tell a loader nothing."""
+    kind = getattr(sys.modules.get(module), name, None)
+    if kind is None:
+        return []
+    gc.collect()
+    return [value for value in gc.get_objects() if issubclass(type(value), kind)]
+
+
+def steps_for_each_process(scheduler: Any) -> bool:
+    processes = sys.modules["accelerate"].PartialState().num_processes
+    return processes > 1 and scheduler.step_with_optimizer and not scheduler.split_batches
+
+
+def divides_by_all_tokens(trainer: Any) -> bool:
+    """Return whether a running Trainer of transformers gives every token of all ranks the same weight by itself."""
+    if not getattr(trainer, "is_in_train", False) or getattr(trainer, "loss_is_scaled_for_ga", None) is False:
+        return False
+    takes_count = getattr(trainer, "model_accepts_loss_kwargs", False) or getattr(trainer, "compute_loss_func", None)
+    is_global = getattr(trainer.args, "average_tokens_across_devices", False) and trainer.args.world_size > 1
+    return bool(takes_count and is_global)

@@ -1,21 +1,31 @@
-"""A Trainer for transformers that averages with `hvd.DistributedOptimizer` instead of DistributedDataParallel."""
+"""Trainers for transformers that gossip, or that give slow ranks smaller batches."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections import deque
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import islice
 from typing import Any
+
+import torch
+from torch.utils.data import RandomSampler
 
 try:
     from transformers import Trainer, TrainerCallback
 except ImportError as error:
-    raise ImportError("GossipTrainer needs transformers: pip install accelerate transformers") from error
+    raise ImportError("These trainers need transformers: pip install accelerate transformers") from error
 
 import hvd_gossip.torch as hvd
+from hvd_gossip.balance.loader import LOADER_OPTIONS, BalancedLoader
+from hvd_gossip.balance.mistakes import divides_by_all_tokens
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.torch.accelerate import runner_of
+from hvd_gossip.utils.timer import Blocked
 
-__all__ = ["GossipTrainer"]
+__all__ = ["BalancedTrainer", "GossipTrainer"]
+
+IGNORED_LABEL = -100
 
 
 class MergeAtEnd(TrainerCallback):
@@ -77,3 +87,94 @@ class GossipTrainer(Trainer):
 
     def _averaged(self) -> AbstractContextManager[Any]:
         return hvd.averaged(self.model) if self.is_in_train else nullcontext()
+
+
+class BalancedTrainer(Trainer):
+    """A `transformers.Trainer` that trains with a `BalancedLoader`, and weights the loss itself.
+
+    Args:
+        arguments: Passed to `Trainer`.
+        balance: Keyword arguments for `BalancedLoader`, such as `max_batch_size`.
+        options: Passed to `Trainer`.
+
+    Attributes:
+        loader: The `BalancedLoader`, once training has begun.
+    """
+
+    def __init__(self, *arguments: Any, balance: Mapping[str, Any] | None = None, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._balance = dict(balance or {})
+        self._weights: deque[float] = deque()
+        self._step_weight = 1.0
+
+    def get_train_dataloader(self) -> Any:
+        # The Trainer's own loader has the dataset and the collator without unused columns.
+        plain = super().get_train_dataloader()
+        options = {name: getattr(plain, name) for name in LOADER_OPTIONS}
+        sampler = self._get_train_sampler(plain.dataset)
+        options |= {"shuffle": True} if type(sampler) is RandomSampler else {"sampler": sampler}
+        options["seed"] = self.args.seed if self.args.data_seed is None else self.args.data_seed
+        options["drop_last"] = self.args.dataloader_drop_last
+        options["manual_weighting"] = True
+        self.loader = BalancedLoader(plain.dataset, self._train_batch_size, **options | self._balance)
+        return self.loader
+
+    def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
+        samples = num_batches * dataloader.batch_size * len(dataloader.shares)
+        dataloader.load_state_dict(dataloader.state_dict() | {"epoch": int(self.state.epoch), "samples": samples})
+        return dataloader
+
+    def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: torch.device) -> Any:
+        batches = []
+        weights = []
+        for batch in islice(epoch_iterator, num_batches):
+            batches.append(batch)
+            weights.append(self.loader.weight)
+        is_global = divides_by_all_tokens(self)
+        counted = [
+            without_labels(batch) if is_global and not weight else batch
+            for batch, weight in zip(batches, weights, strict=True)
+        ]
+        # Counting the tokens of all ranks waits for them.
+        with Blocked():
+            _, tokens = super().get_batch_samples(iter(counted), num_batches, device)
+        self._step_weight = max(weights, default=1.0)
+        if is_global and tokens is not None:
+            weights = [float(weight > 0) for weight in weights]
+        self._weights = deque(weights)
+        return batches, tokens
+
+    def training_step(self, *arguments: Any, **options: Any) -> Any:
+        weight = self._weights.popleft()
+        compute_loss = self.compute_loss
+        # Subclasses override compute_loss without calling ours, and evaluation calls it too.
+        with replacing(self, "compute_loss", lambda *given, **named: compute_loss(*given, **named) * weight):
+            return super().training_step(*arguments, **options)
+
+    def _clip_grad_norm(self, model: Any) -> Any:
+        runner = runner_of(self.optimizer)
+        max_norm = self.args.max_grad_norm
+        if runner and not runner.shares_gradients:
+            # Each rank clips its own gradient, whose noise grows with the square root of the weight.
+            max_norm *= self._step_weight**0.5
+        with replacing(self.args, "max_grad_norm", max_norm):
+            return super()._clip_grad_norm(model)
+
+
+def without_labels(batch: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a batch in which the Trainer counts no tokens."""
+    names = [name for name in ("labels", "shift_labels") if torch.is_tensor(batch.get(name))]
+    return {**batch, **{name: torch.full(batch[name].shape, IGNORED_LABEL) for name in names}}
+
+
+@contextmanager
+def replacing(owner: object, name: str, value: object) -> Iterator[None]:
+    """Give an object another value for an attribute or a method inside this context."""
+    attributes = vars(owner)
+    before = {name: attributes[name]} if name in attributes else {}
+    attributes[name] = value
+    try:
+        yield
+    finally:
+        del attributes[name]
+        attributes.update(before)

@@ -1,0 +1,170 @@
+"""The recipes for a BalancedLoader in transformers, accelerate and Lightning train the model of one process."""
+
+import copy
+import warnings
+from itertools import chain, islice
+
+import pytest
+import torch
+from code_blocks import examples, needs
+from torch.nn.functional import cross_entropy
+from torch.utils.data import TensorDataset, default_collate
+
+from hvd_gossip import torch as hvd
+from hvd_gossip.balance import mistakes, monitor
+from hvd_gossip.balance.order import shuffled
+
+from .test_balance import clock  # noqa: F401
+from .test_gossip_trainer import _job  # noqa: F401
+from .test_transformers import tiny_gpt2
+
+pytestmark = needs("transformers", "accelerate", "lightning")
+# The last global batch has a single sample, so rank 1 pads.
+ROWS = torch.randint(32, (41, 8), generator=torch.Generator().manual_seed(0))
+# The Trainer would count GPT-2's first label, which has no loss.
+LABELED = (torch.arange(8) > 0) & (torch.arange(8) < 2 + torch.arange(41)[:, None] % 7)
+TEXTS = [{"input_ids": row, "labels": row.where(mask, -100)} for row, mask in zip(ROWS, LABELED, strict=True)]
+POINTS = TensorDataset(ROWS[:40] / 32, ROWS[:40, 0] % 3)
+
+
+def global_batches(dataset, epoch):
+    order = torch.from_numpy(shuffled(len(dataset), epoch))
+    return [default_collate([dataset[index] for index in rows]) for rows in order.split(8)]
+
+
+def sample_loss(model, inputs):
+    return cross_entropy(model(inputs["input_ids"]).logits[:, 0], inputs["labels"][:, 1])
+
+
+def arguments(**options):
+    from transformers import TrainingArguments
+
+    usual = {"num_train_epochs": 2, "per_device_train_batch_size": 4, "optim": "sgd", "learning_rate": 0.1, "seed": 0}
+    usual |= {"lr_scheduler_type": "constant", "use_cpu": True, "report_to": "none", "disable_tqdm": True}
+    return TrainingArguments("output", **usual | options)
+
+
+def train_alone(passes, counts_tokens):
+    model = tiny_gpt2()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for epoch in range(2):
+        remaining = iter(global_batches(TEXTS, epoch))
+        while batches := list(islice(remaining, passes)):
+            optimizer.zero_grad()
+            if counts_tokens:
+                model(**{name: torch.cat([batch[name] for batch in batches]) for name in TEXTS[0]}).loss.backward()
+            else:
+                torch.stack([sample_loss(model, batch) for batch in batches]).mean().backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize("passes", [1, 4])
+@pytest.mark.parametrize("counts_tokens", [True, False])
+def test_the_trainer_also_when_resumed(passes, counts_tokens):
+    from hvd_gossip.torch.transformers import BalancedTrainer
+
+    class WithOwnLoss(BalancedTrainer):
+        loss_is_scaled_for_ga = False
+
+        def compute_loss(self, model, inputs, **_):
+            return sample_loss(model, inputs)
+
+    kind = BalancedTrainer if counts_tokens else WithOwnLoss
+    for step in (None, 2, 3 if passes == 4 else 7):
+        options = arguments(gradient_accumulation_steps=passes, save_steps=99 if step else 1)
+        trainer = kind(tiny_gpt2(), options, train_dataset=TEXTS, balance={"shares": [6, 2]})
+        trainer.train(step and f"output/checkpoint-{step}")
+        torch.testing.assert_close(trainer.model.state_dict(), train_alone(passes, counts_tokens))
+        hvd.barrier()
+
+
+def test_the_trainer_adapts_its_shares_and_its_clipping_while_it_gossips(clock):  # noqa: F811
+    from hvd_gossip.torch.transformers import BalancedTrainer, GossipTrainer
+
+    class Unequal(BalancedTrainer, GossipTrainer):
+        def compute_loss(self, model, inputs, **options):
+            clock.seconds += len(inputs["labels"]) * (1, 3)[hvd.rank()]
+            return super().compute_loss(model, inputs, **options)
+
+    options = arguments(gradient_accumulation_steps=4, max_steps=14, save_strategy="no", max_grad_norm=0.01)
+    trainer = Unequal(tiny_gpt2(), options, train_dataset=TEXTS * 20)
+    limits = []
+    trainer.accelerator.clip_grad_norm_ = lambda parameters, limit: limits.append(limit) or torch.ones(())
+    trainer.train()
+    assert trainer.loader.shares == [6, 2]
+    assert [limits[0], limits[-1]] == pytest.approx([0.01, 0.01 * (1.5, 0.5)[hvd.rank()] ** 0.5])
+
+
+def warnings_of(action):
+    with warnings.catch_warnings(record=True) as found:
+        warnings.simplefilter("always")
+        action()
+    return hvd.broadcast_object([str(warning.message) for warning in found])
+
+
+def test_a_weight_that_counts_twice_is_warned():
+    from transformers import Trainer
+
+    loader = hvd.BalancedLoader(TEXTS, 4)
+
+    class Twice(Trainer):
+        def get_train_dataloader(self):
+            return loader
+
+        def compute_loss(self, model, inputs, **options):
+            monitor.training.steps += 1
+            return super().compute_loss(model, inputs, **options) * loader.weight_of(len(inputs["labels"]))
+
+    assert mistakes.TRAINER in warnings_of(Twice(tiny_gpt2(), arguments(max_steps=2), train_dataset=TEXTS).train)
+
+
+@pytest.mark.parametrize("follows_recipe", [True, False])
+def test_accelerate(follows_recipe):
+    variables = {"torch": torch, "criterion": cross_entropy}
+    exec(examples("stragglers.rst")[2].replace("optimizer=False", f"optimizer={not follows_recipe}"), variables)
+    model = hvd.broadcast_object(torch.nn.Linear(8, 3))
+    single = copy.deepcopy(model)
+    loader = hvd.BalancedLoader(POINTS, 4, True, shares=[6, 2])
+    found = warnings_of(lambda: variables["train"](model, torch.optim.SGD(model.parameters(), 0.5), loader, 2, 2))
+    assert (mistakes.SCHEDULER not in found) == follows_recipe
+    batches = chain(global_batches(POINTS, 0), global_batches(POINTS, 1))
+    for step in range(5):
+        single.zero_grad()
+        sum(cross_entropy(single(inputs), labels) / 2 for inputs, labels in islice(batches, 2)).backward()
+        torch.optim.SGD(single.parameters(), 0.5 * (1 - step / 5)).step()
+    assert torch.allclose(model.weight, single.weight, atol=1e-6) == follows_recipe
+
+
+@pytest.mark.parametrize("limit", [3, 5])
+def test_lightning_reshuffles_and_resumes(limit):
+    import lightning.pytorch as pl
+
+    from hvd_gossip.torch.lightning import GossipStrategy
+
+    class Classifier(pl.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = torch.nn.Linear(8, 3)
+
+        def training_step(self, batch, index):
+            seen.append(hvd.allgather(batch[0]))
+            return cross_entropy(self.layer(batch[0]), batch[1]) * self.trainer.train_dataloader.weight_of(
+                len(batch[1])
+            )
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    expected = [inputs for epoch in range(3) for inputs, _ in global_batches(POINTS, epoch)[:limit]]
+    for done, path in ((0, None), (limit + 1, f"step={limit + 1}"), (limit, f"step={limit}"), (limit, "epoch=0")):
+        seen = []
+        saving = [
+            pl.callbacks.ModelCheckpoint(".", "{step}", save_top_k=-1, every_n_train_steps=1),
+            pl.callbacks.ModelCheckpoint(".", "{epoch}", save_top_k=-1),
+        ]
+        options = {"max_epochs": 3, "limit_train_batches": limit, "logger": False, "enable_progress_bar": False}
+        trainer = pl.Trainer(strategy=GossipStrategy(), callbacks=saving, **options)
+        trainer.fit(Classifier(), hvd.BalancedLoader(POINTS, 4, True, shares=[6, 2]), ckpt_path=path and f"{path}.ckpt")
+        torch.testing.assert_close(seen, expected[done:], msg=f"resumed from {path}")

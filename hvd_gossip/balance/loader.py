@@ -141,6 +141,7 @@ class BalancedLoader:
         self.dataset = dataset
         self._indices = Indices()
         self._weight: float | None = None
+        self._ignores_padding = False
         self._connect()
 
         def check() -> tuple[dict[str, Any], int, int, int]:
@@ -235,6 +236,7 @@ class BalancedLoader:
         """
         if self._weight is None:
             raise RuntimeError("loader.weight belongs to a batch. Read it inside the loop, or use loader.weight_of.")
+        self._ignores_padding = True
         self._note_weight(None, True)
         return self._weight
 
@@ -368,8 +370,8 @@ class BalancedLoader:
             weight = len(own) * self._ranks.size / len(samples)
             parts.append(Part(weight, shares if is_full else None, start + len(samples)))
             if not len(own):
-                # Every rank has to take the step. Each pads with other samples, as with DistributedSampler.
-                first = self._minimum * np.count_nonzero(counts[:rank] == 0)
+                # Every rank has to take the step. If padding counts, no sample should get all of its weight.
+                first = 0 if self._ignores_padding else self._minimum * np.count_nonzero(counts[:rank] == 0)
                 own = order.take(range(first, first + self._minimum), mode="wrap")
             yield own.tolist()
 

@@ -24,6 +24,7 @@ from hvd_gossip.comm.runtime.collective_checks import collective_error, merge_er
 from hvd_gossip.comm.transport.maxima import maxima_of_job
 from hvd_gossip.utils.option_checks import check_flag, check_integer
 from hvd_gossip.utils.timer import timer
+from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["LOADER_OPTIONS", "BalancedLoader"]
 
@@ -116,7 +117,7 @@ class BalancedLoader:
         >>> import hvd_gossip.torch as hvd
         >>> hvd.init()
         >>> loader = hvd.BalancedLoader(range(6), batch_size=4)
-        >>> [(batch.tolist(), loader.weight_of(len(batch))) for batch in loader]
+        >>> [(labels.tolist(), loader.weight_of(len(labels))) for labels in loader]
         [([0, 1, 2, 3], 1.0), ([4, 5], 0.5)]
     """
 
@@ -181,6 +182,8 @@ class BalancedLoader:
         balancer = Balancer(self._total // self._unit, lowest // self._unit, self._highest // self._unit)
         self._pace = Pace(self._ranks, balancer, self._unit, self._loader.num_workers, max(prefetched))
         self._mistakes = Mistakes(self._ranks.rank, manual_weighting, self._adapts)
+        if self._adapts and self._ranks.rank == 0 and 1 < self._unit == self.batch_size:
+            warn_user("No share can shrink, because multiple_of equals batch_size. Choose a smaller multiple_of.")
 
     def _connect(self) -> None:
         ranks = maxima_of_job("take part in a BalancedLoader", TOGETHER)
@@ -235,7 +238,7 @@ class BalancedLoader:
         This differs from `weight_of` only in a short last batch. Read it before anything fetches the next batch.
         """
         if self._weight is None:
-            raise RuntimeError("loader.weight belongs to a batch. Read it inside the loop, or use loader.weight_of.")
+            raise RuntimeError("loader.weight exists only inside the loop over the loader itself. Use weight_of.")
         self._ignores_padding = True
         self._note_weight(None, True)
         return self._weight
@@ -247,6 +250,7 @@ class BalancedLoader:
             return
         current = self.sampler.last_pass
         self._mistakes.note_weight(is_ahead=is_of_last_fetch and current is not None and current.batches > 1)
+        self._mistakes.check_length(length)
         # A script that keeps the weights itself may read them long before it trains.
         if not self._manual_weighting:
             self._pace.note_weight(length)
@@ -373,6 +377,7 @@ class BalancedLoader:
                 # Every rank has to take the step. If padding counts, no sample should get all of its weight.
                 first = 0 if self._ignores_padding else self._minimum * np.count_nonzero(counts[:rank] == 0)
                 own = order.take(range(first, first + self._minimum), mode="wrap")
+            self._mistakes.lengths.add(len(own))
             yield own.tolist()
 
     def _divide_rest(self, total: int, shares: np.ndarray) -> np.ndarray:
@@ -419,7 +424,7 @@ def check_options(dataset: Any, options: Mapping[str, Any]) -> None:
 def check_shares(shares: Any, size: int, total: int) -> list[int]:
     counts = [check_integer("a share", share) for share in shares] if isinstance(shares, Sequence | np.ndarray) else []
     if len(counts) != size or sum(counts) != total:
-        raise ValueError(f"shares must be {size} batch sizes that add up to {total}, but got {shares}.")
+        raise ValueError(f"shares must be a list of {size} batch sizes that add up to {total}, but got {shares}.")
     return counts
 
 

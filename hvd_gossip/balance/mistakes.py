@@ -10,7 +10,7 @@ from hvd_gossip.balance.monitor import training
 from hvd_gossip.balance.order import GlobalSampler, Pass
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["Mistakes", "divides_by_all_tokens"]
+__all__ = ["Mistakes"]
 
 PATIENCE = 64
 """Without a step to wait for, the script is checked after this many batches."""
@@ -34,7 +34,7 @@ SCHEDULER = (
     "step_scheduler_with_optimizer=False, and call scheduler.step() only if accelerator.sync_gradients."
 )
 TRAINER = (
-    "This Trainer divides its loss by the tokens of all ranks, so the loader's weight counts twice. Use "
+    "This Trainer lets the model divide its loss by all ranks' tokens, so a weight may count twice. Use "
     "hvd_gossip.torch.transformers.BalancedTrainer, and do not weight the loss."
 )
 
@@ -49,6 +49,15 @@ class Mistakes:
         self._is_weighted = False
         self._has_checked = False
         self._has_begun = False
+        self._has_wrong_length = False
+        self.lengths: set[int] = set()
+
+    def check_length(self, length: object) -> None:
+        """Warn if no batch has had this length, as with `len(batch)` of a pair."""
+        is_wrong = isinstance(length, int) and self.lengths and length not in self.lengths
+        if self._warns and is_wrong and not (self._has_wrong_length or self._manual_weighting):
+            self._has_wrong_length = True
+            warn_user(f"weight_of got {length}, but the batches have {sorted(self.lengths)} samples. Pass len(labels).")
 
     def note_weight(self, is_ahead: bool) -> None:
         """Note that the script has asked for a weight, which may be that of a later batch than its first."""
@@ -80,8 +89,7 @@ class Mistakes:
         if self._manual_weighting:
             return
         if any(map(divides_by_all_tokens, instances_of("transformers.trainer", "Trainer"))):
-            if self._is_weighted:
-                warn_user(TRAINER)
+            warn_user(TRAINER)
         elif not self._is_weighted:
             warn_user(UNWEIGHTED)
 
@@ -101,7 +109,7 @@ def steps_for_each_process(scheduler: Any) -> bool:
 
 
 def divides_by_all_tokens(trainer: Any) -> bool:
-    """Return whether a running Trainer of transformers gives every token of all ranks the same weight by itself."""
+    """Return whether a running Trainer of transformers passes the number of all ranks' tokens to its loss."""
     if not getattr(trainer, "is_in_train", False) or getattr(trainer, "loss_is_scaled_for_ga", None) is False:
         return False
     takes_count = getattr(trainer, "model_accepts_loss_kwargs", False) or getattr(trainer, "compute_loss_func", None)

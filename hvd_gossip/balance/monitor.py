@@ -162,6 +162,7 @@ class StepMonitor:
 
     Attributes:
         remedies: what the hint advises in each case. Without an entry, there is no hint.
+        typical_step: the seconds of the slowest rank's computation and of the exchange, in the last comparison.
     """
 
     def __init__(self, obstacle: Obstacle | None = None) -> None:
@@ -178,7 +179,7 @@ class StepMonitor:
         self._readings: list[Reading] = []
         self._last_asked = Reading()
         self._steps_since_asked = -1
-        self._exchange: float | None = None
+        self.typical_step: tuple[float, float] | None = None
         self._slow: set[int] = set()
 
     def connect(self, ranks: Maxima) -> None:
@@ -217,14 +218,14 @@ class StepMonitor:
     def step_times(self) -> StepTimes | None:
         """Return the times since the last call, or None without a new step or before the first comparison."""
         self._receive()
-        if self._exchange is None or self._steps_since_asked < 1:
+        if self.typical_step is None or self._steps_since_asked < 1:
             return None
         now = timer.read()
         timer.collect(waits=True)
         computation, blocked = (seconds / self._steps_since_asked for seconds in now.since(self._last_asked))
         self._last_asked = now
         self._steps_since_asked = 0
-        exchange = min(blocked, self._exchange)
+        exchange = min(blocked, self.typical_step[1])
         slow_ranks = {rank: self._hosts[rank] for rank in sorted(self._slow)}
         return StepTimes(computation, blocked - exchange, exchange, slow_ranks)
 
@@ -265,7 +266,7 @@ class StepMonitor:
         slow = set(np.flatnonzero(times > SLOW_FACTOR * fast).tolist())
         still_slow = slow & self._slow
         self._slow = slow
-        self._exchange = exchange
+        self.typical_step = (longest, exchange)
         training.computing_part = longest / (longest + exchange) if longest else 1.0
         cause = None
         if longest - times.mean() > MAX_WAITING_PART * (longest + exchange):

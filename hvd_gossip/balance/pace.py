@@ -26,6 +26,9 @@ REPORTED_EVERY = 4
 """After this many batches, each rank reads the last reports and sends a new one."""
 MAX_LEAD = 64
 """A script that fetches more batches before it trains is skipping them."""
+SINGLY_TIMED = 32
+"""The first batches are timed one by one, which adapts sooner. Later a lap is a whole step, since frameworks that wait
+for all ranks between the passes of a step show a slow rank only in its last pass."""
 DISK_MEMORY = 500
 """For this many batches, a rank remembers the speed of a disk that it has overloaded again."""
 
@@ -64,7 +67,7 @@ def read_clock() -> Reading:
 
 @dataclass
 class Lap:
-    """Batches that a script fetches at once and then trains on. Most loops take one at a time.
+    """The batches that a script has fetched for one step, or for one pass.
 
     Attributes:
         progress: The result of `Pace._progress` at the beginning.
@@ -129,7 +132,8 @@ class Pace:
 
     def note_weight(self, length: int | None) -> None:
         """Note that the script is training on a batch, and its length if that is known."""
-        self._weights += 1
+        if self.count < SINGLY_TIMED or not training.steps:
+            self._weights += 1
         self._weighted_length = length
 
     def begin_pass(self, count: int, adapts: bool) -> None:

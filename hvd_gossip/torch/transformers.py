@@ -18,7 +18,6 @@ except ImportError as error:
 
 import hvd_gossip.torch as hvd
 from hvd_gossip.balance.loader import LOADER_OPTIONS, BalancedLoader
-from hvd_gossip.balance.mistakes import divides_by_all_tokens
 from hvd_gossip.comm.runtime.collective_checks import collective_error
 from hvd_gossip.torch.accelerate import runner_of
 from hvd_gossip.utils.timer import Blocked
@@ -31,6 +30,13 @@ IGNORED_LABEL = -100
 class MergeAtEnd(TrainerCallback):
     def on_train_end(self, *arguments: Any, model: Any, **options: Any) -> None:
         hvd.merge(model)
+
+
+class LogAtEnd(TrainerCallback):
+    """The Trainer averages losses over the ranks only when it logs them, and one rank's weighted loss says little."""
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **options: Any) -> None:
+        control.should_log |= control.should_training_stop
 
 
 class GossipTrainer(Trainer):
@@ -106,6 +112,7 @@ class BalancedTrainer(Trainer):
         self._balance = dict(balance or {})
         self._weights: deque[float] = deque()
         self._step_weight = 1.0
+        self.add_callback(LogAtEnd())
 
     def get_train_dataloader(self) -> Any:
         # The Trainer's own loader has the dataset and the collator without unused columns.
@@ -130,26 +137,34 @@ class BalancedTrainer(Trainer):
         for batch in islice(epoch_iterator, num_batches):
             batches.append(batch)
             weights.append(self.loader.weight)
-        is_global = divides_by_all_tokens(self)
         counted = [
-            without_labels(batch) if is_global and not weight else batch
+            without_labels(batch) if self._counts_all_tokens and not weight else batch
             for batch, weight in zip(batches, weights, strict=True)
         ]
         # Counting the tokens of all ranks waits for them.
         with Blocked():
             _, tokens = super().get_batch_samples(iter(counted), num_batches, device)
         self._step_weight = max(weights, default=1.0)
-        if is_global and tokens is not None:
-            weights = [float(weight > 0) for weight in weights]
         self._weights = deque(weights)
         return batches, tokens
 
-    def training_step(self, *arguments: Any, **options: Any) -> Any:
+    @property
+    def _counts_all_tokens(self) -> bool:
+        return self.args.average_tokens_across_devices and self.args.world_size > 1
+
+    def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
         weight = self._weights.popleft()
+        if self._counts_all_tokens and num_items_in_batch is not None and weight:
+            # A loss that is divided by this count needs no weight, so it cancels. Many models ignore the count.
+            num_items_in_batch = num_items_in_batch * weight
         compute_loss = self.compute_loss
         # Subclasses override compute_loss without calling ours, and evaluation calls it too.
         with replacing(self, "compute_loss", lambda *given, **named: compute_loss(*given, **named) * weight):
-            return super().training_step(*arguments, **options)
+            return super().training_step(model, inputs, num_items_in_batch)
+
+    def _track_num_input_tokens(self, inputs: Any) -> None:
+        with Blocked():
+            super()._track_num_input_tokens(inputs)
 
     def _clip_grad_norm(self, model: Any) -> Any:
         runner = runner_of(self.optimizer)

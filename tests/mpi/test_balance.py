@@ -611,3 +611,22 @@ def test_the_recipe_for_a_mean_over_tokens():
     [rows] = hvd.BalancedLoader(range(len(labels)), 8, shares=[2, *[8] * (hvd.size() - 2), 14], manual_weighting=True)
     loss = hvd.allreduce(variables["token_loss"](logits[rows], labels[rows]))
     torch.testing.assert_close(loss, torch.nn.functional.cross_entropy(logits, labels))
+
+
+@several_ranks
+def test_waits_between_the_passes_of_a_step_do_not_hide_a_slow_rank(clock):
+    loader = hvd.BalancedLoader(range(400 * 8 * hvd.size()), 8)
+    for number, batch in enumerate(loader, 1):
+        own = slowness() * loader.weight_of(len(batch))
+        longest = max(world.current().allgather(own))
+        clock.seconds += longest if number % 4 else own
+        monitor.training.steps += number % 4 == 0
+    assert loader.shares[-1] <= 5
+
+
+@several_ranks
+def test_arguments_that_cannot_be_meant_are_warned(recwarn):
+    loader = hvd.BalancedLoader([(0, 1)] * 99, 8, drop_last=True, multiple_of=8)
+    assert {loader.weight_of(len(pair)) for pair in loader} == {0.25}
+    expected = ["No share can shrink", "weight_of got 2"] * (hvd.rank() == 0)
+    assert [str(warning.message).partition(",")[0] for warning in recwarn] == expected

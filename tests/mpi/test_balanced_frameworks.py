@@ -80,6 +80,19 @@ def test_the_trainer_also_when_resumed(passes, counts_tokens):
         hvd.barrier()
 
 
+def test_a_model_that_ignores_the_count_of_tokens_trains_as_with_equal_shares():
+    from transformers import Trainer
+
+    from hvd_gossip.torch.transformers import BalancedTrainer
+
+    results = []
+    for kind, options in ((Trainer, {}), (BalancedTrainer, {"balance": {"shares": [6, 2]}})):
+        trainer = kind(tiny_gpt2(), arguments(logging_steps=99 if options else 1), train_dataset=TEXTS[:40], **options)
+        trainer.compute_loss = lambda model, inputs, **_: sample_loss(model, inputs)
+        results.append((torch.tensor(trainer.train().training_loss), trainer.model.state_dict()))
+    torch.testing.assert_close(*results)
+
+
 def test_the_trainer_adapts_its_shares_and_its_clipping_while_it_gossips(clock):  # noqa: F811
     from hvd_gossip.torch.transformers import BalancedTrainer, GossipTrainer
 

@@ -85,8 +85,9 @@ def launch(arguments: Any) -> None:
     name = launching.launcher_of(launching.command_line(program, ranks, os.environ, arguments.launcher))
     ranks = launching.with_hostfile(ranks, os.environ, name)
     words = launching.command_line(program, ranks, os.environ, arguments.launcher)
+    variables = launching.prepare_srun(ranks, os.environ) if name == "srun" else []
     if arguments.dry_run:
-        print(shlex.join(words))
+        print(shlex.join([*variables, *words]))
         return
     first = next(word for word in program if word != "--")
     if not arguments.max_restarts:

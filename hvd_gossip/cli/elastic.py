@@ -71,7 +71,7 @@ def run(arguments: Any, ranks: Ranks) -> int:
     with writable_temporary_folder(), tempfile.TemporaryDirectory(prefix="hvd_gossip-hosts-") as folder:
         commands = Commands(program, replace(ranks, per_node=None), limits, Path(folder), lines)
         if arguments.dry_run:
-            print(shlex.join(commands.ranks(1, limits.capped(hosts))[0]))
+            print(shlex.join(commands.shown(limits.capped(hosts))))
             return 0
         launch.check_programs(words, program[0])
         commit_folder = None
@@ -200,6 +200,13 @@ class Commands:
         ranks = replace(self._ranks, n=sum(hosts.values()), hostfile=str(path))
         environment = {**self.environment, link.ATTEMPT: str(attempt)}
         return launch.command_line(self._program, ranks, environment, "mpirun"), environment
+
+    def shown(self, hosts: Mapping[str, int]) -> list[str]:
+        """Return the first command with its hosts in place of their file, which lasts only as long as the job."""
+        words, _ = self.ranks(1, hosts)
+        place = words.index("--hostfile")
+        words[place : place + 2] = ["--host", ",".join(f"{host}:{slots}" for host, slots in hosts.items())]
+        return words
 
 
 def preloaded_command(program: Sequence[str]) -> list[str] | None:

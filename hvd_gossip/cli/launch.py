@@ -11,7 +11,7 @@ import os
 import re
 import shutil
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NoReturn
 
@@ -29,6 +29,7 @@ __all__ = [
     "command_line",
     "hostfile",
     "launcher_of",
+    "prepare_srun",
     "start",
     "with_hostfile",
 ]
@@ -177,11 +178,35 @@ def srun(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
         # In a job with more nodes, srun would spread the ranks over all of them.
         nodes = {"nodes": math.ceil(ranks.n / ranks.per_node)}
     options = {"ntasks": ranks.n, "ntasks-per-node": ranks.per_node, "cpus-per-task": cores, **nodes}
-    return ["srun", *interface, *overlap, *flags({**options, "gpus-per-task": ranks.gpus})]
+    return ["srun", *interface, *overlap, *flags({**options, **slurm_gpus(ranks, environment)})]
+
+
+def slurm_gpus(ranks: Ranks, environment: Mapping[str, str]) -> dict[str, int | None]:
+    """Return srun's options for GPUs. With `--gpus-per-task`, NCCL could not reach the other GPUs of a rank's node."""
+    if not ranks.gpus:
+        return {"gpus-per-task": ranks.gpus}
+    if ranks.per_node:
+        return {"gpus-per-node": ranks.gpus * ranks.per_node}
+    # Without an option, a step gets all GPUs of its nodes.
+    return {"gpus": ranks.gpus * ranks.n} if ranks.n and "SLURM_GPUS_PER_NODE" not in environment else {}
+
+
+def prepare_srun(ranks: Ranks, environment: MutableMapping[str, str]) -> list[str]:
+    """Change the variables that srun reads, and return the words before a command that would do the same."""
+    words = []
+    for name in ("SLURM_GPUS_PER_TASK", "SLURM_TRES_PER_TASK"):
+        if ranks.gpus and name in environment:
+            del environment[name]
+            words += ["-u", name]
+    if "SLURM_PMIX_FENCE" not in environment:
+        # With Slurm's default, a rank can get a message while it is still in MPI_Init, and crash.
+        environment["SLURM_PMIX_FENCE"] = "ring"
+        words.append("SLURM_PMIX_FENCE=ring")
+    return ["env", *words] if words else []
 
 
 def jsrun(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
-    """Return the launcher of IBM's machines, with one resource set for each rank, and one GPU unless told otherwise.
+    """Return the launcher of IBM's machines, with one GPU per rank unless told otherwise.
 
     Raises:
         ValueError: the number of ranks is missing.
@@ -189,10 +214,16 @@ def jsrun(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:
     if ranks.n is None:
         raise ValueError("jsrun needs the number of ranks. Set it with -n.")
     gpus = 1 if ranks.gpus is None else ranks.gpus
-    options = {"nrs": ranks.n, "rs_per_host": ranks.per_node, "tasks_per_rs": 1, "gpu_per_rs": gpus}
+    options = {"nrs": ranks.n, "rs_per_host": ranks.per_node}
+    tasks = 1
+    if gpus and ranks.per_node and ranks.n % ranks.per_node == 0:
+        # A rank sees the GPUs of its resource set.
+        tasks = ranks.per_node
+        options = {"nrs": ranks.n // tasks, "rs_per_host": 1}
+    options |= {"tasks_per_rs": tasks, "gpu_per_rs": tasks * gpus, "cpu_per_rs": ranks.cores and tasks * ranks.cores}
     # Without binding to all its cores, a rank would run its threads on one of them.
     binding = f"packed:{ranks.cores}" if ranks.cores else None
-    return ["jsrun", *flags({**options, "cpu_per_rs": ranks.cores, "bind": binding})]
+    return ["jsrun", *flags({**options, "bind": binding})]
 
 
 def flux(ranks: Ranks, environment: Mapping[str, str]) -> list[str]:

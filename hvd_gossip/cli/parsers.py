@@ -85,7 +85,8 @@ def launch_parser() -> Parser:
         "--gpus_per_rank",
         type=NonNegativeInt | None,
         default=None,
-        help="number of GPUs per rank; with mpirun, every rank sees all GPUs",
+        help="number of GPUs per rank; a rank sees all GPUs of its node "
+        "(with jsrun, only if --ranks_per_node divides n)",
     )
     parser.add_option("--launcher", choices=tuple(LAUNCHERS), default=None, help="override the detected launcher")
     parser.add_option(

@@ -9,6 +9,8 @@
 #SBATCH --job-name=slurm_job
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=4
+# For GPUs, remove one # from the next line: a rank for each GPU, with cores for its threads and data loaders.
+##SBATCH --gpus-per-node=4 --ntasks-per-node=4 --cpus-per-task=8
 #SBATCH --time=01:00:00
 #SBATCH --signal=B:USR1@120
 #SBATCH --requeue
@@ -17,7 +19,7 @@
 . mpi_scripts/env.sh
 
 # The same command starts the run and goes on with it, since the run folder has the checkpoints.
-srun --mpi=pmix hvd-gossip train --graph ring --run runs/slurm_job "$@" &
+srun --mpi=pmix --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" hvd-gossip train --graph ring --run runs/slurm_job "$@" &
 ranks=$!
 
 # 120 seconds before the time limit Slurm sends SIGUSR1 to this script, which hands it on. The ranks then finish their

@@ -10,12 +10,23 @@
 # shellcheck shell=bash disable=SC2154
 set -euo pipefail
 
+# divide_cores CORES GPUS: give a rank's cores to its threads, or leave them to its data loaders if there are GPUs.
+divide_cores() {
+  export OMP_NUM_THREADS="${OMP_NUM_THREADS:-$(($2 > 0 ? 1 : $1))}"
+  if [ "$2" -gt 0 ] && [ "$1" -lt 3 ]; then
+    echo "warning: with $1 core(s) per rank, the GPUs will wait for data loaders and communication threads" >&2
+  fi
+}
+
 # Load the modules, and activate the environment. A container needs none on the host if a module brings mpirun.
 activate_environment() {
   # The functions of modules use variables that are not set.
   set +u
   [ ${#modules[@]} -eq 0 ] || module load "${modules[@]}"
   set -u
+  # Open MPI would bind a rank to one core, with all its threads and data loaders.
+  export PRTE_MCA_hwloc_default_binding_policy="${PRTE_MCA_hwloc_default_binding_policy:-none}"
+  export OMPI_MCA_hwloc_base_binding_policy="${OMPI_MCA_hwloc_base_binding_policy:-none}"
   local venv=${HVD_GOSSIP_VENV:-$checkout/.venv}
   if [ -e "$venv/bin/activate" ]; then
     # shellcheck source=../env.sh

@@ -7,12 +7,13 @@
 #
 # ---- Settings of the site ----
 # flux: --nodes=2
-# flux: --nslots=8
+# flux: --exclusive
 # flux: --time-limit=1h
+gpus=()                   # for GPUs (--gpus-per-task=1 --cores-per-task=8), with cores for threads and data loaders
 checkout=$PWD
 modules=()                # for example (openmpi/5.0 cuda)
 container=()              # for example (apptainer exec --nv hvd_gossip.sif)
-launcher=(flux run --nodes=2 --ntasks=8 -o pmi=pmix)    # without "-o pmi=pmix" for MPICH
+launcher=(flux run --nodes=2 --ntasks=8 "${gpus[@]}" -o pmi=pmix)    # without "-o pmi=pmix" for MPICH
 program=(hvd-gossip train --graph ring)
 # ---- End of the settings ----
 # shellcheck source=common.sh

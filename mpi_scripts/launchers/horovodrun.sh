@@ -4,6 +4,7 @@
 #   bash mpi_scripts/launchers/horovodrun.sh hvd-gossip train --algorithm allreduce --run runs/allreduce
 #
 # Start it in the folder of this project. Each host must accept ssh without a password.
+# For GPUs, give each host one slot per GPU. Its ranks see all GPUs, and share all cores.
 #
 # ---- Settings of the site ----
 hosts=${HVD_GOSSIP_HOSTS:-localhost:4}    # for example host1:4,host2:4

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Train on IBM's machines with LSF, such as Summit; jsrun starts the ranks, one resource set for each GPU.
+# Train on IBM's machines with LSF, such as Summit; jsrun starts the ranks, one for each GPU.
 #
 #   bsub < mpi_scripts/launchers/lsf_jsrun.sh
 #
@@ -17,12 +17,12 @@ cores_per_gpu=7
 checkout=${LS_SUBCWD:-$PWD}
 modules=()                # for example (spectrum-mpi cuda)
 container=()              # for example (apptainer exec --nv hvd_gossip.sif)
-launcher=(jsrun --nrs "$((nodes * gpus_per_node))" --rs_per_host "$gpus_per_node" --tasks_per_rs 1 --gpu_per_rs 1
-  --cpu_per_rs "$cores_per_gpu" --bind "packed:$cores_per_gpu")
+launcher=(jsrun --nrs "$nodes" --rs_per_host 1 --tasks_per_rs "$gpus_per_node" --gpu_per_rs "$gpus_per_node"
+  --cpu_per_rs "$((gpus_per_node * cores_per_gpu))" --bind "packed:$cores_per_gpu")
 program=(hvd-gossip train --graph ring)
 # ---- End of the settings ----
-export OMP_NUM_THREADS="${OMP_NUM_THREADS:-$cores_per_gpu}"
 # shellcheck source=common.sh
 . "$checkout/mpi_scripts/launchers/common.sh"
+divide_cores "$cores_per_gpu" "$gpus_per_node"
 activate_environment
 start_ranks "$@"

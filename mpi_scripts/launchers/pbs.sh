@@ -7,6 +7,7 @@
 #
 # ---- Settings of the site ----
 #PBS -N hvd_gossip
+# For GPUs, select 2:ngpus=4:mpiprocs=4:ncpus=32:ompthreads=1: a rank for each GPU, with cores for its data loaders.
 #PBS -l select=2:ncpus=4:mpiprocs=4
 #PBS -l walltime=01:00:00
 #PBS -j oe

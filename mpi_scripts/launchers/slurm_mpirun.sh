@@ -11,6 +11,8 @@
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=4
 #SBATCH --cpus-per-task=1
+# For GPUs, remove one # from the next line: a rank for each GPU, with cores for its threads and data loaders.
+##SBATCH --gpus-per-node=4 --ntasks-per-node=4 --cpus-per-task=8
 #SBATCH --time=01:00:00
 #SBATCH --signal=B:USR1@120
 #SBATCH --requeue
@@ -22,8 +24,8 @@ container=()              # for example (apptainer exec --nv hvd_gossip.sif)
 launcher=(mpirun -n "${SLURM_NTASKS:-1}")
 program=(hvd-gossip train --graph ring)
 # ---- End of the settings ----
-export OMP_NUM_THREADS="${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}"
 # shellcheck source=common.sh
 . "$checkout/mpi_scripts/launchers/common.sh"
+divide_cores "${SLURM_CPUS_PER_TASK:-1}" "${SLURM_GPUS_ON_NODE:-0}"
 activate_environment
 start_ranks "$@"

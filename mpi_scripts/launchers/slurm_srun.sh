@@ -11,6 +11,8 @@
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=4
 #SBATCH --cpus-per-task=1
+# For GPUs, remove one # from the next line: a rank for each GPU, with cores for its threads and data loaders.
+##SBATCH --gpus-per-node=4 --ntasks-per-node=4 --cpus-per-task=8
 #SBATCH --time=01:00:00
 #SBATCH --signal=B:USR1@120
 #SBATCH --requeue
@@ -23,10 +25,10 @@ mpi=pmix                  # pmix for Open MPI, pmi2 for MPICH; srun --mpi=list s
 launcher=(srun "--mpi=$mpi" "--cpus-per-task=${SLURM_CPUS_PER_TASK:-1}")
 program=(hvd-gossip train --graph ring)
 # ---- End of the settings ----
-export OMP_NUM_THREADS="${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}"
 # With Slurm's default some ranks end in MPI_Init; a container does not read env.sh.
 export SLURM_PMIX_FENCE="${SLURM_PMIX_FENCE:-ring}"
 # shellcheck source=common.sh
 . "$checkout/mpi_scripts/launchers/common.sh"
+divide_cores "${SLURM_CPUS_PER_TASK:-1}" "${SLURM_GPUS_ON_NODE:-0}"
 activate_environment
 start_ranks "$@"

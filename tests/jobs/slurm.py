@@ -46,6 +46,7 @@ TaskPlugin=task/none
 SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU
 SchedulerParameters=sched_interval=1,batch_sched_delay=0,sched_min_interval=0
+GresTypes=gpu
 MpiDefault=none
 ReturnToService=2
 KillWait=5
@@ -104,11 +105,13 @@ def write_configuration(folder: Path, nodes: int, cpus: int) -> None:
     ports = free_ports(nodes + 1)
     host = socket.gethostname()
     lines = [
-        f"NodeName=node{number} NodeHostname=node{number} NodeAddr=127.0.0.1 Port={port} CPUs={cpus} State=UNKNOWN"
+        f"NodeName=node{number} NodeHostname=node{number} NodeAddr=127.0.0.1 Port={port} CPUs={cpus} Gres=gpu:2"
         for number, port in enumerate(ports[1:], start=1)
     ]
     text = CONFIGURATION.format(folder=folder, host=host, ports=ports, nodes="\n".join(lines))
     (folder / "slurm.conf").write_text(text)
+    # Slurm takes any device file for a GPU.
+    (folder / "gres.conf").write_text("Name=gpu File=/dev/null\nName=gpu File=/dev/zero\n")
     for name in ("state", *(f"node{number + 1}" for number in range(nodes))):
         (folder / name).mkdir()
     key = folder / "munge.key"

@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
@@ -287,3 +288,23 @@ def test_an_experiment_of_the_paper_runs_in_a_larger_batch_job(submit, finish, t
     run = tmp_path / "runs/D_ring-n2-s1"
     assert len(records(run)[0]["accuracy_replicas"]) == 2
     assert int(yaml.safe_load((run / "config.yaml").read_text())["group_size"]) == 2
+
+
+SHOW_GPUS = ("bash", "-c", 'echo "sees $CUDA_VISIBLE_DEVICES $SLURM_PMIX_FENCE $OMP_NUM_THREADS"')
+
+
+@pytest.mark.parametrize("launcher", ["srun", "mpirun"])
+def test_the_gpu_line_of_a_template_shows_each_rank_all_gpus_of_its_node(submit, finish, tmp_path, launcher):
+    text = (ROOT / LAUNCHERS / f"slurm_{launcher}.sh").read_text()
+    [line] = re.findall(r"^##SBATCH .*", text, re.MULTILINE)
+    (tmp_path / "job.sh").write_text(text.replace(line, re.sub(r"\d", "2", line[1:])))
+    job = finish(submit(str(tmp_path / "job.sh"), *SHOW_GPUS)).check()
+    assert re.findall("^sees .*", job.out, re.MULTILINE) == ["sees 0,1 ring 1"] * 4
+    assert "with 2 core(s) per rank, the GPUs will wait" in job.out
+
+
+@pytest.mark.parametrize("layout", ["--gpus-per-node=2", "--gpus-per-task=1"])
+def test_launch_shows_each_rank_all_gpus_of_its_node(submit, finish, layout):
+    command = f"env -u SLURM_PMIX_FENCE hvd-gossip launch -n 4 --gpus_per_rank 1 {shlex.join(SHOW_GPUS)}"
+    job = finish(submit("--nodes=2", "--ntasks=4", "--ntasks-per-node=2", layout, f"--wrap={command}")).check()
+    assert re.findall(r"^sees \S+ \S+", job.out, re.MULTILINE) == ["sees 0,1 ring"] * 4

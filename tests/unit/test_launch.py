@@ -14,6 +14,7 @@ from hypothesis import given, settings, strategies as st
 from hvd_gossip.cli import main as cli, remote
 from hvd_gossip.cli.commands import COMMANDS, SINGLE_PROCESS_COMMANDS
 from hvd_gossip.cli.launch import KEEP_REPLACEMENTS, LAUNCHERS, RANK_COMMANDS, Ranks, command_line, start
+from hvd_gossip.cli.main import main
 from hvd_gossip.cli.restarts import Supervisor
 from hvd_gossip.comm.runtime.launcher import RANK, REMOTE_SHELL, SIZE
 from hvd_gossip.utils.compiled import load_library
@@ -72,11 +73,12 @@ def _unknown_mpi(monkeypatch):
         (
             SBATCH,
             Ranks(4, 2, 7, 1),
-            "srun --mpi=pmix --ntasks=4 --ntasks-per-node=2 --cpus-per-task=7 --nodes=2 --gpus-per-task=1",
+            "srun --mpi=pmix --ntasks=4 --ntasks-per-node=2 --cpus-per-task=7 --nodes=2 --gpus-per-node=2",
         ),
         ({**SBATCH, "SLURM_CPUS_PER_TASK": "3"}, Ranks(4), "srun --mpi=pmix --ntasks=4 --cpus-per-task=3"),
         ({**SBATCH, "SLURM_MPI_TYPE": "pmi2"}, Ranks(4), "srun --ntasks=4"),
         (SRUN_SHELL, Ranks(1), "srun --mpi=pmix --overlap --ntasks=1"),
+        (SUMMIT, Ranks(12, 6), "jsrun --nrs=2 --rs_per_host=1 --tasks_per_rs=6 --gpu_per_rs=6"),
         (SUMMIT, Ranks(12), "jsrun --nrs=12 --tasks_per_rs=1 --gpu_per_rs=1"),
         (
             SUMMIT,
@@ -259,7 +261,7 @@ def test_a_signal_that_arrives_while_the_command_starts_reaches_it(monkeypatch):
     [
         ("slurm_srun", "srun --mpi=pmix --cpus-per-task=5"),
         ("slurm_mpirun", "mpirun -n 6 env …"),
-        ("lsf_jsrun", "jsrun --nrs 12 --rs_per_host 6 --tasks_per_rs 1 --gpu_per_rs 1 --cpu_per_rs 7 --bind packed:7"),
+        ("lsf_jsrun", "jsrun --nrs 2 --rs_per_host 1 --tasks_per_rs 6 --gpu_per_rs 6 --cpu_per_rs 42 --bind packed:7"),
         ("pbs", "mpirun --host node1:2,node2:1 -n 3 env …"),
         ("flux", "flux run --nodes=2 --ntasks=8 -o pmi=pmix"),
         ("mpirun", "mpirun --hostfile hosts -n 8 env …"),
@@ -319,3 +321,13 @@ def test_open_mpi_gets_the_environment_by_name_and_binds_no_rank(monkeypatch):
     assert found == "mpirun --hostfile hosts -n 2 --bind-to none -x NCCL_DEBUG -x TOKEN env hvd-gossip train"
     assert "--bind-to" not in command_line(["train"], Ranks(2, cores=4), {})
     assert "--bind-to" not in command_line(["train"], Ranks(2), {"PRTE_MCA_hwloc_default_binding_policy": "numa"})
+
+
+@pytest.mark.usefixtures("no_launcher")
+def test_an_elastic_dry_run_shows_its_hosts(tmp_path, capsys):
+    (tmp_path / "hosts").write_text("n1 slots=2\nn2 slots=1\n")
+    with pytest.raises(SystemExit, match="0"):
+        main(["launch", "--dry_run", "-n", "3", "--min-np", "2", "--hostfile", str(tmp_path / "hosts"), "train"])
+    shown = capsys.readouterr().out
+    assert " --host n1:2,n2:1 " in shown
+    assert "--hostfile" not in shown

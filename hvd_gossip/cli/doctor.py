@@ -30,6 +30,7 @@ from hvd_gossip.utils.version import version
 __all__ = ["Facts", "advice", "collect", "report"]
 
 THREAD_LEVELS = ("MPI_THREAD_SINGLE", "MPI_THREAD_FUNNELED", "MPI_THREAD_SERIALIZED", "MPI_THREAD_MULTIPLE")
+TESTED_TORCH = "2.13"
 PACKAGES = ("torch", "mpi4py", "horovod", "numpy", "networkx")
 SETTINGS = (
     *(f"OMPI_MCA_{part}" for part in ("pml", "btl", "mtl", "osc", "mpi_")),
@@ -200,11 +201,19 @@ def package_version(package: str) -> str:
         return "not installed"
 
 
+def describe_tested(installed: str) -> str:
+    """Return the version of PyTorch that this release is tested with, and a remark if another one is installed."""
+    if installed.startswith(f"{TESTED_TORCH}."):
+        return TESTED_TORCH
+    return f"{TESTED_TORCH}, not {installed}; if anything fails, run pip install 'torch=={TESTED_TORCH}.*'"
+
+
 def lines(facts: Facts) -> Iterator[tuple[str, str]]:
     """Yield the name and the value of each line of the report."""
     yield "python", platform.python_version()
     yield "hvd_gossip", version()
     yield from ((package, package_version(package)) for package in PACKAGES)
+    yield "tested torch", describe_tested(package_version("torch"))
     yield "MPI library", facts.library
     yield "mpirun", facts.mpirun
     if not facts.mpi_problem:

@@ -241,3 +241,11 @@ def test_printed_links_are_options_of_recommend() -> None:
     words = link_options(links).split()
     assert words[::2] == ["--link", "--link"]
     assert parse_links(words[1::2]) == links
+
+
+def test_the_tested_version_of_pytorch_is_that_of_the_setup_script():
+    root = Path(__file__).parents[2]
+    for name in ("mpi_scripts/setup.sh", "docs/install.rst"):
+        assert f"torch=={doctor.TESTED_TORCH}." in (root / name).read_text()
+    assert doctor.describe_tested(f"{doctor.TESTED_TORCH}.1+cpu") == doctor.TESTED_TORCH
+    assert "not 3.0.0; if anything fails" in doctor.describe_tested("3.0.0")

@@ -409,8 +409,8 @@ def speed(device: torch.device, backend: str) -> None:
     dist.destroy_process_group()
 
 
-def cost_of_steps(way: methods.Method, device: torch.device, uses_ddp: bool, backend: str) -> tuple[float, float, bool]:
-    """Return the seconds of a step with AdamW, the peak memory in copies of the model, and whether replicas are equal.
+def cost_of_steps(way: methods.Method, device: torch.device, uses_ddp: bool, backend: str) -> tuple[float, str, bool]:
+    """Return the seconds of a step with AdamW, its memory in words, and whether replicas are equal.
 
     The method runs alone, so that all memory is its own, and no other communicator keeps it from overlapping.
     """
@@ -431,12 +431,17 @@ def cost_of_steps(way: methods.Method, device: torch.device, uses_ddp: bool, bac
         torch.cuda.reset_peak_memory_stats()
     candidate = Candidate("step", step, wait=partial(accelerator.wait, batch))
     (timing,) = measure(worlds.current(), [candidate], seconds=3 * batch.is_cuda)
-    peak = torch.cuda.max_memory_allocated() if batch.is_cuda else math.nan
+    memory = "no peak memory on a CPU"
+    if batch.is_cuda:
+        copies = torch.cuda.max_memory_allocated() / sum(parameter.nbytes for parameter in model.parameters())
+        free, total = torch.cuda.mem_get_info()
+        outside = (total - free - torch.cuda.memory_reserved()) / 1e6
+        memory = f"peak memory {copies:.2f} copies of the model, and {outside:.0f} MB outside of PyTorch's allocator"
     training.finish()
     are_equal = worlds.current().is_same(list(map(checksum, model.parameters())), "compare its parameters")
     if uses_ddp:
         dist.destroy_process_group()
-    return timing.median, peak / sum(parameter.nbytes for parameter in model.parameters()), are_equal
+    return timing.median, memory, are_equal
 
 
 def steps(device: torch.device, backend: str) -> None:
@@ -461,10 +466,9 @@ def steps(device: torch.device, backend: str) -> None:
     rival_seconds = None
     for name in list(ways):
         # The hook's state must not outlive its run.
-        seconds, copies, are_equal = cost_of_steps(ways.pop(name), device, name in with_ddp, backend)
+        seconds, memory, are_equal = cost_of_steps(ways.pop(name), device, name in with_ddp, backend)
         rival_seconds = rival_seconds or seconds
         ratio = seconds / rival_seconds
-        memory = "no peak memory on a CPU" if math.isnan(copies) else f"peak memory {copies:.2f} copies of the model"
         say(f"{compare(ratio)} step with AdamW, {name}: {1e3 * seconds:.3g} ms, {ratio:.2f} of {rival}, {memory}")
         if name not in others:
             say(f"{'PASS' if are_equal else 'FAIL'} equal replicas with {name}")

@@ -224,6 +224,8 @@ class GossipStrategy(ParallelStrategy):
         callbacks: list[Callback] = vars(trainer)["callbacks"]
         if not any(isinstance(callback, GossipCallback) for callback in callbacks):
             callbacks.insert(0, GossipCallback())
+        # If the script has started torch.distributed, this would make all ranks wait for rank 0 before every batch.
+        vars(trainer.fit_loop.epoch_loop)["_broadcast_sigterm_tensor"] = do_nothing
         super().setup(trainer)
 
     def setup_optimizers(self, trainer: Trainer) -> None:
@@ -384,3 +386,7 @@ def clip_mean(
         clip(optimizer, clip_val, *arguments, **options)
     finally:
         set_handles_scaling(optimizer, True)
+
+
+def do_nothing() -> None:
+    """Replace a method of an object that has to stay picklable."""

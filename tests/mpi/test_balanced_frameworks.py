@@ -181,3 +181,16 @@ def test_lightning_reshuffles_and_resumes(limit):
         trainer = pl.Trainer(strategy=GossipStrategy(), callbacks=saving, **options)
         trainer.fit(Classifier(), hvd.BalancedLoader(POINTS, 4, True, shares=[6, 2]), ckpt_path=path and f"{path}.ckpt")
         torch.testing.assert_close(seen, expected[done:], msg=f"resumed from {path}")
+
+
+@pytest.mark.timeout(100)
+def test_lightning_takes_uneven_batches_beside_a_process_group():
+    import lightning.pytorch as pl
+    from lightning.pytorch.demos.boring_classes import BoringModel
+
+    from hvd_gossip.torch.lightning import GossipStrategy
+
+    options = {"logger": False, "enable_checkpointing": False, "limit_val_batches": 0, "use_distributed_sampler": False}
+    trainer = pl.Trainer(strategy=GossipStrategy(), max_epochs=1, **options)
+    trainer.fit(BoringModel(), torch.utils.data.DataLoader(torch.ones(2 + 2 * hvd.rank(), 32)))
+    assert trainer.optimizers[0].gossip.step_count == 4

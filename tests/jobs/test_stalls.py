@@ -128,3 +128,11 @@ def test_a_global_average_of_a_step_is_not_taken_for_another_operation(run):
     job = run(2, SCRIPTS / "averages_early.py")
     assert job.status != 0
     assert re.search("different operations: rank 0 .*hvd.averaged.*rank 1 .*optimizer.step", job.err)
+
+
+def test_a_deadlock_after_uneven_passes_names_their_counts_and_the_cure(run):
+    job = run(2, SCRIPTS / "clips_after_uneven_passes.py")
+    assert job.status != 0
+    assert "Rank 0 clipped or took a norm after 4 of 4 backward passes" in job.err
+    assert "Rank 1 clipped or took a norm after 3 of 4 backward passes" in job.err
+    assert "optimizer.synchronize() on every rank before it" in job.err

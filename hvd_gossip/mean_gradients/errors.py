@@ -37,7 +37,7 @@ def split_key(key: str) -> tuple[str, int]:
 
 def find_errors(errors: Mapping[str, Tensor], key: str, sizes: Tensor) -> Tensor:
     """Return the errors of the piece with this key and these sizes, with zeros where there are none."""
-    if has_piece(errors, key, len(sizes)):
+    if has_piece(errors, key, sizes.numel()):
         return errors[key].to(sizes.device)
     found = torch.zeros_like(sizes, dtype=torch.bfloat16)
     for part, stored in overlaps(found, key, errors):
@@ -65,7 +65,7 @@ def carry_over(old: Mapping[str, Tensor], new: Mapping[str, Tensor], weights: Ma
 
 
 def has_piece(errors: Mapping[str, Tensor], key: str, length: int) -> bool:
-    return key in errors and len(errors[key]) == length
+    return key in errors and errors[key].numel() == length
 
 
 def overlaps(vector: Tensor, key: str, errors: Mapping[str, Tensor]) -> Iterator[tuple[Tensor, Tensor]]:

@@ -18,11 +18,11 @@ from torch import Tensor
 
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import base
-from hvd_gossip.comm.transport.backend import Backend
+from hvd_gossip.comm.transport.backend import Backend, Ring
 from hvd_gossip.comm.transport.batches import BatchBackend, finish, mean_steps
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import DistGraphs
-from hvd_gossip.comm.transport.group_average import Piece, group_average
+from hvd_gossip.comm.transport.group_average import Piece, group_average, slice_bounds
 from hvd_gossip.comm.transport.mpi_backend import ChunkedBackend
 from hvd_gossip.comm.transport.packed_means import find_teams
 from hvd_gossip.comm.transport.staging import Staging
@@ -82,6 +82,7 @@ class Network:
         graphs: DistGraphs | None = None,
     ) -> None:
         self.size = len(nodes)
+        self.node_count = len(set(nodes))
         nodes = () if compression is INT4 else tuple(nodes)
         plan = stages(self.size, nodes)
         self.has_node_stage = 1 < len(set(nodes)) < self.size
@@ -92,7 +93,7 @@ class Network:
         self.is_local = len(set(nodes)) == 1
         self.traffic = traffic
         self.backend = backend
-        self.teams = find_teams(plan, rank, self.size, graphs, backend.is_mpi)
+        self.teams = find_teams(plan, rank, self.size, graphs, backend.is_mpi, self.has_node_stage)
         self.peers = sum(max(map(len, stage.groups)) - 1 for stage in plan)
         if is_packed:
             backend.connect([team.group for team in self.teams])
@@ -151,9 +152,9 @@ class BucketMean:
             values = values if may_overwrite else values.clone()
             self.values = values
         if network.group and network.packed_depth is None:
-            dtype = sent_dtype(values.dtype, network.dtype)
-            finish(mean_steps(network.group, [values], [values], None if dtype == values.dtype else dtype))
-            network.traffic.count_allreduce(torch.empty_like(values, dtype=dtype, device="meta"), network.size)
+            compression = network.dtype and sent_dtype(values.dtype, network.dtype)
+            finish(mean_steps(network.group, [values], [values], compression))
+            network.traffic.count_allreduce(values, network.size, compression or accumulation_dtype(values.dtype))
         elif is_staged:
             with network.staging.staged(values) as staged:
                 self.average(0, staged)
@@ -205,11 +206,13 @@ class BucketMean:
     def average(self, depth: int, vector: Tensor, first_block: int = 0) -> None:
         """Replace a vector by its mean over the groups of this stage and of all later ones."""
         network = self.network
-        if depth == len(network.teams) or not len(vector):
+        if depth == len(network.teams) or not vector.numel():
             return
         team = network.teams[depth]
         pieces = self._cut(depth, vector, first_block)
-        if team.group.size > 1:
+        if ring := network.backend.ring_of(team.group):
+            self._average_in_node(ring, vector)
+        elif team.group.size > 1:
             for _ in group_average(network.backend, team.peers, team.group, [pieces]):
                 pass
         else:
@@ -217,6 +220,22 @@ class BucketMean:
             self.average(depth + 1, vector.mul_(network.factors[depth]))
         if depth == network.packed_depth and not self._has_sizes:
             self._first_sizes = four_bits.first_sizes(vector)
+
+    def _average_in_node(self, ring: Ring, vector: Tensor) -> None:
+        """Take the first stage with NCCL's own sums, on the slices that `Floats` would have."""
+        network = self.network
+        group = network.teams[0].group
+        bounds = slice_bounds(vector.numel(), BLOCK, group.owners, group.size)
+        owned = slice(bounds[group.place], bounds[group.place + 1])
+        sums = vector.to(accumulation_dtype(vector.dtype))
+        ring.reduce_scatter(sums, bounds)
+        total = sums[owned].mul_(network.factors[0])
+        self.average(1, total)
+        if sums is not vector:
+            vector[owned] = total
+        ring.allgather(vector, bounds)
+        network.traffic.bytes += sums.nbytes - total.nbytes + (group.size - 1) * total.numel() * vector.itemsize
+        network.traffic.messages += 2 * (group.size - 1)
 
     def _cut(self, depth: int, vector: Tensor, first_block: int) -> Iterator[Piece]:
         """Yield the pieces of a vector. One travels while the next one is computed."""
@@ -315,7 +334,7 @@ class FourBits(WireFormat):
         self._sent = values
         if self._packs:
             key = key_of(VALUES, self._first_block)
-            blocks = count_blocks(len(values))
+            blocks = count_blocks(values.numel())
             errors, self._sizes = self._bucket.state_of(key, self._first_block, blocks, values.device)
             self._sent, self._bucket.new_errors[key] = four_bits.pack(values, errors, self._sizes)
         return self._sent
@@ -323,12 +342,12 @@ class FourBits(WireFormat):
     def reduce(self, own: Tensor, parts: Tensor, dtype: torch.dtype) -> Tensor:
         bucket = self._bucket
         bucket.count(self._depth, self._sent, own)
-        if not len(own):
+        if not own.numel():
             return own
         group = bucket.network.teams[self._depth].group
         first_block = self._first_block + (own.storage_offset() - self._sent.storage_offset()) // BLOCK_BYTES
         key = key_of(sum_at(self._depth), first_block)
-        errors, sizes = bucket.state_of(key, first_block, len(own) // BLOCK_BYTES, own.device)
+        errors, sizes = bucket.state_of(key, first_block, own.numel() // BLOCK_BYTES, own.device)
         parts[group.place] = own
         factor = bucket.network.factors[self._depth]
         _, bucket.new_errors[key] = four_bits.add_up(parts, factor, errors, sizes, out=own)

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import astuple, dataclass
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from hvd_gossip.utils import accelerator
@@ -85,7 +86,8 @@ class Traffic:
         finally:
             self.stop(start)
 
-    def count_allreduce(self, buffer: Tensor, size: int) -> None:
+    def count_allreduce(self, buffer: Tensor, size: int, dtype: torch.dtype | None = None) -> None:
         """Add a ring allreduce of n ranks, the cheapest there is: `2 (n - 1)/n` of the buffer, `2 (n - 1)` messages."""
-        self.bytes += 2 * (size - 1) * buffer.nbytes // size
+        nbytes = buffer.nbytes if dtype is None else buffer.numel() * dtype.itemsize
+        self.bytes += 2 * (size - 1) * nbytes // size
         self.messages += 2 * (size - 1)

@@ -26,6 +26,7 @@ __all__ = [
     "Uploads",
     "beside",
     "current_device",
+    "empty_cache",
     "enqueued_beside",
     "follow",
     "handed_over",
@@ -114,6 +115,12 @@ def wait_for_all(device: torch.device) -> None:
     """Wait until all streams of a GPU have done their work."""
     if device.type == "cuda":
         cuda.synchronize(device)
+
+
+def empty_cache(device: torch.device) -> None:
+    """Give the memory that PyTorch holds without using it back to a GPU."""
+    if device.type == "cuda":
+        cuda.empty_cache()
 
 
 @contextmanager

@@ -39,6 +39,7 @@ __all__ = [
     "CheckpointLoad",
     "Dropout",
     "TorchDispatchMode",
+    "allgather_vector",
     "backward_id",
     "backward_loss",
     "blocking_call",
@@ -78,6 +79,7 @@ __all__ = [
     "non_persistent_buffers",
     "outside_transforms",
     "patching",
+    "reduce_scatter_vector",
     "register_backend",
     "register_first_post_hook",
     "save_from_lowest_rank",
@@ -583,6 +585,16 @@ def register_backend(group: Any, name: str, device: torch.device, backend: Any) 
     kind = getattr(dist.ProcessGroup.BackendType, name.upper())
     group._set_default_backend(kind)
     group._register_backend(device, kind, backend)
+
+
+def reduce_scatter_vector(group: Any, own: Tensor, vector: Tensor) -> Any:
+    """Start `reduce_scatter_tensor` on a process group that torch.distributed may not know of."""
+    return group._reduce_scatter_base(own, vector)
+
+
+def allgather_vector(group: Any, vector: Tensor, own: Tensor) -> Any:
+    """Start `all_gather_into_tensor` on such a group."""
+    return group._allgather_base(vector, own)
 
 
 def store_and_timeout(group: Any, device: torch.device) -> tuple[Any, timedelta]:

@@ -2,7 +2,7 @@
 
 import threading
 from collections import deque
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -163,12 +163,14 @@ class StrictGroup:
 
     Attributes:
         batches: the operations of each, as (kind, peer, bytes).
+        peers: the ranks for which NCCL would keep buffers of their own, since they were sent to directly.
     """
 
     def __init__(self, group, streams=None):
         self.group, self.streams, self.batches, self.open = group, streams, [], None
         self.stream = Stream(is_late=True)
         self.collectives = 0
+        self.peers = set()
 
     def check(self, tensor):
         assert self.open is None or self.opener is threading.current_thread(), "two threads at once"
@@ -179,6 +181,7 @@ class StrictGroup:
         assert tag == 0, "a tag"
         assert peer != self.group.rank(), "a message to oneself"
         assert self.open is not None, "a message outside of a batch"
+        self.peers.add(peer)
         self.batches[-1].append((kind, peer, tensors[0].nbytes))
         self.open.append(partial(getattr(self.group, kind), tensors, peer, tag))
         return None if self.streams else self.open[-1]()
@@ -208,6 +211,43 @@ class StrictGroup:
                 self.message("send", [sent], peer, 0)
         self.batches[-1][:] = [(kind, peer, (tuple(members), nbytes)) for kind, peer, nbytes in self.batches[-1]]
         return self._end_coalescing(None)
+
+    def _through_ring(self, outputs, inputs, members):
+        place = members.index(self.rank())
+        outputs[place] = inputs[place] = inputs[place][:0]
+        peers = set(self.peers)
+        work = self.alltoall(outputs, inputs, members)
+        self.peers = peers
+        return work
+
+    def allgather(self, outputs, inputs, members):
+        [slices], [own] = outputs, inputs
+        check_in_place(own, slices[members.index(self.rank())])
+        return self._through_ring(list(slices), [own] * len(members), members)
+
+    def reduce_scatter(self, outputs, inputs, members):
+        [own], [slices] = outputs, inputs
+        check_in_place(own, slices[members.index(self.rank())])
+        assert own.is_floating_point(), "a sum of bytes"
+        # These operators stand for NCCL's own, so they must not be counted.
+        uncounted = nullcontext if self.streams else _disable_current_modes
+        with uncounted():
+            rows = own.new_zeros(len(members), len(own))
+        work = self._through_ring(list(rows), list(slices), members)
+
+        def wait():
+            work.wait()
+            with uncounted():
+                for row in rows:
+                    own.add_(row)
+
+        return SimpleNamespace(wait=wait)
+
+    def _allgather_base(self, vector, own, members):
+        return self.allgather([vector.view(len(members), len(own))], [own], members)
+
+    def _reduce_scatter_base(self, own, vector, members):
+        return self.reduce_scatter([own], [vector.view(len(members), len(own))], members)
 
     def rank(self):
         return self.group.rank()
@@ -242,12 +282,18 @@ class StrictGroup:
         self.stream.queue.clear()
 
 
+def check_in_place(own, expected):
+    assert (own.data_ptr(), own.shape) == (expected.data_ptr(), expected.shape), "not this rank's slice"
+
+
 def create_subgroup(subgroups, members, store, timeout):
     """Return a communicator of some ranks. It shares its parent's queue, since NCCL keeps the order of launches."""
     assert torch_group.has_launch_order(), "a second communicator, in an order that NCCL does not keep"
     store.set(str(members.index(subgroups.parent.rank())), str(subgroups.parent.rank()))
     assert tuple(int(store.get(str(place))) for place in range(len(members))) == members
-    return SimpleNamespace(alltoall=partial(subgroups.parent.alltoall, members=members), shutdown=lambda: None)
+    names = ("alltoall", "allgather", "reduce_scatter", "_allgather_base", "_reduce_scatter_base")
+    methods = {name: partial(getattr(subgroups.parent, name), members=members) for name in names}
+    return SimpleNamespace(shutdown=lambda: None, **methods)
 
 
 def check_batches(of_ranks):

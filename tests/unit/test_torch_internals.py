@@ -22,6 +22,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import hvd_gossip
+from hvd_gossip.comm.transport.torch_group import connect_gloo
 from hvd_gossip.torch import clipping
 from hvd_gossip.utils import torch_internals as internals
 from hvd_gossip.utils.profiling import is_profiling
@@ -490,3 +491,13 @@ def test_no_other_file_uses_a_private_name_of_pytorch():
     is_private = re.compile(r"_(?!_|foreach_)").match
     used = {(path.name, name) for path in files for name in private_names(path) if is_private(name)}
     assert {(file, name) for file, name in used if name not in ours | standard} == set()
+
+
+def test_a_private_group_has_the_collectives_of_a_node():
+    group = connect_gloo(dist.HashStore(), 0, 1, torch.device("cpu"), timedelta(seconds=10), spans_nodes=False)
+    values = torch.arange(3.0)
+    results = torch.zeros(3, 3)
+    internals.reduce_scatter_vector(group, results[0], values).wait()
+    internals.allgather_vector(group, results[1], values).wait()
+    group.reduce_scatter([results[2]], [[values]]).wait()
+    assert (results == values).all()

@@ -22,7 +22,7 @@ from hvd_gossip.comm.runtime.stall import Waiting
 from hvd_gossip.comm.runtime.world import World
 from hvd_gossip.comm.transport import allreduce, base
 from hvd_gossip.comm.transport.base import Transport
-from hvd_gossip.comm.transport.batches import exchange_now, mean_by, mean_steps
+from hvd_gossip.comm.transport.batches import connect_node, exchange_now, mean_by, mean_steps
 from hvd_gossip.comm.transport.binding import bind_parameters, use_shared_memory
 from hvd_gossip.comm.transport.choice import TransportChoice
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs
@@ -172,6 +172,8 @@ class NeighborMixer(RankMixer):
         group = self.choice.group
         self._chosen = group, self.choice.is_direct
         self._pooled = self._pool()
+        if group and isinstance(self.schedule, GroupCycle):
+            connect_node(group, self.world.nodes())
         direct = direct_transport(self.graphs, self._new_average(), group)
         self._vectors = Channel(direct, Routes(self.graphs, self._new_average(), group))
         self._packed.use(group, self._chunk_bytes, self.choice.is_direct)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from itertools import repeat
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -20,7 +20,7 @@ from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import real_rows
 from hvd_gossip.utils import accelerator
 
-__all__ = ["TCP_PIECE_BYTES", "Backend", "BackendTransport", "Exchange", "Group", "Slices", "check_buffer"]
+__all__ = ["TCP_PIECE_BYTES", "Backend", "BackendTransport", "Exchange", "Group", "Ring", "Slices", "check_buffer"]
 
 TCP_PIECE_BYTES = 120_000
 """Bytes of a piece over TCP, until the members have agreed on a size that fits their links."""
@@ -59,6 +59,7 @@ class Group(NamedTuple):
         sources: the places of the other members, in the order of their ranks.
         destinations: their places in the order in which this rank sends to them.
         ranks: the rank at each place, if the group may have a communicator of its own.
+        is_node: whether the members are the ranks of one node.
     """
 
     size: int
@@ -67,6 +68,7 @@ class Group(NamedTuple):
     sources: Sequence[int]
     destinations: Sequence[int]
     ranks: tuple[int, ...] = ()
+    is_node: bool = False
 
 
 class Exchange(NamedTuple):
@@ -95,6 +97,13 @@ class Exchange(NamedTuple):
         return Slices(self.rows, [place * stride for place in places], [length] * len(places))
 
 
+class Ring(Protocol):
+    """Collectives on the slices of a vector, in place. All members pass the same bounds."""
+
+    def reduce_scatter(self, vector: Tensor, bounds: Sequence[int]) -> None: ...
+    def allgather(self, vector: Tensor, bounds: Sequence[int], follows_scatter: bool = True) -> None: ...
+
+
 class Backend(ABC):
     """Carries the messages of one transport; ranks that are peers make their calls in the same order.
 
@@ -104,6 +113,7 @@ class Backend(ABC):
         lead_bytes: how far scatters run ahead of gathers, which bounds the memory of a group average.
         messages: the number of messages that have been sent since it was last reset.
         is_mpi: whether the backend uses graph communicators, and paces each vector separately.
+        is_nccl: whether its calls only enqueue work on a GPU.
         needs_staging: whether the vectors of a device must be copied to main memory.
         max_pieces: the most pieces of a vector, however large, or None if `piece_bytes` holds.
         starts_all: whether an enqueued average must start all of its messages in its first step.
@@ -114,6 +124,7 @@ class Backend(ABC):
     lead_bytes: int
     messages = 0
     is_mpi = False
+    is_nccl = False
     needs_staging = False
     starts_all = False
     max_pieces: int | None = None
@@ -129,6 +140,10 @@ class Backend(ABC):
 
     def connect(self, groups: Sequence[Group]) -> None:  # noqa: B027
         """Prepare for many averages in this rank's group of each stage. All ranks call this together."""
+
+    def ring_of(self, group: Group) -> Ring | None:
+        """Return the library's own collectives for the ranks of a node, if they should replace its messages."""
+        return None
 
     def start_in_group(self, peers: Neighbors, group: Group, exchange: Exchange) -> Callable[[], None]:
         """Start a scatter or a gather on all members of a group, and return a function that waits for it."""

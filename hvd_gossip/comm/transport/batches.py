@@ -29,13 +29,17 @@ from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real
 from hvd_gossip.mixing.kernels.weighted_average import rounded
 from hvd_gossip.utils import accelerator
+from hvd_gossip.utils.torch_internals import allgather_vector, reduce_scatter_vector
 
-__all__ = ["BatchBackend", "Enqueued", "exchange_now", "finish", "mean_by", "mean_steps"]
+__all__ = ["BatchBackend", "Enqueued", "connect_node", "exchange_now", "finish", "mean_by", "mean_steps"]
 
 CHUNK_BYTES = 32 << 20
 """For one neighbor in one batch: a millisecond of a fast network, and little of the memory of a GPU."""
 MAX_PIECES = 2
 """Of a group average by NCCL. A piece may cost the host one call for each member, during which the GPU may idle."""
+TRIAL_LENGTH = 1024
+COLLECTIVE_KEY = 2
+"""Tells the notices of these collectives from those of other exchanges."""
 TCP_CHUNK_BYTES = 256 << 10
 """That of Gloo between nodes: more would wait in the queues of a slow link, and its acknowledgments behind it."""
 
@@ -47,6 +51,45 @@ def finish(steps: Steps) -> int:
             next(steps)
     except StopIteration as end:
         return end.value
+
+
+def split_at(vector: Tensor, bounds: Sequence[int]) -> list[Tensor]:
+    return list(vector.split_with_sizes(list(map(sub, bounds[1:], bounds))))
+
+
+def are_even(bounds: Sequence[int]) -> bool:
+    return len(set(map(sub, bounds[1:], bounds))) == 1
+
+
+class NodeRing:
+    """NCCL's reduce-scatter and allgather. An all-to-all would connect all pairs of GPUs, which can take gigabytes.
+
+    PyTorch runs a list of unequal slices as one reduction or broadcast each, in place. Equal ones it would copy, so
+    they are passed as one vector.
+    """
+
+    def __init__(self, carrier: TorchGroup | ScriptGroup, group: Group) -> None:
+        self._start = partial(carrier.collective, group.ranks)
+        self._place = group.place
+
+    def reduce_scatter(self, vector: Tensor, bounds: Sequence[int]) -> None:
+        """Replace this rank's slice by its sum over all members."""
+        own = vector[bounds[self._place] : bounds[self._place + 1]]
+        if are_even(bounds):
+            wait = self._start(lambda nccl: reduce_scatter_vector(nccl, own, vector), COLLECTIVE_KEY)
+        else:
+            wait = self._start(lambda nccl: nccl.reduce_scatter([own], [split_at(vector, bounds)]), COLLECTIVE_KEY)
+        wait()
+
+    def allgather(self, vector: Tensor, bounds: Sequence[int], follows_scatter: bool = True) -> None:
+        """Replace the other slices by those of their owners."""
+        own = vector[bounds[self._place] : bounds[self._place + 1]]
+        key = None if follows_scatter else COLLECTIVE_KEY
+        if are_even(bounds):
+            wait = self._start(lambda nccl: allgather_vector(nccl, vector, own), key)
+        else:
+            wait = self._start(lambda nccl: nccl.allgather([split_at(vector, bounds)], [own]), key)
+        wait()
 
 
 class BatchBackend(Backend):
@@ -62,6 +105,7 @@ class BatchBackend(Backend):
         self.piece_bytes = TCP_PIECE_BYTES if is_tcp else CHUNK_BYTES
         self.chunk_bytes = TCP_CHUNK_BYTES if is_tcp else CHUNK_BYTES
         self.lead_bytes = CHUNK_BYTES if group.blocks_host else 0
+        self.is_nccl = not group.blocks_host
         self.starts_all = group.blocks_host
         self.max_pieces = None if group.blocks_host else MAX_PIECES
 
@@ -75,7 +119,34 @@ class BatchBackend(Backend):
         return self._group.batch(messages(peers.destinations, sent), messages(peers.sources, received), peers.tag)
 
     def connect(self, groups: Sequence[Group]) -> None:
+        subgroups = self._group.subgroups
+        if subgroups is None:
+            return
+        new = [group for group in groups if group.size > 1 and (group.ranks, group.is_node) not in subgroups.used]
+        if new:
+            # NCCL allocates its buffers outside of PyTorch's cache, which may hold all of the GPU's memory.
+            accelerator.empty_cache(self._group.device)
         self._group.connect([group.ranks for group in groups])
+        for group in new:
+            if subgroups.get(group.ranks) is not None:
+                subgroups.used.add((group.ranks, group.is_node))
+                self._use_once(group)
+
+    def _use_once(self, group: Group) -> None:
+        """Let NCCL connect the members now. It does so at first use, when activations would fill the memory."""
+        rows = torch.zeros(group.size, TRIAL_LENGTH, dtype=torch.float32, device=self._group.device)
+        bounds = range(0, rows.numel() + 1, TRIAL_LENGTH)
+        if ring := self.ring_of(group):
+            ring.reduce_scatter(rows.view(-1), bounds)
+            ring.allgather(rows.view(-1), bounds)
+        else:
+            self._all_to_all(group, Exchange(rows.flatten().clone(), bounds, rows, is_gather=False), COLLECTIVE_KEY)()
+
+    def ring_of(self, group: Group) -> NodeRing | None:
+        subgroups = self._group.subgroups
+        if not group.is_node or subgroups is None or (group.ranks, True) not in subgroups.used:
+            return None
+        return NodeRing(self._group, group)
 
     def start_in_group(self, peers: Neighbors, group: Group, exchange: Exchange) -> Callable[[], None]:
         subgroups = self._group.subgroups
@@ -83,14 +154,17 @@ class BatchBackend(Backend):
             return super().start_in_group(peers, group, exchange)
         assert isinstance(peers, Edges)
         self.messages += group.size - 1
+        return self._all_to_all(group, exchange, peers.tag)
+
+    def _all_to_all(self, group: Group, exchange: Exchange, key: int) -> Callable[[], None]:
         vector, bounds, matrix, is_gather = exchange
         # Lists of views allow unequal slices and aligned rows without a copy, unlike `all_to_all_single`.
-        slices = list(vector.split_with_sizes(list(map(sub, bounds[1:], bounds))))
+        slices = split_at(vector, bounds)
         rows = list(matrix.unbind()) if matrix.dim() > 1 else [matrix] * group.size
         slices[group.place] = rows[group.place] = vector[:0]
         if is_gather:
-            return self._group.all_to_all(group.ranks, rows, slices, key=None)
-        return self._group.all_to_all(group.ranks, slices, rows, peers.tag)
+            return self._group.collective(group.ranks, lambda nccl: nccl.alltoall(slices, rows), key=None)
+        return self._group.collective(group.ranks, lambda nccl: nccl.alltoall(rows, slices), key)
 
     def stream(
         self, peers: Neighbors, chunks: Sequence[Tensor], dtype: torch.dtype, ahead: int | None = None
@@ -108,6 +182,13 @@ class BatchBackend(Backend):
                 pending.extend(islice(waits, 1))
 
         return arrivals()
+
+
+def connect_node(group: TorchGroup, nodes: Sequence[int]) -> None:
+    """Give the ranks of each node their `NodeRing`, if there are several nodes. All ranks call this together."""
+    if 1 < len(set(nodes)) < len(nodes):
+        ranks = tuple(rank for rank, node in enumerate(nodes) if node == nodes[group.rank])
+        BatchBackend(group).connect([Group(len(ranks), len(ranks), ranks.index(group.rank), (), (), ranks, True)])
 
 
 def messages(ranks: Sequence[int], slices: Slices) -> Messages:

@@ -10,18 +10,23 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hvd_gossip.comm.transport.backend import Backend, BackendTransport
+from hvd_gossip.comm.transport.backend import Backend, BackendTransport, Ring
 from hvd_gossip.comm.transport.base import Position
 from hvd_gossip.comm.transport.chunks import Neighbors
 from hvd_gossip.comm.transport.dist_graph import CACHED_GRAPHS, DistGraphs, sending_order
-from hvd_gossip.comm.transport.group_average import Group, cut, group_average
+from hvd_gossip.comm.transport.group_average import Group, cut, group_average, slice_bounds
 from hvd_gossip.graphs import Row, Topology
 from hvd_gossip.graphs.topologies.derived import GroupMeans
 from hvd_gossip.mixing.base import Buffers, assign
-from hvd_gossip.mixing.dtypes import as_real
+from hvd_gossip.mixing.dtypes import accumulation_dtype, as_real
 from hvd_gossip.mixing.kernels.clique_average import CliqueAverage, MeanInPlace, WireFormat
 
 __all__ = ["CliqueTransport"]
+
+RING_PIECE_LENGTH = 3 << 26
+"""Bounds the memory in which 16-bit values are added up."""
+RING_UNIT = 8
+"""Slices of this many values stay aligned."""
 
 
 def find_clique(
@@ -75,6 +80,15 @@ class CliqueTransport(BackendTransport):
         if not self._group.sources:
             assign(out, x)
             return enumerate(map(len, x))
+        ring = self._backend.ring_of(self._group._replace(is_node=True))
+        weights = self._format.weights
+        is_uniform = weights is not None and len(set(weights)) == 1
+        if (
+            ring
+            and is_uniform
+            and all(isinstance(self._format_for(*pair), MeanInPlace) for pair in zip(x, out, strict=True))
+        ):
+            return self._steps_in_node(ring, x)
         vectors = []
         for index, (buffer, result) in enumerate(zip(x, out, strict=True)):
             # Results are never returned in a narrower dtype than that of the slices.
@@ -83,3 +97,16 @@ class CliqueTransport(BackendTransport):
             vectors.append(cut(self._format_for(buffer, result), index, buffer, result, lengths))
         runs = vectors if self._backend.is_mpi else [chain(*vectors)]
         return group_average(self._backend, peers, self._group, runs, starts_all)
+
+    def _steps_in_node(self, ring: Ring, buffers: Buffers) -> Iterator[Position]:
+        group = self._group
+        for index, buffer in enumerate(buffers):
+            for values in as_real(buffer).split(RING_PIECE_LENGTH):
+                bounds = slice_bounds(len(values), RING_UNIT, group.size, group.size)
+                owned = slice(bounds[group.place], bounds[group.place + 1])
+                sums = values.to(accumulation_dtype(values.dtype))
+                ring.reduce_scatter(sums, bounds)
+                torch.div(sums[owned], group.size, out=values[owned])
+                ring.allgather(values, bounds)
+                self._backend.messages += 2 * (group.size - 1)
+            yield index, len(buffer)

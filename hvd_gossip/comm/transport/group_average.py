@@ -22,7 +22,7 @@ from hvd_gossip.comm.transport.chunks import Neighbors
 from hvd_gossip.mixing.dtypes import as_real
 from hvd_gossip.mixing.kernels.clique_average import WireFormat
 
-__all__ = ["Group", "Piece", "cut", "group_average"]
+__all__ = ["Group", "Piece", "cut", "group_average", "slice_bounds"]
 
 
 class Piece:

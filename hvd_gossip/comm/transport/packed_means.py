@@ -11,12 +11,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from hvd_gossip.comm.transport.backend import Backend
+from hvd_gossip.comm.transport.backend import Backend, Ring
 from hvd_gossip.comm.transport.base import EAGER_BYTES, Steps
 from hvd_gossip.comm.transport.batches import finish
 from hvd_gossip.comm.transport.chunks import Edges, Neighbors
 from hvd_gossip.comm.transport.dist_graph import DistGraphs, sending_order
-from hvd_gossip.comm.transport.group_average import Group, Piece, group_average
+from hvd_gossip.comm.transport.group_average import Group, Piece, group_average, slice_bounds
 from hvd_gossip.graphs.topologies.derived import Partition
 from hvd_gossip.mixing.base import Buffers
 from hvd_gossip.mixing.kernels.clique_average import WireFormat
@@ -51,10 +51,13 @@ class Team(NamedTuple):
     weights: Sequence[float] | None
 
 
-def find_teams(plan: Sequence[Stage], rank: int, size: int, graphs: DistGraphs | None, has_graphs: bool) -> list[Team]:
+def find_teams(
+    plan: Sequence[Stage], rank: int, size: int, graphs: DistGraphs | None, has_graphs: bool, begins_in_node: bool
+) -> list[Team]:
     """Return the groups of one of so many ranks, up to the first in which it owns no slice.
 
     With `has_graphs`, all ranks build the graph communicator of each stage together. Without `graphs`, MPI is not used.
+    With `begins_in_node`, the first stage is within each node.
     """
     comm = graphs.comm if graphs else None
     teams = []
@@ -79,7 +82,8 @@ def find_teams(plan: Sequence[Stage], rank: int, size: int, graphs: DistGraphs |
             destinations = sending_order(sources, rank)
             places = [list(map(members.index, others)) for others in (sources, destinations)]
             peers = Edges(comm, sources, destinations, TAG) if graph is None else graph
-            own_group = Group(len(members), owners, members.index(rank), places[0], places[1], tuple(members))
+            is_node = begins_in_node and depth == 0
+            own_group = Group(len(members), owners, members.index(rank), places[0], places[1], tuple(members), is_node)
             teams.append(Team(own_group, peers, sources, own_weights))
         holders = [[ranks[group[place]] for group in groups] for ranks in holders for place in range(owners)]
     return teams
@@ -163,7 +167,11 @@ def stage_steps(
     """Write the sums over the ranks from one stage on. `out` may be x."""
     pieces = cut_pieces(backend, teams, packed, x, out, places)
     team = teams[0]
-    if team.group.size > 1:
+    if ring := backend.ring_of(team.group):
+        for piece in pieces:
+            average_in_node(ring, team, piece)
+            yield 0, 0
+    elif team.group.size > 1:
         for _ in group_average(backend, team.peers, team.group, [pieces], starts_all):
             yield 0, 0
     else:
@@ -173,6 +181,27 @@ def stage_steps(
             total = piece.wire_format.reduce(own, torch.empty_like(own[None]), torch.uint8)
             piece.wire_format.apply(piece.out, own, total)
     return 0
+
+
+def average_in_node(ring: Ring, team: Team, piece: Piece) -> None:
+    """Take the stage within a node with allgathers only. Ranks that have equal vectors need no scatter."""
+    group = team.group
+    wire_format = piece.wire_format
+    encoded = wire_format.encode(piece.values)
+    bounds = slice_bounds(len(encoded), wire_format.unit, group.owners, group.size)
+    owned = slice(bounds[group.place], bounds[group.place + 1])
+    parts = encoded[:0]
+    # NCCL cannot add up packed values. Gathering one slice at a time bounds the memory.
+    for owner in range(0 if team.weights is None else group.owners):
+        rows = encoded.new_empty(group.size, bounds[1])
+        rows[group.place] = encoded[bounds[owner] : bounds[owner + 1]]
+        ring.allgather(rows.view(-1), range(0, rows.numel() + 1, bounds[1]), follows_scatter=owner > 0)
+        parts = rows if owner == group.place else parts
+    total = wire_format.reduce(encoded[owned], parts, torch.uint8)
+    result = wire_format.receiver(piece.out, total, len(encoded))
+    result[owned].copy_(total)
+    ring.allgather(result, bounds, follows_scatter=team.weights is not None)
+    wire_format.apply(piece.out, piece.values, result)
 
 
 class PackedTransport:
@@ -205,7 +234,8 @@ class PackedTransport:
             plan = stages(world.size, *key)
             # Ranks start other means at different points of a step, where they cannot build communicators together.
             has_graphs = self._backend.is_mpi and packed.is_equal_on_node
-            self._teams[key] = find_teams(plan, world.rank, world.size, self._graphs, has_graphs)
+            begins_in_node = 1 < len(set(packed.nodes)) < world.size
+            self._teams[key] = find_teams(plan, world.rank, world.size, self._graphs, has_graphs, begins_in_node)
             if packed.is_equal_on_node:
                 self._backend.connect([team.group for team in self._teams[key]])
         return self._teams[key]

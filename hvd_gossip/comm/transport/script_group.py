@@ -6,6 +6,7 @@ import atexit
 import os
 import secrets
 import socket
+import sys
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -37,8 +38,14 @@ _thread = ThreadPoolExecutor(1, "hvd_gossip exchange")
 def subgroups_of(group: Any, device: torch.device) -> Subgroups:
     """Return the subgroups that all hooks of a group share. Ranks free their models at different times."""
     subgroups = Subgroups(group, device)
-    atexit.register(subgroups.shutdown)
+    atexit.register(close_at_exit, subgroups)
     return subgroups
+
+
+def close_at_exit(subgroups: Subgroups) -> None:
+    """Close the subgroups if the script has ended its own group. That waits for all ranks, so a failed one must not."""
+    if not dist.is_initialized() and not hasattr(sys, "last_value"):
+        subgroups.shutdown()
 
 
 class ScriptGroup:
@@ -72,7 +79,7 @@ class ScriptGroup:
         self.subgroups = subgroups_of(group or dist.group.WORLD, device) if has_subgroups else None
 
     def connect(self, stages: Sequence[Members]) -> None:
-        """Let this rank's group of each stage use `all_to_all` if NCCL allows that. All ranks call this together."""
+        """Let this rank's group of each stage use `collective` if NCCL allows that. All ranks call this together."""
         if self.subgroups is None:
             return
         reports = self.allgather((bool(self.subgroups.missing(stages)), has_launch_order(), secrets.token_hex(8)))
@@ -88,12 +95,10 @@ class ScriptGroup:
                 RuntimeWarning,
             )
 
-    def all_to_all(
-        self, members: Members, sent: list[Tensor], received: list[Tensor], key: int | None
-    ) -> Callable[[], None]:
-        """Start to exchange a vector with each member of one of the `subgroups`; return a function as `batch` does."""
+    def collective(self, members: Members, start: Callable[[Any], Any], key: int | None) -> Callable[[], None]:
+        """Let a function start a collective on one of the `subgroups`; return a function as `batch` does."""
         assert self.subgroups is not None
-        return partial(wait_for, [self.subgroups.get(members).alltoall(received, sent)], (sent, received))
+        return partial(wait_for, [start(self.subgroups.get(members))], start)
 
     def allgather(self, value: Any) -> list[Any]:
         """Return the values of all ranks. This waits for the GPU."""
@@ -115,7 +120,7 @@ class ScriptGroup:
             return self.start(work.wait, values)
         return work.get_future().then(lambda future: future.value()[0])
 
-    def start(self, exchange: Callable[[], None], values: Tensor) -> Future[Tensor]:
+    def start(self, exchange: Callable[[], object], values: Tensor) -> Future[Tensor]:
         """Start a function that calls `batch` and writes a tensor, beside the computation.
 
         NCCL gets its calls from this thread, so that they keep their order among those of the script.

@@ -35,6 +35,8 @@ class Subgroups:
 
     def __init__(self, parent: Any, device: torch.device) -> None:
         self.parent = parent
+        # The groups whose first all-to-all (False) or reduce-scatter (True) has made NCCL connect them.
+        self.used: set[tuple[Members, bool]] = set()
         self._device = device
         self._everyone = tuple(range(parent.size()))
         self._groups: dict[Members, Any] = {}

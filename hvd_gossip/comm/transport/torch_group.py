@@ -218,7 +218,7 @@ class TorchGroup:
         waited: seconds for which the caller was held up so far.
         unfinished: each completes work whose messages are under way.
         started: the number of operations so far that `wait_for_peers` can wait for.
-        subgroups: the communicators for `all_to_all`, or None with Gloo, which only has batches.
+        subgroups: the communicators for `collective`, or None with Gloo, which only has batches.
 
     Raises:
         RuntimeError: on every rank, unless a first exchange gives the right values in time.
@@ -363,7 +363,7 @@ class TorchGroup:
         return arrive
 
     def connect(self, stages: Sequence[Members]) -> None:
-        """Let this rank's group of each stage use `all_to_all` if NCCL allows that. All ranks call this together.
+        """Let this rank's group of each stage use `collective` if NCCL allows that. All ranks call this together.
 
         Raises:
             RuntimeError: on every rank, if a group does not connect.
@@ -376,10 +376,8 @@ class TorchGroup:
             connect = partial(self.subgroups.connect, stages, timeout=watchdog_timeout())
             rendezvous(self._world, accelerator.handed_over(connect, [self._like]))
 
-    def all_to_all(
-        self, members: Members, sent: list[Tensor], received: list[Tensor], key: int | None
-    ) -> Callable[[], None]:
-        """Start to exchange a vector with each member of one of the `subgroups`; return a function as `batch` does.
+    def collective(self, members: Members, start: Callable[[Any], Any], key: int | None) -> Callable[[], None]:
+        """Let a function start a collective on one of the `subgroups`; return a function as `batch` does.
 
         A key of None sends no notices. That suits a gather, which no script can hold up after its scatter.
         """
@@ -389,8 +387,8 @@ class TorchGroup:
             wait = self._notices.send(members[:place] + members[place + 1 :], (key, self._sums))
             self._prepare_launch(wait, {members})
         with self._deadline:
-            work = self.subgroups.get(members).alltoall(received, sent)
-        return partial(self._complete, [work], (sent, received))
+            work = start(self.subgroups.get(members))
+        return partial(self._complete, [work], start)
 
     def _post(self, sends: Messages, receives: Messages) -> list[Any]:
         """Start one batch of bytes."""

@@ -216,6 +216,7 @@ class Agreement:
         """
         if not self.has_to_take_back:
             return False
+        self.reducer.forget_writes()
         tentative = self._tentative
         self._tentative = None
         self._holds_mean = False
@@ -266,6 +267,7 @@ class Agreement:
             anyone, differ, kinds = vote.result()
             tally = Tally(Flags(**anyone), **differ, kinds=kinds, checksum=zlib.crc32(vote.message.tobytes()))
             self._act(tally, is_waiting=not may_leave(tally, call.intent))
+            self.reducer.forget_writes()
         return tally
 
     def _vote(self, call: Call, step: Step) -> Vote:
@@ -279,7 +281,7 @@ class Agreement:
             reads=call.intent is Intent.READ,
             is_before_step=call.intent is not Intent.STEP,
             has_own=has_own,
-            is_outdated=has_own and not self.reducer.start(),
+            is_outdated=has_own and not self.reducer.start(kinds),
             holds_mean=self._holds_mean and not has_own,
             has_discarded=self._has_discarded,
             has_waited=self._set_aside is not None,

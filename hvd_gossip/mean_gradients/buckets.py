@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -25,8 +26,10 @@ MIN_DIRECT_LENGTH = 1 << 17
 """Copying so many values takes a CPU about as long as one more call of a kernel."""
 
 
-def scale_for(peers: int) -> int:
-    """Return how much longer buckets may be with so many peers, whose messages would otherwise be many and short."""
+def scale_for(peers: int, is_nccl: bool = False) -> int:
+    """Return how much longer buckets may be. Many peers make messages short, and NCCL's calls hold up a GPU's host."""
+    if is_nccl:
+        return MAX_SCALE
     return min(MAX_SCALE, max(1, -(-peers // PEERS_PER_SCALE)))
 
 
@@ -37,6 +40,7 @@ class Part(NamedTuple):
     begin: int
     end: int
     padding: int
+    is_whole: bool
 
 
 class Bucket(NamedTuple):
@@ -69,7 +73,8 @@ class Buckets:
         self.parameters = list(parameters)
         self._layout = Layout(self.parameters, shared=False)
         self._part = part
-        self._zeros: dict[int, Tensor] = {}
+        self._zeros: dict[tuple[int, int], Tensor] = {}
+        self._forms = [(slot.shape, *self._layout.kinds[slot.buffer]) for slot in self._layout.slots]
         self._converted: tuple[int, Tensor] | None = None
         self.cut(scale)
 
@@ -100,8 +105,7 @@ class Buckets:
     def fits(self, index: int) -> bool:
         """Return whether a parameter still has the shape, the dtype and the device that it had."""
         parameter = self.parameters[index]
-        slot = self._layout.slots[index]
-        return (parameter.shape, parameter.dtype, parameter.device) == (slot.shape, *self._layout.kinds[slot.buffer])
+        return (parameter.shape, parameter.dtype, parameter.device) == self._forms[index]
 
     def memory_for(self, bucket: Bucket) -> Tensor:
         """Return a vector for the real numbers of a bucket.
@@ -121,19 +125,25 @@ class Buckets:
     def gather(self, bucket: Bucket) -> Tensor:
         """Return a copy of the gradients of a bucket, with zeros for those that are missing."""
         memory = self.memory_for(bucket)
-        if bucket.buffer not in self._zeros:
-            self._zeros[bucket.buffer] = memory.new_zeros(2 * BLOCK)
         pieces = []
-        for member, begin, end, padding in bucket.parts:
+        for member, begin, end, padding, is_whole in bucket.parts:
             gradient = self._flat_gradient(member)
-            pieces.append(memory.new_zeros(end - begin) if gradient is None else gradient[begin:end])
+            if gradient is None:
+                pieces.append(memory.new_zeros(end - begin))
+            else:
+                pieces.append(gradient if is_whole else gradient[begin:end])
             if padding:
-                pieces.append(self._zeros[bucket.buffer][:padding])
+                pieces.append(self._padding(bucket.buffer, padding, memory))
         return torch.cat(pieces, out=memory)
+
+    def _padding(self, buffer: int, length: int, like: Tensor) -> Tensor:
+        if (buffer, length) not in self._zeros:
+            self._zeros[buffer, length] = like.new_zeros(length)
+        return self._zeros[buffer, length]
 
     def view_of(self, bucket: Bucket) -> Tensor | None:
         """Return the gradient of a bucket without a copy, if it lies within one tensor in main memory."""
-        member, begin, end, padding = bucket.parts[0]
+        member, begin, end, padding, _ = bucket.parts[0]
         gradient = self.parameters[member].grad
         if len(bucket.parts) > 1 or padding or gradient is None or not gradient.is_cpu:
             return None
@@ -165,7 +175,8 @@ class Buckets:
         if type(gradient) is not Tensor or gradient.layout != torch.strided or gradient.is_conj() or gradient.is_neg():
             return False
         slot = self._layout.slots[index]
-        return gradient.dtype == self._layout.kinds[slot.buffer][0] and has_strides_of(gradient, slot)
+        has_strides = gradient.stride() == slot.stride or has_strides_of(gradient, slot)
+        return has_strides and gradient.dtype is self._forms[index][1]
 
 
 class Destination:
@@ -182,6 +193,7 @@ class Destination:
         self._is_dense = is_dense
         self._new: dict[int, Tensor] = {}
         self._vectors: dict[int, Tensor] = {}
+        self._copies: dict[int, tuple[Tensor, list[Tensor], list[Tensor]]] = {}
         for index, parameter in enumerate(buckets.parameters):
             gradient = parameter.grad
             if not (is_dense[index] or is_sparse[index]):
@@ -194,25 +206,33 @@ class Destination:
 
     def direct_targets(self, bucket: Bucket) -> list[Tensor]:
         """Return the parts of the gradients that fill a bucket, or nothing if its mean should be copied to them."""
+        # Unpacking takes a call for each part. A GPU copies faster than its host launches kernels.
+        are_long = bucket.end - bucket.begin >= len(bucket.parts) * MIN_DIRECT_LENGTH
+        if len(bucket.parts) > 1 and not (are_long and self._buckets.parameters[bucket.parts[0].member].is_cpu):
+            return []
         targets = []
-        for member, begin, end, padding in bucket.parts:
+        for member, begin, end, padding, _ in bucket.parts:
             if padding or (end - begin) % BLOCK or member not in self._vectors:
                 return []
             targets.append(self._vectors[member][begin:end])
-        # Unpacking takes a call for each part. A GPU copies faster than its host launches kernels.
-        are_long = bucket.end - bucket.begin >= len(targets) * MIN_DIRECT_LENGTH
-        return targets if len(targets) == 1 or (are_long and targets[0].is_cpu) else []
+        return targets
+
+    def prepare(self, bucket: Bucket, mean: Tensor) -> None:
+        """Create the views with which `write` copies from this vector."""
+        lengths: list[int] = []
+        targets = {}
+        for member, begin, end, padding, is_whole in bucket.parts:
+            if (vector := self._vectors.get(member)) is not None:
+                targets[len(lengths)] = vector if is_whole else vector[begin:end]
+            lengths += [end - begin, padding] if padding else [end - begin]
+        pieces = mean.split_with_sizes(lengths)
+        self._copies[id(mean)] = mean, list(targets.values()), [pieces[place] for place in targets]
 
     def write(self, bucket: Bucket, mean: Tensor) -> None:
         """Copy the mean of a bucket to its gradients."""
-        targets = []
-        sources = []
-        offset = 0
-        for member, begin, end, padding in bucket.parts:
-            if member in self._vectors:
-                targets.append(self._vectors[member][begin:end])
-                sources.append(mean[offset : offset + end - begin])
-            offset += end - begin + padding
+        if id(mean) not in self._copies:
+            self.prepare(bucket, mean)
+        _, targets, sources = self._copies.pop(id(mean))
         if targets:
             torch._foreach_copy_(targets, sources)
 
@@ -238,20 +258,22 @@ def find_parts(spans: dict[int, tuple[int, int]], begin: int, end: int) -> tuple
     _, *following = [*(first for first, _ in inside.values()), end]
     parts = []
     for (index, (first, last)), next_first in zip(inside.items(), following, strict=True):
+        is_whole = begin <= first and last <= end
         last = min(last, end)
-        parts.append(Part(index, max(first, begin) - first, last - first, next_first - last))
+        parts.append(Part(index, max(first, begin) - first, last - first, next_first - last, is_whole))
     return tuple(parts)
 
 
 def flat_view(gradient: Tensor) -> Tensor:
     """Return the real numbers of a packed tensor in the order of its memory, without history or version counter."""
-    return as_real(gradient.data.as_strided([gradient.numel()], [1]))
+    values = gradient.data
+    if values.stride() != (1,):
+        values = values.as_strided((values.numel(),), (1,))
+    return as_real(values) if values.dtype.is_complex else values
 
 
 def has_strides_of(tensor: Tensor, slot: Slot) -> bool:
     strides = tensor.stride()
-    if strides == slot.stride:
-        return True
     return all(size == 1 or own == other for size, own, other in zip(slot.shape, strides, slot.stride, strict=True))
 
 
@@ -259,4 +281,9 @@ def is_packed(tensor: Tensor) -> bool:
     """Return whether the values of a tensor fill one range of memory, in any order."""
     if tensor.layout != torch.strided:
         return False
-    return tensor.is_contiguous() or torch.empty_like(tensor, device="meta").stride() == tensor.stride()
+    return tensor.is_contiguous() or has_no_gaps(tensor.shape, tensor.stride())
+
+
+@lru_cache(maxsize=1024)
+def has_no_gaps(shape: torch.Size, strides: tuple[int, ...]) -> bool:
+    return torch.empty_like(torch.empty_strided(shape, strides, device="meta")).stride() == strides

@@ -3,19 +3,28 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.compression.four_bits import cpu, fingerprint
 from hvd_gossip.mean_gradients.buckets import is_packed
-from hvd_gossip.mixing.dtypes import as_real
 
 __all__ = ["WatchedGradients", "read_fingerprints", "take_fingerprints"]
 
-Fingerprint = int | Tensor
-"""A number that changes with the values of a tensor. That of a GPU stays there until it is read."""
+
+class Fingerprints(NamedTuple):
+    """A number for each of some tensors, which changes with its values.
+
+    Attributes:
+        numbers: Those of the tensors in main memory, with placeholders for the others.
+        on_devices: The indices of other tensors, and a vector of their numbers that stays on the GPU until it is read.
+    """
+
+    numbers: list[int]
+    on_devices: list[tuple[list[int], Tensor]]
 
 
 class WatchedGradients:
@@ -23,72 +32,77 @@ class WatchedGradients:
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._parameters = parameters
-        self._fingerprints: dict[int, Fingerprint] = {}
+        self.clear()
 
-    def __contains__(self, index: int) -> bool:
-        return index in self._fingerprints
-
-    def add(self, indices: Sequence[int]) -> None:
-        """Remember gradients as they are now, without waiting for a GPU."""
-        self._fingerprints.update(zip(indices, self._take(indices), strict=True))
+    def add(self, indices: Iterable[int]) -> None:
+        """Remember the gradients that are not watched yet as they are now, without waiting for a GPU."""
+        new = {index: None for index in indices if index not in self.indices}
+        if new:
+            self.indices |= new
+            self._fingerprints.append(self._take(new))
 
     def find_changed(self) -> list[int]:
         """Return the gradients that have changed since they were added. The host waits once for each GPU."""
-        indices = list(self._fingerprints)
-        if not indices:
+        if not self.indices:
             return []
-        numbers = read_fingerprints([*self._fingerprints.values(), *self._take(indices)])
-        before = numbers[: len(indices)]
-        after = numbers[len(indices) :]
-        return [index for index, old, new in zip(indices, before, after, strict=True) if old != new]
+        numbers = read_fingerprints(*self._fingerprints, self._take(self.indices))
+        before = numbers[: len(self.indices)]
+        after = numbers[len(self.indices) :]
+        return [index for index, old, new in zip(self.indices, before, after, strict=True) if old != new]
 
-    def _take(self, indices: Sequence[int]) -> list[Fingerprint]:
+    def _take(self, indices: Iterable[int]) -> Fingerprints:
         return take_fingerprints([self._parameters[index].grad for index in indices])
 
     def clear(self) -> None:
         """Forget the gradients."""
-        self._fingerprints = {}
+        self.indices: dict[int, None] = {}
+        self._fingerprints: list[Fingerprints] = []
 
 
-def take_fingerprints(tensors: Sequence[Tensor | None]) -> list[Fingerprint]:
+def take_fingerprints(tensors: Sequence[Tensor | None]) -> Fingerprints:
     """Return a fingerprint of each tensor, with one launch for those of a GPU. All kernels give the same one."""
-    numbers: list[Fingerprint] = [-1] * len(tensors)
-    batches = defaultdict[tuple[torch.device, torch.dtype], dict[int, tuple[Tensor, int]]](dict)
+    numbers = [-1] * len(tensors)
+    batches = defaultdict[tuple[int, torch.dtype], dict[int, Tensor]](dict)
+    # This loop runs several times per gradient and step, so it creates no views.
     for index, tensor in enumerate(tensors):
         if tensor is None or not tensor.numel():
             continue
-        values = packed_values(tensor)
+        is_plain = tensor.layout is torch.strided and tensor.is_contiguous()
+        values = tensor if is_plain and not (tensor.is_conj() or tensor.is_neg()) else packed_values(tensor)
         # A transposed matrix has the same memory.
-        seed = 0 if values.is_contiguous() else 1 + hash(values.stride()) % 2**32
+        numbers[index] = 0 if is_plain or values.is_contiguous() else 1 + hash(values.stride()) % 2**32
         if values.is_cpu and cpu.library():
-            numbers[index] = seed + cpu.fingerprint(values)
+            numbers[index] += cpu.fingerprint(values)
         else:
-            words = words_of(values)
-            batches[words.device, words.dtype][index] = words, seed
+            # A device takes long to hash.
+            batches[values.get_device(), values.dtype][index] = values
+    on_devices = []
     for batch in batches.values():
-        vectors, seeds = zip(*batch.values(), strict=True)
-        for index, result in zip(batch, fingerprint(vectors, seeds), strict=True):
-            numbers[index] = result
-    return numbers
+        seeds = [numbers[index] for index in batch]
+        on_devices.append((list(batch), fingerprint(list(batch.values()), seeds)))
+    return Fingerprints(numbers, on_devices)
 
 
 def packed_values(tensor: Tensor) -> Tensor:
     """Return a tensor with the same values that fills one range of memory."""
     if not is_packed(tensor):
         tensor = tensor.detach().to_dense().contiguous()
-    return tensor.detach().resolve_conj().resolve_neg()
+    if tensor.is_conj() or tensor.is_neg():
+        return tensor.detach().resolve_conj().resolve_neg()
+    return tensor
 
 
-def words_of(tensor: Tensor) -> Tensor:
-    values = as_real(tensor.as_strided([tensor.numel()], [1]))
-    return values.view(torch.int32 if values.itemsize >= 4 else torch.int16)
-
-
-def read_fingerprints(fingerprints: Sequence[Fingerprint]) -> list[int]:
-    """Return fingerprints as numbers. The host waits once for each GPU."""
-    by_device: dict[torch.device, list[Tensor]] = {}
-    for value in fingerprints:
-        if isinstance(value, Tensor):
-            by_device.setdefault(value.device, []).append(value)
-    numbers = {device: iter(torch.stack(values).tolist()) for device, values in by_device.items()}
-    return [next(numbers[value.device]) if isinstance(value, Tensor) else value for value in fingerprints]
+def read_fingerprints(*taken: Fingerprints) -> list[int]:
+    """Return the numbers of all these fingerprints in one list. The host waits once for each GPU."""
+    numbers: list[int] = []
+    places = defaultdict[torch.device, list[int]](list)
+    vectors = defaultdict[torch.device, list[Tensor]](list)
+    for fingerprints in taken:
+        for indices, vector in fingerprints.on_devices:
+            places[vector.device] += [len(numbers) + index for index in indices]
+            vectors[vector.device].append(vector)
+        numbers += fingerprints.numbers
+    for device, parts in vectors.items():
+        for place, number in zip(places[device], torch.cat(parts).tolist(), strict=True):
+            numbers[place] = number
+    return numbers

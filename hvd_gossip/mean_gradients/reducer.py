@@ -8,7 +8,6 @@ overlap changes no result, whatever the script does between two steps.
 from __future__ import annotations
 
 import zlib
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -57,15 +56,18 @@ class Reducer:
         # Between the processors of one node, an exchange is only more computation.
         self._gains_by_overlap = not (network.is_local and all(p.is_cpu for p in parameters.values()))
         part = BUCKET_PART if self._gains_by_overlap else 1.0
-        self.buckets = Buckets(list(parameters.values()), part, scale_for(network.peers))
+        self.buckets = Buckets(list(parameters.values()), part, scale_for(network.peers, network.backend.is_nccl))
         self._positions = digest(list(parameters)) % 2**32
         self.rounds = Rounds(world, network, self.buckets)
         self._create_means()
         self._indices = {id(parameter): index for index, parameter in enumerate(parameters.values())}
-        self._passes: Counter[int] = Counter()
-        self._last_passes: Counter[int] = Counter()
+        self._passes: dict[int, int] = {}
+        self._last_passes: dict[int, int] = {}
         self._arrivals: dict[int, None] = {}
         self._complete: set[int] = set()
+        # The members of the next bucket that have no final gradient yet.
+        self._missing: set[int] = set()
+        self._prepared: tuple[list[bool], Destination] | None = None
         self.edited: list[Tensor] = []
         self._watched = WatchedGradients(self.buckets.parameters)
         self._is_outdated = False
@@ -87,35 +89,39 @@ class Reducer:
         index = self._indices.get(id(parameter))
         if index is None:
             return
-        self._passes[index] += 1
+        passes = self._passes[index] = self._passes.get(index, 0) + 1
         self._arrivals.pop(index, None)
         self._arrivals[index] = None
-        is_last = self._passes[index] == max(passes_per_step, self._last_passes[index])
-        if index in self._watched:
+        if index in self._watched.indices:
             self.forget_gradients()
-        if not is_last:
+        if passes != max(passes_per_step, self._last_passes.get(index, 0)):
             return
-        may_overlap = self._gains_by_overlap and not self._paused_rounds and self.loaded is None
-        if may_overlap and self.rounds.can_overlap and self.buckets.fits(index):
-            self._send_complete_buckets(index)
+        # Most gradients complete no bucket, and should cost as little as possible.
+        if (self._missing or self._may_overlap()) and self.buckets.fits(index):
+            self._complete.add(index)
+            self._missing.discard(index)
+            if not self._missing and self._may_overlap():
+                self._send_complete_buckets(parameter)
         elif is_sampled(self._round_count):
             self._watched.add([index])
 
-    @torch.no_grad()
-    def _send_complete_buckets(self, index: int) -> None:
-        parameter = self.buckets.parameters[index]
+    def _may_overlap(self) -> bool:
+        return self._gains_by_overlap and not self._paused_rounds and self.loaded is None and self.rounds.can_overlap
+
+    def _send_complete_buckets(self, parameter: Tensor) -> None:
         self._open()
-        self._complete.add(index)
         if len(self._complete) == len(self._indices) and parameter.is_cpu and parameter.numel() > MAX_BUCKET_LENGTH:
             # No computation is left to overlap with, and the step can send a large embedding without a copy or a check.
             return
-        members = set()
-        while (bucket := self.rounds.next_bucket) and self._complete.issuperset(bucket.members):
+        members = []
+        while bucket := self.rounds.next_bucket:
+            self._missing = set(bucket.members) - self._complete
+            if self._missing:
+                break
             self.rounds.send_next()
-            members.update(bucket.members)
+            members += bucket.members
         self.buckets.end_gathering()
-        if members:
-            self._watched.add([member for member in members if member not in self._watched])
+        self._watched.add(members)
 
     def forget_gradients(self) -> None:
         """Note that the gradients so far are not final, which is no mistake of the script."""
@@ -131,10 +137,11 @@ class Reducer:
         buckets = [(self.buckets.all[number], self._means[number]) for number in self._order]
         self.rounds.open(buckets, self._tag if uses_sizes else None)
 
-    def start(self) -> bool:
+    def start(self, kinds: list[bool]) -> bool:
         """Send the rest of the gradients. Return whether those that were sent earlier are still the same."""
         self._open()
         self.rounds.send_rest()
+        self._prepare_writes(kinds)
         changed = [] if self._is_outdated else self._watched.find_changed()
         self.edited += [self.buckets.parameters[index] for index in changed]
         is_outdated = self._is_outdated or (bool(changed) and self.rounds.has_begun)
@@ -142,10 +149,26 @@ class Reducer:
         self.forget_gradients()
         return not is_outdated
 
+    def _prepare_writes(self, kinds: list[bool]) -> None:
+        """Do the host's part of writing the mean while a GPU is still busy. After our wait for it, the GPU idles."""
+        if not self.rounds.has_begun or self._is_outdated or any(kinds[1::2]):
+            return
+        destination = Destination(self.buckets, kinds[::2], kinds[1::2])
+        for bucket, mean in zip(self.buckets.all, self._means, strict=True):
+            # The second thread may not have come to this bucket yet.
+            if (values := mean.values) is not None:
+                destination.prepare(bucket, values)
+        self._prepared = kinds, destination
+
+    def forget_writes(self) -> None:
+        """Drop the views that `start` has made, because the gradients may now be replaced."""
+        self._prepared = None
+
     def complete(self, is_outdated: bool) -> None:
         """Take the mean on all ranks together, and once more if the copies of any rank were outdated."""
         self._complete_round()
         if is_outdated:
+            self.forget_writes()
             self._paused_rounds = self._next_pause + 1
             self._next_pause = min(4 * self._next_pause, MAX_PAUSE)
             self._complete_round()
@@ -173,7 +196,7 @@ class Reducer:
             self._reorder(ranks)
         self._round_count += 1
         self._last_passes = self._passes
-        self._passes = Counter()
+        self._passes = {}
         self._arrivals = {}
 
     def remember(self) -> Callable[[], None]:
@@ -195,7 +218,10 @@ class Reducer:
         self._write_means(kinds, age=None)
 
     def _write_means(self, kinds: Sequence[bool], age: int | None, factor: float = 1) -> None:
-        destination = Destination(self.buckets, kinds[::2], kinds[1::2])
+        if self._prepared and self._prepared[0] == kinds:
+            destination = self._prepared[1]
+        else:
+            destination = Destination(self.buckets, kinds[::2], kinds[1::2])
         for bucket, mean in zip(self.buckets.all, self._means, strict=True):
             if mean.values is None and (targets := destination.direct_targets(bucket)):
                 mean.unpack_into(targets, age)
@@ -224,6 +250,7 @@ class Reducer:
         self._open()
         self.rounds.finish()
         self._complete = set()
+        self._missing = set()
         self._watched.clear()
         self._is_outdated = False
 
@@ -254,13 +281,12 @@ class Reducer:
         }
 
     def adopt_loaded_buckets(self, world: World) -> None:
-        """Keep the short buckets of a state from an earlier release. All ranks call this before the first round."""
-        if self.buckets.scale == 1:
-            return
+        """Keep the buckets of a state from another release or transport. All ranks call this before the first round."""
         state = self.loaded or {}
-        is_short = "rank" in state and state["rank"][1] == world.size and state.get("scale", 1) == 1
-        if all(world.allgather(is_short)):
-            self.buckets.cut(scale=1)
+        has_same_ranks = "rank" in state and state["rank"][1] == world.size
+        scale = state.get("scale", 1) if has_same_ranks else self.buckets.scale
+        if world.is_same(scale, "compare its buckets (optimizer.step)") and scale != self.buckets.scale:
+            self.buckets.cut(scale)
             self._create_means()
 
     def _slice(self) -> list[int]:

@@ -40,6 +40,7 @@ from torch import Tensor
 
 from hvd_gossip.compression.four_bits import cpu, reference
 from hvd_gossip.compression.four_bits.reference import BLOCK, BLOCK_BYTES
+from hvd_gossip.mixing.dtypes import as_real
 from hvd_gossip.mixing.kernels.segments import Kernels, count_blocks, pieces
 
 __all__ = [
@@ -80,7 +81,7 @@ def pack(values: Tensor, errors: Tensor, sizes: Tensor) -> tuple[Tensor, Tensor]
         >>> len(packed), torch.allclose(unpack(packed, sizes) + errors, values, rtol=0.01, atol=0)
         (35, True)
     """
-    assert len(errors) == len(sizes) == count_blocks(len(values)) * BLOCK
+    assert errors.numel() == sizes.numel() == count_blocks(values.numel()) * BLOCK
     packed = allocate_packed(sizes)
     new_errors = torch.empty_like(errors)
     if fused := KERNELS.triton(values.device, values.dtype):
@@ -95,7 +96,7 @@ def add_up(
     parts: Tensor, factor: float, errors: Tensor, sizes: Tensor, out: Tensor | None = None
 ) -> tuple[Tensor, Tensor]:
     """Return the packed sum of the packed rows of a matrix times a factor, and the errors for the next call."""
-    assert len(errors) == len(sizes) == parts.shape[1] // BLOCK_BYTES * BLOCK
+    assert errors.numel() == sizes.numel() == parts.shape[1] // BLOCK_BYTES * BLOCK
     packed = allocate_packed(sizes) if out is None else out
     new_errors = torch.empty_like(errors)
     if fused := KERNELS.triton(parts.device):
@@ -110,7 +111,7 @@ def unpack(packed: Tensor, sizes: Tensor, out: Tensor | None = None, age: int | 
     """Return the values of a packed vector, in `out` or in float32. With an `age`, also do `learn_sizes`."""
     if out is None:
         out = torch.empty_like(sizes, dtype=torch.float32)
-    assert len(sizes) == len(packed) // BLOCK_BYTES * BLOCK == count_blocks(len(out)) * BLOCK
+    assert sizes.numel() == packed.numel() // BLOCK_BYTES * BLOCK == count_blocks(out.numel()) * BLOCK
     growth = None if age is None else growth_at(age)
     if fused := KERNELS.triton(out.device, out.dtype):
         fused.unpack(out, packed, sizes, growth)
@@ -130,7 +131,7 @@ def learn_sizes(sizes: Tensor, packed: Tensor, age: int) -> None:
 
     They do not depend on its tops. So they ignore the loss scale, and an outlier is no more than the highest level.
     """
-    assert len(sizes) == len(packed) // BLOCK_BYTES * BLOCK
+    assert sizes.numel() == packed.numel() // BLOCK_BYTES * BLOCK
     if fused := KERNELS.triton(packed.device):
         fused.unpack(None, packed, sizes, growth_at(age))
         return
@@ -138,16 +139,18 @@ def learn_sizes(sizes: Tensor, packed: Tensor, age: int) -> None:
         plain_kernels(packed).unpack(None, packed[place], sizes[at], growth_at(age))
 
 
-def fingerprint(vectors: Sequence[Tensor], seeds: Sequence[int]) -> Sequence[Tensor]:
-    """Return each seed plus a number that changes with its vector. These have one device, and are int16 or int32."""
-    if fused := KERNELS.triton(vectors[0].device):
-        return list(fused.fingerprint(vectors, seeds))
+def fingerprint(tensors: Sequence[Tensor], seeds: Sequence[int]) -> Tensor:
+    """Return each seed plus a number that changes with its tensor. These have one device and dtype, and no gaps."""
+    word = torch.int32 if tensors[0].dtype.to_real().itemsize >= 4 else torch.int16
+    if fused := KERNELS.triton(tensors[0].device):
+        return fused.fingerprint(tensors, seeds, word.itemsize)
     totals = []
-    for words, seed in zip(vectors, seeds, strict=True):
+    for tensor, seed in zip(tensors, seeds, strict=True):
+        words = as_real(tensor.detach().as_strided([tensor.numel()], [1])).view(word)
         parts = words.split(PIECE_ROWS * reference.COLUMNS)
         sums = [reference.fingerprint(part, number * PIECE_ROWS) for number, part in enumerate(parts)]
         totals.append(sum(sums[1:], sums[0] + seed))
-    return totals
+    return torch.stack(totals)
 
 
 def growth_at(age: int) -> int:

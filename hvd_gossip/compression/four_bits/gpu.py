@@ -34,7 +34,7 @@ from hvd_gossip.mixing.kernels.gpu_tiles import (
     magnitude_of,
     to_words,
 )
-from hvd_gossip.mixing.kernels.segments import Segment, build_table
+from hvd_gossip.mixing.kernels.segments import build_numbered_table
 from hvd_gossip.utils import accelerator
 
 __all__ = ["add_up", "fingerprint", "pack", "unpack"]
@@ -61,40 +61,40 @@ ODD = tl.constexpr(reference.ODD)
 def pack(packed: Tensor, new_errors: Tensor, values: Tensor, errors: Tensor, sizes: Tensor) -> None:
     """Write values in 4 bits, and what is rounded away."""
     tensors = map(as_words, (packed, new_errors, values, errors, sizes))
-    launch(pack_kernel, count_tiles(sizes), *tensors, len(values), is_whole=is_whole(values))
+    launch(pack_kernel, count_tiles(sizes), *tensors, values.numel(), is_whole=is_whole(values))
 
 
 def add_up(packed: Tensor, new_errors: Tensor, parts: Tensor, factor: float, errors: Tensor, sizes: Tensor) -> None:
     """Write the packed sum of the rows of a matrix times a factor, and what is rounded away."""
     tensors = map(as_words, (packed, new_errors, parts, errors, sizes))
-    launch(add_up_kernel, count_tiles(sizes), *tensors, len(sizes), len(parts), parts.stride(0), factor)
+    launch(add_up_kernel, count_tiles(sizes), *tensors, sizes.numel(), len(parts), parts.stride(0), factor)
 
 
 def unpack(values: Tensor | None, packed: Tensor, sizes: Tensor, growth: int | None) -> None:
     """Write the values unless they are None, and let the sizes learn unless `growth` is None."""
     # The kernel takes a pointer even if it writes no values.
     out = sizes if values is None else as_words(values)
-    arguments = (out, packed, sizes, len(out), growth or 0)
+    arguments = (out, packed, sizes, out.numel(), growth or 0)
     launch(unpack_kernel, count_tiles(sizes), *arguments, writes=values is not None, is_whole=is_whole(out))
 
 
-def fingerprint(vectors: Sequence[Tensor], seeds: Sequence[int]) -> Sequence[Tensor]:
-    """Return a number for each vector of integers that changes with its values, their order and its seed."""
-    table, tiles = build_table([Segment([words], len(words), factor=index) for index, words in enumerate(vectors)])
+def fingerprint(tensors: Sequence[Tensor], seeds: Sequence[int], word_bytes: int) -> Tensor:
+    """Return a number for each tensor that changes with the words in its memory, their order and its seed."""
+    table, tiles = build_numbered_table(tensors, word_bytes)
     # The sums lie behind the table, so that they need no launch of their own to start from the seeds.
     table += struct.pack(f"{len(seeds)}q", *seeds)
-    entries = accelerator.to_device(torch.frombuffer(bytearray(table), dtype=torch.int64), vectors[0].device)
-    launch(fingerprint_kernel, tiles, entries, len(vectors), is_short=vectors[0].dtype == torch.int16)
-    return entries[-len(seeds) :].unbind()
+    entries = accelerator.to_device(torch.frombuffer(bytearray(table), dtype=torch.int64), tensors[0].device)
+    launch(fingerprint_kernel, tiles, entries, len(tensors), is_short=word_bytes == 2)
+    return entries[-len(seeds) :]
 
 
 def is_whole(values: Tensor) -> bool:
     """Return whether a vector consists of aligned blocks, which a GPU accesses 16 bytes at a time."""
-    return len(values) % BLOCK.value == 0 and values.data_ptr() % 16 == 0
+    return values.numel() % BLOCK.value == 0 and values.data_ptr() % 16 == 0
 
 
 def count_tiles(sizes: Tensor) -> int:
-    return triton.cdiv(len(sizes), ROWS.value * BLOCK.value)
+    return -(-sizes.numel() // (ROWS.value * BLOCK.value))
 
 
 def as_words(tensor: Tensor) -> Tensor:

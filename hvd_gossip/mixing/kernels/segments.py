@@ -38,6 +38,7 @@ PIECE_BLOCKS = 1 << 15
 MAX_TENSORS = 8
 ENTRY = struct.Struct(f"qqqd{2 * MAX_TENSORS}q")
 """`Segment` in `blocks.h`."""
+SINGLE_ENTRY = struct.Struct(f"qqqdq{8 * (2 * MAX_TENSORS - 1)}x")
 GPU_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 CACHE_VARIABLE = "TRITON_CACHE_DIR"
 
@@ -174,6 +175,17 @@ def build_table(segments: Sequence[Segment]) -> tuple[bytes, int]:
                 if rows > 1 and tensor.dim() > 1:
                     places[2 * index + 1] = tensor.stride(0) * tensor.itemsize
         entries.append(ENTRY.pack(length, rows, tiles, factor, *places))
+        tiles += -(-length // (TILE_BLOCKS * BLOCK))
+    return b"".join(entries), tiles
+
+
+def build_numbered_table(tensors: Sequence[Tensor], word_bytes: int) -> tuple[bytes, int]:
+    """Do the same, several times faster, for segments that hold the words of one tensor and its index as the factor."""
+    entries = []
+    tiles = 0
+    for index, tensor in enumerate(tensors):
+        length = tensor.nbytes // word_bytes
+        entries.append(SINGLE_ENTRY.pack(length, 1, tiles, index, tensor.data_ptr()))
         tiles += -(-length // (TILE_BLOCKS * BLOCK))
     return b"".join(entries), tiles
 

@@ -128,7 +128,9 @@ class BackwardPasses:
             parameter.requires_grad = requires_grad
 
     def _count(self, parameter: Tensor) -> None:
-        if not torch.compiler.is_compiling() and accelerator.is_capturing(parameter):
+        is_eager = not torch.compiler.is_compiling()
+        # Asking CUDA once per pass is enough, since a capture covers all of it.
+        if is_eager and not self._in_this_pass and accelerator.is_capturing(parameter):
             self.is_captured = True
             return
         key, is_first = id(parameter), not self._in_this_pass
@@ -140,7 +142,7 @@ class BackwardPasses:
                 f"gradients were computed more than backward_passes_per_step = {self.allowed} times before step(). To "
                 f"accumulate gradients, pass the number of backward passes to DistributedOptimizer.{SKIPPING}"
             )
-        if not torch.compiler.is_compiling() and (listener := self._listener()):
+        if is_eager and (listener := self._listener()):
             listener.add_gradient(parameter)
         if is_first:
             # An extra pass may follow `model.zero_grad()`, which does not tell the optimizer.
@@ -151,11 +153,11 @@ class BackwardPasses:
                 self.warnings.note_pass()
             self.stage = Stage.OWN
             # Compiled autograd calls nobody at the end of a pass.
-            if torch.compiler.is_compiling() or not is_in_backward():
+            if not is_eager or not is_in_backward():
                 self._counts[key] += 1
                 return
         # A pass that raises never ends. It is not counted, and the next one has to ask for its own end.
-        if not torch.compiler.is_compiling() and (is_first or backward_id() > self._backward_id):
+        if is_eager and (is_first or backward_id() > self._backward_id):
             self._backward_id = backward_id()
             call_after_backward(self._end_pass)
         self._in_this_pass[key] = parameter

@@ -143,7 +143,7 @@ def test_the_command_says_what_it_assumes_and_names_the_default(capsys):
     main(["recommend", "-n", "16", "ring"])
     shown = capsys.readouterr().out
     assert "no computation at all (assumed" in shown and "between nodes (assumed)" in shown
-    job = "--compute 0.001 --parameters 1e6 --link inter_node:bandwidth=1e9 --memory_bandwidth 2e12"
+    job = "--compute 0.001 --parameters 1e7 --link inter_node:bandwidth=1e9 --memory_bandwidth 2e12"
     main(["recommend", "-n", "16", "ring", *job.split()])
     shown = capsys.readouterr().out
     assert "assumed" not in shown and "best: hvd.DistributedOptimizer without arguments" in shown
@@ -163,7 +163,8 @@ JOB = "--parameters 60000 --compute 0.4 --link inter_node:latency=1e-4,bandwidth
         ("-n 1", "gossip"),
         ("-n 4 --ranks_per_node 4 --compute 0.1", "gossip"),
         ("-n 1008 --ranks_per_node 6", "4-bit mean"),
-        ("-n 16", "4-bit mean"),
+        # At 100 Gbit/s, the exact mean takes less time than the 4-bit mean's host does.
+        ("-n 16", "DDP"),
         (f"-n 16 {JOB}6.25e5", "4-bit mean"),
         (f"-n 16 {JOB}1.25e5", "4-bit mean"),
         (f"-n 16 {JOB}1.25e6 --slowdown 3", "AD-PSGD"),
@@ -189,7 +190,9 @@ def test_the_kernels_of_few_bits_cost_time_and_memory(capsys, per_node):
     job = f"-n {4 * per_node} --ranks_per_node {per_node} --parameters 1e9 --compute 100 --memory_bandwidth 2e12"
     methods = {method["method"]: method for method in ranked_methods(capsys, *job.split())}
     mean = methods["4-bit mean"]
-    assert mean["seconds_per_step"] - 100 == pytest.approx(0.011 / per_node + 0.004) == mean["kernel_seconds_per_step"]
+    assert mean["kernel_seconds_per_step"] == pytest.approx(0.011 / per_node + 0.004)
+    # The GPU also idles between the host's wait for it and the update.
+    assert mean["seconds_per_step"] - 100 - mean["kernel_seconds_per_step"] == pytest.approx(0.0043)
     assert mean["extra_copies"] - methods["DDP"]["extra_copies"] == pytest.approx(1.125 / per_node)
     assert methods["gossip"]["kernel_seconds_per_step"] == pytest.approx(0.073)
 
@@ -248,6 +251,6 @@ def test_half_of_the_measurements_were_not_used_for_fitting():
 
 def test_no_network_makes_the_4_bit_mean_faster_than_its_host():
     links = parse_links([f"{kind}_node:bandwidth=1e18,latency=0,overhead=0" for kind in ("intra", "inter")])
-    job = {"parameters": 100 * ranking.BUCKET_LENGTH, "bytes_per_parameter": 4, "compute": 0.0}
+    job = {"parameters": 1.1e9, "bytes_per_parameter": 4, "compute": 0.0}
     training = Training(n=1024, machine=Machine(8, **links), epsilon=1e-3, seed=0, slowdown=1.0, **job)
-    assert ranking.four_bit_method(training, 1e20).seconds == pytest.approx(3 * 100 * ranking.HOST_SECONDS)
+    assert ranking.four_bit_method(training, 1e20).seconds == pytest.approx(0.073, abs=0.001)

@@ -29,11 +29,13 @@ KERNEL_BYTES = {FOUR_BITS: 22, GOSSIP: 146}
 """The memory traffic of few bits per parameter and step, beyond that of DDP, as counted on a mock GPU."""
 CHECK_BYTES = 8
 """Each rank of a node reads all of its gradients twice, to check that they are unchanged."""
-HOST_SECONDS = 2.5e-4
-"""The time that the host spends on one stage of one bucket, from `host_time.py`."""
-BUCKET_LENGTH = 6 << 20
-GOSSIP_BUCKETS = 4
-"""Gossip sends its differences and its squares in a few long pieces."""
+HOST_SECONDS = {FOUR_BITS: 17e-3, GOSSIP: 33e-3}
+"""The host's time for a step of a small model with about 160 tensors. All such figures come from `host_time.py`."""
+STAGE_SECONDS = {FOUR_BITS: 17e-12, GOSSIP: 11e-12}
+"""What each parameter adds to that in each stage."""
+IDLE_SECONDS = 1.3e-3
+IDLE_SECONDS_PER_PARAMETER = 3e-12
+"""With the mean, a GPU idles for this long between the host's wait for it and the update."""
 GOSSIP_COPIES = 3.6
 """The copies of the model that gossip with few bits adds at its peak, counted likewise."""
 STEPS = {GOSSIP: 1.05, "AD-PSGD": 1.49}
@@ -81,7 +83,7 @@ def rank_methods(training: Training, memory_bandwidth: float = MEMORY_BANDWIDTH)
     exchange = mean_seconds(training)
     allreduce = Method("allreduce", "--algorithm allreduce", training.times.in_turn(exchange), 1.0, copies=1)
     ddp = Method(DDP, "", training.times.during_backward(exchange), 1.0, copies=1)
-    methods = [gossip, allreduce, ddp, *specialized_methods(training)]
+    methods = [gossip, ddp, allreduce, *specialized_methods(training)]
     preferred = [gossip]
     if training.n > training.machine.ranks_per_node:
         four_bits = four_bit_method(training, memory_bandwidth)
@@ -99,8 +101,9 @@ def four_bit_method(training: Training, memory_bandwidth: float) -> Method:
     between = ring_allreduce_cost(nodes, training.parameters, replace(machine, ranks_per_node=1), 4.375 / 8)
     kernels = KERNEL_BYTES[FOUR_BITS] * training.parameters / machine.ranks_per_node / memory_bandwidth
     kernels += CHECK_BYTES * training.parameters / memory_bandwidth
-    host = host_seconds(training, math.ceil(training.parameters / BUCKET_LENGTH))
-    seconds = training.times.during_backward(max(within.seconds + between.seconds, host)) + kernels
+    host = host_seconds(training, FOUR_BITS)
+    idle = IDLE_SECONDS + IDLE_SECONDS_PER_PARAMETER * training.parameters
+    seconds = training.times.during_backward(max(within.seconds + between.seconds, host - idle)) + idle + kernels
     # Besides the buckets, a rank keeps sizes and errors for its slice, and the errors of the sums that it owns.
     copies = 1 + (4 + 2 / nodes) / machine.ranks_per_node / training.bytes_per_parameter
     # The command line rounds between all ranks, which is the same only with one rank on each node.
@@ -108,12 +111,12 @@ def four_bit_method(training: Training, memory_bandwidth: float) -> Method:
     return Method(FOUR_BITS, options, seconds, 1.0, kernels, copies)
 
 
-def host_seconds(training: Training, buckets: int) -> float:
-    """Return the time in which the host launches the exchanges of so many buckets. No network can be faster."""
+def host_seconds(training: Training, method: str) -> float:
+    """Return the time that a method adds to a step on a GPU's host. No network can be faster."""
     ranks_per_node = training.machine.ranks_per_node
     # The ranks of a node form one stage, and more than 32 nodes form two.
     stages = 1 + (ranks_per_node > 1) + (training.n > 32 * ranks_per_node)
-    return HOST_SECONDS * stages * buckets
+    return HOST_SECONDS[method] + STAGE_SECONDS[method] * stages * training.parameters
 
 
 def mean_seconds(training: Training, bytes_per_parameter: float | None = None) -> float:
@@ -128,7 +131,7 @@ def gossip_method(training: Training, memory_bandwidth: float) -> Method:
     times = training.times
     if training.n <= training.machine.ranks_per_node:
         return Method(GOSSIP, "", times.in_turn(mean_seconds(training)), STEPS[GOSSIP])
-    exchange = max(mean_seconds(training, FEW_BITS / 8), host_seconds(training, GOSSIP_BUCKETS))
+    exchange = max(mean_seconds(training, FEW_BITS / 8), host_seconds(training, GOSSIP))
     seconds = DELAYED_PART * times.delayed(exchange) + (1 - DELAYED_PART) * times.in_turn(exchange)
     kernels = KERNEL_BYTES[GOSSIP] * training.parameters / memory_bandwidth
     return Method(GOSSIP, "", seconds + kernels, STEPS[GOSSIP], kernels, GOSSIP_COPIES)

@@ -33,3 +33,11 @@ def test_a_full_experiment_passes_a_dry_run_without_its_data(name, tmp_path, mon
     scales = [int(words[words.index("-n") + 1]) for words in commands]
     assert (len(commands), max(scales)) == FULL_SIZE[name]
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("path", sorted(PAPERS.glob("study/*.yaml")), ids=lambda path: path.stem)
+def test_the_study_has_the_runs_whose_records_it_ships(path, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    names = {Path(words[words.index("--run") + 1]).name for words in dry_run(path, capsys)}
+    recorded = {records.parent.name for records in PAPERS.glob(f"study/results/{path.stem}/*/metrics.jsonl")}
+    assert names and recorded <= names

@@ -63,9 +63,7 @@ def describe_mean(optimizer: torch.optim.Optimizer, compression: object, is_roun
         if compression is None:
             return "averaging gradients exactly, since L-BFGS does not converge well with 4 bits"
         return f"averaging gradients {how}; L-BFGS is sensitive to rounding, so leave out the argument compression"
-    # Horovod's examples pass `Compression.none`.
-    advice = "; leaving out the argument compression is faster between nodes" if spans_nodes else ""
-    return f"averaging gradients {how}{advice}"
+    return f"averaging gradients {how}"
 
 
 def describe_gain(optimizer: torch.optim.Optimizer) -> str:

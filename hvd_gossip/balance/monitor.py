@@ -179,6 +179,7 @@ class StepMonitor:
         self._readings: list[Reading] = []
         self._last_asked = Reading()
         self._steps_since_asked = -1
+        self._exchange = 0.0
         self.typical_step: tuple[float, float] | None = None
         self._slow: set[int] = set()
 
@@ -225,7 +226,7 @@ class StepMonitor:
         computation, blocked = (seconds / self._steps_since_asked for seconds in now.since(self._last_asked))
         self._last_asked = now
         self._steps_since_asked = 0
-        exchange = min(blocked, self.typical_step[1])
+        exchange = min(blocked, self._exchange)
         slow_ranks = {rank: self._hosts[rank] for rank in sorted(self._slow)}
         return StepTimes(computation, blocked - exchange, exchange, slow_ranks)
 
@@ -249,7 +250,9 @@ class StepMonitor:
             is_void, largest_norm, negated_norm = header
             if not is_void:
                 self._check_clipping(largest_norm == -negated_norm > 0)
-                self._compare(typical(longest), -float(negated.mean()), table.reshape(-1, 4))
+                # The first means take more bits, which a median ignores.
+                self.typical_step = (typical(longest), -float(np.median(negated)))
+                self._compare(self.typical_step[0], -float(negated.mean()), table.reshape(-1, 4))
 
     def _check_clipping(self, has_same_limit: bool) -> None:
         shares = training.shares
@@ -266,7 +269,7 @@ class StepMonitor:
         slow = set(np.flatnonzero(times > SLOW_FACTOR * fast).tolist())
         still_slow = slow & self._slow
         self._slow = slow
-        self.typical_step = (longest, exchange)
+        self._exchange = exchange
         training.computing_part = longest / (longest + exchange) if longest else 1.0
         cause = None
         if longest - times.mean() > MAX_WAITING_PART * (longest + exchange):

@@ -171,6 +171,7 @@ def gossip(
         optimizer = hvd.DistributedOptimizer(local(model.parameters()), overlap=model if overlap else None, **options)
     runner = optimizer.gossip
     runner.names_method = False
+    runner.reports_payoff = False
     runner.monitor.remedies = {}
     if not runner.requested_algorithm.asynchronous:
         return Training(model, optimizer, runner.cancel_pending, is_balanced=balanced)

@@ -17,6 +17,7 @@ from hvd_gossip.comm.transport.batches import BatchBackend
 from hvd_gossip.comm.transport.maxima import GroupMaxima
 from hvd_gossip.comm.transport.script_group import ScriptGroup
 from hvd_gossip.compression.base import all_finite
+from hvd_gossip.mean_gradients import payoff
 from hvd_gossip.mean_gradients.exchange import BucketMean, Compression, Network
 from hvd_gossip.mixing.dtypes import INT4, as_real
 from hvd_gossip.mixing.traffic import Traffic
@@ -40,7 +41,8 @@ __all__ = ["Int4State"]
 logger = get_logger(__name__)
 
 FORMAT = 1
-COMPRESSIONS: dict[str, Compression] = {"auto": "auto", "int4": INT4}
+COMPRESSIONS: dict[str, Compression] = {"auto": "auto", "int4": INT4, "none": None}
+ADVICE = payoff.Advice("register PyTorch's bf16_compress_hook instead", 'pass compression="auto" to Int4State')
 HINTS = {"str": " Did you mean `compression=`?", "DeviceMesh": " Use its method get_group()."}
 HOOK_REMEDIES = REMEDIES | {
     Remedy.BALANCE: "Use hvd_gossip.ddp.BalancedLoader, which gives slow ranks smaller batches.",
@@ -88,7 +90,7 @@ class Int4State:
     Args:
         process_group: the ranks that average their gradients (default: all ranks).
         compression: with "auto", the mean is exact within a node and takes 4 bits between nodes. With "int4", it takes
-            4 bits between all ranks.
+            4 bits between all ranks. With "none", it is DDP's own, and the hook only times the steps.
 
     Raises:
         TypeError: If `process_group` is not a process group.
@@ -97,7 +99,7 @@ class Int4State:
 
     def __init__(self, process_group: dist.ProcessGroup | None = None, compression: str = "auto") -> None:
         if compression not in COMPRESSIONS:
-            raise ValueError(f'compression must be "auto" or "int4", but got {compression!r}.')
+            raise ValueError(f'compression must be "auto", "int4" or "none", but got {compression!r}.')
         if not isinstance(process_group, dist.ProcessGroup | None):
             hint = HINTS.get(type(process_group).__name__, "")
             raise TypeError(f"process_group must be a process group, but got {type(process_group).__name__}.{hint}")
@@ -114,6 +116,7 @@ class Int4State:
         self._first_buckets: set[Members] = set()
         self._loaded: Mapping[str, Any] | None = {}
         self._has_told = False
+        self._is_payoff_due = False
 
     @property
     def bytes_sent(self) -> int:
@@ -132,8 +135,8 @@ class Int4State:
         if self._loaded is not None:
             self._load(self._loaded, group, network)
             self._loaded = None
-        if is_last and not accelerator.is_capturing(gradients):
-            self._end_step(gradients)
+        if not accelerator.is_capturing(gradients):
+            self._time_bucket(gradients, is_last)
         if network.packed_depth is None or group.size == 1 or gradients.is_sparse:
             sent = sparse_entries(gradients)[1] if gradients.is_sparse else gradients
             self._traffic.count_allreduce(sent, group.size)
@@ -144,6 +147,29 @@ class Int4State:
                 "the model, with torch.cuda.make_graphed_callables."
             )
         return group.start(self._prepare(as_real(gradients), parameters, network), gradients)
+
+    def _time_bucket(self, gradients: Tensor, is_last: bool) -> None:
+        if self._is_payoff_due:
+            # Only before the first bucket of a step is the network idle.
+            self._is_payoff_due = False
+            self._report_payoff(gradients)
+        if not gradients.is_sparse:
+            self._payoff.note_bucket(gradients.numel())
+        if is_last:
+            self._is_payoff_due = self._payoff.end_step()
+            self._end_step(gradients)
+
+    def _report_payoff(self, like: Tensor) -> None:
+        assert self._connection is not None
+        group, network = self._connection
+        own: payoff.Trial = partial(payoff.trial_mean, network, False)
+        if network.packed_depth is None:
+            own = partial(trial_allreduce, group, like.dtype.to_real())
+        else:
+            own = partial(trial_in_turn, group, own)
+        estimate = self._payoff.estimate(like, own, partial(trial_allreduce, group, torch.bfloat16), group.allgather)
+        if dist.get_rank() == 0 and (step := self._monitor.typical_step):
+            logger.info(payoff.describe(estimate, *step, ADVICE))
 
     def _end_step(self, gradients: Tensor) -> None:
         """Count the time from the last bucket to the end of the backward pass as blocked."""
@@ -177,6 +203,7 @@ class Int4State:
         # Gloo cannot send from a GPU.
         backend.needs_staging = group.blocks_host
         network = Network(group.rank, group.nodes, COMPRESSIONS[self.compression], backend, self._traffic)
+        self._payoff = payoff.Payoff(network)
         if dist.get_rank() == 0 and group.size > 1:
             logger.info(describe(self.compression, len(set(group.nodes))))
         return group, network
@@ -267,6 +294,24 @@ class Int4State:
             warn_user("A pickled Int4State has lost its process group. Set `state.process_group` before you use it.")
 
 
+def trial_allreduce(group: ScriptGroup, dtype: torch.dtype, values: Tensor) -> Callable[[], object]:
+    """Return a function that averages a vector as PyTorch's hooks do."""
+
+    def average() -> None:
+        # One bucket is converted while the last one travels.
+        started = [(part, group.start_mean(part.to(dtype))) for part in values.chunk(2)]
+        for part, future in started:
+            part.copy_(future.wait())
+
+    return average
+
+
+def trial_in_turn(group: ScriptGroup, trial: payoff.Trial, values: Tensor) -> Callable[[], object]:
+    """Return a function that runs a trial after the exchanges of other hooks, whose messages have the same tag."""
+    average = trial(values)
+    return lambda: group.start(average, values).wait()
+
+
 @disable_dynamo
 def wait_for_buffers(model: Module, inputs: object) -> None:
     """Time DDP's broadcast of buffers, where fast ranks wait for those that are still loading their batch."""
@@ -279,6 +324,8 @@ def unblock() -> None:
 
 
 def describe(compression: str, nodes: int) -> str:
+    if compression == "none":
+        return "the hook averages gradients exactly"
     if compression == "int4":
         return "the hook averages gradients in 4 bits between all ranks"
     if nodes == 1:

@@ -24,6 +24,7 @@ from hvd_gossip.comm.transport.bit_vote import Vote
 from hvd_gossip.comm.transport.torch_group import is_only_group
 from hvd_gossip.mean_gradients.buckets import Bucket, Buckets
 from hvd_gossip.mean_gradients.exchange import BucketMean, RankNetwork
+from hvd_gossip.mean_gradients.payoff import Payoff
 from hvd_gossip.utils import accelerator
 from hvd_gossip.utils.accelerator import Mark
 from hvd_gossip.utils.profiling import profile_range
@@ -49,6 +50,7 @@ class Rounds:
     def __init__(self, world: World, network: RankNetwork, buckets: Buckets) -> None:
         self._network = network
         self._buckets = buckets
+        self.payoff = Payoff(network)
         self._ranks = CollectiveChecks(world.duplicate())
         self._count = 0
         waiting = Waiting(None, "in the average of the gradients (optimizer.step)")
@@ -99,6 +101,7 @@ class Rounds:
         self._cast_vote(tag, leaves=False)
         self._unsent = deque(buckets)
         self._count += 1
+        self.payoff.begin_round()
         self.is_open = True
 
     def _cast_vote(self, tag: int | None, leaves: bool) -> None:
@@ -106,8 +109,13 @@ class Rounds:
 
     def send_next(self) -> None:
         """Let the second thread average a copy of the gradients of the next bucket."""
-        bucket, mean = self._unsent.popleft()
+        bucket, mean = self._take_next()
         self._submit(mean, self._buckets.gather(bucket))
+
+    def _take_next(self) -> tuple[Bucket, BucketMean]:
+        bucket, mean = self._unsent.popleft()
+        self.payoff.note_bucket(bucket.end - bucket.begin)
+        return bucket, mean
 
     def _submit(self, mean: BucketMean, values: Tensor, is_copy: bool = True) -> None:
         assert self._thread is not None
@@ -117,7 +125,7 @@ class Rounds:
     def send_rest(self) -> None:
         """Hand all other buckets to the second thread, if it has begun this round."""
         while self.has_begun and self._unsent:
-            bucket, mean = self._unsent.popleft()
+            bucket, mean = self._take_next()
             self._submit(mean, *self._read_in_step(bucket))
         self._buckets.end_gathering()
 
@@ -142,7 +150,7 @@ class Rounds:
                 accelerator.follow(result_of(self._tasks[0]))
                 del self._tasks[0]
             while self._unsent:
-                bucket, mean = self._unsent.popleft()
+                bucket, mean = self._take_next()
                 self._average(mean, *self._read_in_step(bucket))
         finally:
             self._is_awaited = False
@@ -188,7 +196,7 @@ class Rounds:
             return
         while self._unsent:
             # No step uses this round, and the parameters may no longer fit their buckets.
-            bucket, mean = self._unsent.popleft()
+            bucket, mean = self._take_next()
             self._submit(mean, self._buckets.memory_for(bucket).zero_())
         if self._network.group:
             # The group is closed next, without waiting for other ranks.

@@ -10,7 +10,8 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Protocol, TypeVar
 
 __all__ = ["Blocked", "Reading", "Timer", "timer"]
@@ -74,6 +75,17 @@ class Timer:
         """Call a function, and count its time as computation."""
         with Blocked(False):
             return function(*arguments)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Leave the time inside out of both totals. This waits for a GPU."""
+        self.read()
+        self.collect(waits=True)
+        before = self._seconds.copy()
+        yield
+        self.read()
+        self.collect(waits=True)
+        self._seconds = before
 
     def is_training_thread(self) -> bool:
         """Return whether the caller may read the timer."""

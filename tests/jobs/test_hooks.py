@@ -5,7 +5,7 @@ from harness import SCRIPTS
 
 CHECKS = [
     ("simulator", "nodes", "bytes", "options", "dtypes", "unused", "join", "overflow", "balanced", "buffers", "thread"),
-    ("resuming", "stored", "groups", "hsdp", "sam", "mistakes"),
+    ("resuming", "stored", "groups", "hsdp", "sam", "payoff", "mistakes"),
 ]
 
 
@@ -17,5 +17,6 @@ def test_the_hooks_train_as_ddp_does(torchrun, checks):
         assert "exactly within each of 2 nodes, and in 4 bits between them" in job.err
         assert "exactly, since all ranks are on one node" in job.err
     else:
+        assert job.err.count("16 bits would take about") == job.err.count("4 bits would take about") == 1
         assert "does not fit all ranks, so the scales are learned anew" in job.err
         assert job.err.count("does not fit this model's buckets") == 2

@@ -118,7 +118,7 @@ def test_an_explicit_choice_keeps_exact_blocking_averages(options, monkeypatch, 
     on_one_node = Script().train(range(20))
     place(monkeypatch, "one rank each")
     assert torch.equal(Script(**options).train(range(20)), on_one_node)
-    has_hint = "leaving out the argument compression is faster" in caplog.text
+    has_hint = "without the argument compression, it would send fewer" in caplog.text
     assert has_hint == ("compression" in options and hvd.rank() == 0 and hvd.size() > 1)
 
 

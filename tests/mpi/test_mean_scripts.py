@@ -6,6 +6,8 @@ import random
 import pytest
 import torch
 from mean_scripts import Script, assert_equal_on_all_ranks, assert_trained_alike, batch, loss_of, pretend_nodes, sgd
+from torch._dynamo.backends.common import aot_autograd
+from torch._functorch.aot_autograd import make_boxed_func
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_, clip_grads_with_norm_, get_total_norm
 
 from hvd_gossip import torch as hvd
@@ -399,3 +401,36 @@ def test_a_compiled_training_step(alone):
         take_step(batch(step, hvd.rank()))
     alone.train(STEPS, clip)
     assert_trained_alike(script, alone, "int4")
+
+
+class Chain(torch.nn.Sequential):
+    """`compile` skips the forward methods of PyTorch's own modules."""
+
+    def forward(self, inputs):
+        for layer in self:
+            inputs = layer(inputs).tanh()
+        return inputs
+
+
+@pytest.mark.ranks(2, reason="compiling takes long")
+@pytest.mark.filterwarnings("ignore:The .grad attribute")
+@pytest.mark.parametrize("compiles_blocks", [True, False])
+def test_compiled_blocks_overlap_and_a_compiled_model_does_not(compiles_blocks):
+    blocks = [Chain(torch.nn.Linear(128, 128)) for _ in range(4)]
+    model = Chain(*blocks)
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), compression="int4")
+    rounds = optimizer.gossip.agreement.reducer.rounds
+    has_begun = []
+
+    def compile_backward(graph, _):
+        return make_boxed_func(lambda *inputs: has_begun.append(rounds.has_begun) or graph(*inputs))
+
+    backend = aot_autograd(fw_compiler=lambda graph, _: make_boxed_func(graph), bw_compiler=compile_backward)
+    for module in blocks if compiles_blocks else [model]:
+        module.compile(backend=backend)
+    for _ in range(2):
+        has_begun.clear()
+        optimizer.zero_grad()
+        model(torch.ones(2, 128)).sum().backward()
+        optimizer.step()
+    assert has_begun == ([False, True, True, True] if compiles_blocks else [False])

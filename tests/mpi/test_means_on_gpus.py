@@ -17,6 +17,7 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 from hvd_gossip import torch as hvd
 from hvd_gossip.comm.transport import script_group, torch_group
 from hvd_gossip.comm.transport.batches import BatchBackend
+from hvd_gossip.comm.transport.cliques import CliqueTransport
 from hvd_gossip.comm.transport.maxima import GroupMaxima
 from hvd_gossip.comm.transport.subgroups import Subgroups
 from hvd_gossip.comm.transport.torch_group import LAUNCH_ORDER
@@ -24,6 +25,7 @@ from hvd_gossip.ddp import Int4State, int4_hook
 from hvd_gossip.mean_gradients import buckets, reducer
 from hvd_gossip.mean_gradients.simulated import FourBitMixer
 from hvd_gossip.mixing import packed_means
+from hvd_gossip.torch.engine.mean import engine
 
 pytestmark = [
     pytest.mark.ranks(2, 4, reason="one rank sends nothing"),
@@ -216,6 +218,8 @@ LAYOUTS = {"grid": [0, 1, 2, 3], "pairs": [0, 0, 2, 2], "interleaved": [0, 1, 0,
 def test_each_stage_takes_collectives_with_the_bits_of_batches(cuda, layout, options, monkeypatch):
     pretend_nodes(monkeypatch, LAYOUTS[layout])
     monkeypatch.setattr(packed_means, "MAX_GROUP", 3)
+    # This keeps gossip's exact mean of a node out of NCCL's sum, which rounds differently from a running mean.
+    monkeypatch.setattr(CliqueTransport, "_format_for", lambda self, *_: self._format)
     script = Script(device="cuda", **options)
     script.train(range(3))
     with monkeypatch.context() as patch:
@@ -242,17 +246,72 @@ def test_the_hook_has_communicators_only_if_nccl_orders_them(here, cuda, keeps_o
         for _ in range(2):
             mean = state.average(torch.full((5000,), float(here.rank), device="cuda"), parameters).value()
     torch.testing.assert_close(mean.cpu(), torch.full((5000,), 1.5), rtol=0.02, atol=0)
-    assert group.collectives == 8 * keeps_order
+    # Three of them make the connections.
+    assert group.collectives == (3 + 8) * keeps_order
     assert any("a call for each peer" in str(w.message) for w in recwarn) == (here.rank == 0 and not keeps_order)
 
 
-def test_a_state_with_short_buckets_resumes_exactly(cuda, monkeypatch):
+@pytest.mark.ranks(4, reason="stages need four ranks")
+@pytest.mark.parametrize("nodes", [[0, 0, 2, 2], [0, 0, 0, 3]], ids=str)
+@pytest.mark.parametrize("options", [{}, {"algorithm": "gossip", "kind": torch.optim.Adam}], ids=["mean", "gossip"])
+def test_the_gpus_of_a_node_are_not_connected_in_pairs(here, cuda, nodes, options, monkeypatch):
+    pretend_nodes(monkeypatch, nodes)
+    monkeypatch.setattr(torch_group.TorchGroup, "_try_out", lambda _: None)
+    script = Script(device="cuda", **options)
+    [group] = cuda.groups
+    early = set(group.peers)
+    result = script.train(range(6))
+    script.optimizer.gossip.cancel_pending()
+    assert all(nodes[peer] != nodes[here.rank] for peer in group.peers)
+    assert options or group.peers == early
+    # Another order of a sum moves a few values to the next level, and changes only the last bits of the others.
+    reference = Script(**options)
+    first = reference.values().clone()
+    errors = (result - reference.train(range(6))).abs()
+    assert errors.median() < 1e-6
+    assert errors.norm() < 0.01 * (result - first).norm()
+
+
+@pytest.mark.parametrize(("compression", "width"), [("none", 4), ("bf16", 2)])
+def test_the_traffic_of_bfloat16_gradients_is_what_nccl_gets(here, cuda, compression, width):
+    weights = nn.Parameter(torch.zeros(1 << 16, dtype=torch.bfloat16, device="cuda"))
+    optimizer = hvd.DistributedOptimizer(sgd([weights]), compression=compression)
+    (weights.sum() * here.rank).backward()
+    optimizer.step()
+    assert (weights.grad == (here.size - 1) / 2).all()
+    assert -cuda.groups[0].batches[-1][0][2] == width * len(weights)
+    assert optimizer.gossip.traffic.bytes == pytest.approx(2 * (1 - 1 / here.size) * width * len(weights), abs=100)
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+@pytest.mark.parametrize("compression", ["auto", "none"])
+def test_the_payoff_is_reported_once_and_changes_nothing(here, cuda, device, compression, monkeypatch):
+    pretend_nodes(monkeypatch, [0, 1, 1, 1][: here.size])
+    lines = []
+    monkeypatch.setattr(engine.logger, "info", lines.append)
+    results = []
+    for reports in (True, False):
+        script = Script(device=device, compression=compression)
+        script.optimizer.gossip.reports_payoff = reports
+        # The last rank has joined when the trials run.
+        script.train(range(22 if here.rank == here.size - 1 else 27), lambda *_: cuda.work(0.01))
+        hvd.join()
+        results.append((script.values().tolist(), script.optimizer.gossip.traffic.bytes))
+    assert results[0] == results[1]
+    other = "16 bits would take" if compression == "auto" else "4 bits would take"
+    assert [other in line for line in lines] == [True] * (here.rank == 0)
+
+
+@pytest.mark.parametrize("scale", [1, 2])
+def test_a_state_with_short_buckets_resumes_exactly(cuda, scale, monkeypatch):
+    monkeypatch.setattr(reducer, "scale_for", lambda *_: scale)
     monkeypatch.setattr(buckets, "MAX_BUCKET_LENGTH", 64)
     old = Script(compression="int4")
     old.train(range(3))
     model, optimizer = copy.deepcopy((old.model.state_dict(), old.optimizer.state_dict()))
-    del optimizer["hvd_gossip"]["mean_gradients"]["scale"]
-    monkeypatch.setattr(reducer, "scale_for", lambda peers: 4)
+    if scale == 1:
+        del optimizer["hvd_gossip"]["mean_gradients"]["scale"]
+    monkeypatch.setattr(reducer, "scale_for", lambda *_: 4)
     new = Script(compression="int4")
     counts = [len(script.optimizer.gossip.agreement.reducer.buckets.all) for script in (new, old)]
     assert counts[0] < counts[1]

@@ -1,16 +1,20 @@
 """The state of the hooks in a single process."""
 
 import copy
+import sys
+from unittest.mock import Mock
 
 import pytest
 import torch
 import torch.distributed as dist
 
+from hvd_gossip.comm.transport.script_group import close_at_exit
 from hvd_gossip.ddp import Int4State, int4_hook
+from hvd_gossip.mean_gradients import payoff
 
 
 def test_unknown_arguments_are_refused():
-    with pytest.raises(ValueError, match='compression must be "auto" or "int4", but got \'fp16\''):
+    with pytest.raises(ValueError, match='compression must be "auto", "int4" or "none", but got \'fp16\''):
         Int4State(compression="fp16")
     with pytest.raises(TypeError, match="but got str. Did you mean `compression=`"):
         Int4State("int4")
@@ -49,3 +53,30 @@ def test_one_rank_keeps_its_gradient(monkeypatch):
         del model
     finally:
         dist.destroy_process_group()
+
+
+@pytest.mark.parametrize("has_raised", [False, True])
+@pytest.mark.parametrize("has_destroyed", [False, True])
+def test_only_a_rank_that_ends_in_order_waits_for_the_others_at_exit(monkeypatch, has_raised, has_destroyed):
+    monkeypatch.setattr(dist, "is_initialized", lambda: not has_destroyed)
+    monkeypatch.setattr(sys, "last_value", OSError(), raising=False)
+    if not has_raised:
+        monkeypatch.delattr(sys, "last_value")
+    subgroups = Mock()
+    close_at_exit(subgroups)
+    assert subgroups.shutdown.called == (has_destroyed and not has_raised)
+
+
+@pytest.mark.parametrize(
+    ("is_packed", "other", "ending"),
+    [
+        (True, 0.5, "16 bits would take about 600.0 ms."),
+        (True, 0.11, "16 bits would take about 210.0 ms. 4 bits do not pay here, so widen."),
+        (False, 0.02, "4 bits would take about 120.0 ms. To use them, narrow."),
+        (False, 0.09, "4 bits would take about 190.0 ms."),
+    ],
+)
+def test_the_payoff_advises_a_change_only_if_it_is_due(is_packed, other, ending):
+    line = payoff.describe(payoff.Estimate(2e9, is_packed, 0.1, other), 0.8, 0.2, payoff.Advice("widen", "narrow"))
+    assert "at 2.0 Gbit/s" in line
+    assert line.endswith(f"a step of 1000.0 ms for 200.0 ms; {ending}")

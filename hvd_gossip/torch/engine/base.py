@@ -14,6 +14,7 @@ from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.kept_weights import KeptWeights
+from hvd_gossip.balance.monitor import StepMonitor
 from hvd_gossip.comm.mixers.base import RankMixer
 from hvd_gossip.comm.mixers.surviving import SurvivingMixer
 from hvd_gossip.comm.runtime.world import Resources
@@ -46,6 +47,8 @@ class Owner(Protocol):
     step_count: int
     epoch: int
     idle_steps: int
+    monitor: StepMonitor
+    reports_payoff: bool
 
     @property
     def user_optimizer(self) -> torch.optim.Optimizer: ...

@@ -70,6 +70,7 @@ class OptimizerRunner:
         check_gossip: raises a ValueError if a method cannot replace the mean gradient with this optimizer.
         needs_closure: whether the optimizer cannot step without a closure.
         warns_of_nan: whether a rank warns if its gradient is not finite.
+        reports_payoff: whether the ranks measure what 4 bits gain. It is the same on all of them.
         names_method: whether rank 0 prints the start-up line in the next step.
         awaits_first_step: whether the ranks have yet to agree on their step count.
 
@@ -103,6 +104,7 @@ class OptimizerRunner:
         self.backward_passes = BackwardPasses(passes, self)
         method = mixers.method_for(optimizer)
         self._set_method(method)
+        self.reports_payoff = True
         self.names_method = isinstance(self.algorithm, MeanGradients) or needs_feedback_loop(self.algorithm)
         self.select_parameters()
         self.engine = self._open_engine()

@@ -89,6 +89,7 @@ class MPIBackend(Backend):
             self.device_text += f"; transport {self.optimizer.gossip.transport_details}"
         # The trainer itself names the method, and tells of a run that diverges.
         self.optimizer.gossip.names_method = False
+        self.optimizer.gossip.reports_payoff = False
         self.optimizer.gossip.warns_of_nan = False
         self.optimizer.gossip.monitor.remedies = remedies_for(config.data)
         if config.init_from:

@@ -24,6 +24,7 @@ from torch.nn.utils import parameters_to_vector
 
 from hvd_gossip.comm.transport import batches, script_group
 from hvd_gossip.ddp import BalancedLoader, Int4State, int4_hook, register_fsdp_hook, state as state_module
+from hvd_gossip.mean_gradients import payoff
 from hvd_gossip.mean_gradients.simulated import FourBitMixer
 from hvd_gossip.utils import timer
 from hvd_gossip.utils.torch_internals import call_after_backward
@@ -120,6 +121,18 @@ def check_bytes():
     sent = torch.tensor(script.state.bytes_sent - before)
     dist.all_reduce(sent)
     assert 0.13 < sent / (2 * (size - 1) * 4 * length) < 0.145
+
+
+def check_payoff():
+    """The trial means leave no trace, and "none" is DDP's own mean."""
+    steps = range(payoff.MEASURED_STEP + 2)
+    torch.testing.assert_close(
+        Script(Int4State(compression="none")).train(steps), Script().train(steps), rtol=0, atol=1e-6
+    )
+    measured = Script(Int4State()).train(steps)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(payoff, "MEASURED_STEP", 99)
+        assert torch.equal(measured, Script(Int4State()).train(steps))
 
 
 def check_options():

@@ -11,10 +11,12 @@ from torch import Tensor
 
 from hvd_gossip.algorithms import Algorithm
 from hvd_gossip.algorithms.allreduce import MeanGradients
-from hvd_gossip.algorithms.method_choice import ConstantFeedback
+from hvd_gossip.algorithms.method_choice import ConstantFeedback, needs_exact_means
 from hvd_gossip.algorithms.notices import describe_fallback, describe_mean
 from hvd_gossip.comm.mixers.base import check_schedule
+from hvd_gossip.comm.runtime import job
 from hvd_gossip.graphs import Schedule
+from hvd_gossip.mean_gradients import payoff
 from hvd_gossip.mean_gradients.agreement import Agreement, Call, Intent, Step
 from hvd_gossip.mean_gradients.exchange import Compression, RankNetwork
 from hvd_gossip.mixing.flat_buffers import Claim
@@ -25,9 +27,12 @@ from hvd_gossip.torch.engine.loaded_state import Loaded, common_step_count
 from hvd_gossip.torch.engine.mean.equal_replicas import EqualReplicas, options_of
 from hvd_gossip.torch.engine.mean.released import ReleasedAttributes, released_entries
 from hvd_gossip.torch.engine.non_finite import correct_scaler, gradients_of, has_overflow, unscale
+from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.profiling import profile_range
 
 __all__ = ["MeanEngine"]
+
+logger = get_logger(__name__)
 
 
 class MeanEngine(Engine, ReleasedAttributes):
@@ -89,6 +94,7 @@ class MeanEngine(Engine, ReleasedAttributes):
             if self._is_alone:
                 return
             network = RankNetwork(self._world, self._mixers.transport, self._compression, self.mixer.traffic)
+            self._network = network
             parameters = dict(zip(self._parameters.positions, tensors, strict=True))
             self.agreement = Agreement(self._world, parameters, network, self._runner.scale)
         self.agreement.reducer.loaded = self._loaded
@@ -225,10 +231,21 @@ class MeanEngine(Engine, ReleasedAttributes):
         runner.step_count = self._replicas.make_equal(optimizer, tensors, runner.step_count, tally.replicas_differ)
         if tally.options_differ:
             self._replicas.share_options(optimizer, runner.idle_steps)
+        if runner.reports_payoff and agreement.reducer.rounds.payoff.end_step():
+            self._report_payoff(agreement.reducer.rounds.payoff)
         skips = tally.anyone.has_scaler and (tally.anyone.overflow or self._has_overflowed_in_transit(optimizer))
         if has_scaler and skips != step.overflow:
             correct_scaler(optimizer, skips)
         return not skips
+
+    def _report_payoff(self, meter: payoff.Payoff) -> None:
+        own, halved = (partial(payoff.trial_mean, self._network, is_halved) for is_halved in (False, True))
+        largest = max(self._parameters.tensors, key=Tensor.numel)
+        estimate = meter.estimate(largest, own, halved, self._world.allgather)
+        if job.comm().Get_rank() == 0 and (step := self._runner.monitor.typical_step):
+            may_quantize = not (self.is_fallback or needs_exact_means(self._runner.user_optimizer))
+            advice = payoff.Advice('pass compression="bf16"', 'pass compression="auto"' if may_quantize else None)
+            logger.info(payoff.describe(estimate, *step, advice))
 
     def _has_overflowed_in_transit(self, optimizer: torch.optim.Optimizer) -> bool:
         return self._compression is torch.float16 and has_overflow(gradients_of(optimizer))

@@ -114,7 +114,7 @@ class MixingEngine(Runner, Engine):
         text = describe_method(self.algorithm, self.optimizer, self.feedback)
         if self._mixers.default and not self._mixers.chooses_compression and self._world.spans_nodes:
             # Horovod's examples pass `Compression.none`.
-            text += "; leaving out the argument compression is faster between nodes"
+            text += "; without the argument compression, it would send fewer bits between nodes"
         return text
 
     # The step

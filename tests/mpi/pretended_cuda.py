@@ -448,6 +448,7 @@ def pretended_cuda(monkeypatch):
         for name, function in cuda.functions().items():
             patch.setattr(torch.cuda, name, function)
         patch.setattr(Tensor, "device", property(device_of))
+        patch.setattr(Tensor, "get_device", lambda tensor: device_of(tensor).index if is_cuda(tensor) else -1)
         patch.setattr(Tensor, "is_cuda", property(is_cuda))
         patch.setattr(Tensor, "is_cpu", property(lambda tensor: device_of(tensor) == CPU))
         patch.setattr(Tensor, "record_stream", lambda tensor, stream: None)

@@ -179,7 +179,7 @@ class BalancedTrainer(Trainer):
 def without_labels(batch: Mapping[str, Any]) -> dict[str, Any]:
     """Return a batch in which the Trainer counts no tokens."""
     names = [name for name in ("labels", "shift_labels") if torch.is_tensor(batch.get(name))]
-    return {**batch, **{name: torch.full(batch[name].shape, IGNORED_LABEL) for name in names}}
+    return {**batch, **{name: torch.full_like(batch[name], IGNORED_LABEL, dtype=torch.int64) for name in names}}
 
 
 @contextmanager

@@ -300,7 +300,6 @@ class BalancedLoader:
                 self._end_batch(current, part)
         finally:
             current.is_open = False
-            training.loader_remedy = None
             # The open generator refers to this loader, and would keep its persistent workers alive.
             indices.close()
         if current.batches:

@@ -112,7 +112,8 @@ class Training:
         last_step: The time of the last step.
         computing_part: The part of a step that is not its exchange.
         max_norm: The limit to which this step's gradient was clipped, or 0 if that is not known.
-        loader_remedy: The remedy for slow ranks, while a `BalancedLoader` is iterated.
+        loader_remedy: The remedy for slow ranks, once a `BalancedLoader` feeds the newest of them. It outlasts a
+            pass, because a prefetcher ends that before the script does.
         shares: The shares of that loader.
         last_order: What identifies the order of the last pass, and the number of steps before it.
     """
@@ -170,6 +171,7 @@ class StepMonitor:
         training.obstacle = obstacle
         training.last_order = (None, 0)
         training.shares = None
+        training.loader_remedy = None
         self._obstacle = obstacle
         timer.follow_thread()
         self.remedies: Mapping[Remedy, str] = REMEDIES

@@ -523,6 +523,7 @@ def test_a_prefetcher_trains_the_model_of_one_process(clock, prefetch):
         clock.seconds += slowness() * len(inputs)
         optimizer.step()
     assert loader.shares == {2: [12, 4], 4: [10, 10, 9, 3]}[hvd.size()]
+    assert monitor.training.loader_remedy is not None, "a hint would advise the loader that is in use"
     single = network()
     optimizer = sgd(single.parameters())
     for inputs in chain(plain_loader(dataset, 0), plain_loader(dataset, 1)):

@@ -3,8 +3,8 @@
 folder: runs/cifar10
 implementations:
   allreduce: {algorithm: allreduce, seeds: [1, 2], scales: [96]}
-  gossip: {algorithm: "adaptive_groups:bits=auto,delay=true"}    # as it runs between nodes
-  Ada: {graph: ada}
+  gossip: {algorithm: "adaptive_groups:bits=auto,delay=true", seeds: [1, 2]}    # as it runs between nodes
+  Ada: {graph: ada, seeds: [1, 2]}
   4-bit_mean: {algorithm: allreduce, compression: int4}
 scales: [96]
 seeds: [1]

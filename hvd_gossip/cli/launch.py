@@ -187,8 +187,15 @@ def slurm_gpus(ranks: Ranks, environment: Mapping[str, str]) -> dict[str, int | 
         return {"gpus-per-task": ranks.gpus}
     if ranks.per_node:
         return {"gpus-per-node": ranks.gpus * ranks.per_node}
-    # Without an option, a step gets all GPUs of its nodes.
-    return {"gpus": ranks.gpus * ranks.n} if ranks.n and "SLURM_GPUS_PER_NODE" not in environment else {}
+    n = ranks.n or int(environment.get("SLURM_NTASKS", 0))
+    if n and "SLURM_GPUS_PER_NODE" not in environment:
+        return {"gpus": ranks.gpus * n}
+    # srun inherits that variable, which a total could contradict. By default, it starts one rank on each node.
+    nodes = len(ranks.hosts) or int(environment.get("SLURM_JOB_NUM_NODES", 1))
+    even = max(1, math.ceil(n / nodes))
+    # It may also place the ranks unevenly, so they get all GPUs of the job unless these are too few.
+    owned = environment.get("SLURM_GPUS_PER_NODE", "").rpartition(":")[2]
+    return {} if owned.isdigit() and int(owned) >= ranks.gpus * even else {"gpus-per-node": ranks.gpus * even}
 
 
 def prepare_srun(ranks: Ranks, environment: MutableMapping[str, str]) -> list[str]:

@@ -14,7 +14,7 @@ set -euo pipefail
 divide_cores() {
   export OMP_NUM_THREADS="${OMP_NUM_THREADS:-$(($2 > 0 ? 1 : $1))}"
   if [ "$2" -gt 0 ] && [ "$1" -lt 3 ]; then
-    echo "warning: with $1 core(s) per rank, the GPUs will wait for data loaders and communication threads" >&2
+    echo "warning: with $1 core(s) per rank, the GPUs will wait for data loaders and communication; request 4 or more" >&2
   fi
 }
 

@@ -308,3 +308,11 @@ def test_launch_shows_each_rank_all_gpus_of_its_node(submit, finish, layout):
     command = f"env -u SLURM_PMIX_FENCE hvd-gossip launch -n 4 --gpus_per_rank 1 {shlex.join(SHOW_GPUS)}"
     job = finish(submit("--nodes=2", "--ntasks=4", "--ntasks-per-node=2", layout, f"--wrap={command}")).check()
     assert re.findall(r"^sees \S+ \S+", job.out, re.MULTILINE) == ["sees 0,1 ring"] * 4
+
+
+@pytest.mark.parametrize("gpus", [[], ["--gpus-per-node=2"]], ids=str)
+def test_launch_fails_in_a_job_with_too_few_gpus(submit, finish, gpus):
+    command = f"timeout 60 hvd-gossip launch --gpus_per_rank 1 {shlex.join(SHOW_GPUS)}"
+    job = finish(submit("--nodes=1", "--ntasks=4", *gpus, f"--wrap={command}"))
+    assert job.status == 1
+    assert "srun: error" in job.out

@@ -42,7 +42,6 @@ logger = get_logger(__name__)
 
 FORMAT = 1
 COMPRESSIONS: dict[str, Compression] = {"auto": "auto", "int4": INT4, "none": None}
-ADVICE = payoff.Advice("register PyTorch's bf16_compress_hook instead", 'pass compression="auto" to Int4State')
 HINTS = {"str": " Did you mean `compression=`?", "DeviceMesh": " Use its method get_group()."}
 HOOK_REMEDIES = REMEDIES | {
     Remedy.BALANCE: "Use hvd_gossip.ddp.BalancedLoader, which gives slow ranks smaller batches.",
@@ -169,7 +168,10 @@ class Int4State:
             own = partial(trial_in_turn, group, own)
         estimate = self._payoff.estimate(like, own, partial(trial_allreduce, group, torch.bfloat16), group.allgather)
         if dist.get_rank() == 0 and (step := self._monitor.typical_step):
-            logger.info(payoff.describe(estimate, *step, ADVICE))
+            # PyTorch refuses its hook for bfloat16 without NCCL.
+            hook = "fp16_compress_hook" if group.blocks_host else "bf16_compress_hook"
+            advice = payoff.Advice(f"register PyTorch's {hook} instead", 'pass compression="auto" to Int4State')
+            logger.info(payoff.describe(estimate, *step, advice))
 
     def _end_step(self, gradients: Tensor) -> None:
         """Count the time from the last bucket to the end of the backward pass as blocked."""

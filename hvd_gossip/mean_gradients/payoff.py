@@ -34,6 +34,8 @@ TRIAL_SECONDS = 0.05
 REPEATS = 4
 MIN_GAIN = 0.05
 """A smaller part of a step is not worth the error of quantization."""
+MIN_SAVED_SECONDS = 0.01
+"""The estimate for 4 bits omits latency and the host's calls, so a smaller saving is no reason to advise them."""
 QUANTIZATION_SECONDS = {False: 5e-9, True: 5e-11}
 """The assumed cost per value on a CPU and on a GPU, in a job that does not quantize."""
 
@@ -160,14 +162,14 @@ def describe(estimate: Estimate, computation: float, exchange: float, advice: Ad
     unit, factor = ("Gbit/s", 1e9) if estimate.bandwidth >= 1e9 else ("Mbit/s", 1e6)
     own_name, other_name = (" in 4 bits", "16 bits") if estimate.is_packed else ("", "4 bits")
     text = (
-        f"gradients travel between nodes at {estimate.bandwidth / factor:.1f} {unit}. The exchange{own_name} holds up "
-        f"a step of {1000 * step:.1f} ms for {1000 * exchange:.1f} ms; {other_name} would take about "
+        f"gradients travel between nodes at {estimate.bandwidth / factor:.1f} {unit}. Of a step's {1000 * step:.1f} "
+        f"ms, the exchange{own_name} takes {1000 * exchange:.1f} ms; one in {other_name} would take about "
         f"{1000 * other:.1f} ms."
     )
     gain = other - exchange if estimate.is_packed else exchange - other
     pays = gain > MIN_GAIN * step
     if estimate.is_packed and not pays:
         return f"{text} 4 bits do not pay here, so {advice.for_16_bits}."
-    if pays and not estimate.is_packed and advice.for_4_bits:
+    if pays and gain > MIN_SAVED_SECONDS and not estimate.is_packed and advice.for_4_bits:
         return f"{text} To use them, {advice.for_4_bits}."
     return text

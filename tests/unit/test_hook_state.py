@@ -78,5 +78,10 @@ def test_only_a_rank_that_ends_in_order_waits_for_the_others_at_exit(monkeypatch
 )
 def test_the_payoff_advises_a_change_only_if_it_is_due(is_packed, other, ending):
     line = payoff.describe(payoff.Estimate(2e9, is_packed, 0.1, other), 0.8, 0.2, payoff.Advice("widen", "narrow"))
-    assert "at 2.0 Gbit/s" in line
-    assert line.endswith(f"a step of 1000.0 ms for 200.0 ms; {ending}")
+    assert "at 2.0 Gbit/s. Of a step's 1000.0 ms" in line
+    assert line.endswith(f"takes 200.0 ms; one in {ending}")
+
+
+def test_4_bits_are_not_advised_for_a_few_milliseconds():
+    estimate = payoff.Estimate(2e7, is_packed=False, own=0.004, other=0.001)
+    assert "narrow" not in payoff.describe(estimate, 0.001, 0.004, payoff.Advice("widen", "narrow"))

@@ -228,7 +228,7 @@ class BalancedLoader:
         """
         if isinstance(length, Sized) and getattr(length, "ndim", 1) > 0:
             raise TypeError(f"weight_of expects a number such as len(labels), but got {type(length).__name__}.")
-        self._note_weight(length, False)
+        self._note_weight(length)
         return length / self.batch_size
 
     @property
@@ -240,16 +240,17 @@ class BalancedLoader:
         if self._weight is None:
             raise RuntimeError("loader.weight exists only inside the loop over the loader itself. Use weight_of.")
         self._ignores_padding = True
-        self._note_weight(None, True)
+        self._note_weight(None)
         return self._weight
 
-    def _note_weight(self, length: int | None, is_of_last_fetch: bool) -> None:
+    def _note_weight(self, length: int | None) -> None:
+        """Note a call of `weight_of`, or without a length a read of `weight`."""
         if torch.compiler.is_compiling():
             # A graph that read our counters would be compiled again in each step.
             self._mistakes.note_weight(is_ahead=False)
             return
         current = self.sampler.last_pass
-        self._mistakes.note_weight(is_ahead=is_of_last_fetch and current is not None and current.batches > 1)
+        self._mistakes.note_weight(is_ahead=length is None and current is not None and current.batches > 1)
         self._mistakes.check_length(length)
         # A script that keeps the weights itself may read them long before it trains.
         if not self._manual_weighting:

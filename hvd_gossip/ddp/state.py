@@ -161,11 +161,10 @@ class Int4State:
     def _report_payoff(self, like: Tensor) -> None:
         assert self._connection is not None
         group, network = self._connection
-        own: payoff.Trial = partial(payoff.trial_mean, network, False)
         if network.packed_depth is None:
             own = partial(trial_allreduce, group, like.dtype.to_real())
         else:
-            own = partial(trial_in_turn, group, own)
+            own = partial(trial_in_turn, group, network)
         estimate = self._payoff.estimate(like, own, partial(trial_allreduce, group, torch.bfloat16), group.allgather)
         if dist.get_rank() == 0 and (step := self._monitor.typical_step):
             # PyTorch refuses its hook for bfloat16 without NCCL.
@@ -308,9 +307,9 @@ def trial_allreduce(group: ScriptGroup, dtype: torch.dtype, values: Tensor) -> C
     return average
 
 
-def trial_in_turn(group: ScriptGroup, trial: payoff.Trial, values: Tensor) -> Callable[[], object]:
+def trial_in_turn(group: ScriptGroup, network: Network, values: Tensor) -> Callable[[], object]:
     """Return a function that runs a trial after the exchanges of other hooks, whose messages have the same tag."""
-    average = trial(values)
+    average = payoff.trial_mean(network, False, values)
     return lambda: group.start(average, values).wait()
 
 

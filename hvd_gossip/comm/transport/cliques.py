@@ -72,7 +72,7 @@ class CliqueTransport(BackendTransport):
     def _format_for(self, buffer: Tensor, result: Tensor) -> WireFormat:
         # A GPU saves the memory for the result. With MPI, a failed exchange has to leave each piece whole.
         is_plain = self._format.returned_dtype(buffer.dtype) == buffer.dtype.to_real()
-        if self._backend.max_pieces and result is buffer and is_plain and self._format.weights:
+        if self._backend.is_nccl and result is buffer and is_plain and self._format.weights:
             return MeanInPlace(self._format.weights, self._format.place)
         return self._format
 
@@ -81,13 +81,7 @@ class CliqueTransport(BackendTransport):
             assign(out, x)
             return enumerate(map(len, x))
         ring = self._backend.ring_of(self._group._replace(is_node=True))
-        weights = self._format.weights
-        is_uniform = weights is not None and len(set(weights)) == 1
-        if (
-            ring
-            and is_uniform
-            and all(isinstance(self._format_for(*pair), MeanInPlace) for pair in zip(x, out, strict=True))
-        ):
+        if ring and self._is_plain_mean(x, out):
             return self._steps_in_node(ring, x)
         vectors = []
         for index, (buffer, result) in enumerate(zip(x, out, strict=True)):
@@ -97,6 +91,12 @@ class CliqueTransport(BackendTransport):
             vectors.append(cut(self._format_for(buffer, result), index, buffer, result, lengths))
         runs = vectors if self._backend.is_mpi else [chain(*vectors)]
         return group_average(self._backend, peers, self._group, runs, starts_all)
+
+    def _is_plain_mean(self, x: Buffers, out: Buffers) -> bool:
+        """Return whether the members have equal weights, and average uncompressed values in place."""
+        if len(set(self._format.weights or ())) != 1:
+            return False
+        return all(isinstance(self._format_for(*pair), MeanInPlace) for pair in zip(x, out, strict=True))
 
     def _steps_in_node(self, ring: Ring, buffers: Buffers) -> Iterator[Position]:
         group = self._group

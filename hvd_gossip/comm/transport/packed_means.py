@@ -136,7 +136,7 @@ class StageMean(WireFormat):
 
 
 def unit_blocks(backend: Backend) -> int:
-    return ALIGNED_BLOCKS if backend.max_pieces else 1
+    return ALIGNED_BLOCKS if backend.is_nccl else 1
 
 
 def cut_pieces(

@@ -180,7 +180,7 @@ def build_table(segments: Sequence[Segment]) -> tuple[bytes, int]:
 
 
 def build_numbered_table(tensors: Sequence[Tensor], word_bytes: int) -> tuple[bytes, int]:
-    """Do the same, several times faster, for segments that hold the words of one tensor and its index as the factor."""
+    """Do the same, with fewer calls, for segments that hold the words of one tensor and its index as the factor."""
     entries = []
     tiles = 0
     for index, tensor in enumerate(tensors):

@@ -292,3 +292,13 @@ def test_importing_starts_neither_mpi_nor_horovod(name: str) -> None:
     assert not {module for module in loaded if module == "mpi4py.MPI" or module.partition(".")[0] == "horovod"}
     if name == "hvd_gossip":
         assert "torch" not in loaded
+
+
+def test_pickling_starts_no_mpi() -> None:
+    # torch.compile pickles dtypes and memory formats, whose names pickle then seeks in all modules.
+    code = (
+        "import pickle, sys, hvd_gossip.comm.runtime.mpi\n"
+        "assert pickle.whichmodule(object(), 'channels_last') == '__main__'\n"
+        "assert 'mpi4py' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", code], timeout=100, check=True)

@@ -47,8 +47,10 @@ class MissingLibraryError(RuntimeError):
 
 
 def __getattr__(name: str) -> Any:
-    if name.startswith("__"):
-        raise AttributeError(name)
+    # To find the module of an object such as `torch.float32`, pickle asks all modules for its name. That must not start
+    # MPI, whose names are capitalized.
+    if not (name[:1].isupper() or name == "buffer"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(_module or load(), name)
 
 

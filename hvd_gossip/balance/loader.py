@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from hvd_gossip.balance.mistakes import Mistakes
+from hvd_gossip.balance.mistakes import Mistakes, checksum_of_subset
 from hvd_gossip.balance.monitor import OBSTACLES, Obstacle, Remedy, training
 from hvd_gossip.balance.order import GlobalSampler, Pass
 from hvd_gossip.balance.pace import Pace, TimedIndices, timed_collate
@@ -145,7 +145,7 @@ class BalancedLoader:
         self._ignores_padding = False
         self._connect()
 
-        def check() -> tuple[dict[str, Any], int, int, int]:
+        def check() -> tuple[dict[str, Any], int, int, int, int]:
             check_options(dataset, options)
             self._manual_weighting = check_flag("manual_weighting", manual_weighting)
             self.batch_size = check_integer("batch_size", batch_size)
@@ -167,9 +167,10 @@ class BalancedLoader:
                 "multiple_of": self._unit,
                 "min_batch_size": self._minimum,
             }
-            return common, self.sampler.seed, highest, self._loader.num_workers * (self._loader.prefetch_factor or 0)
+            prefetched = self._loader.num_workers * (self._loader.prefetch_factor or 0)
+            return common, self.sampler.seed, highest, prefetched, checksum_of_subset(dataset)
 
-        common, seeds, highest, prefetched = zip(*self._on_all_ranks(check), strict=True)
+        common, seeds, highest, prefetched, subsets = zip(*self._on_all_ranks(check), strict=True)
         check_same(common)
         if sum(highest) < self._total:
             raise collective_error(
@@ -181,7 +182,8 @@ class BalancedLoader:
         lowest = np.array(self._fixed or [self._minimum] * self._ranks.size)
         balancer = Balancer(self._total // self._unit, lowest // self._unit, self._highest // self._unit)
         self._pace = Pace(self._ranks, balancer, self._unit, self._loader.num_workers, max(prefetched))
-        self._mistakes = Mistakes(self._ranks.rank, manual_weighting, self._adapts)
+        self._mistakes = Mistakes(self._ranks.rank, manual_weighting, self._adapts, max(prefetched))
+        self._mistakes.check_subsets(subsets)
         if self._adapts and self._ranks.rank == 0 and 1 < self._unit == self.batch_size:
             warn_user("No share can shrink, because multiple_of equals batch_size. Choose a smaller multiple_of.")
 
@@ -377,7 +379,7 @@ class BalancedLoader:
                 # Every rank has to take the step. If padding counts, no sample should get all of its weight.
                 first = 0 if self._ignores_padding else self._minimum * np.count_nonzero(counts[:rank] == 0)
                 own = order.take(range(first, first + self._minimum), mode="wrap")
-            self._mistakes.lengths.add(len(own))
+            self._mistakes.lengths.append(len(own))
             yield own.tolist()
 
     def _divide_rest(self, total: int, shares: np.ndarray) -> np.ndarray:

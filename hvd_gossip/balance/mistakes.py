@@ -4,16 +4,25 @@ from __future__ import annotations
 
 import gc
 import sys
+import zlib
+from collections import deque
+from collections.abc import Sequence
 from typing import Any
+
+import numpy as np
+from torch import Tensor
+from torch.utils.data import Subset
 
 from hvd_gossip.balance.monitor import training
 from hvd_gossip.balance.order import GlobalSampler, Pass
 from hvd_gossip.utils.user_warning import warn_user
 
-__all__ = ["Mistakes"]
+__all__ = ["Mistakes", "checksum_of_subset"]
 
 PATIENCE = 64
 """Without a step to wait for, the script is checked after this many batches."""
+MAX_AHEAD = 64
+"""A script's own prefetcher is assumed to hold at most this many batches."""
 UNWEIGHTED = (
     "loader.weight was not read, and loader.weight_of was not called. Multiply each batch's mean loss by "
     "loader.weight_of(len(labels)), or the samples of slow ranks count for more than the others. If you weight the "
@@ -23,7 +32,14 @@ PREFETCHED = (
     "loader.weight belongs to the batch that was fetched last, but this script fetches ahead. Use "
     "loader.weight_of(len(labels)) instead."
 )
-UNTIMED = "BalancedLoader cannot tell computation from waiting without DistributedOptimizer or int4_hook."
+UNTIMED = (
+    "Without DistributedOptimizer or int4_hook, BalancedLoader cannot tell computation from waiting, so the shares "
+    'stay equal. To keep the exact mean of DDP, register the hook with Int4State(compression="none").'
+)
+SUBSETS = (
+    "The dataset is a Subset with other indices on rank {} than on rank 0, so an epoch skips or repeats samples. Give "
+    "BalancedLoader the same dataset on all ranks: do not shard it, and seed random_split alike on all of them."
+)
 REPEATED = (
     "This BalancedLoader repeats the order of the previous one. Keep one loader for all epochs, or call "
     "loader.set_epoch(epoch)."
@@ -40,9 +56,13 @@ TRAINER = (
 
 
 class Mistakes:
-    """Watches how a script uses one loader. Only rank 0 warns, and only once of each mistake."""
+    """Watches how a script uses one loader. Only rank 0 warns, and only once of each mistake.
 
-    def __init__(self, rank: int, manual_weighting: bool, adapts: bool) -> None:
+    Attributes:
+        lengths: Those of the last batches, which include all that the script may not have trained on yet.
+    """
+
+    def __init__(self, rank: int, manual_weighting: bool, adapts: bool, prefetched: int) -> None:
         self._warns = rank == 0
         self._manual_weighting = manual_weighting
         self._adapts = adapts
@@ -50,14 +70,21 @@ class Mistakes:
         self._has_checked = False
         self._has_begun = False
         self._has_wrong_length = False
-        self.lengths: set[int] = set()
+        self.lengths: deque[int] = deque(maxlen=prefetched + MAX_AHEAD)
+
+    def check_subsets(self, checksums: Sequence[int]) -> None:
+        """Warn if the ranks have different results of `checksum_of_subset`."""
+        different = [rank for rank, checksum in enumerate(checksums) if checksum != checksums[0]]
+        if self._warns and different:
+            warn_user(SUBSETS.format(different[0]))
 
     def check_length(self, length: object) -> None:
-        """Warn if no batch has had this length, as with `len(batch)` of a pair."""
+        """Warn if no recent batch has this length, as with `len(batch)` of a pair or a constant `batch_size`."""
         is_wrong = isinstance(length, int) and self.lengths and length not in self.lengths
         if self._warns and is_wrong and not (self._has_wrong_length or self._manual_weighting):
             self._has_wrong_length = True
-            warn_user(f"weight_of got {length}, but the batches have {sorted(self.lengths)} samples. Pass len(labels).")
+            lengths = sorted(set(self.lengths))
+            warn_user(f"weight_of got {length}, but the batches have {lengths} samples. Pass len(labels).")
 
     def note_weight(self, is_ahead: bool) -> None:
         """Note that the script has asked for a weight, which may be that of a later batch than its first."""
@@ -92,6 +119,17 @@ class Mistakes:
             warn_user(TRAINER)
         elif not self._is_weighted:
             warn_user(UNWEIGHTED)
+
+
+def checksum_of_subset(dataset: object) -> int:
+    """Return a number that changes with the indices of a `Subset`. Other datasets can only be compared by length."""
+    checksum = 0
+    while isinstance(dataset, Subset):
+        # NumPy cannot read a tensor on a GPU.
+        indices = dataset.indices.tolist() if isinstance(dataset.indices, Tensor) else dataset.indices
+        checksum = zlib.crc32(np.asarray(indices).tobytes(), checksum)
+        dataset = dataset.dataset
+    return checksum
 
 
 def instances_of(module: str, name: str) -> list[Any]:

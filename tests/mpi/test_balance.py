@@ -15,7 +15,7 @@ from code_blocks import examples
 from mean_scripts import loss_of, network, pretend_nodes, sgd
 from pretended_cuda import pretended_cuda
 from torch.nn.utils import parameters_to_vector
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, WeightedRandomSampler
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Subset, WeightedRandomSampler
 
 from hvd_gossip import torch as hvd
 from hvd_gossip.balance import monitor, pace
@@ -631,3 +631,24 @@ def test_arguments_that_cannot_be_meant_are_warned(recwarn):
     assert {loader.weight_of(len(pair)) for pair in loader} == {0.25}
     expected = ["No share can shrink", "weight_of got 2"] * (hvd.rank() == 0)
     assert [str(warning.message).partition(",")[0] for warning in recwarn] == expected
+
+
+@several_ranks
+@pytest.mark.parametrize("is_constant", [False, True])
+def test_the_weight_of_a_constant_length_is_warned_once_the_shares_have_moved(clock, recwarn, is_constant):
+    loader = hvd.BalancedLoader(range(120 * 8 * hvd.size()), 8)
+    for batch in loader:
+        loader.weight_of(8 if is_constant else len(batch))
+        clock.seconds += slowness() * len(batch)
+    expected = ["weight_of got 8"] * (is_constant and hvd.rank() == 0)
+    assert [str(warning.message).partition(",")[0] for warning in recwarn] == expected
+
+
+@several_ranks
+@pytest.mark.parametrize("kind", [list, np.array, torch.tensor])
+def test_a_subset_that_differs_between_ranks_is_warned(recwarn, kind):
+    hvd.BalancedLoader(Subset(range(99), kind(range(40))), 8)
+    assert not recwarn
+    shard = Subset(range(99), kind(range(hvd.rank(), 80, hvd.size())))
+    hvd.BalancedLoader(Subset(shard, range(16)), 8)
+    assert ["other indices on rank 1" in str(warning.message) for warning in recwarn] == [True] * (hvd.rank() == 0)

@@ -71,7 +71,9 @@ def test_the_hook_and_an_exact_mean_train_the_model_of_ddp():
     for trainer in (plain, hooked, ours):
         trainer.train()
         torch.testing.assert_close(trainer.model.state_dict(), plain.model.state_dict())
-    assert state.bytes_sent > 0
+    sent = state.bytes_sent
+    hooked.train()
+    assert state.bytes_sent > sent > 0
 
 
 def test_steps_make_no_collective_calls_of_torch():

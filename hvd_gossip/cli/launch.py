@@ -186,7 +186,7 @@ def slurm_gpus(ranks: Ranks, environment: Mapping[str, str]) -> dict[str, int | 
     if not ranks.gpus:
         return {"gpus-per-task": ranks.gpus}
     if ranks.per_node:
-        return {"gpus-per-node": ranks.gpus * ranks.per_node}
+        return {"gpus-per-node": ranks.gpus * min(ranks.per_node, ranks.n or ranks.per_node)}
     n = ranks.n or int(environment.get("SLURM_NTASKS", 0))
     if n and "SLURM_GPUS_PER_NODE" not in environment:
         return {"gpus": ranks.gpus * n}

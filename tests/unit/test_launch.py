@@ -75,6 +75,7 @@ def _unknown_mpi(monkeypatch):
             Ranks(4, 2, 7, 1),
             "srun --mpi=pmix --ntasks=4 --ntasks-per-node=2 --cpus-per-task=7 --nodes=2 --gpus-per-node=2",
         ),
+        (SBATCH, Ranks(2, 4, gpus=1), "srun --mpi=pmix --ntasks=2 --ntasks-per-node=4 --nodes=1 --gpus-per-node=2"),
         ({**SBATCH, "SLURM_CPUS_PER_TASK": "3"}, Ranks(4), "srun --mpi=pmix --ntasks=4 --cpus-per-task=3"),
         ({**SBATCH, "SLURM_MPI_TYPE": "pmi2"}, Ranks(4), "srun --ntasks=4"),
         (SRUN_SHELL, Ranks(1), "srun --mpi=pmix --overlap --ntasks=1"),

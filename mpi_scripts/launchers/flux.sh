@@ -9,6 +9,7 @@
 # flux: --nodes=2
 # flux: --exclusive
 # flux: --time-limit=1h
+# Unlike Slurm, Flux shows each rank all GPUs of its node, unless the site has set gpu-affinity=per-task.
 gpus=()                   # for GPUs (--gpus-per-task=1 --cores-per-task=8), with cores for threads and data loaders
 checkout=$PWD
 modules=()                # for example (openmpi/5.0 cuda)

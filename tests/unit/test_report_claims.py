@@ -54,6 +54,13 @@ def test_nothing_follows_from_an_unknown_or_large_spread(tmp_path, seeds):
     assert [claim.verdict for claim in answers(tmp_path)] == ["inconclusive"] * 3
 
 
+def test_a_single_replica_says_nothing_about_ada(tmp_path):
+    plant(tmp_path, {"ada": 86, "allreduce": 86}, n=1)
+    for run in tmp_path.iterdir():
+        change_records(run, bytes_per_step=[0])
+    assert answers(tmp_path) == []
+
+
 def test_one_outlier_makes_no_trend(tmp_path):
     plant(tmp_path, {"ring": 10, "torus": 86, "ada": 85, "allreduce": 84})
     assert answers(tmp_path)[0].verdict == "partly reproduced"

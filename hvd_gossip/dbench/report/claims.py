@@ -151,7 +151,7 @@ def ada_claim(data: ReportData, groups: list[Group]) -> Claim | None:
     """Compare the first of Ada's schedules with allreduce, and with the best other graph."""
     ada = next(filter(is_ada, groups), None)
     baseline = next((group for group in groups if group.centralized), None)
-    if not ada or not baseline:
+    if not ada or not baseline or ada.n == 1:
         return None
     effect = mean_difference(data, [(ada, baseline)])
     gain = oriented(data, effect, 1)

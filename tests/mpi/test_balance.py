@@ -25,6 +25,8 @@ from hvd_gossip.utils import timer as timers
 
 pytestmark = pytest.mark.usefixtures("initialized")
 several_ranks = pytest.mark.ranks(2, 4, reason="one rank has nobody to wait for")
+two_workers = pytest.mark.filterwarnings("ignore:This DataLoader will create")
+"""PyTorch warns if a rank is bound to a single core."""
 
 
 @pytest.fixture(autouse=True)
@@ -552,6 +554,7 @@ def test_weight_of_does_not_compile_again_in_each_step():
 
 
 @several_ranks
+@two_workers
 def test_slow_workers_get_a_smaller_share_and_no_wrong_hint(clock, hints):
     def read(rows):
         # This is the worker's copy of the clock.
@@ -565,6 +568,7 @@ def test_slow_workers_get_a_smaller_share_and_no_wrong_hint(clock, hints):
 
 
 @several_ranks
+@two_workers
 def test_a_disk_that_workers_share_does_not_keep_the_shares_swinging(clock):
     def read(rows):
         queued = 2 if len(rows) > 6 else 1

@@ -15,14 +15,13 @@ from torch.utils.data import Subset
 
 from hvd_gossip.balance.monitor import training
 from hvd_gossip.balance.order import GlobalSampler, Pass
+from hvd_gossip.balance.pace import MAX_LEAD
 from hvd_gossip.utils.user_warning import warn_user
 
 __all__ = ["Mistakes", "checksum_of_subset"]
 
 PATIENCE = 64
 """Without a step to wait for, the script is checked after this many batches."""
-MAX_AHEAD = 64
-"""A script's own prefetcher is assumed to hold at most this many batches."""
 UNWEIGHTED = (
     "loader.weight was not read, and loader.weight_of was not called. Multiply each batch's mean loss by "
     "loader.weight_of(len(labels)), or the samples of slow ranks count for more than the others. If you weight the "
@@ -70,7 +69,7 @@ class Mistakes:
         self._has_checked = False
         self._has_begun = False
         self._has_wrong_length = False
-        self.lengths: deque[int] = deque(maxlen=prefetched + MAX_AHEAD)
+        self.lengths: deque[int] = deque(maxlen=prefetched + MAX_LEAD)
 
     def check_subsets(self, checksums: Sequence[int]) -> None:
         """Warn if the ranks have different results of `checksum_of_subset`."""

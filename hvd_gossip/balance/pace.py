@@ -20,7 +20,7 @@ from hvd_gossip.balance.shares import WINDOWS, Balancer, BatchTimes
 from hvd_gossip.comm.transport.maxima import JobMaxima, PendingMaxima
 from hvd_gossip.utils.timer import Blocked, Reading, timer
 
-__all__ = ["REPORTED_EVERY", "Pace", "TimedIndices", "timed_collate"]
+__all__ = ["MAX_LEAD", "REPORTED_EVERY", "Pace", "TimedIndices", "timed_collate"]
 
 REPORTED_EVERY = 4
 """After this many batches, each rank reads the last reports and sends a new one."""

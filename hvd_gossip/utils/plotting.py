@@ -36,6 +36,7 @@ __all__ = [
     "labeled",
     "legend",
     "new_figure",
+    "plain_log_ticks",
     "save",
     "style",
     "to_image",
@@ -155,21 +156,29 @@ def draw_curve(axis: Any, index: int, label: str, x: Any, y: Any, band: Any = No
 
 def label_axis(axis: Any, ylabel: str, xlabel: str) -> None:
     """Add labels, a grid and readable ticks to a plot, or a note that there is nothing to draw."""
-    from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
+    from matplotlib.ticker import NullFormatter
 
     axis.set(xlabel=xlabel)
     if ylabel:
         axis.set_ylabel(ylabel)
     axis.grid(alpha=0.3)
     axis.xaxis.set_minor_formatter(NullFormatter())
-    low, high = axis.get_xlim()
-    if axis.get_xscale() == "log" and high < 100 * low:
-        # matplotlib labels only powers of ten, of which a short axis may have none.
-        axis.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high > 5 * low else (1, 1.5, 2, 3, 4, 5, 7)))
-        axis.xaxis.set_major_formatter(FuncFormatter(lambda x, _: f"{x:g}"))
+    plain_log_ticks(axis.xaxis)
+    plain_log_ticks(axis.yaxis)
     if not any(math.isfinite(y) for line in axis.lines for y in line.get_ydata()) and not axis.collections:
         axis.text(0.5, 0.5, "nothing to draw", transform=axis.transAxes, ha="center", color="0.5")
         axis.set_xticks([])
+
+
+def plain_log_ticks(direction: Any) -> None:
+    """Label a short logarithmic axis with plain numbers, since it may not contain any power of ten."""
+    from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
+
+    low, high = direction.get_view_interval()
+    if direction.get_scale() == "log" and high < 100 * low:
+        direction.set_major_locator(LogLocator(subs=(1, 2, 5) if high > 10 * low else (1, 1.5, 2, 3, 4, 5, 7)))
+        direction.set_major_formatter(FuncFormatter(lambda x, _: f"{x:g}"))
+        direction.set_minor_formatter(NullFormatter())
 
 
 def whole_ticks(axis: Any) -> None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hvd_gossip.utils.plotting import add_legend, blank_figure, draw_curve, labeled, new_figure, save
+import pytest
+
+from hvd_gossip.utils.plotting import add_legend, blank_figure, draw_curve, label_axis, labeled, new_figure, save
 
 
 def test_names_are_no_formulas_and_all_are_in_the_legend(tmp_path: Path) -> None:
@@ -32,3 +34,17 @@ def test_fourteen_curves_differ_in_their_points_alone():
     for index in range(14):
         draw_curve(axis, index, str(index), [0], [index], linestyle="none")
     assert len({(line.get_color(), line.get_marker(), line.get_fillstyle()) for line in axis.lines}) == 14
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [((0.43, 2.1), ["0.4", "0.5", "0.7", "1", "1.5", "2"]), ((0.3, 9), ["0.5", "1", "2", "5", "10"])],
+)
+def test_a_short_logarithmic_axis_has_plain_numbers(values, expected):
+    axis = blank_figure(4, 3).subplots()
+    axis.loglog(values, values)
+    label_axis(axis, "loss", "bytes")
+    for direction in (axis.xaxis, axis.yaxis):
+        low, high = direction.get_view_interval()
+        labels = [text.get_text() for text in direction.get_majorticklabels()]
+        assert [label for label in labels if low <= float(label) <= high] == expected

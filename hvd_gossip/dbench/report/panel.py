@@ -15,6 +15,7 @@ from hvd_gossip.utils.plotting import (
     grid,
     label_axis,
     legend,
+    plain_log_ticks,
     whole_ticks,
 )
 from hvd_gossip.utils.tables import Rows
@@ -48,10 +49,11 @@ class Panel:
 
 
 def grid_by_scale(lines: int, scales: int) -> tuple[Figure, Any]:
-    """Return a figure and its axes of shape [lines, scales]; the plots of a single scale stand in pairs."""
+    """Return a figure and its axes of shape [lines, scales]; the plots of a single scale stand side by side."""
     if scales > 1 or lines == 1:
         return grid(lines, scales)
-    figure, axes = grid(-(-lines // 2), 2, shared=False)
+    columns = 3 if lines % 3 == 0 else 2
+    figure, axes = grid(-(-lines // columns), columns, shared=False)
     for spare in axes.ravel()[lines:]:
         spare.set_visible(False)
     return figure, axes.reshape(-1, 1)[:lines]
@@ -88,6 +90,7 @@ def plot_by_scale(data: ReportData, lines: Sequence[Line], x: str = "epoch") -> 
             whole_ticks(axis)
         # The plots of a row share their vertical axis, so setting it once is enough.
         axes[line, 0].set_yscale(scale if positive else "linear")
+        plain_log_ticks(axes[line, 0].yaxis)
     for axis, n in zip(axes[0], data.scales, strict=True):
         (figure.suptitle if single else axis.set_title)(f"n = {n:,}", fontsize=11)
     legend(figure)

@@ -13,7 +13,7 @@ from hvd_gossip.algorithms import Algorithm, Capabilities
 from hvd_gossip.algorithms.adaptive_groups import AdaptiveGroups
 from hvd_gossip.algorithms.feedback.controller import Controller
 from hvd_gossip.algorithms.feedback.delays import DELAY_WEIGHT, SHORT_RUN, Delays
-from hvd_gossip.algorithms.feedback.ladders import GroupLadder
+from hvd_gossip.algorithms.feedback.ladders import BitLadder, GroupLadder
 from hvd_gossip.cli.main import main
 from hvd_gossip.sim import Simulator
 from hvd_gossip.train.records import log
@@ -71,6 +71,35 @@ def test_an_excess_loss_that_grows_with_each_delay_keeps_runs_short():
 
 def test_no_delay_is_tried_while_blocking_groups_predict_too_much_excess_loss():
     assert not any(drive(new_controller(), lambda run, size: 6 / (size - 1) * (size < 16), 500))
+
+
+@pytest.mark.parametrize("ratio", [10, 60, 1000])
+@pytest.mark.parametrize("ladder", [GroupLadder, BitLadder])
+def test_failed_delays_are_tried_so_rarely_that_the_mean_excess_loss_stays_within_the_tolerance(ladder, ratio):
+    """As with ResNet-20 at a high learning rate, where blocking averages give no hint of what a delay costs."""
+    controller = Controller(ladder((2, 96), 1, Delays(True)), TOLERANCE)
+    runs = drive(controller, lambda run, size: ratio * bool(run), 16_000)
+    assert 0 < ratio * sum(map(bool, runs[8000:])) / 8000 < 1
+
+
+@pytest.mark.parametrize(("ratio", "latest"), [(1.5 * DELAY_WEIGHT, 400), (1e300, 700)])
+def test_delays_return_once_they_are_harmless(ratio, latest):
+    controller = new_controller()
+    drive(controller, lambda run, size: ratio * bool(run), 300)
+    drive(controller, lambda run, size: 0.0, latest - 300)
+    assert controller.delays.are_unlimited
+
+
+def test_a_pause_of_the_delays_survives_a_checkpoint_and_older_states_have_none():
+    controller = new_controller()
+    drive(controller, lambda run, size: 60 * bool(run), 300)
+    state = controller.state_dict()
+    resumed = new_controller()
+    resumed.load_state_dict(state)
+    assert resumed.delays.pause == controller.delays.pause > 0
+    del state["pause"]
+    resumed.load_state_dict(state)
+    assert resumed.delays.pause == 0
 
 
 @pytest.mark.parametrize(("factor", "max_run"), [(1.5, SHORT_RUN), (3, 0)])

@@ -222,11 +222,16 @@ class Controller:
         """
         limit = self._update_limit(decrease, steps, loss)
         delays = self.delays
-        if delays.have_begun and not delays.are_unlimited:
-            delays.adjust(run, ratio_of([excess], limit))
-        elif rung == self.rung and bool(run) == delays.have_begun:
+        had_delays = delays.have_begun
+        ratio = ratio_of([excess], limit)
+        if had_delays and not delays.are_unlimited:
+            delays.adjust(run, ratio)
+        elif rung == self.rung and bool(run) == had_delays:
             self.state.window.append(excess)
-            self._decide(ratio_of(self.state.window, limit))
+            ratio = ratio_of(self.state.window, limit)
+            self._decide(ratio)
+        if had_delays and not delays.have_begun:
+            delays.back_off(ratio, self.state.round)
         self._make_plan()
 
     def _update_limit(self, decrease: float, steps: int, loss: float) -> float:

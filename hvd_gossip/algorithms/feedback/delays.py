@@ -3,6 +3,7 @@
 A delayed average leaves the replicas a whole local step apart. Along sharp directions of the loss, that distance can
 grow several times in each step, faster than a measurement comes back. So delays begin like TCP's slow start: a blocking
 average ends each *run* of delayed ones, and runs get longer only while the excess loss at their end is small.
+After delays have failed, they back off: a trial that fails disturbs the model and saves almost no time.
 
 A *ratio* is an excess loss as a multiple of its limit.
 """
@@ -24,6 +25,9 @@ REACTION_STEPS = 12
 """The most steps that an unlimited run goes on before a rise of the excess loss is measured and acted on."""
 SHORT_RUN = 4
 """The length of runs after an unlimited one has slightly exceeded its limit."""
+PAUSE_PER_RATIO = 8
+"""Averages that block after failed delays, for each unit by which their ratio was too high. A trial delays two
+averages, so failed trials add about a quarter of the limit to the mean excess loss."""
 
 
 class Delays:
@@ -35,12 +39,14 @@ class Delays:
     Attributes:
         run: the number of delayed averages since the last blocking one.
         max_run: the most that may be delayed in a row.
+        pause: the number of averages until delays may be tried again.
     """
 
     def __init__(self, is_allowed: bool) -> None:
         self.is_allowed = is_allowed
         self.run = 0
         self.max_run = 0
+        self.pause = 0
         self._first_ratio = 0.0
 
     @property
@@ -61,11 +67,12 @@ class Delays:
     def count_average(self) -> None:
         """Advance to the next average."""
         self.run = self.run + 1 if self.includes_next else 0
+        self.pause = max(0, self.pause - 1)
 
     def switch(self, ratio: float) -> bool:
         """Begin with delays or end an unlimited run, given the ratio with delays; return whether that has happened."""
         is_acceptable = ratio <= DELAY_WEIGHT
-        if not self.is_allowed or is_acceptable == self.have_begun:
+        if not self.is_allowed or self.pause or is_acceptable == self.have_begun:
             return False
         if is_acceptable:
             self.max_run = 1
@@ -89,12 +96,18 @@ class Delays:
         if ratio * min(growth, 1e12) ** (added / max(1, run - 1)) <= ALARM * DELAY_WEIGHT:
             self.max_run = max(self.max_run, longer)
 
+    def back_off(self, ratio: float, averages: int) -> None:
+        """Start a pause after delays have ended with this ratio, when training has taken so many averages."""
+        # Training changes fastest in the beginning, so an early failure says little about later steps.
+        self.pause = int(min(PAUSE_PER_RATIO * (ratio - DELAY_WEIGHT), averages))
+
     def state_dict(self) -> dict[str, Any]:
         """Return the state."""
-        return {"run": self.run, "max_run": self.max_run, "first_ratio": self._first_ratio}
+        return {"run": self.run, "max_run": self.max_run, "pause": self.pause, "first_ratio": self._first_ratio}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue where `state_dict` was taken, which may have been in a job with other options."""
         self.run = state.get("run", 0)
         self.max_run = state.get("max_run", 0) if self.is_allowed else 0
+        self.pause = state.get("pause", 0)
         self._first_ratio = state.get("first_ratio", 0.0)

@@ -104,7 +104,7 @@ class RankFeedback(Feedback):
             state = self.controller.state
             delays = self.controller.delays
             numbers += [state.level, state.round, state.local_steps, delays.run, delays.max_run, *(state.delayed or ())]
-            numbers += [self.bits or 0, self.averages.checksum]
+            numbers += [delays.pause, self.bits or 0, self.averages.checksum]
         return hash(tuple(numbers))
 
     def _meet(self) -> bool:

@@ -12,6 +12,11 @@ implementations:
     seeds:
     - 1
     - 2
+  Ada:
+    graph: ada
+    seeds:
+    - 1
+    - 2
   4-bit_mean:
     algorithm: allreduce
     compression: int4

@@ -137,9 +137,9 @@ class Gradients:
 
     @torch.no_grad()
     def _write(self, rows: Any, gradients: Sequence[Tensor | None]) -> None:
-        for number, (view, gradient) in enumerate(zip(self.views, gradients, strict=True)):
+        for view, gradient in zip(self.views, gradients, strict=True):
             view[rows] = 0 if gradient is None else gradient
-            self.present[rows, number] = gradient is not None
+        self.present[rows] = self.present.new_tensor([gradient is not None for gradient in gradients])
 
 
 def check_scalar(loss: Tensor) -> None:

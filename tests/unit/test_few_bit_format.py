@@ -213,7 +213,7 @@ def test_squares_are_replaced_in_many_tensors_at_once(name, dtype, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["c", "triton", "operators"])
-@pytest.mark.parametrize("layout", ["contiguous", "channels last", "rows apart", "transposed"])
+@pytest.mark.parametrize("layout", ["contiguous", "channels last", "rows apart", "stacked kernels", "transposed"])
 def test_updates_follow_their_equations_and_leave_infinite_values_alone(name, layout, monkeypatch):
     use_kernels(name, updates.KERNELS, monkeypatch)
     tensors = list(noise(0, 4, 3, 4, 9, 11))
@@ -221,6 +221,10 @@ def test_updates_follow_their_equations_and_leave_infinite_values_alone(name, la
         tensors = [tensor.contiguous(memory_format=torch.channels_last) for tensor in tensors]
     elif layout == "rows apart":
         tensors[0] = torch.cat([tensors[0]] * 2, dim=1)[:, :4]
+    elif layout == "stacked kernels":
+        tensors = list(noise(0, 4, 2, 5, 3, 3, 4).movedim(-1, 3))
+        tensors[0] = noise(2, 4, 5, 3, 3, 4).movedim(-1, 2)[::2]
+        assert name == "operators" or updates.elementwise(tensors, 1.0)
     elif layout == "transposed":
         tensors[0] = tensors[0].transpose(1, 2).contiguous().transpose(1, 2)
     x, copy, momentum, roots = tensors

@@ -101,6 +101,8 @@ def elementwise(tensors: Sequence[Tensor | None], factor: float) -> Segment | No
     if all(tensor[0].is_contiguous() for tensor in present):
         rows = [None if tensor is None else tensor.view(len(first), -1) for tensor in tensors]
         return Segment(rows, first[0].numel(), len(first), factor)
+    if first.dim() == 5 and all(tensor[0].is_contiguous(memory_format=torch.channels_last) for tensor in present):
+        return elementwise([None if tensor is None else tensor.movedim(2, -1) for tensor in tensors], factor)
     return None
 
 

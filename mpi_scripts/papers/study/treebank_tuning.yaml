@@ -3,7 +3,7 @@
 # Learning rates are per replica, so their peak is 24 times as high. A run takes about seven minutes of one core.
 folder: runs/treebank_tuning
 implementations:
-  allreduce: {algorithm: allreduce, learning_rates: [0.16, 0.32, 0.64]}
+  allreduce: {algorithm: allreduce, learning_rates: [0.16, 0.32, 0.64, 1.28]}
 scales: [24]
 seeds: [0]
 tune_only: true

@@ -1,0 +1,20 @@
+# A two-layer LSTM of width 200 on the Penn Treebank; see docs/studies/papers.rst.
+# treebank_tuning.yaml describes the data, and has chosen the learning rates, which are per replica.
+folder: runs/treebank
+implementations:
+  allreduce: {algorithm: allreduce}
+  gossip: {algorithm: "adaptive_groups:bits=auto,delay=true"}    # as it runs between nodes
+  Ada: {graph: ada}
+  ring: {graph: ring}
+scales: [24]
+seeds: [1]
+learning_rates: [0.64]
+options:
+  task: wikitext2
+  model: lstm_small
+  epochs: 3
+  data: {folder: data/treebank, batch_size: 4}
+  lr: {warmup_epochs: 0.25}
+  evaluate: averaged
+  keep_checkpoints: 0
+launch: "hvd-gossip simulate -n {n} {options}"

@@ -7,15 +7,12 @@ implementations:
     - 0.32
     - 0.64
     - 1.28
-    - 2.56
 scales:
 - 24
 seeds:
 - 0
 learning_rates: []
 options:
-  fit_recipe: true
-  recipe_version: 2
   task: wikitext2
   model: lstm_small
   epochs: 1
@@ -23,6 +20,8 @@ options:
   data.batch_size: 4
   lr.warmup_epochs: 0.25
   evaluate: averaged
+  fit_recipe: true
+  recipe_version: 2
 equal_bytes: false
 equal_steps: false
 launch: hvd-gossip simulate -n {n} {options}

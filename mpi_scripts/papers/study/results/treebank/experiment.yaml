@@ -1,0 +1,31 @@
+folder: runs/treebank
+implementations:
+  allreduce:
+    algorithm: allreduce
+  gossip:
+    algorithm: adaptive_groups:bits=auto,delay=true
+  Ada:
+    graph: ada
+  ring:
+    graph: ring
+scales:
+- 24
+seeds:
+- 1
+learning_rates:
+- 0.64
+options:
+  task: wikitext2
+  model: lstm_small
+  epochs: 3
+  data.folder: data/treebank
+  data.batch_size: 4
+  lr.warmup_epochs: 0.25
+  evaluate: averaged
+  fit_recipe: true
+  recipe_version: 2
+equal_bytes: false
+equal_steps: false
+launch: hvd-gossip simulate -n {n} {options}
+equal_time: false
+tune_by: loss

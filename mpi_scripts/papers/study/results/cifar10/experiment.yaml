@@ -20,6 +20,13 @@ implementations:
   4-bit_mean:
     algorithm: allreduce
     compression: int4
+  Ada_dense:
+    graph: ada:k0=95,over=20
+  Ada_dense_scaled:
+    graph: ada:k0=95,over=20
+    lr.scaling: neighbors
+    learning_rates:
+    - 0.005
 scales:
 - 96
 seeds:
@@ -27,6 +34,8 @@ seeds:
 learning_rates:
 - 0.004
 options:
+  fit_recipe: true
+  recipe_version: 2
   task: cifar10
   epochs: 20
   data.folder: data/cifar10
@@ -37,8 +46,6 @@ options:
   compile: true
   evaluate: averaged
   evaluate_every: 2
-  fit_recipe: true
-  recipe_version: 2
 equal_bytes: false
 equal_steps: false
 launch: hvd-gossip simulate -n {n} {options}

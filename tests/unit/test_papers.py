@@ -1,6 +1,8 @@
 """The papers' experiment files can be run."""
 
+import json
 from pathlib import Path
+from statistics import mean
 
 import pytest
 
@@ -41,3 +43,22 @@ def test_the_study_has_the_runs_whose_records_it_ships(path, tmp_path, monkeypat
     names = {Path(words[words.index("--run") + 1]).name for words in dry_run(path, capsys)}
     recorded = {records.parent.name for records in PAPERS.glob(f"study/results/{path.stem}/*/metrics.jsonl")}
     assert names and recorded <= names
+
+
+@pytest.mark.parametrize(
+    ("study", "metric", "form"), [("cifar10", "accuracy", ".2%"), ("treebank", "perplexity", ".1f")]
+)
+def test_the_manual_shows_every_recorded_run_of_the_study(study, metric, form):
+    rows = [" ".join(line.split()) for line in (ROOT / "docs/studies/papers.rst").read_text().splitlines()]
+    methods = {}
+    for path in sorted(PAPERS.glob(f"study/results/{study}/*/metrics.jsonl")):
+        records = [json.loads(line) for line in path.read_text().splitlines()]
+        methods.setdefault(path.parent.name.rpartition("-s")[0], []).append(records)
+    assert methods
+    for method, runs in methods.items():
+        name = method.rpartition("-n")[0].replace("_", " ")
+        results = ", ".join(format(run[-1][metric], form).rstrip("%") for run in runs)
+        test_loss = mean(run[-1]["loss"] for run in runs)
+        train_loss = mean(run[-1]["train_loss"] for run in runs)
+        megabytes = mean(record["bytes_per_step"] for run in runs for record in run) / 1e6
+        assert f"{name} {results} {test_loss:.3f} {train_loss:.3f} {megabytes:.2f}" in rows

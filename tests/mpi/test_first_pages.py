@@ -33,8 +33,13 @@ def test_the_steps_of_the_tutorial_are_one_program(here, monkeypatch, algorithm)
     monkeypatch.setattr(sys, "argv", ["train.py", "--algorithm", algorithm])
     variables = run_code("tutorial.rst", *examples("tutorial.rst"))
     assert variables["accuracy"] > 0.9
-    # With two ranks, a pair is the whole job.
-    assert (variables["distance"] > 0) == (algorithm == "gossip" and here.size > 2)
+    if algorithm == "auto" or here.size == 1:
+        assert variables["distance"] == 0
+    else:
+        # With two ranks, a pair is the whole job, but each member rounds the mean in its own way.
+        weights = torch.nn.utils.parameters_to_vector(variables["model"].parameters())
+        rounding_error = torch.finfo(weights.dtype).eps * weights.norm().item()
+        assert (variables["distance"] > rounding_error) == (here.size > 2)
     check_checkpoint(variables, "digits.pt")
 
 

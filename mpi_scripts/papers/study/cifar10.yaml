@@ -1,5 +1,6 @@
 # ResNet-20 on all of CIFAR-10; see docs/studies/papers.rst. A run takes about two hours of one core.
-# cifar10_tuning.yaml has chosen the batch size and the learning rates, which are both per replica.
+# cifar10_tuning.yaml has chosen the batch size and the learning rates, which are both per replica. Short runs favor
+# low rates, so each tuned method has the highest rate whose validation loss was within 5% of its best.
 folder: runs/cifar10
 implementations:
   allreduce: {algorithm: allreduce, seeds: [1, 2], scales: [96]}
@@ -9,6 +10,10 @@ implementations:
   # The warmup ends with 80 neighbors, so the peak learning rate is about the same as in the other runs.
   Ada_dense_scaled: {graph: "ada:k0=95,over=20", lr: {scaling: neighbors}, learning_rates: [0.005]}
   4-bit_mean: {algorithm: allreduce, compression: int4}
+  exponential: {graph: exponential, learning_rates: [0.002]}
+  random_ring: {graph: random_ring, learning_rates: [0.002]}
+  ring: {graph: ring, learning_rates: [0.001]}
+  delay-by-one: {algorithm: "delayed:average=global", optimizer: {momentum: 0}, learning_rates: [0.002]}
 scales: [96]
 seeds: [1]
 learning_rates: [0.004]

@@ -14,12 +14,33 @@ implementations:
   ring:
     graph: ring
     learning_rates:
-    - 0.004
+    - 0.0005
+    - 0.001
     - 0.002
+    - 0.004
   delay_by_one:
     algorithm: delayed:average=global
     learning_rates:
+    - 0.00025
     - 0.001
+  exponential:
+    graph: exponential
+    learning_rates:
+    - 0.001
+    - 0.002
+    - 0.004
+  random_ring:
+    graph: random_ring
+    learning_rates:
+    - 0.001
+    - 0.002
+    - 0.004
+  delay_by_one_no_momentum:
+    algorithm: delayed:average=global
+    optimizer.momentum: 0.0
+    learning_rates:
+    - 0.0005
+    - 0.002
 scales:
 - 96
 seeds:

@@ -30,6 +30,10 @@ def test_a_tie_has_no_winner(tmp_path, times):
     assert "soonest" not in answer
 
 
+def test_a_tie_counts_the_seeds_of_all_its_members(tmp_path):
+    assert ". 1 to 3 seeds cannot separate " in study(tmp_path, {"ring": (1, 2, 3), "torus": (2,)})
+
+
 def test_recommend_lists_all_methods_of_a_tie(tmp_path, capsys):
     study(tmp_path, {"ring": (1, 2, 3), "torus": (1.2, 1.9, 3.1)})
     main(["recommend", "--runs", str(tmp_path)])

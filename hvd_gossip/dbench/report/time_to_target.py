@@ -215,10 +215,13 @@ def describe_first(data: ReportData, ranked: list[Arrival], target: Target) -> l
 def describe_tie(tied: list[Arrival], target: Target) -> list[str]:
     """Return the sentences on implementations whose order the seeds cannot tell."""
     parts = [f"there is no clear difference in the time to {target.text}"]
-    seeds = min(len(arrival.seconds) for arrival in tied)
+    counts = [len(arrival.seconds) for arrival in tied]
+    seeds = counted(max(counts), "seed")
+    if min(counts) < max(counts):
+        seeds = f"{min(counts)} to {seeds}"
     # In the order of the experiment, because the order of their times may be chance.
     members = sorted(tied, key=lambda arrival: arrival.group.number)
-    parts.append(f"{counted(seeds, 'seed')} cannot separate {names_of(members)}")
+    parts.append(f"{seeds} cannot separate {names_of(members)}")
     return parts
 
 

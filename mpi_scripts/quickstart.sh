@@ -30,7 +30,8 @@ job ring --graph ring "$@"
 echo
 bash "$here/setup.sh"
 backend=horovod status=0
-trial=$(timeout --foreground 300 mpirun -n "$ranks" python "$here/try_horovod.py" "$@" 2>&1) || status=$?
+# The output of a failed job can contain a null byte, about which bash would warn.
+trial=$(timeout --foreground 300 mpirun -n "$ranks" python "$here/try_horovod.py" "$@" 2>&1 | tr -d '\0') || status=$?
 # Status 2 is a mistake in the options, which the job reports.
 if [ "$status" != 0 ] && [ "$status" != 2 ]; then
   backend=mpi

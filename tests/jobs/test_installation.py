@@ -90,6 +90,7 @@ def test_the_quick_start_goes_on_without_horovod(tmp_path):
     (tmp_path / "hvd-gossip").symlink_to(shutil.which("echo"))
     done = call(tmp_path, "bash", "quickstart.sh", HVD_GOSSIP_RANKS="2")
     assert done.returncode == 0, done.stderr
+    assert "null byte" not in done.stderr
     assert "goes on with MPI's allreduce\nreason: Horovod cannot be imported (undefined symbol)" in done.stdout
     assert "--algorithm allreduce --allreduce_backend mpi" in done.stdout
     assert re.search(r"setup \[--horovod-later\].*== default.*setup \[\].*== allreduce", done.stdout, re.DOTALL)

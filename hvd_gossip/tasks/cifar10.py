@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from pathlib import Path
 
 import numpy as np
@@ -70,7 +71,18 @@ def cifar10(folder: str | None = None) -> Task:
         augment=random_crop_and_flip,
         recipe=RECIPE,
         summary=summary,
+        digest=checksum(train, test),
     )
+
+
+def checksum(*sets: ByteImages) -> str:
+    """Return a checksum of the pixels and labels in some sets, for `Task.digest`."""
+    total = hashlib.sha256()
+    for images in sets:
+        # This is the order in memory, which needs no copy.
+        total.update(images.pixels.permute(0, 2, 3, 1).numpy().data)
+        total.update(images.labels.numpy().tobytes())
+    return total.hexdigest()[:16]
 
 
 class TrainingImages(ByteImages):

@@ -221,3 +221,15 @@ def test_cropping_bytes_equals_cropping_floats(folder):
     assert torch.equal(labels, task.labels[[3, 1, 20]])
     torch.testing.assert_close(found[expected != 0], expected[expected != 0])
     assert found[expected == 0].abs().max() <= np.diff(task.train.values).max() / 2
+
+
+@pytest.mark.parametrize("name", [NAMES[2], NAMES[-1]])
+@pytest.mark.parametrize("entry", [b"data", b"labels"])
+def test_the_digest_follows_the_samples_and_not_their_encoding(folder, name, entry):
+    digest = load("cifar10", str(folder)).digest
+    content = batch(NAMES.index(name))
+    (folder / name).write_bytes(pickle.dumps(content, protocol=4))
+    assert load("cifar10", str(folder)).digest == digest
+    content[entry][-1] ^= 1
+    (folder / name).write_bytes(pickle.dumps(content, protocol=4))
+    assert load("cifar10", str(folder)).digest != digest

@@ -7,7 +7,7 @@ import pytest
 from run_folders import change_records, write_run
 
 from hvd_gossip.cli.main import main
-from hvd_gossip.dbench.report import claims, connections, groups, page, scaling
+from hvd_gossip.dbench.report import claims, connections, groups, page, scaling, significance
 
 NEIGHBORS = {"ring": 2, "torus": 4, "ada": 8, "allreduce": 16}
 
@@ -89,3 +89,11 @@ def test_the_noisiest_point_has_a_bar_at_its_true_scale(tmp_path):
     (axis,) = scaling.plot_metric(data).figure.axes
     np.testing.assert_allclose(axis.collections[0].get_segments(), [[[17, 20], [17, 80]]])
     assert [list(line.get_xdata()) for line in axis.lines] == [[17], [17]]
+
+
+@pytest.mark.parametrize(("ring", "answer"), [(70, "no"), (85.5, "inconclusive"), (85.9, "yes"), (90, "no")])
+def test_a_difference_beyond_the_margin_is_not_equivalent(tmp_path, ring, answer):
+    plant(tmp_path, {"allreduce": 86}, seeds=4)
+    plant(tmp_path, {"ring": ring}, seeds=4, noise=0.03)
+    (row,) = significance.numbers(groups.load([tmp_path]))
+    assert row["equivalent"] == answer

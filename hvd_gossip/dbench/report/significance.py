@@ -38,6 +38,15 @@ class Comparison(NamedTuple):
     margin: float
     is_within: bool
 
+    @property
+    def equivalence(self) -> str:
+        """Whether the true difference lies within the margin: "yes", "no" or "inconclusive"."""
+        if self.is_within:
+            return "yes"
+        interval = self.difference.test.interval
+        is_outside = interval.low > self.margin or interval.high < -self.margin
+        return "no" if self.difference.significant and is_outside else "inconclusive"
+
 
 def table(data: ReportData) -> Rows:
     """Return a row of text for each comparison with the baseline."""
@@ -103,7 +112,7 @@ def row(comparison: Comparison) -> dict[str, str | int]:
         **{name: format_interval(interval, digits) for name, interval in intervals.items()},
         "p": f"{difference.p:.3g}",
         "significant": "yes" if difference.significant else "no",
-        "equivalent": f"within {margin:g}" if is_within else "inconclusive",
+        "equivalent": f"within {margin:g}" if is_within else comparison.equivalence,
         "visible from": "" if math.isnan(difference.visible) else f"{difference.visible:{digits[1:]}}",
         "test": f"Welch's: {difference.reason}" if difference.reason else "paired",
     }
@@ -118,7 +127,7 @@ def number_row(comparison: Comparison) -> dict[str, object]:
         "time / baseline": time_ratio(comparison),
         "difference": interval.estimate,
         "p": difference.p,
-        "equivalent": "yes" if comparison.is_within else "inconclusive",
+        "equivalent": comparison.equivalence,
         "visible from": difference.visible,
         "margin": comparison.margin,
         "paired interval, low": None if difference.reason else interval.low,

@@ -172,11 +172,14 @@ def label_axis(axis: Any, ylabel: str, xlabel: str) -> None:
 
 def plain_log_ticks(direction: Any) -> None:
     """Label a short logarithmic axis with plain numbers, since it may not contain any power of ten."""
-    from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
+    from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter
 
     low, high = direction.get_view_interval()
     if direction.get_scale() == "log" and high < 100 * low:
         direction.set_major_locator(LogLocator(subs=(1, 2, 5) if high > 10 * low else (1, 1.5, 2, 3, 4, 5, 7)))
+        if direction.axis_name == "x" and low < 0.01:
+            # Only a few long numbers fit side by side.
+            direction.set_major_locator(LogLocator(subs=(1, 2, 5)) if high > 5 * low else MaxNLocator(3))
         direction.set_major_formatter(FuncFormatter(lambda x, _: f"{x:g}"))
         direction.set_minor_formatter(NullFormatter())
 

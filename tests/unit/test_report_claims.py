@@ -1,6 +1,7 @@
 """The report's answers to the claims of DBench's paper, on runs with planted results."""
 
 import math
+from itertools import pairwise
 
 import numpy as np
 import pytest
@@ -8,6 +9,7 @@ from run_folders import change_records, write_run
 
 from hvd_gossip.cli.main import main
 from hvd_gossip.dbench.report import claims, connections, groups, page, scaling, significance
+from hvd_gossip.utils import plotting
 
 NEIGHBORS = {"ring": 2, "torus": 4, "ada": 8, "allreduce": 16}
 
@@ -97,3 +99,24 @@ def test_a_difference_beyond_the_margin_is_not_equivalent(tmp_path, ring, answer
     plant(tmp_path, {"ring": ring}, seeds=4, noise=0.03)
     (row,) = significance.numbers(groups.load([tmp_path]))
     assert row["equivalent"] == answer
+
+
+def test_the_points_of_many_implementations_look_different(tmp_path):
+    for k in range(2, 24, 2):
+        write_run(tmp_path / str(k), [0.8], None, n=32, graph=f"ring_lattice:k={k}")
+    _, axes = plotting.grid(1, 1)
+    claims.draw_trend(axes[0, 0], groups.load([tmp_path]).groups, connections.NEIGHBORS)
+    assert len({(line.get_color(), line.get_marker(), line.get_fillstyle()) for line in axes[0, 0].lines}) == 11
+
+
+@pytest.mark.parametrize("ratio", [1.35, 2.5, 4, 8, 30])
+def test_the_labels_of_small_dispersions_do_not_overlap(ratio):
+    figure, axes = plotting.grid(1, 1)
+    axis = axes[0, 0]
+    axis.semilogx([0.0021, 0.0021 * ratio], [80, 85])
+    plotting.label_axis(axis, "accuracy", connections.GINI)
+    figure.draw_without_rendering()
+    low, high = axis.get_xlim()
+    boxes = [label.get_window_extent() for label in axis.get_xticklabels() if low <= label.get_position()[0] <= high]
+    assert len(boxes) >= 2
+    assert all(left.x1 < right.x0 for left, right in pairwise(boxes))

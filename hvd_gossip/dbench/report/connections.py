@@ -18,7 +18,7 @@ from hvd_gossip.dbench.report.panel import Panel
 from hvd_gossip.dbench.runs import Run
 from hvd_gossip.graphs import schedule
 from hvd_gossip.graphs.analysis.consensus import consensus_rate
-from hvd_gossip.utils.plotting import MARKERS, draw_curve, grid, label_axis, legend, style, whole_ticks
+from hvd_gossip.utils.plotting import draw_curve, grid, label_axis, legend, whole_ticks
 from hvd_gossip.utils.tables import Rows
 
 __all__ = [
@@ -149,8 +149,7 @@ def draw_points(axis: Any, group: Group, value: Callable[[Run], float], scale: s
     """Draw a group's points, and return their coordinates, each of shape [runs]."""
     x, y = np.array([value(run) for run in group.runs]), np.array(group.final_metrics())
     shown = (x > 0) if scale == "log" else np.isfinite(x)
-    look = {"color": style(group.number)["color"], "marker": MARKERS[group.number % len(MARKERS)]}
-    axis.scatter(x[shown], y[shown], **look, s=34, alpha=0.85, linewidths=0, label=group.implementation)
+    draw_curve(axis, group.number, group.implementation, x[shown], y[shown], linestyle="none", markersize=6, alpha=0.85)
     return x, y
 
 

@@ -202,6 +202,9 @@ def entries(
         if name in types:
             if not (isinstance(key, Scalar) and key.is_unfilled):
                 yield name, value, line
+        elif "=" in name and value is None:
+            # Within braces, YAML ends a value at a comma, and reads the rest of a spec string as a key.
+            raise ValueError(f"unknown option {name!r}{line}. Write name: value, and quote a value that has commas.")
         elif not members:
             raise ValueError(unknown_option(name, types) + line)
         elif isinstance(value, Mapping):

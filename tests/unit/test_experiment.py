@@ -486,3 +486,10 @@ def test_groups_by_node_need_real_ranks(tmp_path):
     assert run_specs(experiment)[0].config().group_size == "node"
     with pytest.raises(ValueError, match="a simulation has no nodes"):
         experiment_file.read(written(tmp_path, implementations=named, launch="hvd-gossip simulate -n {n} {options}"))
+
+
+def test_a_spec_string_without_quotes_gets_a_hint(tmp_path):
+    path = tmp_path / "plan.yaml"
+    path.write_text("folder: runs\nscales: [4]\nimplementations:\n  Ada: {graph: ada:k0=10,gamma=0.02}\n")
+    with pytest.raises(ValueError, match=r"'gamma=0.02' \(line 4\).* quote a value that has commas"):
+        experiment_file.read(path)

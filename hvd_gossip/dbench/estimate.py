@@ -84,7 +84,8 @@ def effort(experiment: Experiment, specs: Sequence[RunSpec], jobs: int, is_simul
     for length in seconds:
         heapq.heapreplace(ends, ends[0] + length)
     total = duration(max(ends))
-    return f"{len(specs)} runs take roughly {total}, {where}, and {format_bytes(disk + jobs * passing)} of disk"
+    subject = "1 run takes" if len(specs) == 1 else f"{len(specs)} runs take"
+    return f"{subject} roughly {total}, {where}, and {format_bytes(disk + jobs * passing)} of disk"
 
 
 def try_steps(config: TrainConfig, task: tasks.Task) -> Trial:
@@ -125,7 +126,7 @@ def visible_differences(experiment: Experiment) -> str:
     factor = visible_difference(1 / math.sqrt(seeds), seeds - 1, (1 - CONFIDENCE) / rows)
     text = f"with {seeds} seeds the smallest detectable difference is {factor:.2g} standard deviations between seeds"
     if not (found := deviation_so_far(experiment)):
-        return f"{text}: {factor * 0.5:.2g} for a standard deviation of 0.5"
+        return f"{text}: {factor * 0.5:.2g} points for a standard deviation of 0.5. More seeds lower it quickly."
     deviation, unit = found
     return f"{text}: {factor * deviation:.2g} {unit}, estimated from the finished runs"
 

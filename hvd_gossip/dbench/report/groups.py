@@ -228,7 +228,7 @@ def find_gaps(groups: list[Group]) -> list[str]:
         if len(names) > 1:
             messages.append(f"{group.implementation} at n = {group.n} mixes runs of {' and '.join(names)}")
     if single := [f"{group.implementation} at n = {group.n}" for group in groups if len(group.runs) == 1]:
-        others = f" and {len(single) - 3} others" if len(single) > 3 else ""
+        others = f" and {len(single) - 3} more" if len(single) > 3 else ""
         messages.append(f"only one seed, so differences may be due to chance: {', '.join(single[:3])}{others}")
     return messages
 
@@ -280,8 +280,8 @@ def split_tuning(runs: list[Run]) -> tuple[list[Run], list[Run]]:
     results = [run for run in runs if id(run) not in tuning]
     if not results:
         raise ValueError(
-            f"Found {len(runs)} runs that tune the learning rate, but no final runs yet. Resume the experiment "
-            "without tune_only before you create the report."
+            f"Found {len(runs)} runs that tune the learning rate, but no final runs yet. Run hvd-gossip dbench "
+            "again to print their validation losses, and without tune_only to train the final runs."
         )
     return results, [run for run in runs if id(run) in tuning]
 

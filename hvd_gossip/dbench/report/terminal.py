@@ -23,3 +23,5 @@ def print_answer(data: ReportData) -> None:
         print(f"{claims.TITLE}, arXiv:2509.12213 (± is a 95 % interval):")
     for claim in found:
         print(printable(f"- {claim}"))
+    if found and rows:
+        print("Unlike the table above, the claims have no Holm's correction, and pool the variance if seeds are few.")

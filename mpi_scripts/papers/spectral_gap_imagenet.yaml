@@ -18,4 +18,4 @@ options:
   task: imagenet
   model: resnet50
   data: {folder: data/imagenet}
-launch: "hvd-gossip launch -n {n} train {options}"
+launch: "hvd-gossip launch -n {n} --ranks_per_node 4 train {options}"    # our choice

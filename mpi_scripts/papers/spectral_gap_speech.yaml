@@ -26,4 +26,4 @@ options:
     decay: step                       # by the square root of 2 in each later epoch
     factor: 0.7071
     milestones: [0.625, 0.6875, 0.75, 0.8125, 0.875, 0.9375]
-launch: "hvd-gossip launch -n {n} train {options}"
+launch: "hvd-gossip launch -n {n} --ranks_per_node 4 train {options}"    # our choice

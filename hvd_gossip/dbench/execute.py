@@ -159,20 +159,25 @@ def run_all(experiment: Experiment, specs: Sequence[RunSpec], progress: Progress
     # An epoch has the same samples at every scale. Ranks divide them, but a simulation does not.
     on_ranks = not is_simulated(experiment)
     work = {spec.name: spec.options.get("epochs", 1) / (spec.n if on_ranks else 1) for spec in unfinished}
-    total = sum(work.values())
+    to_do = sum(work.values())
     done = 0.0
     with contextlib.closing(run_at_once(experiment, unfinished)) as ended_runs:
         for index, (spec, status, seconds) in enumerate(ended_runs, start=1):
-            result = "done"
+            to_do -= work[spec.name]
             if has_diverged(spec.folder):
                 result = f"DIVERGED, see {log_path(spec)}"
             elif status != 0 or not is_finished(spec.folder):
                 failed.append(spec)
                 result = f"FAILED with status {status}, see {log_path(spec)}"
-            done += work[spec.name]
-            remaining = (time.monotonic() - start) / done * (total - done)
+            else:
+                result = "done"
+                # Runs that ended early would make the others seem short.
+                done += work[spec.name]
             text = f"{finished + index}/{len(specs)}  {spec.name}  {result} in {duration(seconds)}"
-            progress(text + (f", {duration(remaining)} left" if index < len(unfinished) else ""))
+            if done and index < len(unfinished):
+                remaining = (time.monotonic() - start) / done * to_do
+                text += f", {duration(remaining)} left"
+            progress(text)
     return failed
 
 

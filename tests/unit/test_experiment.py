@@ -5,6 +5,7 @@ import re
 import subprocess
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import yaml
@@ -104,6 +105,25 @@ def test_finished_runs_are_passed_over(tmp_path, capsys):
     assert execute.run(experiment, lines.append) == [half]
     assert lines[0] == "1 of 2 runs are already finished"
     assert lines[1].startswith(f"2/2  {half.name}  FAILED with status 1, see ")
+
+
+def test_failed_runs_do_not_shorten_the_time_that_is_left(tmp_path, monkeypatch):
+    experiment = experiment_file.read(written(tmp_path, scales=[2], seeds=[1, 2]))
+    clock = SimpleNamespace(seconds=0)
+
+    def run_at_once(experiment, specs):
+        yield execute.EndedRun(specs[0], 1, 0)
+        for spec in specs[1:]:
+            pretend(spec)
+            clock.seconds += 600
+            yield execute.EndedRun(spec, 0, 600)
+
+    monkeypatch.setattr(execute, "run_at_once", run_at_once)
+    monkeypatch.setattr(execute, "time", SimpleNamespace(monotonic=lambda: clock.seconds))
+    lines = []
+    execute.run_all(experiment, run_specs(experiment), lines.append)
+    endings = [line.rpartition(" in ")[2] for line in lines]
+    assert endings == ["0 s", "10 min, 20 min left", "10 min, 10 min left", "10 min"]
 
 
 def test_a_dry_run_says_what_a_run_would(tmp_path, capsys):

@@ -27,6 +27,18 @@ implementations:
     lr.scaling: neighbors
     learning_rates:
     - 0.005
+  exponential:
+    graph: exponential
+    learning_rates:
+    - 0.002
+  random_ring:
+    graph: random_ring
+    learning_rates:
+    - 0.002
+  ring:
+    graph: ring
+    learning_rates:
+    - 0.001
 scales:
 - 96
 seeds:

@@ -34,6 +34,19 @@ def test_a_tie_counts_the_seeds_of_all_its_members(tmp_path):
     assert ". 1 to 3 seeds cannot separate " in study(tmp_path, {"ring": (1, 2, 3), "torus": (2,)})
 
 
+@pytest.mark.parametrize(
+    ("metric", "best", "close", "far"), [("accuracy", (0.9, 0.91), 0.895, 0.6), ("perplexity", (30, 29), 30.5, 60)]
+)
+def test_a_single_seed_that_ends_far_behind_is_not_tied(tmp_path, capsys, metric, best, close, far):
+    for graph, finals in {"complete": best, "torus": [close], "ring": [far]}.items():
+        for seed, final in enumerate(finals):
+            write_run(tmp_path / f"{graph}{seed}", (final,), None, metric, target=best[0], graph=graph, seed=seed)
+    main(["recommend", "--runs", str(tmp_path)])
+    answer, methods = capsys.readouterr().out.split("no clear winner")
+    assert ", although 'dpsgd, torus' missed the target. Missed the target: 'dpsgd, ring'." in answer
+    assert "--graph torus" in methods and "--graph ring" not in methods
+
+
 def test_recommend_lists_all_methods_of_a_tie(tmp_path, capsys):
     study(tmp_path, {"ring": (1, 2, 3), "torus": (1.2, 1.9, 3.1)})
     main(["recommend", "--runs", str(tmp_path)])

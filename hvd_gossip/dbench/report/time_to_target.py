@@ -10,7 +10,7 @@ import numpy as np
 
 from hvd_gossip.dbench import statistics
 from hvd_gossip.dbench.compare import format_seconds
-from hvd_gossip.dbench.differences import differences
+from hvd_gossip.dbench.differences import contrast, differences
 from hvd_gossip.dbench.modelled_time import describe_machine
 from hvd_gossip.dbench.report.groups import Group, ReportData
 from hvd_gossip.dbench.runs import Run, data_differences, score
@@ -166,7 +166,7 @@ def others_by_verdict(n: int, ranked: list[Arrival], certain: set[tuple[int, str
     verdicts: dict[str, list[Arrival]] = {}
     for other in others:
         is_behind = (n, first.group.implementation, other.group.implementation) in certain
-        verdicts.setdefault(verdict(first, other, is_behind), []).append(other)
+        verdicts.setdefault(verdict(ranked, other, is_behind), []).append(other)
     return verdicts
 
 
@@ -200,7 +200,7 @@ def describe_first(data: ReportData, ranked: list[Arrival], target: Target) -> l
     """Return the sentences on an implementation that no other one is tied with."""
     first, *others = ranked
     seconds = first.interval.estimate
-    is_open = any(verdict(first, other, is_behind=True) in (UNTIMED, TOO_SHORT) for other in others)
+    is_open = any(verdict(ranked, other, is_behind=True) in (UNTIMED, TOO_SHORT) for other in others)
     soonest = " soonest," if others and not is_open else ""
     text = f"{quoted(first.group.implementation)} reaches {target.text}{soonest} in {format_seconds(seconds)} s"
     if interval := first.interval.text(format_seconds):
@@ -222,6 +222,8 @@ def describe_tie(tied: list[Arrival], target: Target) -> list[str]:
     # In the order of the experiment, because the order of their times may be chance.
     members = sorted(tied, key=lambda arrival: arrival.group.number)
     parts.append(f"{seeds} cannot separate {names_of(members)}")
+    if missed := [arrival for arrival in members if not arrival.reached]:
+        parts[-1] += f", although {names_of(missed)} missed the target"
     return parts
 
 
@@ -251,8 +253,9 @@ def quoted(name: str) -> str:
     return f"'{name}'" if "," in name else name
 
 
-def verdict(first: Arrival, other: Arrival, is_behind: bool) -> str:
+def verdict(ranked: list[Arrival], other: Arrival, is_behind: bool) -> str:
     """Return what can be said of another implementation beside the soonest one."""
+    first = ranked[0]
     if any(run.diverged for run in other.group.runs) and not other.is_complete:
         return "Diverged"
     if math.isnan(other.at_least):
@@ -262,15 +265,19 @@ def verdict(first: Arrival, other: Arrival, is_behind: bool) -> str:
     if other.is_complete:
         return "Significantly slower" if is_behind else UNCLEAR
     # A run that misses the target counts with the time that it had, which hides a large gap between equally long runs.
-    if not is_behind and not ends_worse(first.group, other.group):
+    if not is_behind and not ends_worse(first.group, other.group, ranked):
         return UNCLEAR
     return "Missed the target" if other.reached == 0 else "Missed the target with some seeds"
 
 
-def ends_worse(first: Group, other: Group) -> bool:
-    """Return whether the final metric of another group is worse than that of the first by more than chance."""
-    pair = (first.metrics_by_seed(), other.metrics_by_seed())
-    if any(len(values) < 2 or not np.isfinite(list(values.values())).all() for values in pair):
+def ends_worse(first: Group, other: Group, ranked: list[Arrival]) -> bool:
+    """Return whether the final metric of another group is worse than that of the first by more than chance.
+
+    With few seeds, the variance is pooled over the finished groups of the scale.
+    """
+    pair = [first.metrics_by_seed(), other.metrics_by_seed()]
+    if not all(np.isfinite(list(values.values())).all() for values in pair):
         return False
-    (found,) = differences([pair])
-    return found.significant and (found.test.interval.estimate > 0) == first.runs[0].higher_is_better
+    similar = [arrival.group.metrics_by_seed() for arrival in ranked if arrival.group.has_results]
+    lead = contrast(pair, [1, -1], similar)
+    return lead.low > 0 if first.runs[0].higher_is_better else lead.high < 0

@@ -6,6 +6,7 @@ implementations:
   gossip: {algorithm: "adaptive_groups:bits=auto,delay=true"}    # as it runs between nodes
   Ada: {graph: ada}
   ring: {graph: ring}
+  Ada_gain: {algorithm: "dpsgd:gain=true", graph: ada}           # compensates for clipping on each replica
 scales: [24]
 seeds: [1]
 learning_rates: [0.64]

@@ -8,6 +8,9 @@ implementations:
     graph: ada
   ring:
     graph: ring
+  Ada_gain:
+    algorithm: dpsgd:gain=true
+    graph: ada
 scales:
 - 24
 seeds:
@@ -15,6 +18,8 @@ seeds:
 learning_rates:
 - 0.64
 options:
+  fit_recipe: true
+  recipe_version: 2
   task: wikitext2
   model: lstm_small
   epochs: 3
@@ -22,8 +27,6 @@ options:
   data.batch_size: 4
   lr.warmup_epochs: 0.25
   evaluate: averaged
-  fit_recipe: true
-  recipe_version: 2
 equal_bytes: false
 equal_steps: false
 launch: hvd-gossip simulate -n {n} {options}

@@ -1,0 +1,71 @@
+task: wikitext2
+model: lstm_small
+graph: ada:over=3
+algorithm: dpsgd:gain=true
+allreduce_backend: horovod
+compression: none
+overlap: false
+group_size: null
+on_failure: abort
+on_divergence: stop
+failures: null
+placement: auto
+norms_every: 0
+probe_every: 0
+evaluate_every: 1
+init_from: null
+keep_epochs: false
+elastic: false
+checkpoint_every: null
+merge: false
+epochs: 3
+n: 24
+seed: 1
+run: runs/treebank/Ada_gain-n24-s1-lr0.64
+device: auto
+progress: none
+data:
+  folder: data/treebank
+  batch_size: 4
+  dirichlet: null
+  sharding: static
+  on_failure: deal
+  validation: null
+  workers: null
+  fraction: null
+  labels: null
+  tier: null
+  test: null
+optimizer:
+  name: sgd
+  momentum: 0.9
+  nesterov: false
+  weight_decay: 0.0
+  clip_norm: 0.25
+lr:
+  base: 0.64
+  scaling: linear
+  warmup_epochs: 0.25
+  decay: cosine
+  milestones:
+  - 0.5
+  - 0.75
+  factor: 0.1
+  progress: own
+  on_failure: keep
+clock:
+  compute_time: null
+  stragglers: []
+  link: []
+  ranks_per_node: 1
+  parameters: null
+fit_recipe: true
+fit_to_link: false
+transport: auto
+evaluate: averaged
+keep_checkpoints: 0
+checkpoint_gap: 10.0
+precision: auto
+channels_last: false
+compile: false
+recipe_version: 2

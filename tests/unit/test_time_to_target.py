@@ -218,7 +218,8 @@ def simulate_gossip(folder, clock=NODES, **options):
 @pytest.mark.parametrize(
     "options",
     [
-        {"optimizer.name": "adamw", "lr.base": 0.0003},
+        # With Adam, the first 30 averages block, and two epochs have no more.
+        {"optimizer.name": "adamw", "lr.base": 0.0003, "epochs": 4},
         {"algorithm": "adaptive_groups:tolerance=1,max_period=2", "overlap": True},
     ],
     ids=str,

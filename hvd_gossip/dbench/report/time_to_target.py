@@ -265,17 +265,18 @@ def verdict(ranked: list[Arrival], other: Arrival, is_behind: bool) -> str:
     if other.is_complete:
         return "Significantly slower" if is_behind else UNCLEAR
     # A run that misses the target counts with the time that it had, which hides a large gap between equally long runs.
-    if not is_behind and not ends_worse(first.group, other.group, ranked):
+    if not is_behind and not ends_worse(ranked, other):
         return UNCLEAR
     return "Missed the target" if other.reached == 0 else "Missed the target with some seeds"
 
 
-def ends_worse(first: Group, other: Group, ranked: list[Arrival]) -> bool:
+def ends_worse(ranked: list[Arrival], other: Arrival) -> bool:
     """Return whether the final metric of another group is worse than that of the first by more than chance.
 
     With few seeds, the variance is pooled over the finished groups of the scale.
     """
-    pair = [first.metrics_by_seed(), other.metrics_by_seed()]
+    first = ranked[0].group
+    pair = [first.metrics_by_seed(), other.group.metrics_by_seed()]
     if not all(np.isfinite(list(values.values())).all() for values in pair):
         return False
     similar = [arrival.group.metrics_by_seed() for arrival in ranked if arrival.group.has_results]

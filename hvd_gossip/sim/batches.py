@@ -1,19 +1,28 @@
-"""The batches of one step, grouped by shape: replicas whose batches have one shape can be computed together."""
+"""The batches of one step: each replica's own, or grouped by shape so that replicas can be computed together."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple, TypeAlias
+from collections.abc import Hashable, Mapping, Sequence
+from operator import itemgetter
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
 
 from hvd_gossip.sim.stack import Rows
+from hvd_gossip.utils.batches import map_tensors, tensors_of
+from hvd_gossip.utils.torch_internals import tree_flatten, tree_unflatten
 
-__all__ = ["Group", "group_batches", "split_group"]
+__all__ = ["Batch", "Batches", "Group", "UnstackableError", "each_batch", "group_batches", "split_group"]
 
-Batch: TypeAlias = tuple[Tensor, ...]
-"""The arguments of a loss besides the model, for example inputs and labels."""
+Batch: TypeAlias = tuple[Any, ...]
+"""The arguments of a loss besides the model, for example inputs and labels. Each may be a structure of tensors."""
+Batches: TypeAlias = Batch | Mapping[str, Any] | Sequence[Batch | None]
+"""One batch with tensors of shape `[n, …]`, or a list with the batch of each replica."""
+
+
+class UnstackableError(Exception):
+    """A batch holds something other than ordinary tensors."""
 
 
 class Group(NamedTuple):
@@ -21,38 +30,90 @@ class Group(NamedTuple):
 
     Attributes:
         rows: which replicas.
-        batch: their batches stacked, `[rows, …]`.
+        tensors: the tensors of their batches, stacked to `[rows, …]`.
+        structure: how the tensors form a batch, or None for a plain tuple.
     """
 
     rows: Rows
-    batch: Batch
+    tensors: Sequence[Tensor]
+    structure: Any
+
+    @property
+    def batch(self) -> Batch:
+        """The stacked batches."""
+        return tuple(self.tensors) if self.structure is None else tree_unflatten(self.tensors, self.structure)
+
+    @property
+    def kind(self) -> Hashable:
+        """Everything that a model can tell about a batch under `vmap`."""
+        return self.structure, tuple((tensor.shape[1:], tensor.dtype) for tensor in self.tensors)
 
 
-def group_batches(batches: Batch | Sequence[Batch | None], n: int) -> list[Group]:
-    """Return replicas grouped by the shapes of their batches; those without a batch are in no group.
+def is_stacked(batches: Batches) -> bool:
+    """Return whether the batches of all replicas are given as one."""
+    return isinstance(batches, tuple | Mapping)
 
-    Args:
-        batches: stacked tensors `[n, …]` in a tuple, or a list with a tuple of tensors, or None, for each replica.
-        n: the number of replicas.
+
+def stacked_batch(batches: Any, n: int) -> Batch:
+    """Return the parts of a stacked batch that hold tensors, after checking their lengths."""
+    parts = (dict(batches),) if isinstance(batches, Mapping) else batches
+    batch = tuple(part for part in parts if isinstance(part, Tensor) or tensors_of(part))
+    check_sizes([len(tensor) for tensor in tensors_of(batch)], n)
+    return batch
+
+
+def listed_batches(batches: Any, n: int) -> dict[int, Batch]:
+    """Return the entries of a list of batches that are not None, by replica."""
+    check_sizes([len(batches)], n)
+    given = {index: batch for index, batch in enumerate(batches) if batch is not None}
+    return {index: (dict(batch),) if isinstance(batch, Mapping) else tuple(batch) for index, batch in given.items()}
+
+
+def each_batch(batches: Batches, n: int) -> dict[int, Batch]:
+    """Return the batch of each replica that has one.
 
     Raises:
-        ValueError: they are not n.
+        ValueError: the batches are not those of n replicas.
+    """
+    if not is_stacked(batches):
+        return listed_batches(batches, n)
+    batch = stacked_batch(batches, n)
+    return {index: tuple(map_tensors(itemgetter(index), part) for part in batch) for index in range(n)}
+
+
+def group_batches(batches: Batches, n: int) -> list[Group]:
+    """Return replicas grouped by the shapes of their batches; those without a batch are in no group.
+
+    Raises:
+        ValueError: the batches are not those of n replicas.
+        UnstackableError: they cannot be stacked.
 
     Example:
         >>> a, b = (torch.zeros(3),), (torch.zeros(2),)
         >>> [group.rows for group in group_batches([a, a, b, None], 4)]
         [slice(0, 2, None), slice(2, 3, None)]
     """
-    if isinstance(batches, tuple):
-        tensors = tuple(tensor for tensor in batches if isinstance(tensor, Tensor))
-        check_sizes([len(tensor) for tensor in tensors], n)
-        return [Group(slice(0, n), tensors)]
-    check_sizes([len(batches)], n)
-    by_shape: dict[tuple[torch.Size, ...], list[int]] = {}
-    for index, batch in enumerate(batches):
-        if batch is not None:
-            by_shape.setdefault(tuple(tensor.shape for tensor in batch), []).append(index)
-    return [Group(as_rows(members), stack_batches([batches[i] for i in members])) for members in by_shape.values()]
+    if is_stacked(batches):
+        return [Group(slice(0, n), *flatten(stacked_batch(batches, n)))]
+    by_shape: dict[Any, dict[int, Sequence[Tensor]]] = {}
+    for index, batch in listed_batches(batches, n).items():
+        tensors, structure = flatten(batch)
+        by_shape.setdefault((structure, *(tensor.shape for tensor in tensors)), {})[index] = tensors
+    return [
+        Group(as_rows(list(members)), [torch.stack(part) for part in zip(*members.values(), strict=True)], structure)
+        for (structure, *_), members in by_shape.items()
+    ]
+
+
+def flatten(batch: Batch) -> tuple[Sequence[Tensor], Any]:
+    """Return the tensors of a batch and its structure."""
+    # Pytrees would take as long as the step of a small model.
+    is_flat = all(isinstance(part, Tensor) for part in batch)
+    leaves, structure = (batch, None) if is_flat else tree_flatten(batch)
+    for leaf in leaves:
+        if not isinstance(leaf, Tensor) or leaf.is_nested:
+            raise UnstackableError(f"a batch holds a {type(leaf).__name__}")
+    return leaves, structure
 
 
 def check_sizes(sizes: list[int], n: int) -> None:
@@ -75,18 +136,13 @@ def as_rows(members: list[int]) -> Rows:
     return torch.tensor(members, device="cpu")
 
 
-def stack_batches(batches: Sequence[Batch | None]) -> Batch:
-    """Return batches of one shape, stacked tensor by tensor."""
-    return tuple(torch.stack(tensors) for tensors in zip(*(b for b in batches if b is not None), strict=True))
-
-
 def split_group(group: Group, length: int) -> list[Group]:
     """Return a group in pieces of at most `length` replicas."""
-    count = len(group.batch[0])
+    count = len(group.tensors[0])
     if isinstance(group.rows, Tensor):
         pieces: list[Rows] = list(group.rows.split(length))
     else:
         bounds = [(start, min(start + length, count)) for start in range(0, count, length)]
         pieces = [slice(group.rows.start + start, group.rows.start + end) for start, end in bounds]
-    batches = zip(*(tensor.split(length) for tensor in group.batch), strict=True)
-    return [Group(*pair) for pair in zip(pieces, batches, strict=True)]
+    parts = zip(*(tensor.split(length) for tensor in group.tensors), strict=True)
+    return [Group(rows, tensors, group.structure) for rows, tensors in zip(pieces, parts, strict=True)]

@@ -167,6 +167,7 @@ class EventSimulator:
         if self._batches:
             ranks = sorted(self._batches)
             batches = [self._batches.get(rank) for rank in range(self.sim.n)]
+            self.sim.gradients.streams.steps = self.steps
             self._losses[ranks] = self.sim.gradients.compute(batches, keep=True)[ranks]
             self._batches.clear()
 

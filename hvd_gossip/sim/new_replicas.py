@@ -32,6 +32,7 @@ def add_replicas(state: Mapping[str, Any], numbers: Sequence[int], n: int) -> di
         **state,
         "parameters": [extend(buffer) for buffer in state["parameters"]],
         "state": {name: extend(value) for name, value in state["state"].items()},
+        **{name: [state[name][i % len(numbers)] for i in range(n)] for name in ("own", "changes") if name in state},
         # An optimizer uses the tensors that it loads.
         "optimizers": [copy.deepcopy(state["optimizers"][replica % len(numbers)]) for replica in range(n)],
         "random": {i: state["random"][number] for i, number in enumerate(numbers) if number in state["random"]},

@@ -151,8 +151,8 @@ class LocalOptimizers:
         for (parameter, gradient), any_, all_ in zip(pairs, some, every, strict=True):
             if any_ and not all_:
                 raise ValueError(
-                    "only some replicas have a gradient in this step. Create the simulator with uneven=True, which "
-                    "gives each replica its own optimizer."
+                    "only some replicas have a gradient of a parameter in this step, but they share an optimizer. "
+                    "Create the Simulator with uneven=True, or train on ranks."
                 )
             parameter.grad = gradient if any_ else None
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 import torch
@@ -10,13 +10,13 @@ from torch import Tensor
 
 from hvd_gossip.metrics.probe import Probe, compute_probe
 from hvd_gossip.mixing.matrix import mean_of_rows
-from hvd_gossip.sim.batches import Batch
+from hvd_gossip.sim.batches import Batches
 from hvd_gossip.sim.simulator import Simulator
 
 __all__ = ["probe"]
 
 
-def probe(sim: Simulator, batches: Batch | Sequence[Batch | None], lr: float) -> Probe:
+def probe(sim: Simulator, batches: Batches, lr: float) -> Probe:
     """Compute the consensus distance, and the effective learning rate and noise strength of decentralized SGD.
 
     This costs two extra passes and the memory for one copy of the stacked parameters. The simulator is left unchanged,
@@ -32,6 +32,7 @@ def probe(sim: Simulator, batches: Batch | Sequence[Batch | None], lr: float) ->
     Decentralized Deep Learning (2021), arXiv:2102.04828 (consensus distance).
     """
     distance = sim.stack.consensus_distance()
+    sim.gradients.streams.steps = sim.step_count
     with restored(sim):
         local = mean_gradient(sim, batches)
     with restored(sim):
@@ -40,7 +41,7 @@ def probe(sim: Simulator, batches: Batch | Sequence[Batch | None], lr: float) ->
     return compute_probe(distance, lr, local, central)
 
 
-def mean_gradient(sim: Simulator, batches: Batch | Sequence[Batch | None]) -> Tensor:
+def mean_gradient(sim: Simulator, batches: Batches) -> Tensor:
     """Return the mean over all replicas of the gradients of their losses, float64 `[d]`; zeros of those without one."""
     sim.gradients.compute(batches)
     values = (torch.view_as_real(v).flatten(1) if v.is_complex() else v for v in sim.gradients.values)
@@ -49,11 +50,12 @@ def mean_gradient(sim: Simulator, batches: Batch | Sequence[Batch | None]) -> Te
 
 @contextmanager
 def restored(sim: Simulator) -> Iterator[None]:
-    """Restore parameters, module buffers and random numbers at the end."""
-    tensors = [*sim.stack.buffers, *sim.stack.module_buffers.values()]
+    """Restore the replicas and their random numbers at the end."""
+    tensors = sim.stack.buffers
     copies, streams = [tensor.clone() for tensor in tensors], dict(sim.gradients.streams.states)
     try:
-        yield
+        with sim.stack.preserved():
+            yield
     finally:
         sim.gradients.streams.states = streams
         for tensor, value in zip(tensors, copies, strict=True):

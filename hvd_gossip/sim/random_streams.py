@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
+import numpy as np
 import torch
 from torch import Tensor
 
-__all__ = ["RandomStreams", "seed_of"]
+from hvd_gossip.utils.seeding import Purpose, combine, seeded
+
+__all__ = ["RandomStreams", "python_numbers", "seed_of"]
 
 
 def seed_of(seed: int, index: int) -> int:
@@ -16,19 +19,28 @@ def seed_of(seed: int, index: int) -> int:
     return seed + 1_000_003 * (index + 1)
 
 
+def python_numbers(seed: int, index: int, step: int) -> AbstractContextManager[None]:
+    """Return the context in which a replica or rank draws from NumPy and `random` in the passes of one step."""
+    return seeded(combine(seed, Purpose.FORWARD, index, step), with_torch=False)
+
+
 class RandomStreams:
-    """States of torch's global generator, one for each replica.
+    """States of torch's global generator, one for each replica. NumPy and `random` are seeded in each step instead.
 
     Args:
         n: the number of replicas.
         seed: of the run.
         device: where the model lives; on a GPU its generator is kept too.
+
+    Attributes:
+        steps: the number of steps that all replicas, or each of them, have taken.
     """
 
     def __init__(self, n: int, seed: int, device: torch.device) -> None:
         self._device, self._seed = device, seed
         self._numbers = list(range(n))
         self.states: dict[int, list[Tensor]] = {}
+        self.steps: int | np.ndarray = 0
 
     def keep(self, rows: Sequence[int]) -> None:
         """Go on with the streams of some of the replicas."""
@@ -37,6 +49,7 @@ class RandomStreams:
     @contextmanager
     def use(self, index: int) -> Iterator[None]:
         """Draw one replica's random numbers inside; the caller's own stream continues afterwards where it was."""
+        step = self.steps if isinstance(self.steps, int) else int(self.steps[index])
         index = self._numbers[index]
         caller = self._state()
         try:
@@ -44,7 +57,8 @@ class RandomStreams:
                 self._restore(self.states[index])
             else:
                 torch.manual_seed(seed_of(self._seed, index))
-            yield
+            with python_numbers(self._seed, index, step):
+                yield
             self.states[index] = self._state()
         finally:
             self._restore(caller)

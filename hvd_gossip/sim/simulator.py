@@ -26,14 +26,13 @@ from hvd_gossip.mixing.background_means import SimulatedMeans
 from hvd_gossip.mixing.base import Buffers, Mixer
 from hvd_gossip.mixing.dtypes import INT4, compression_dtype
 from hvd_gossip.mixing.matrix import ExactMeanMixer, GroupedMixer, MatrixMixer
-from hvd_gossip.sim.batches import Batch
+from hvd_gossip.sim.batches import Batches
 from hvd_gossip.sim.gradients import Gradients, Loss, cross_entropy
 from hvd_gossip.sim.optimizers import LocalOptimizers, OptimizerFactory
 from hvd_gossip.sim.stack import Stack, recurrent_module
 from hvd_gossip.utils import spec_string
 from hvd_gossip.utils.logs import get_logger
 from hvd_gossip.utils.option_checks import check_number
-from hvd_gossip.utils.torch_internals import Dropout
 
 __all__ = ["Simulator", "build_mixer"]
 
@@ -61,8 +60,8 @@ class Simulator(Runner):
             as ranks on different nodes do by default.
         group_size: the number of consecutive replicas that form a group, or None for no groups. The replicas of a group
             hold their mean, and the graph connects groups instead of replicas.
-        chunk: the number of replicas that are computed together (default: enough for 1,024 samples, or 1 for models
-            with dropout or recurrent layers).
+        chunk: the number of replicas that are computed together (default: enough for 1,024 samples). The first step
+            finds out whether the model allows this, and otherwise replicas are computed one by one.
         randomness: "ranks" gives each replica the random numbers that its rank would draw. "different" draws other
             numbers, but works with any `chunk`.
         uneven: whether a replica may have no batch in some steps.
@@ -106,7 +105,7 @@ class Simulator(Runner):
             check_number("clip_norm", clip_norm, lambda norm: norm > 0, "a positive number or None")
         self._clip_norm = clip_norm
         spec_string.check_choice("randomness", randomness, RANDOMNESS)
-        chunk = choose_chunk(chunk, randomness, model)
+        check_chunk(chunk, model)
         chooses_compression = is_auto(compression)
         compression = None if chooses_compression else compression_dtype(compression)
         choice = choose_method(algorithm, graph, group_size, compression=compression)
@@ -176,13 +175,13 @@ class Simulator(Runner):
     def state_tensors(self) -> StateTensors:
         return self.optimizers.state_tensors()
 
-    def step(self, batches: Batch | Sequence[Batch | None]) -> Tensor:
+    def step(self, batches: Batches) -> Tensor:
         """Take one training step on all replicas.
 
         Args:
             batches: a tuple of tensors of shape `[n, …]`. If batch sizes differ, pass a list with one tuple of tensors
                 per replica. An entry of None means that the replica only takes part in averaging, which requires
-                `uneven`.
+                `uneven`. Dicts, tuples and lists of tensors can take the place of a tensor.
 
         Returns:
             The losses before the step, of shape `[n]`, with NaN for replicas without a batch.
@@ -190,6 +189,7 @@ class Simulator(Runner):
         Raises:
             ValueError: there is not exactly one batch per replica, or the model cannot be run with these settings.
         """
+        self.gradients.streams.steps = self.step_count
         losses = self.gradients.compute(batches)
         with torch.no_grad():
             if not self._has_stepped:
@@ -275,6 +275,7 @@ class Simulator(Runner):
             **super().state_dict(),
             "optimizers": self.optimizers.state_dict(),
             "random": self.gradients.streams.states,
+            "obstacle": self.gradients.obstacle,
             "feedback": self.feedback.state_dict() if self.feedback else None,
             **({"mean_gradients": self._four_bits.state_dict()} if self._four_bits else {}),
         }
@@ -289,6 +290,8 @@ class Simulator(Runner):
         self.optimizers.load_state_dict(state["optimizers"])
         super().load_state_dict(state)
         self.gradients.streams.states = dict(state["random"])
+        # The two ways round differently, and the obstacle may not show again.
+        self.gradients.obstacle = state.get("obstacle") or self.gradients.obstacle
         self._continued = method_to_continue(GOSSIP, state)
         self._follow_default()
         if self.feedback:
@@ -341,32 +344,13 @@ def equal_groups(n: int, group_size: int | None) -> list[int]:
     return [size] * (n // size)
 
 
-def choose_chunk(chunk: int | None, randomness: str, model: nn.Module) -> int | None:
-    """Return how many replicas may be computed together, or None for the default.
+def check_chunk(chunk: int | None, model: nn.Module) -> None:
+    """Check the number of replicas that are computed together.
 
     Raises:
-        ValueError: not an integer of at least 1, or more than 1 for a model whose random numbers shall be those of
-            ranks.
+        ValueError: it is not an integer of at least 1, or is more than 1 for a recurrent model.
     """
     if chunk is not None and (isinstance(chunk, bool) or not isinstance(chunk, int) or chunk < 1):
         raise ValueError(f"chunk must be None or an integer of at least 1, but got {chunk!r}.")
-    if randomness == "ranks" and (name := random_module(model)):
-        if chunk not in (None, 1):
-            raise ValueError(
-                f"chunk={chunk} is not supported for a model that draws random numbers in {name!r}. Use chunk=1 or "
-                "randomness='different'."
-            )
-        return 1
-    recurrent = recurrent_module(model)
-    if recurrent and chunk not in (None, 1):
+    if chunk not in (None, 1) and (recurrent := recurrent_module(model)):
         raise ValueError(f"chunk={chunk} is not supported, because {recurrent!r} is recurrent. Use chunk=1.")
-    return 1 if recurrent else chunk
-
-
-def random_module(model: nn.Module) -> str | None:
-    """Return the name of a module that draws random numbers in training, as far as its class tells."""
-    for name, module in model.named_modules():
-        probability = module.p if isinstance(module, Dropout) else getattr(module, "dropout", 0)
-        if isinstance(module, nn.RReLU) or (isinstance(probability, int | float) and probability > 0):
-            return name or type(module).__name__
-    return None

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
 import torch
 from torch import Tensor, nn
@@ -15,6 +14,7 @@ from hvd_gossip.metrics.probe import Probe, compute_probe
 from hvd_gossip.torch.averaging import averaged, check_averageable, consensus_distance
 from hvd_gossip.torch.engine.mixing.overlap import exchanges_paused
 from hvd_gossip.torch.engine.registry import cancel_exchanges
+from hvd_gossip.utils.model_state import preserved
 
 __all__ = ["Loss", "Probe", "probe"]
 
@@ -31,7 +31,7 @@ def probe(model: nn.Module, loss: Loss | None, lr: float) -> Probe:
     formula is our reading of the source.
 
     Every rank must call this function. It costs two extra forward and backward passes and two averages. Gradients,
-    BatchNorm's statistics and the state of the random number generators are left unchanged.
+    buffers, attributes and the state of PyTorch's random number generators are left unchanged.
 
     Args:
         model: The model, with the same architecture on every rank.
@@ -58,7 +58,7 @@ def probe(model: nn.Module, loss: Loss | None, lr: float) -> Probe:
     world.current().raise_collectively(error)
     distance = consensus_distance(model)
     cancel_exchanges()
-    with exchanges_paused(), buffers_restored(model):
+    with exchanges_paused():
         local = mean_gradient(model, loss)
         with averaged(model):
             central = mean_gradient(model, loss)
@@ -71,7 +71,7 @@ def mean_gradient(model: nn.Module, loss: Loss | None) -> Tensor:
     gradients: list[Tensor | None] = [None] * len(parameters)
     devices = sorted({p.device.index for p in parameters if p.device.type == "cuda"})
     if loss is not None:
-        with torch.random.fork_rng(devices), torch.enable_grad():
+        with torch.random.fork_rng(devices), torch.enable_grad(), preserved(model):
             gradients = list(torch.autograd.grad(loss(), parameters, allow_unused=True))
     with torch.no_grad():
         pairs = zip(parameters, gradients, strict=True)
@@ -84,16 +84,3 @@ def as_vector(value: Tensor) -> Tensor:
     """Return a tensor as a vector of real numbers in float64."""
     dense = value.detach().to_dense() if value.is_sparse else value.detach()
     return (torch.view_as_real(dense) if dense.is_complex() else dense).to("cpu", torch.float64).flatten()
-
-
-@contextmanager
-def buffers_restored(model: nn.Module) -> Iterator[None]:
-    """Restore the model's buffers, counters included, at the end."""
-    buffers = list(model.buffers())
-    copies = [buffer.clone() for buffer in buffers]
-    try:
-        yield
-    finally:
-        with torch.no_grad():
-            for buffer, copy in zip(buffers, copies, strict=True):
-                buffer.copy_(copy)

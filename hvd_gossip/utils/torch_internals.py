@@ -26,9 +26,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.nn.modules.batchnorm import _BatchNorm as BatchNorm
-from torch.nn.modules.dropout import _DropoutNd as Dropout
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
 from torch.utils.hooks import RemovableHandle
 
 from hvd_gossip.utils.user_warning import warn_user
@@ -37,7 +36,6 @@ __all__ = [
     "STORAGE_LOADER",
     "BatchNorm",
     "CheckpointLoad",
-    "Dropout",
     "TorchDispatchMode",
     "allgather_vector",
     "backward_id",
@@ -61,6 +59,7 @@ __all__ = [
     "find_data_parallel",
     "has_averaged",
     "has_step_hooks",
+    "has_tensor_hooks",
     "has_unscaled",
     "is_called_by_checkpoint",
     "is_compiling_full_graph",
@@ -78,6 +77,7 @@ __all__ = [
     "mark_step_as_wrapped",
     "non_persistent_buffers",
     "outside_transforms",
+    "own_buffers",
     "patching",
     "reduce_scatter_vector",
     "register_backend",
@@ -89,8 +89,10 @@ __all__ = [
     "sparse_entries",
     "start_batch",
     "store_and_timeout",
+    "tree_flatten",
     "tree_leaves",
     "tree_map",
+    "tree_unflatten",
     "unfinished_collectives",
     "version_of",
     "wrap_checkpoint_loads",
@@ -152,6 +154,16 @@ def make_subclass(kind: type, tensor: Tensor) -> Any:
 def non_persistent_buffers(module: torch.nn.Module) -> Collection[str]:
     """Return the names of a module's own buffers that are not in its `state_dict`."""
     return getattr(module, "_non_persistent_buffers_set", ())
+
+
+def own_buffers(module: torch.nn.Module) -> dict[str, Tensor | None]:
+    """Return the dictionary in which a module keeps its buffers. Writing to it is much faster than `setattr`."""
+    return module._buffers
+
+
+def has_tensor_hooks(tensor: Tensor) -> bool:
+    """Return whether a hook is called with a tensor's gradient, or after that has been accumulated."""
+    return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
 
 
 def local_tensor(sharded: Any) -> Tensor:

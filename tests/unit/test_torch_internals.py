@@ -107,9 +107,22 @@ def test_non_persistent_buffers():
     assert set(internals.non_persistent_buffers(module)) == {"cache"}
 
 
+def test_own_buffers():
+    module = nn.BatchNorm1d(1)
+    internals.own_buffers(module)["running_mean"] = other = torch.ones(1)
+    assert module.running_mean is other
+
+
+@pytest.mark.parametrize("register", ["register_hook", "register_post_accumulate_grad_hook"])
+def test_has_tensor_hooks(register):
+    parameter = nn.Parameter(torch.zeros(1))
+    assert not internals.has_tensor_hooks(parameter)
+    getattr(parameter, register)(print)
+    assert internals.has_tensor_hooks(parameter)
+
+
 def test_base_classes_of_layers():
     assert all(issubclass(kind, internals.BatchNorm) for kind in (nn.BatchNorm1d, nn.BatchNorm3d, nn.SyncBatchNorm))
-    assert all(issubclass(kind, internals.Dropout) for kind in (nn.Dropout, nn.Dropout2d, nn.AlphaDropout))
 
 
 def test_dispatch_mode_and_trees():
@@ -125,6 +138,7 @@ def test_dispatch_mode_and_trees():
         tensor.neg_()
     assert [id(leaf) for leaf in seen] == [id(tensor)]
     assert internals.tree_map(str, {"a": [1]}) == {"a": ["1"]}
+    assert internals.tree_unflatten(*internals.tree_flatten({"a": (1, [2])})) == {"a": (1, [2])}
 
 
 def test_local_tensor(mesh):
